@@ -4,15 +4,18 @@
     python -m benchmarks.long_rollouts --longest 1024 4096 16384     # how the cost of a token grows with them
     python -m benchmarks.long_rollouts --work work.json              # prompts and lengths that another engine gets, too
     python -m benchmarks.long_rollouts --model 1b --work work.json   # the same with 1.3 billion parameters
+    python -m benchmarks.long_rollouts --model 30b-a3b --longest 1024    # a mixture in the shape of Qwen3-30B-A3B
     python -m benchmarks.long_rollouts --cpu                         # the script itself, with a tiny model
 
 There are 64 prompts of 100 to 500 tokens with eight answers each, of log-normal lengths (sigma 0.8) around 18 % of the
 longest. The limit is that of the memory: each step, for as many as the longest answer has tokens, reads the weights and
 all keys and values of rows that have not ended once, at the bandwidth of a large copy, measured here. Before each phase
-a short one warms up, in which all numbers of rows occur that a step is captured for.
+a short one warms up, in which all numbers of rows occur that a step is captured for. Of a mixture, only the experts
+count that rows choose.
 """
 
 import argparse
+import itertools
 import json
 import math
 import random
@@ -41,6 +44,11 @@ LLAMA_1B = {
     "num_layers": 24, "hidden_size": 2048, "ffn_hidden_size": 5504, "num_attention_heads": 16, "num_query_groups": 16,
     "kv_channels": 128, "override_vocab_size": 32_000,
 }  # fmt: skip
+QWEN3_30B_A3B = {
+    "num_layers": 48, "hidden_size": 2048, "ffn_hidden_size": 768, "num_attention_heads": 32, "num_query_groups": 4,
+    "kv_channels": 128, "override_vocab_size": 151_936, "num_moe_experts": 128, "moe_router_topk": 8,
+    "qk_layernorm": True,
+}  # fmt: skip
 TINY = {
     "num_layers": 2, "hidden_size": 64, "ffn_hidden_size": 128, "num_attention_heads": 4, "num_query_groups": 2,
     "kv_channels": 16, "override_vocab_size": 512, "megatron_amp_O2": False, "precision": 32,
@@ -51,7 +59,7 @@ LLAMA = {
     "bias": False,
     "share_embeddings_and_output_weights": False,
 }
-MODELS = {"8b": LLAMA_8B, "1b": LLAMA_1B}
+MODELS = {"8b": LLAMA_8B, "1b": LLAMA_1B, "30b-a3b": QWEN3_30B_A3B}
 SIGMA, SHARE_OF_LONGEST = 0.8, 1500 / 8192
 
 
@@ -92,18 +100,40 @@ def run(engine: Engine, prompts: list[list[int]], lengths: list[int], longest: i
     return time.perf_counter() - start
 
 
-def bytes_read(model: torch.nn.Module, prompts: list[list[int]], lengths: list[int]) -> tuple[int, int]:
-    """Of weights, and of keys and values, in the whole phase."""
+class ChosenExperts:
+    """Counts the experts that steps in CUDA graphs read: random weights need not choose them evenly.
+
+    In every eighth layer, as counting takes time, too.
+    """
+
+    def __init__(self, num_experts: int):
+        from nemo_aligner.layers.kernels import experts
+
+        self._uses_E, self._calls = torch.zeros(num_experts, dtype=torch.int64, device="cuda"), itertools.count()
+        self._by_experts, experts.by_experts = experts.by_experts, self._counting
+
+    def _counting(self, chosen_C: torch.Tensor, num_experts: int) -> tuple[torch.Tensor, torch.Tensor]:
+        order_C, counts_E = self._by_experts(chosen_C, num_experts)
+        if next(self._calls) % 8 == 4 and torch.cuda.is_current_stream_capturing():
+            self._uses_E += counts_E.sign()
+        return order_C, counts_E
+
+    def take(self) -> int:
+        """In all layers, since the last call."""
+        number = 8 * int(self._uses_E.sum())
+        self._uses_E.zero_()
+        return number
+
+
+def bytes_read(model: torch.nn.Module, prompts: list[list[int]], lengths: list[int], experts: int) -> tuple[int, int]:
+    """Of weights, and of keys and values, in the whole phase, in which so many `experts` were read."""
     config, size = model.config, next(model.parameters()).element_size()
-    weights = (
-        sum(parameter.numel() for parameter in model.parameters()) - model.embedding.word_embeddings.weight.numel()
-    )
+    always = (x for name, x in model.named_parameters() if "local_experts" not in name and "embedding" not in name)
+    weights = sum(x.numel() for x in always) * max(lengths) + experts * 3 * config.hidden_size * config.ffn_hidden_size
     positions = sum(
         length * len(prompt) + length * (length - 1) // 2 for prompt, length in zip(prompts, lengths, strict=True)
     )
-    return weights * size * max(
-        lengths
-    ), 2 * config.num_layers * config.num_query_groups * config.kv_channels * size * positions
+    return weights * size, 2 * config.num_layers * config.num_query_groups * config.kv_channels * size * positions
 
 
 def main() -> None:
@@ -138,20 +168,24 @@ def main() -> None:
         ]
     print(json.dumps(hardware()), f"copy {bandwidth / 1e9:.0f} GB/s", flush=True)
     print(f"{'answers':24}{'tokens':>10}{'seconds':>9}{'tokens/s':>10}{'of limit':>10}{'us/token':>10}{'MB/token':>10}")
-    results = []
+    results, chosen = [], ChosenExperts(sizes["num_moe_experts"]) if "num_moe_experts" in sizes else None
     for name, given in phases:
         prompts, lengths = given["prompts"], given["lengths"]
         longest, num_tokens = max(lengths), sum(lengths)
         first = run(engine, prompts, lengths_to_warm_up(len(prompts), longest), longest, num_ids)
+        if chosen:
+            chosen.take()
         seconds = run(engine, prompts, lengths, longest, num_ids)
-        num_bytes = sum(bytes_read(model, prompts, lengths))
+        of_weights, of_cache = bytes_read(model, prompts, lengths, chosen.take() if chosen else 0)
+        num_bytes = of_weights + of_cache
         share = num_bytes / bandwidth / seconds
         results.append(
             {"answers": name, "tokens": num_tokens, "seconds": seconds, "share_of_limit": share, "warm_up_s": first}
         )
         print(
             f"{name:24}{num_tokens:>10,}{seconds:>9.1f}{num_tokens / seconds:>10,.0f}{share:>10.0%}"
-            f"{1e6 * seconds / num_tokens:>10.1f}{num_bytes / num_tokens / 1e6:>10.1f}", flush=True,
+            f"{1e6 * seconds / num_tokens:>10.1f}{num_bytes / num_tokens / 1e6:>10.1f}"
+            f"   ({of_weights / num_bytes:.0%} of it weights)", flush=True,
         )  # fmt: skip
         if args.save:
             args.save.write_text(json.dumps(results, indent=2) + "\n")

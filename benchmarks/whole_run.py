@@ -154,6 +154,7 @@ def main() -> None:
     parser.add_argument("--prompts", type=int, default=80, help="a fifth of them is held out")
     parser.add_argument("--max-length", type=int, default=2048)
     parser.add_argument("--mean-length", type=int, default=1024, help="of responses, if they were not cut off")
+    parser.add_argument("--card-share", type=float, help="of the card's memory that torch may take")
     parser.add_argument("--until", help="kill the run at the first line with this text; the same command resumes it")
     parser.add_argument("--folder", type=Path, help="where all is written, and stays")
     args, settings = parser.parse_known_args()
@@ -171,8 +172,9 @@ def main() -> None:
             shutil.copy(file, model)
         write_task(folder, args.prompts)
         print(f"written in {time.monotonic() - start:.0f} s", flush=True)
+    limit = f"import torch; torch.cuda.set_per_process_memory_fraction({args.card_share}); " if args.card_share else ""
     command = [
-        sys.executable, "-c", "from nemo_aligner.commands.main import app; app()", "train", str(model),
+        sys.executable, "-c", f"{limit}from nemo_aligner.commands.main import app; app()", "train", str(model),
         "--prompts", str(folder / "prompts.jsonl"), "--reward", f"{folder}/reward.py:reward",
         "--run", str(folder / "run"), f"model.rs.length_params.max_length={args.max_length}", *settings,
     ]  # fmt: skip

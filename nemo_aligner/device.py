@@ -27,3 +27,8 @@ def current_device() -> torch.device:
 @functools.cache
 def _has_gpu() -> bool:
     return torch.cuda.is_available()
+
+
+def gpu_memory(index: int) -> int:
+    """Bytes of a GPU that torch may take: all, unless its `per_process_memory_fraction` is set."""
+    return int(torch.cuda.get_device_properties(index).total_memory * torch.cuda.get_per_process_memory_fraction(index))

@@ -379,12 +379,12 @@ class RSTrainer:
         Its name and the choice of the best come from the counters and `extra_candidates`.
         """
         self.model.prepare_for_training()
-        self.model.onload_adam_states()  # which belong to the checkpoint
-        torch.cuda.synchronize()
-        torch.distributed.barrier()
         counters = {key: torch.tensor(value, dtype=torch.int64) for key, value in self.state_dict().items()}
         candidates = {**(extra_candidates or {}), **counters}
-        self.ckpt_callback.custom_save(monitor_candidates=candidates, is_train_end=is_train_end)
+        with self.model.saving_adam_states(is_train_end):
+            torch.cuda.synchronize()
+            torch.distributed.barrier()
+            self.ckpt_callback.custom_save(monitor_candidates=candidates, is_train_end=is_train_end)
         self.model.finish_training()
         if self._keeps_last_checkpoint or is_train_end:
             self._saved_step = self.step

@@ -2,7 +2,8 @@
 
 Training blocks only while the state is copied to host memory, or until it is written where a copy does not fit there. A
 thread on each rank writes and syncs its shard; once all ranks are done, a thread on rank 0 completes the checkpoint and
-renames it to its final path. Threads call no collectives.
+renames it to its final path. Threads call no collectives. An optimizer's state that is offloaded is written from where
+it is, and is not offloaded again before that is done.
 """
 
 import contextlib
@@ -32,7 +33,8 @@ from nemo_aligner.checkpoint.model_part import METADATA, link_or_copy, share_mod
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.optim.gradients import optimizer_of
-from nemo_aligner.optim.host_buffer import HostBuffer, host_memory
+from nemo_aligner.optim.host_buffer import ALIGNMENT, HostMemory, host_memory, is_pinned_copy
+from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.tensors import round_up
 
 # The file of a checkpoint that is written last.
@@ -41,7 +43,6 @@ LAST_FILE = "metadata.json"
 # checkpoints, and then those checkpoints themselves.
 PARTIAL = ".partial"
 _OBSOLETE = ".obsolete"
-ALIGNMENT = 64  # bytes, of tensors in host memory
 _USABLE_SHARE = 0.9  # of the host's memory; the rest is for all else that runs there
 
 
@@ -68,14 +69,14 @@ class BackgroundSave:
     def copies(self) -> bool:
         """Whether the host has memory for a copy of the state. Otherwise a save reads the state while it writes."""
         model = self.trainer.lightning_module
-        needed = _num_bytes_of_state(model) + num_bytes_offloaded(model)
+        needed = _num_bytes_copied(model) + num_bytes_offloaded(model)
         has_room = needed * self.trainer.num_devices <= _USABLE_SHARE * host_memory()
         return over_ranks("MIN", int(has_room)) == 1
 
     def get_memory_ready(self) -> None:
         """Start allocating host memory for the current state, so that the first save need not."""
         if self.copies:
-            self._memory.begin_to_grow(_num_bytes_of_state(self.trainer.lightning_module))
+            self._memory.begin_to_grow(_num_bytes_copied(self.trainer.lightning_module))
 
     def start(self, folders: list[Path], obsolete: list[Path], weights_only: bool = False) -> None:
         """Start writing the state, or a copy of it if `copies`. The previous save must have ended.
@@ -122,7 +123,8 @@ class BackgroundSave:
     def _write_and_complete(self, host: "_HostCheckpointIO", parts: list[Path], obsolete: list[Path]) -> Iterator[bool]:
         """Resumed after each `yield` once the threads of all ranks have finished their tasks."""
         try:
-            self._in_thread(host.write)
+            offload = _saved_offload(self.trainer.lightning_module)
+            self._in_thread(host.write if offload is None else offload.reading(host.write))
             yield True
             raise_on_all_ranks(self._failure)
             host.gather()
@@ -183,7 +185,7 @@ class _HostCheckpointIO(_WrappingCheckpointIO):
         is_saved_here = (
             isinstance(value, ShardedTensor) and value.data is not None and is_main_replica(value.replica_id)
         )
-        if self._memory is None or not is_saved_here:
+        if self._memory is None or not is_saved_here or is_pinned_copy(value.data):
             return value
         state = value.data.detach()
         value.data = self._memory.take(state.shape, state.dtype).copy_(state, non_blocking=True)
@@ -213,37 +215,6 @@ class _HostCheckpointIO(_WrappingCheckpointIO):
             finalization.finish()
 
 
-class HostMemory(HostBuffer):
-    """Holds the copy of a state, the same memory in every save."""
-
-    def __init__(self):
-        # filled, as the OS commits pages only on first write
-        super().__init__(lambda num_bytes: [torch.empty(num_bytes, dtype=torch.uint8).fill_(0)])
-        self._place = (0, 0)  # start of the free part: index of a piece, byte offset in it
-
-    def rewind(self) -> None:
-        """Mark the whole buffer as free."""
-        self.wait()
-        self._place = (0, 0)
-
-    def take(self, shape: torch.Size, dtype: torch.dtype) -> torch.Tensor:
-        """An uninitialized tensor. The same sequence of requests after each `rewind` gets the same memory.
-
-        The tensor has its own storage, because torch writes a tensor's whole storage to disk.
-        """
-        num_bytes = shape.numel() * dtype.itemsize
-        number, start = self._place
-        while number < len(self.pieces) and start + num_bytes > self.pieces[number].numel():
-            number, start = number + 1, 0
-        if number == len(self.pieces):
-            self.pieces.append(torch.empty(num_bytes, dtype=torch.uint8))
-        self._place = (number, round_up(start + num_bytes, ALIGNMENT))
-        if num_bytes == 0:
-            return torch.empty(shape, dtype=dtype)
-        part = memoryview(self.pieces[number].numpy())[start : start + num_bytes]
-        return torch.frombuffer(part, dtype=dtype).view(shape)
-
-
 def _num_bytes_of_state(ptl_model) -> int:
     """Estimate of the bytes that this rank writes, including its share of the state replicated over DP ranks."""
     chunks = ptl_model.get_model_module_list()
@@ -255,6 +226,14 @@ def _num_bytes_of_state(ptl_model) -> int:
     else:
         shared, own = [*weights, *nested_values(dict(ptl_model._optimizer.state))], []
     return sum(map(_num_bytes, own)) + sum(map(_num_bytes, shared)) // get_data_parallel_world_size()
+
+
+def _num_bytes_copied(ptl_model) -> int:
+    return _num_bytes_of_state(ptl_model) - (num_bytes_offloaded(ptl_model) if _saved_offload(ptl_model) else 0)
+
+
+def _saved_offload(ptl_model) -> OptimizerOffload | None:
+    return getattr(ptl_model, "saved_offload", None)  # a script may save another class of model
 
 
 def num_bytes_offloaded(ptl_model) -> int:

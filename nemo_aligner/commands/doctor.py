@@ -4,6 +4,7 @@ import importlib.metadata
 import os
 import platform
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
@@ -13,15 +14,16 @@ import psutil
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.commands.train_settings import for_machine
+from nemo_aligner.commands.train_settings import for_machine, for_memory
 from nemo_aligner.convert.hf_source import source_config
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config
+from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.command_line import configuration, exit_on_config_error
-from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters
+from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters, on_host
 from nemo_aligner.run.pretrained import is_archive
 
 # Packages that may be missing, and what that costs.
@@ -54,7 +56,7 @@ def report() -> Iterator[str]:
 def report_on_model(model: Path) -> list[str]:
     """What training the model takes on this machine, with the settings that `megatron-rs train` would choose."""
     config, cfg = _config_of(model), configuration("gpt_rs_actor", [])
-    for key, value in for_machine(config):
+    for key, value in chain(for_machine(config), for_memory(config, cfg)):
         OmegaConf.update(cfg, key, value)
     lines, there = [_line("model", f"{num_parameters(config) / 1e9:.2f} billion parameters")], memory_there(cfg)
     for scheme, name in (("none", "all parameters"), ("lora", "adapters")):
@@ -63,9 +65,12 @@ def report_on_model(model: Path) -> list[str]:
         streams = cfg.trainer.accelerator == "gpu" and kind_of(cfg.model.optim.name).is_distributed
         num_tokens = (there - needed.in_training(0, streams)) // needed.per_token // 100 * 100
         found = f"fit, with texts of up to {min(num_tokens, cfg.model.encoder_seq_length):,} tokens"
-        if needed.at_start > there or num_tokens <= 0:
-            found = f"do not fit: {max(needed.at_start, needed.in_training(0, streams)) / GIB:.0f} GiB of memory"
-            found += f" are needed, and there are {there / GIB:.0f}"
+        if needed.at_least(streams) > there or num_tokens <= 0:
+            least = max(needed.at_least(streams), needed.in_training(0, streams))
+            found = f"do not fit: {least / GIB:.0f} GiB of memory are needed, and there are {there / GIB:.0f}"
+        elif on_host(needed, cfg) > host_memory():
+            found = f"do not fit: {on_host(needed, cfg) / GIB:.0f} GiB of host memory are needed, and there are "
+            found += f"{host_memory() / GIB:.0f}"
         lines.append(_line(name, found))
         if scheme == "none":
             lines.append(_line("", f"a checkpoint takes {needed.checkpoint / GIB:.1f} GiB on the disk"))

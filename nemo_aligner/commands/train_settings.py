@@ -19,10 +19,11 @@ from nemo_aligner.log import log
 from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rewards.find_function import Source, find_named
 from nemo_aligner.run.combinations import APEX, has_package
-from nemo_aligner.run.memory import memory_of_run, memory_there, tokens_at_a_time
+from nemo_aligner.run.memory import fits_streamed, memory_of_run, memory_there, tokens_at_a_time
 from nemo_aligner.run.policy import ON_A_CPU, context_of
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
+_PER_PROMPT = 8  # responses
 _STEPS = 20
 _MOST_HELD_OUT = 128
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
@@ -60,7 +61,7 @@ def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str
     else:
         yield from _for_prompts(data, cfg)
         yield from _for_reward(cfg.model.rs, given)
-    yield from _for_memory(stored, cfg)
+    yield from for_memory(stored, cfg)
 
 
 def _warn_of_trained_prompts(data: Data, cfg: DictConfig) -> None:
@@ -81,6 +82,8 @@ def for_machine(stored: DictConfig) -> Choices:
     num_gpus = torch.cuda.device_count()
     if num_gpus == 0:
         yield from ON_A_CPU.items()
+    else:
+        yield "model.rs.generation.max_rows_in_flight", _PER_STEP_AND_REPLICA["gpu"] * _PER_PROMPT
     yield "trainer.num_nodes", 1
     yield "trainer.devices", max(1, num_gpus)
     yield "model.optim.name", _optimizer(num_gpus)
@@ -104,7 +107,7 @@ def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
             yield "model.data.held_out", _num_held_out(data.trained, cfg)
     num_trained, num_held_out = count_split_prompts(cfg.model.data, cfg.model.seed)
     yield from _for_validation(num_held_out, cfg)
-    yield "model.rs.num_rollouts_per_prompt", 8
+    yield "model.rs.num_rollouts_per_prompt", _PER_PROMPT
     yield from _for_steps(num_trained, cfg)
     yield "model.rs.sft_steps", data.sft_epochs * (num_trained // cfg.model.rs.num_rollout_samples)
     yield "trainer.rs.max_steps", _STEPS
@@ -175,7 +178,7 @@ def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
             yield "model.rs.max_rollouts_per_prompt", 32 * rs.top_n_rollouts
 
 
-def _for_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
+def for_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
     """Keep the optimizer's state on the host where the GPU has no room for it beside the tokens that it trains on."""
     is_sharded, has_adapters = kind_of(cfg.model.optim.name).is_distributed, cfg.model.peft.peft_scheme == "lora"
     if cfg.trainer.accelerator != "gpu" or not is_sharded or has_adapters or not cfg.model.rs.offload_adam_states:
@@ -183,6 +186,8 @@ def _for_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
     needed = memory_of_run(stored, cfg).in_training(tokens_at_a_time(cfg), streams=False)
     if needed > memory_there(cfg):
         yield "model.rs.training.stream_adam_states", True
+        if fits_streamed(stored, cfg):  # Apex's needs all of its state on the GPU to start and to save
+            yield "model.optim.name", "mcore_distributed_optim"
 
 
 def _num_replicas(cfg: DictConfig) -> int:

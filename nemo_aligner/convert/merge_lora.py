@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from nemo_aligner.layers.weights import LINEARS
+from nemo_aligner.layers.adapters import LINEARS
 from nemo_aligner.models.nlp.gpt.lora import read_adapters
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_settings
 

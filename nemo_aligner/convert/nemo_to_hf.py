@@ -247,7 +247,7 @@ def _tensors(
         if _EXPERTS in name:  # all of a layer
             for number, of_expert in enumerate(packed):
                 of_one = name.replace(_EXPERTS, f".experts.local_experts.{number}.")
-                yield from _unpacked(of_one, of_expert, None, config, family)
+                yield from _unpacked(of_one, of_expert, updates.get(of_one), config, family)
         else:
             yield from _unpacked(name, packed, updates.get(name), config, family)
 

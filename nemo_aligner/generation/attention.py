@@ -15,8 +15,7 @@ import torch
 
 from nemo_aligner.generation.kv_cache import KVCache
 from nemo_aligner.generation.schedule import Prefill
-from nemo_aligner.layers import decode_ops
-from nemo_aligner.layers.attend import attend
+from nemo_aligner.layers.attend import attend, decode_attention
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.packed_attention import PackedSequences, packed_attention
 from nemo_aligner.layers.rotary import angles_of_layer, turn_
@@ -139,9 +138,9 @@ class FusedPrefillAttention(PrefillAttention):
     def _rope_and_cache(
         self, qkv_MX: torch.Tensor, keys_PGSD: torch.Tensor, values_PGSD: torch.Tensor, options: AttentionOptions
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        from nemo_aligner.layers.kernels import decode_attention
+        from nemo_aligner.layers.kernels.decode_attention import rope_and_cache_
 
-        decode_attention.rope_and_cache_(
+        rope_and_cache_(
             qkv_MX, self.position_M, self.page_U, self.offset_U, self.rotary.of(options), self.query_MND, self.key_MGD,
             keys_PGSD, values_PGSD,
         )  # fmt: skip
@@ -176,7 +175,7 @@ class DecodeAttention:
         both = self.cache.keys_LPGSD[number], self.cache.values_LPGSD[number]
         for cached_PGSD, new_BGD in zip(both, new, strict=True):
             cached_PGSD.transpose(1, 2)[self.page_B, self.offset_B] = new_BGD
-        return decode_ops.decode_attention(
+        return decode_attention(
             query_BND.unflatten(1, (self.weights.num_groups, -1)),
             *(self._of_rows(cached_PGSD)[:, :, : self.max_context] for cached_PGSD in both),
             self.is_seen_by_window[options.window],
@@ -197,10 +196,10 @@ class FusedDecodeAttention:
         self.weights, self.rotary, self.cache, self.positions_B = weights, rotary, cache, positions_B
 
     def __call__(self, number: int, qkv_BX: torch.Tensor) -> torch.Tensor:
-        from nemo_aligner.layers.kernels import decode_attention
+        from nemo_aligner.layers.kernels.decode_attention import row_attention
 
         options = self.weights.options(number)
-        return decode_attention.row_attention(
+        return row_attention(
             qkv_BX,
             self.cache.keys_LPGSD[number],
             self.cache.values_LPGSD[number],

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import torch
 
+from nemo_aligner.compat.torch.captured_collectives import before_shutdown
 from nemo_aligner.log import warn_once
 
 _all: weakref.WeakSet["StepGraphs"] = weakref.WeakSet()
@@ -14,6 +15,11 @@ _all: weakref.WeakSet["StepGraphs"] = weakref.WeakSet()
 def pools_in_use() -> set[tuple[int, int]]:
     """The ids of the memory pools held by captured graphs."""
     return {graphs._pool for graphs in _all if graphs._pool is not None}
+
+
+def _drop_all() -> None:
+    for graphs in _all:
+        graphs._graphs, graphs._pool, graphs._reads = {}, None, None
 
 
 class StepGraphs:
@@ -30,6 +36,7 @@ class StepGraphs:
         self._pool = None
         self._is_refused = False
         _all.add(self)
+        before_shutdown(_drop_all)
 
     def are_valid_for(self, reads: tuple) -> bool:
         """Whether the graphs captured `reads`; False after a failed capture, as memory may suffice now."""

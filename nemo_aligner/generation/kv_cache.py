@@ -11,6 +11,7 @@ import psutil
 import torch
 from megatron.core import parallel_state
 
+from nemo_aligner.device import gpu_memory
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.generation.cuda_graph import pools_in_use
 from nemo_aligner.tensors import to_device_async
@@ -85,7 +86,7 @@ def usable_memory(device: torch.device) -> int:
     """Bytes that KV caches may use now: most of what neither this process nor another one uses."""
     if device.type == "cpu":
         return int(psutil.virtual_memory().available * USABLE_SHARE)
-    free, _ = torch.cuda.mem_get_info(device)
+    free = min(torch.cuda.mem_get_info(device)[0], gpu_memory(device.index) - torch.cuda.memory_reserved(device))
     cached = cached_memory(torch.cuda.memory_snapshot(), device.index, pools_in_use())
     return int((free + cached) * USABLE_SHARE)
 

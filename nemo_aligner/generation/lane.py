@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from megatron.core import parallel_state
 
+from nemo_aligner.compat.torch import captured_collectives
 from nemo_aligner.generation.attention import (
     DecodeAttention,
     FusedDecodeAttention,
@@ -30,7 +31,6 @@ from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import KVCache, bytes_per_position, min_over_ranks, usable_memory
 from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, Snapshot
 from nemo_aligner.generation.schedule import MAX_PROMPTS_PER_PREFILL, Copy, Prefill, Schedule, SharedPrompt
-from nemo_aligner.layers import decode_ops
 from nemo_aligner.layers.forward import forward, vocabulary_logits
 from nemo_aligner.layers.weights import Weights, find_weights_of_chunks
 from nemo_aligner.log import log
@@ -88,7 +88,6 @@ class Lane:
         self._is_alone = is_alone = num_lanes == 1
         self._device = next(chunks[0].parameters()).device
         self._on_gpu = self._device.type == "cuda"
-        self._ops = _kernels() if self._on_gpu else decode_ops
         # How far the host runs ahead: steps per turn, and snapshots not yet read. On a CPU the host is the device.
         self._steps_a_turn, self._snapshots_behind = (2 if is_alone else 1, 1) if self._on_gpu else (1, 0)
         self._prefill_step, self._page_size = (PREFILL_STEP, PAGE_SIZE) if self._on_gpu else (1, None)
@@ -100,7 +99,9 @@ class Lane:
         self._hidden_RH: torch.Tensor | None = None
         self._sampled_R: torch.Tensor | None = None
         self._graphs: StepGraphs | None = None
+        # a first run compiles kernels, and tells those of experts where their parameters are
         self._warm_sizes: dict[tuple[int, Decoding], set[tuple[int, int]]] = {}
+        self._warm_parameters = ()
         self._last_made: tuple[tuple | None, int] = (None, 0)  # the request, and the number of pages that fit
         self.release()
 
@@ -108,12 +109,11 @@ class Lane:
         """Free the memory of the KV caches.
 
         The CUDA graphs are kept, with the logits and other buffers of a step: they are valid again if the caches get
-        the same memory again, as they do from one training step to the next while prompt lengths are similar. With
-        tensor parallelism they are dropped: NCCL cannot destroy a communicator before the graphs that captured its
-        collectives.
+        the same memory again, as they do from one training step to the next while prompt lengths are similar.
         """
-        if parallel_state.get_tensor_model_parallel_world_size() > 1:
+        if not captured_collectives.IS_TOLD_OF_SHUTDOWN and parallel_state.get_tensor_model_parallel_world_size() > 1:
             self._graphs = None
+        self._weights: list[Weights] = []  # gathered experts are copies
         self._cache: KVCache | None = None
         self._is_limited = False  # by memory
 
@@ -174,9 +174,11 @@ class Lane:
         between_stages = None if self._hidden_RH is None else self._hidden_RH.data_ptr()
         parameters = tuple(weights.pointers() for weights in self._weights)
         reads = (parameters, cache.pointers, size, between_stages, self._device_rows, self._rotary)
-        if self._graphs is None or not self._graphs.are_valid_for(reads):
-            warm = self._warm_sizes.setdefault((cache.capacity, decoding), set())  # kernels compiled
-            self._graphs = StepGraphs(self._step, reads, warm)
+        # the ranks of a replica capture their collectives together, or none does
+        if not min_over_ranks(int(parameters == self._warm_parameters)):
+            self._warm_sizes, self._warm_parameters = {}, parameters
+        if not min_over_ranks(int(self._graphs is not None and self._graphs.are_valid_for(reads))):
+            self._graphs = StepGraphs(self._step, reads, self._warm_sizes.setdefault((cache.capacity, decoding), set()))
 
     def _make_cache(self, num_slots: int, num_stored: int, longest: int, share: float) -> KVCache:
         """For rows in flight and prompts whose rows wait, of up to `longest` tokens; as before if that fits."""
@@ -186,7 +188,7 @@ class Lane:
         wanted = num_slots * pages_per_row + num_stored * -(-longest // page_size)
         if self._fits(num_slots, wanted, page_size, capacity):
             return self._cache
-        self.release()
+        self._cache = None
         request, (last_request, last_num_pages) = (num_slots, capacity, decoding), self._last_made
         is_again = request == last_request
         if not is_again:
@@ -348,7 +350,7 @@ class Lane:
         # numpy converts a list far faster than torch
         tokens = [token for tokens in prefill.tokens for token in tokens] + [0] * prefill.num_padding
         tokens_M = to_device_async(torch.from_numpy(np.array(tokens)), self._device)
-        return forward(weights, tokens_M, attention.position_M, attention, self._ops, hidden_MH)
+        return forward(weights, tokens_M, attention.position_M, attention, hidden_MH)
 
     def _step(self, num_rows: int, chunk: int) -> None:
         """One decode step for the first `num_rows` rows; all its inputs are on the device."""
@@ -359,7 +361,7 @@ class Lane:
         else:
             attention = DecodeAttention(weights, self._rotary, self._cache, positions_B, max_context)
         hidden_BH = None if self._is_alone else self._hidden_RH[:num_rows]
-        hidden_BH = forward(weights, tokens_B, positions_B, attention, self._ops, hidden_BH)
+        hidden_BH = forward(weights, tokens_B, positions_B, attention, hidden_BH)
         if weights.output is None:
             self._hidden_RH[:num_rows] = hidden_BH
             return
@@ -378,13 +380,6 @@ class Lane:
         if self._on_gpu:
             return self._cache.capacity
         return max(len(row.prompt) + len(row.generated) for row in self.in_flight)
-
-
-def _kernels():
-    """The GPU operations; Triton is imported only where there is a GPU."""
-    from nemo_aligner.layers.kernels import decode_ops as kernels
-
-    return kernels
 
 
 def _unless_out_of_memory(make: Callable):

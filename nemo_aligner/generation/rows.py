@@ -140,7 +140,8 @@ class DeviceRows:
             state[slot] = state[source]
 
     def clear_(self, slots: slice) -> None:
-        """Make `slots` idle: done, at position 0."""
+        """Make `slots` idle: done, at position 0, and with the same token, so that few experts are read for them."""
+        self.tokens_RT[slots, 0] = 0
         self.position_R[slots] = 0
         self.prompt_length_R[slots] = 1
         self.is_done_R[slots] = True

@@ -1,6 +1,6 @@
 """Attention of any queries to any keys, with the options of a layer.
 
-Legend: B rows, N heads, G key/value groups, S queries, T keys, D channels per head.
+Legend: B rows, N heads, G key/value groups of Q heads, S queries, T keys, D channels per head.
 """
 
 import functools
@@ -58,6 +58,25 @@ def _capped_attention(query_BNSD, key_BNTD, value_BNTD, is_seen, options: Attent
         scores_BNST = scores_BNST.masked_fill(~is_seen, -torch.inf)
     weights_BNST = scores_BNST.softmax(dim=-1, dtype=torch.promote_types(scores_BNST.dtype, torch.float32))
     return F.dropout(weights_BNST.to(value_BNTD.dtype), dropout) @ value_BNTD
+
+
+def decode_attention(
+    query_BGQD: torch.Tensor,
+    keys_BGTD: torch.Tensor,
+    values_BGTD: torch.Tensor,
+    is_seen_BT: torch.Tensor,
+    options: AttentionOptions,
+) -> torch.Tensor:
+    """Attention of one new token of each row to some positions of its own cache, [B, G * Q * D].
+
+    Two GEMMs, keys first: for so few queries faster on a CPU than torch's fused attention.
+    """
+    scale = query_BGQD.size(-1) ** -0.5 if options.scale is None else options.scale
+    scores_BGTQ = keys_BGTD @ (query_BGQD * scale).transpose(2, 3)
+    if options.softcap is not None:
+        scores_BGTQ = softcapped(scores_BGTQ, options.softcap)
+    scores_BGQT = scores_BGTQ.transpose(2, 3).masked_fill(~is_seen_BT[:, None, None, :], -torch.inf)
+    return (scores_BGQT.softmax(dim=-1) @ values_BGTD).flatten(1)
 
 
 def softcapped(x: torch.Tensor, cap: float) -> torch.Tensor:

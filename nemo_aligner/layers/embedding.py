@@ -12,6 +12,7 @@ import torch
 from megatron.core.tensor_parallel import VocabParallelEmbedding
 from torch.nn import functional as F
 
+from nemo_aligner.layers.dispatch import with_kernel
 from nemo_aligner.layers.weight_gradients import stand_in_gradient
 
 
@@ -39,14 +40,10 @@ class _Embedding(torch.autograd.Function):
         return None, stand_in_gradient(weight_VH)
 
 
+@with_kernel
 def add_rows_(sum_VH: torch.Tensor, ids_M: torch.Tensor, rows_MH: torch.Tensor) -> None:
     """`sum_VH[ids_M[m]] += rows_MH[m]` for every m, in an order that depends on the ids only; computed in float32.
 
     On a GPU torch's `index_add_` is nondeterministic, and `index_put_`, which is deterministic, synchronizes the host.
     """
-    if sum_VH.is_cuda:
-        from nemo_aligner.layers.kernels import embedding as embedding_kernels
-
-        embedding_kernels.add_rows_(sum_VH, ids_M, rows_MH.contiguous())
-    else:
-        sum_VH.index_add_(0, ids_M, rows_MH.to(sum_VH.dtype))
+    sum_VH.index_add_(0, ids_M, rows_MH.to(sum_VH.dtype))

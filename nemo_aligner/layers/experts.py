@@ -1,133 +1,154 @@
 """Mixtures of experts, for training and generation.
 
-Every tensor-parallel rank has a share of each expert, as of a dense MLP.
+Every tensor-parallel rank has a share of each expert, as of a dense MLP. With expert parallelism each replica trains
+some of the experts, and tokens travel to theirs.
 
 Legend: M tokens, H hidden size, E experts, K experts of a token, C = M * K choices, F width of an expert's MLP on this
-rank.
+rank; I inputs and O outputs of a matrix, R rank of its adapter.
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 import torch
+from megatron.core import parallel_state
 from megatron.core.tensor_parallel import (
+    all_to_all,
     copy_to_tensor_model_parallel_region,
     gather_from_sequence_parallel_region,
+    gather_from_tensor_model_parallel_region,
     reduce_from_tensor_model_parallel_region,
     reduce_scatter_to_sequence_parallel_region,
 )
-from megatron.core.transformer.moe.moe_layer import MoELayer
-from megatron.core.transformer.transformer_config import TransformerConfig
 from torch.nn import functional as F
 
-from nemo_aligner.layers.activation import Activation, activate, activation_of
+from nemo_aligner.layers.activation import Activation, activate
+from nemo_aligner.layers.dispatch import with_kernel
 
 
-class MixtureOfExperts(MoELayer):
-    """megatron-core's layer, with its parameters, that needs no GPU and no sequence parallelism."""
+@dataclass(frozen=True)
+class Linears:
+    """The same linear layer of all experts: the weight [O, I] of each, and its LoRA adapter, if they have any."""
 
-    def forward(self, hidden_SBH: torch.Tensor) -> tuple[torch.Tensor, None]:
-        """Of tokens [S, B, H], or [S/TP, B, H] with sequence parallelism."""
-        self._wait_for_parameters()
-        config = self.config
-        weights_MK, chosen_MK = route(hidden_SBH.flatten(0, 1), self.router.weight, config)
-        if config.sequence_parallel:
-            hidden_SBH, weights_MK = (
-                gather_from_sequence_parallel_region(x, tensor_parallel_output_grad=True)
-                for x in (hidden_SBH, weights_MK)
-            )
-            chosen_MK = gather_from_sequence_parallel_region(chosen_MK)
-        else:
-            hidden_SBH, weights_MK = map(copy_to_tensor_model_parallel_region, (hidden_SBH, weights_MK))
-        experts = [(mlp.linear_fc1.weight, mlp.linear_fc2.weight) for mlp in self.experts.local_experts]
-        mixed_MH = mix(hidden_SBH.flatten(0, 1), weights_MK, chosen_MK, experts, activation_of(config))
-        mixed_SBH = mixed_MH.view_as(hidden_SBH)
-        if config.sequence_parallel:
-            return reduce_scatter_to_sequence_parallel_region(mixed_SBH), None
-        return reduce_from_tensor_model_parallel_region(mixed_SBH), None
-
-    def _wait_for_parameters(self) -> None:
-        """Optimizers may still be gathering them.
-
-        Who needs them waits in hooks of their modules (megatron-core), or on accessing a parameter (Apex).
-        """
-        for module in self.modules():
-            for hook in module._forward_pre_hooks.values() if module is not self else ():
-                hook(module, ())
-            for parameter in module.parameters(recurse=False):
-                parameter.data_ptr()
+    weights: tuple[torch.Tensor, ...]
+    adapters: tuple[torch.nn.Module, ...] = ()
 
 
-def route(hidden_MH: torch.Tensor, router_EH: torch.Tensor, config: TransformerConfig) -> tuple[torch.Tensor, ...]:
-    """The weights and the numbers of each token's experts, both [M, K].
+@dataclass(frozen=True)
+class Experts:
+    """The router [E, H], and the experts that are on this rank.
 
-    Weights add up to one, or with `moe_router_pre_softmax` to the experts' share of the probability of all.
+    The weights of a token's `top_k` experts add up to one, or, if it `has_shares_of_all`, to their probability.
     """
-    scores_ME = F.linear(hidden_MH, router_EH).float()
-    if config.moe_router_pre_softmax:
-        weights_MK, chosen_MK = scores_ME.softmax(dim=-1).topk(config.moe_router_topk)
+
+    router: torch.Tensor
+    fc1: Linears
+    fc2: Linears
+    activation: Activation
+    top_k: int
+    has_shares_of_all: bool
+
+    @property
+    def are_split(self) -> bool:
+        """Whether other replicas have some of them."""
+        return len(self.fc1.weights) < len(self.router)
+
+    @property
+    def matrices(self) -> tuple[torch.Tensor, ...]:
+        return self.router, *self.fc1.weights, *self.fc2.weights
+
+    def with_matrices(self, router: torch.Tensor, *others: torch.Tensor) -> "Experts":
+        """Without adapters."""
+        half = len(others) // 2
+        return replace(self, router=router, fc1=Linears(others[:half]), fc2=Linears(others[half:]))
+
+
+def mixture(hidden_MH: torch.Tensor, experts: Experts, sequence_parallel: bool = False) -> torch.Tensor:
+    """The weighted outputs of each token's experts, [M, H], with autograd. Collective over the ranks that have some."""
+    weights_MK, chosen_MK = _route(hidden_MH, experts)
+    if sequence_parallel:
+        hidden_MH, weights_MK, chosen_MK = map(gather_from_sequence_parallel_region, (hidden_MH, weights_MK, chosen_MK))
+        return reduce_scatter_to_sequence_parallel_region(_mix(hidden_MH, weights_MK, chosen_MK, experts))
+    hidden_MH, weights_MK = map(copy_to_tensor_model_parallel_region, (hidden_MH, weights_MK))
+    return reduce_from_tensor_model_parallel_region(_mix(hidden_MH, weights_MK, chosen_MK, experts))
+
+
+@with_kernel
+def mixture_in_parts(hidden_MH: torch.Tensor, experts: Experts) -> torch.Tensor:
+    """This tensor-parallel rank's part of `mixture`, without autograd: [M, H], or from the kernels [K, M, H]."""
+    weights_MK, chosen_MK = _route(hidden_MH, experts)
+    return _mix(hidden_MH, weights_MK, chosen_MK, experts)
+
+
+def _route(hidden_MH: torch.Tensor, experts: Experts) -> tuple[torch.Tensor, torch.Tensor]:
+    """The weights and the numbers of each token's experts, both [M, K]."""
+    scores_ME = F.linear(hidden_MH, experts.router).float()
+    if experts.has_shares_of_all:
+        weights_MK, chosen_MK = scores_ME.softmax(dim=-1).topk(experts.top_k)
     else:
-        scores_MK, chosen_MK = scores_ME.topk(config.moe_router_topk)
+        scores_MK, chosen_MK = scores_ME.topk(experts.top_k)
         weights_MK = scores_MK.softmax(dim=-1)
     return weights_MK.to(hidden_MH.dtype), chosen_MK
 
 
-def mix(
-    hidden_MH: torch.Tensor,
-    weights_MK: torch.Tensor,
-    chosen_MK: torch.Tensor,
-    experts: Sequence[tuple[torch.Tensor, torch.Tensor]],
-    activation: Activation,
-) -> torch.Tensor:
-    """This rank's part of the experts' weighted outputs, [M, H].
-
-    While a CUDA graph is captured, all experts process all tokens: which ones they need not is known on the device.
-
-    Args:
-        experts: the matrices of each, [F, H] (or [2 F, H], if gated) and [H, F].
-    """
-
-    def output(x: torch.Tensor, fc1: torch.Tensor, fc2: torch.Tensor) -> torch.Tensor:
-        return F.linear(activate(F.linear(x, fc1), activation), fc2)
-
-    if _is_captured(hidden_MH):
-        shares_ME = weights_MK.new_zeros(len(hidden_MH), len(experts)).scatter_(1, chosen_MK, weights_MK)
-        mixed_MH = torch.zeros_like(hidden_MH)
-        for share_M, matrices in zip(shares_ME.unbind(1), experts, strict=True):
-            mixed_MH.addcmul_(output(hidden_MH, *matrices), share_M[:, None])
-        return mixed_MH
-    place_C = chosen_MK.flatten().argsort(stable=True)  # by experts
-    token_C = place_C // chosen_MK.size(1)
-    num_tokens = chosen_MK.flatten().bincount(minlength=len(experts)).tolist()
-    parts = hidden_MH[token_C].split(num_tokens)
-    # those without a token count too, as optimizers wait for a gradient of every parameter
-    used = [len(part) > 0 or torch.is_grad_enabled() for part in parts]
-    outputs = [output(part, *matrices) for part, matrices, is_used in zip(parts, experts, used, strict=True) if is_used]
-    output_CH = torch.cat(outputs)
+def _mix(hidden_MH: torch.Tensor, weights_MK: torch.Tensor, chosen_MK: torch.Tensor, experts: Experts) -> torch.Tensor:
+    order_C, counts_E = by_experts(chosen_MK.flatten(), len(experts.router))
+    outputs = _outputs_of_all_ranks if experts.are_split else _outputs
+    output_CH = outputs(hidden_MH[order_C // experts.top_k], counts_E, experts)
     # not added up in place: a GPU does that in any order, and rounds each time
-    output_MKH = torch.empty_like(output_CH).index_copy(0, place_C, output_CH).view(*chosen_MK.shape, -1)
-    return (output_MKH * weights_MK[:, :, None]).sum(dim=1)
+    return (_put_back(output_CH, order_C).unflatten(0, chosen_MK.shape) * weights_MK[:, :, None]).sum(dim=1)
 
 
-def _is_captured(x: torch.Tensor) -> bool:
-    return x.is_cuda and torch.cuda.is_current_stream_capturing()
+@with_kernel
+def by_experts(chosen_C: torch.Tensor, num_experts: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """The places of the choices in the order of their experts, int64 [C], and how many each has, int64 [E]."""
+    return chosen_C.argsort(stable=True), chosen_C.bincount(minlength=num_experts)
 
 
-# Settings that would change the result or the gradient here, and the values without effect.
-_UNSUPPORTED = {
-    "moe_aux_loss_coeff": 0, "moe_z_loss_coeff": None, "moe_input_jitter_eps": None,
-    "moe_expert_capacity_factor": None, "moe_grouped_gemm": False, "expert_model_parallel_size": 1,
-}  # fmt: skip
+def _put_back(x_CH: torch.Tensor, order_C: torch.Tensor) -> torch.Tensor:
+    return torch.empty_like(x_CH).index_copy_(0, order_C, x_CH)
 
 
-def check_experts(config: TransformerConfig) -> None:
-    """
-    Raises:
-        ValueError: naming the setting that these modules do not support.
-    """
-    for key, value in _UNSUPPORTED.items():
-        if getattr(config, key) not in (value, None):
-            raise ValueError(f"model.{key}={getattr(config, key)}: a mixture of experts supports only {value}")
-    if config.moe_router_load_balancing_type == "sinkhorn":
-        raise ValueError("model.moe_router_load_balancing_type=sinkhorn is not supported; use none")
-    if config.add_bias_linear and getattr(config, "mlp_bias", None) is not False:
-        raise ValueError("model.bias: experts with biases are not supported; set model.mlp_bias=False")
+def _outputs_of_all_ranks(x_CH: torch.Tensor, counts_E: torch.Tensor, experts: Experts) -> torch.Tensor:
+    """Expert parallelism: `_outputs` of rows that go to the ranks of their experts, and come back."""
+    group, num_here = parallel_state.get_expert_model_parallel_group(), len(experts.fc1.weights)
+    arriving_E = all_to_all(group, counts_E)  # from each rank, for each expert here
+    num_sent, num_received = (counts.view(-1, num_here).sum(1).tolist() for counts in (counts_E, arriving_E))
+    x_CH = all_to_all(group, x_CH, num_received, num_sent)
+    order_C, counts_E = by_experts(torch.repeat_interleave(arriving_E) % num_here, num_here)
+    return all_to_all(group, _put_back(_outputs(x_CH[order_C], counts_E, experts), order_C), num_sent, num_received)
+
+
+def _outputs(x_CH: torch.Tensor, counts_E: torch.Tensor, experts: Experts) -> torch.Tensor:
+    """Of rows in the order of their experts."""
+    activated_CF = activate(_linear(x_CH, counts_E, experts.fc1), experts.activation)
+    return _linear(activated_CF, counts_E, experts.fc2)
+
+
+def _linear(x_CI: torch.Tensor, counts_E: torch.Tensor, linears: Linears) -> torch.Tensor:
+    y_CO = grouped_product(x_CI, counts_E, linears.weights)
+    return y_CO + _of_adapters(x_CI, counts_E, linears.adapters) if linears.adapters else y_CO
+
+
+def _of_adapters(x_CI: torch.Tensor, counts_E: torch.Tensor, adapters: Sequence[torch.nn.Module]) -> torch.Tensor:
+    """This rank's part of what NeMo's `ParallelLinearAdapter`s compute, which would take a call for each expert."""
+    first, is_fc2 = adapters[0], adapters[0].input_is_parallel
+
+    def dropout(x: torch.Tensor, position: str) -> torch.Tensor:
+        return first.dropout(x) if first.dropout is not None and first.dropout_position == position else x
+
+    low_CR = grouped_product(dropout(x_CI, "pre"), counts_E, [each.linear_in.weight for each in adapters])
+    whole = reduce_from_tensor_model_parallel_region if is_fc2 else gather_from_tensor_model_parallel_region
+    low_CR = copy_to_tensor_model_parallel_region(whole(low_CR))
+    y_CO = grouped_product(low_CR, counts_E, [each.linear_out.weight for each in adapters])
+    if is_fc2:  # each rank has some of the outputs, and what the ranks have is added up
+        before = parallel_state.get_tensor_model_parallel_rank() * y_CO.size(1)
+        y_CO = F.pad(y_CO, (before, first.linear_out.output_size - before - y_CO.size(1)))
+    return dropout(y_CO, "post") * (first.alpha / first.dim)
+
+
+@with_kernel
+def grouped_product(x_CI: torch.Tensor, counts_E: torch.Tensor, matrices: Sequence[torch.Tensor]) -> torch.Tensor:
+    """The first `counts_E[0]` rows times the first matrix [O, I], and so on: [C, O], with autograd."""
+    # those without a row count too, as optimizers wait for a gradient of every parameter
+    return torch.cat(list(map(F.linear, x_CI.split(counts_E.tolist()), matrices)))

@@ -1,12 +1,15 @@
-"""The forward pass of a GPT model over tokens of any rows and positions, with pluggable attention.
+"""The forward pass of a GPT model over tokens of any rows and positions.
 
-Prefill of packed prompts and decode of one token per row differ in attention alone, which is passed as a function.
+Training on packs, prefill of prompts and decode of one token per row differ in attention, which is passed as a
+function. Generation calls `forward`; in training megatron-core's schedule calls each layer, and that `through_layer`.
 
 Legend: M tokens, H hidden size, X columns of QKV or context, F MLP size, V vocabulary; of X and F a tensor-parallel
-rank computes its share. Everything is in the parameters' dtype, as in training.
+rank computes its share. Everything is in the parameters' dtype.
 """
 
 from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
 
 import torch
 from megatron.core import parallel_state
@@ -17,50 +20,79 @@ from megatron.core.tensor_parallel import (
 from torch.nn import functional as F
 
 from nemo_aligner.compat.torch.cpu_linear import linear
-from nemo_aligner.layers import decode_ops
 from nemo_aligner.layers.activation import Activation
 from nemo_aligner.layers.attend import level, softcapped
 from nemo_aligner.layers.customize import scaled
-from nemo_aligner.layers.experts import mix, route
+from nemo_aligner.layers.experts import Experts, mixture, mixture_in_parts
 from nemo_aligner.layers.head_norm import normalize_heads
-from nemo_aligner.layers.norm import normalize
+from nemo_aligner.layers.ops import Gradient, activated, add_norm, with_gradient
+from nemo_aligner.layers.products import product, product_in_parts
 from nemo_aligner.layers.weights import Layer, Linear, NormWeights, Weights
+
+# The residual stream [M, H], and the output and the bias of the last branch, which the next `add_norm` adds to it.
+Residual = tuple[torch.Tensor, torch.Tensor | None, torch.Tensor | None]
+
+
+class Kept(NamedTuple):
+    """What a layer's backward pass needs of the forward pass; the last three only where they go into a norm."""
+
+    hidden_MH: torch.Tensor
+    context_MX: torch.Tensor
+    middle_MH: torch.Tensor
+    inner_MF: torch.Tensor | None
+    qkv_MX: torch.Tensor | None
+    of_attention_MH: torch.Tensor | None
+    of_mlp_MH: torch.Tensor | None
 
 
 def forward(
     weights: Weights,
     tokens_M: torch.Tensor,
     positions_M: torch.Tensor,
-    attend: Callable,
-    ops,
+    attend: Callable[[int, torch.Tensor], torch.Tensor],
     hidden_MH: torch.Tensor | None = None,
 ) -> torch.Tensor:
     """Hidden states [M, H]: after the final norm on the last pipeline stage, for the next stage on others.
 
     Args:
         tokens_M, positions_M: int64 [M].
-        attend: attend(layer number, qkv_MX) -> context [M, heads * channels of this rank]; qkv_MX is the output of the
-            layer's fused QKV projection, with normalized heads where the model has norms of these. It also writes keys
-            and values to a cache, where that is wanted.
-        ops: the module with `add_norm`, `activate` and the GEMMs for this device.
-        hidden_MH: the previous stage's output; unused on the first stage; may be overwritten.
+        attend: as for `through_layer`, with the layer's number first.
+        hidden_MH: the previous stage's output; unused on the first stage.
     """
-    if weights.embedding is not None:
-        hidden_MH = _embed(weights, tokens_M, positions_M)
-    delta_MH, bias_H = None, None
+    stream: Residual = (hidden_MH if weights.embedding is None else _embed(weights, tokens_M, positions_M), None, None)
     for number, layer in enumerate(weights.layers, start=weights.first_layer):
-        hidden_MH, normed_MH = _add_norm(hidden_MH, delta_MH, bias_H, layer.attention_norm, ops)
-        qkv_MX = _column_parallel(layer.qkv, normed_MH, ops)
-        context_MX = attend(number, _normalized_heads(weights, layer, qkv_MX))
-        delta_MH, bias_H = _row_parallel(layer.proj, context_MX, ops), layer.proj.bias
-        delta_MH, bias_H = _joining(weights, delta_MH, bias_H, layer.joining_norms[0])
-        hidden_MH, normed_MH = _add_norm(hidden_MH, delta_MH, bias_H, layer.mlp_norm, ops)
-        delta_MH, bias_H = _mlp(layer, normed_MH, weights.activation, ops)
-        delta_MH, bias_H = _joining(weights, delta_MH, bias_H, layer.joining_norms[1])
-    if weights.final_norm is None:
-        return decode_ops.add(hidden_MH, delta_MH, bias_H)
-    hidden_MH = ops.add_norm(hidden_MH, delta_MH, bias_H, weights.final_norm)[1]
-    return hidden_MH if weights.logit_scale is None else scaled(hidden_MH, weights.logit_scale)
+        stream = through_layer(layer, stream, partial(attend, number))[0]
+    hidden_MH = add_norm(*stream, weights.final_norm)[1]
+    return scaled(hidden_MH, weights.logit_scale) if weights.final_norm and weights.logit_scale else hidden_MH
+
+
+def through_layer(
+    layer: Layer, stream: Residual, attend: Callable[[torch.Tensor], torch.Tensor], trains: bool = False
+) -> tuple[Residual, Kept, Gradient | None]:
+    """The residual stream behind a layer; and if it `trains`, what to keep, and the backward pass of its experts.
+
+    Args:
+        attend: from the QKV projection [M, X], before RoPE, which it may overwrite, to the context [M, X].
+    """
+    hidden_MH, normed_MH = add_norm(*stream, layer.attention_norm)
+    qkv_MX = _column_parallel(layer.qkv, normed_MH)
+    context_MX = attend(_normalized_heads(layer, qkv_MX))
+    output = _row_parallel(layer.proj, context_MX)
+    stream, of_attention_MH = _join(hidden_MH, *output, layer.joining_norms[0], layer.residual_scale)
+
+    middle_MH, normed_MH = add_norm(*stream, layer.mlp_norm)
+    inner_MF = of_experts = None
+    if layer.experts is not None:
+        mixed_MH, of_experts = _mixture(layer.experts, normed_MH, trains)
+        output = mixed_MH, None
+    elif trains:
+        inner_MF = _column_parallel(layer.fc1, normed_MH)
+        output = _row_parallel(layer.fc2, activated(inner_MF, layer.activation))
+    else:
+        output = _row_parallel(layer.fc2, _column_parallel(layer.fc1, normed_MH, layer.activation))
+    stream, of_mlp_MH = _join(middle_MH, *output, layer.joining_norms[1], layer.residual_scale)
+    kept = Kept(hidden_MH, context_MX, middle_MH, inner_MF, layer.query_norm and qkv_MX, of_attention_MH, of_mlp_MH)
+    return stream, kept, of_experts
 
 
 def vocabulary_logits(weights: Weights, hidden_MH: torch.Tensor) -> torch.Tensor:
@@ -85,65 +117,55 @@ def _embed(weights: Weights, tokens_M: torch.Tensor, positions_M: torch.Tensor) 
     return hidden_MH
 
 
-def _add_norm(
-    hidden_MH: torch.Tensor, delta_MH: torch.Tensor | None, bias_H: torch.Tensor | None, norm: NormWeights | None, ops
-) -> tuple[torch.Tensor, torch.Tensor]:
-    if norm is not None:
-        return ops.add_norm(hidden_MH, delta_MH, bias_H, norm)
-    hidden_MH = hidden_MH if delta_MH is None else decode_ops.add(hidden_MH, delta_MH, bias_H)
-    return hidden_MH, hidden_MH
-
-
-def _joining(
-    weights: Weights, delta_MH: torch.Tensor, bias_H: torch.Tensor | None, norm: NormWeights | None
-) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """What a branch adds to the residual stream, and a bias that is still to be added."""
-    if norm is None and weights.residual_scale is None:
-        return delta_MH, bias_H
-    if delta_MH.dim() == 3:  # partial sums
-        delta_MH = delta_MH.sum(0)
-    delta_MH = (delta_MH if bias_H is None else delta_MH + bias_H).to(weights.dtype)
-    delta_MH = delta_MH if norm is None else normalize(delta_MH, norm.weight, norm.bias, norm)
-    return delta_MH if weights.residual_scale is None else delta_MH * weights.residual_scale, None
-
-
-def _normalized_heads(weights: Weights, layer: Layer, qkv_MX: torch.Tensor) -> torch.Tensor:
+def _normalized_heads(layer: Layer, qkv_MX: torch.Tensor) -> torch.Tensor:
     """The projection with whatever a model does to queries and keys before RoPE."""
-    if layer.query_norm is None and layer.attention.level is None:
-        return qkv_MX
-    qkv_MGXD = qkv_MX.view(len(qkv_MX), weights.num_groups, -1, weights.head_dim)
+    qkv_MGXD = qkv_MX.view(-1, *layer.heads)
     if layer.query_norm is not None:
         qkv_MGXD = normalize_heads(qkv_MGXD, layer.query_norm, layer.key_norm)
     if layer.attention.level is not None:
-        qkv_MGXD = torch.cat([level(qkv_MGXD[:, :, :-2], layer.attention), qkv_MGXD[:, :, -2:]], dim=2)
+        qkv_MGXD[:, :, :-2] = level(qkv_MGXD[:, :, :-2], layer.attention)
     return qkv_MGXD.flatten(1)
 
 
-def _column_parallel(layer: Linear, x_MI: torch.Tensor, ops) -> torch.Tensor:
-    return _add_adapter(layer, x_MI, ops.biased_product(x_MI, layer.weight, layer.bias))
-
-
-def _mlp(layer: Layer, x_MH: torch.Tensor, activation: Activation, ops) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """The output, and a bias that is still to be added."""
-    if layer.experts is None:
-        return _row_parallel(layer.fc2, _activated(layer.fc1, x_MH, activation, ops), ops), layer.fc2.bias
-    weights_MK, chosen_MK = route(x_MH, layer.experts.router, layer.experts.config)
-    mixed_MH = mix(x_MH, weights_MK, chosen_MK, layer.experts.experts, activation)
-    return reduce_from_tensor_model_parallel_region(mixed_MH), None
-
-
-def _activated(layer: Linear, x_MI: torch.Tensor, activation: Activation, ops) -> torch.Tensor:
+def _column_parallel(layer: Linear, x_MH: torch.Tensor, activation: Activation | None = None) -> torch.Tensor:
     if layer.adapter is None:
-        return ops.activated_product(x_MI, layer.weight, layer.bias, activation)
-    return ops.activate(_column_parallel(layer, x_MI, ops), activation)
+        return product(x_MH, layer.weight, layer.bias, activation)
+    y_MX = product(x_MH, layer.weight, layer.bias, None) + layer.adapter(x_MH[None])[0]
+    return y_MX if activation is None else activated(y_MX, activation)
 
 
-def _row_parallel(layer: Linear, x_MI: torch.Tensor, ops) -> torch.Tensor:
-    """Without the bias, which is added once, after the all-reduce."""
+def _row_parallel(layer: Linear, x_MX: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """The output, or its partial sums, and the bias, which is added once, after the all-reduce."""
     if layer.adapter is None and parallel_state.get_tensor_model_parallel_world_size() == 1:
-        return ops.product(x_MI, layer.weight)
-    return _add_adapter(layer, x_MI, reduce_from_tensor_model_parallel_region(linear(x_MI, layer.weight)))
+        return product_in_parts(x_MX, layer.weight), layer.bias
+    y_MH = reduce_from_tensor_model_parallel_region(linear(x_MX, layer.weight))
+    return y_MH if layer.adapter is None else y_MH + layer.adapter(x_MX[None])[0], layer.bias
 
 
-def _add_adapter(layer: Linear, x_MI: torch.Tensor, y_MO: torch.Tensor) -> torch.Tensor:
-    return y_MO if layer.adapter is None else y_MO + layer.adapter(x_MI[None])[0]
+def _mixture(experts: Experts, x_MH: torch.Tensor, trains: bool) -> tuple[torch.Tensor, Gradient | None]:
+    if trains:
+        return with_gradient(lambda x, *matrices: mixture(x, experts.with_matrices(*matrices)), x_MH, *experts.matrices)
+    mixed_MH = mixture_in_parts(x_MH, experts)
+    if parallel_state.get_tensor_model_parallel_world_size() > 1:
+        mixed_MH = reduce_from_tensor_model_parallel_region(_whole(mixed_MH))
+    return mixed_MH, None
+
+
+def _join(
+    hidden_MH: torch.Tensor,
+    output_MH: torch.Tensor,
+    bias_H: torch.Tensor | None,
+    norm: NormWeights | None,
+    scale: float | None,
+) -> tuple[Residual, torch.Tensor | None]:
+    """The stream with a branch's output, normalized and scaled where a model does so; and what went into the norm."""
+    if norm is None and scale is None:
+        return (hidden_MH, output_MH, bias_H), None
+    output_MH = (_whole(output_MH) if bias_H is None else _whole(output_MH) + bias_H).to(hidden_MH.dtype)
+    _, delta_MH = add_norm(output_MH, None, None, norm)
+    return (hidden_MH, delta_MH if scale is None else delta_MH * scale, None), norm and output_MH
+
+
+def _whole(x_MH: torch.Tensor) -> torch.Tensor:
+    """Of partial sums, if it is in such."""
+    return x_MH.sum(0) if x_MH.dim() == 3 else x_MH

@@ -11,10 +11,12 @@ import functools
 import torch
 
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm, normalize_all_heads
+from nemo_aligner.layers.dispatch import with_kernel
 from nemo_aligner.layers.norm import normalize
-from nemo_aligner.layers.ops import put_sums_, with_gradients
+from nemo_aligner.layers.ops import put_sums_, with_gradient
 
 
+@with_kernel
 def normalize_heads(qkv_TGXD: torch.Tensor, query_norm, key_norm) -> torch.Tensor:
     """The projection [T, G, X, D] with normalized queries and keys, in new memory.
 
@@ -22,15 +24,12 @@ def normalize_heads(qkv_TGXD: torch.Tensor, query_norm, key_norm) -> torch.Tenso
         qkv_TGXD: contiguous.
         query_norm, key_norm: an `AllHeadsNorm` each, or a `Norm`, or an object with the attributes of a `Norm`.
     """
-    if _has_kernel(qkv_TGXD, query_norm):
-        from nemo_aligner.layers.kernels import head_norm as head_norm_kernels
-
-        return head_norm_kernels.normalize_heads(qkv_TGXD, query_norm, key_norm)
     parts = _parts(qkv_TGXD, query_norm, key_norm)
     normed = (_normalize(part, norm.weight, norm.bias, norm) for part, norm in parts)
     return torch.cat([*normed, qkv_TGXD[:, :, -1:]], dim=2)
 
 
+@with_kernel
 def heads_gradient(
     qkv_TGXD: torch.Tensor, grad_TGXD: torch.Tensor, query_norm, key_norm, *of_norms_ZC: torch.Tensor | None
 ) -> torch.Tensor:
@@ -40,19 +39,12 @@ def heads_gradient(
         grad_TGXD: the gradient of its result, contiguous. May be overwritten.
         of_norms_ZC: outputs, sums for scale and shift of the query norm, then of the key norm, for `ops.ColumnSums`.
     """
-    if _has_kernel(qkv_TGXD, query_norm):
-        from nemo_aligner.layers.kernels import head_norm as head_norm_kernels
-
-        of_query_scale_ZD, _, of_key_scale_ZD, _ = of_norms_ZC
-        return head_norm_kernels.heads_gradient(
-            qkv_TGXD, grad_TGXD, query_norm, key_norm, of_query_scale_ZD, of_key_scale_ZD
-        )
     outputs = (of_norms_ZC[:2], of_norms_ZC[2:])
     grads = (grad_TGXD[:, :, :-2], grad_TGXD[:, :, -2:-1])
     parts = _parts(qkv_TGXD, query_norm, key_norm)
     for (part, norm), grad, of_norm_ZC in zip(parts, grads, outputs, strict=True):
-        function = functools.partial(_normalize, norm=norm)
-        _, (of_part, *of_parameters) = with_gradients(function, grad, part, norm.weight, norm.bias)
+        _, gradient = with_gradient(functools.partial(_normalize, norm=norm), part, norm.weight, norm.bias)
+        of_part, *of_parameters = gradient(grad)
         grad.copy_(of_part)
         for sums_ZC, of_parameter_C in zip(of_norm_ZC, of_parameters, strict=True):
             put_sums_(sums_ZC, of_parameter_C)
@@ -67,7 +59,3 @@ def _normalize(heads_TGXD: torch.Tensor, weight: torch.Tensor, bias: torch.Tenso
 
 def _parts(qkv_TGXD: torch.Tensor, query_norm, key_norm):
     return (qkv_TGXD[:, :, :-2], query_norm), (qkv_TGXD[:, :, -2:-1], key_norm)
-
-
-def _has_kernel(qkv_TGXD: torch.Tensor, norm) -> bool:
-    return qkv_TGXD.is_cuda and not isinstance(norm, AllHeadsNorm) and norm.is_rms and not norm.zero_centered

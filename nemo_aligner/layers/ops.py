@@ -1,7 +1,4 @@
-"""The operations of a layer over a pack other than GEMMs and attention, forward and backward, without autograd.
-
-On a GPU each is one kernel of `kernels.ops`, which reads and writes every matrix once; elsewhere, and for activations
-without a kernel, torch's own functions are used.
+"""The operations of a layer other than matrix products and attention, forward and backward, without autograd.
 
 The gradients of biases and norm parameters are column sums of matrices [T, C] that pass through here. The function that
 processes such a matrix writes partial sums [Z, C] to the buffer provided by `ColumnSums`, which adds up all of a
@@ -16,8 +13,13 @@ from collections.abc import Callable, Sequence
 import torch
 
 from nemo_aligner.layers.activation import Activation, activate
+from nemo_aligner.layers.dispatch import with_kernel
 from nemo_aligner.layers.norm import normalize
 from nemo_aligner.layers.weight_gradients import stand_in_gradient
+from nemo_aligner.layers.weights import NormWeights
+
+# From the gradient of an operation's result to those of its inputs; it can be called once.
+Gradient = Callable[[torch.Tensor], Sequence[torch.Tensor]]
 
 
 class ColumnSums:
@@ -47,21 +49,19 @@ class ColumnSums:
         trained = [vector for vector in self._vectors if vector is not None]
         # NeMo's half-precision optimizer has no gradient buffer for float32 parameters
         if not (fuse and all(hasattr(vector, "main_grad") for vector in trained)):
-            return self._of_trained(self._added_up(self._dtype).split(self._widths))
+            return self._of_trained(add_up(self._parts_ZC, self._dtype).split(self._widths))
         if trained:
-            sums = self._of_trained(self._added_up(self._parts_ZC.dtype).split(self._widths))
+            sums = self._of_trained(add_up(self._parts_ZC, self._parts_ZC.dtype).split(self._widths))
             torch._foreach_add_([vector.main_grad for vector in trained], [x for x in sums if x is not None])
         return [vector if vector is None else stand_in_gradient(vector) for vector in self._vectors]
 
-    def _added_up(self, dtype: torch.dtype) -> torch.Tensor:
-        if not self._parts_ZC.is_cuda:
-            return self._parts_ZC.sum(0).to(dtype)
-        from nemo_aligner.layers.kernels import ops as layer_kernels
-
-        return layer_kernels.add_up(self._parts_ZC, dtype)
-
     def _of_trained(self, of_vectors: Sequence[torch.Tensor]) -> list[torch.Tensor | None]:
         return [None if vector is None else x for vector, x in zip(self._vectors, of_vectors, strict=True)]
+
+
+@with_kernel
+def add_up(parts_ZC: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    return parts_ZC.sum(0).to(dtype)
 
 
 @functools.cache
@@ -86,29 +86,23 @@ def put_sums_(part_ZC: torch.Tensor | None, sums_C: torch.Tensor | None) -> None
         part_ZC[1:] = 0
 
 
-def norm_and_residual(
-    norm: torch.nn.Module, x_TH: torch.Tensor, bias_H: torch.Tensor | None
+@with_kernel
+def add_norm(
+    hidden_TH: torch.Tensor, delta_TH: torch.Tensor | None, bias_H: torch.Tensor | None, norm: NormWeights | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """The input of a residual branch, and the residual itself.
+    """The residual stream with `delta_TH` and its bias added, and its norm, or itself without one; both [T, H].
 
-    Args:
-        norm: a `Norm`.
-        bias_H: bias of the branch's last linear layer.
-
-    Returns:
-        `norm(x_TH)`, and `x_TH + bias_H` in new memory, to which the GEMM of that layer can be added in place.
+    The kernel also takes the partial sums [Z, T, H] of `delta_TH` that other kernels leave.
     """
-    if x_TH.is_cuda:
-        from nemo_aligner.layers.kernels import ops as layer_kernels
-
-        return layer_kernels.norm_and_residual(norm, x_TH, bias_H)
-    normed_TH = normalize(x_TH, norm.weight, norm.bias, norm)
-    return normed_TH, x_TH.clone() if bias_H is None else x_TH + bias_H
+    if delta_TH is not None:
+        hidden_TH = hidden_TH + (delta_TH if bias_H is None else delta_TH + bias_H)
+    return hidden_TH, hidden_TH if norm is None else normalize(hidden_TH, norm.weight, norm.bias, norm)
 
 
+@with_kernel
 def norm_gradient(
-    norm: torch.nn.Module,
     x_TH: torch.Tensor,
+    norm: NormWeights,
     grad_TH: torch.Tensor,
     residual_grad_TH: torch.Tensor | None,
     of_scale_ZH: torch.Tensor | None,
@@ -128,15 +122,8 @@ def norm_gradient(
     Returns:
         The recomputed output of the norm, and the gradient of `x_TH`.
     """
-    if x_TH.is_cuda:
-        from nemo_aligner.layers.kernels import ops as layer_kernels
-
-        return layer_kernels.norm_gradient(
-            norm, x_TH, grad_TH, residual_grad_TH, of_scale_ZH, of_shift_ZH, of_residual_ZH, of_input_ZH
-        )
-    normed_TH, (grad_x_TH, scale_grad_H, shift_grad_H) = with_gradients(
-        functools.partial(normalize, norm=norm), grad_TH, x_TH, norm.weight, norm.bias
-    )
+    normed_TH, gradient = with_gradient(functools.partial(normalize, norm=norm), x_TH, norm.weight, norm.bias)
+    grad_x_TH, scale_grad_H, shift_grad_H = gradient(grad_TH)
     if residual_grad_TH is not None:
         grad_x_TH += residual_grad_TH
     put_sums_(of_scale_ZH, scale_grad_H)
@@ -146,6 +133,13 @@ def norm_gradient(
     return normed_TH, grad_x_TH
 
 
+@with_kernel
+def activated(inner_TE: torch.Tensor, activation: Activation) -> torch.Tensor:
+    """`activate` where autograd is not needed, [T, F]."""
+    return activate(inner_TE, activation)
+
+
+@with_kernel
 def activation_gradient(
     inner_TE: torch.Tensor, grad_TF: torch.Tensor, activation: Activation, of_inner_ZE: torch.Tensor | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
@@ -158,21 +152,20 @@ def activation_gradient(
     Returns:
         The recomputed activated values [T, F], and the gradient of `inner_TE`.
     """
-    if inner_TE.is_cuda and activation.name is not None:
-        from nemo_aligner.layers.kernels import ops as layer_kernels
-
-        return layer_kernels.activation_gradient(inner_TE, grad_TF, activation, of_inner_ZE)
-    activated_TF, (grad_TE,) = with_gradients(functools.partial(activate, activation=activation), grad_TF, inner_TE)
+    activated_TF, gradient = with_gradient(functools.partial(activate, activation=activation), inner_TE)
+    (grad_TE,) = gradient(grad_TF)
     put_column_sums_(of_inner_ZE, grad_TE)
     return activated_TF, grad_TE
 
 
-def with_gradients(
-    function: Callable[..., torch.Tensor], grad: torch.Tensor, *inputs: torch.Tensor | None
-) -> tuple[torch.Tensor, list[torch.Tensor | None]]:
-    """`function(*inputs)`, and the inputs' gradients, given the gradient `grad` of the result."""
+def with_gradient(function: Callable[..., torch.Tensor], *inputs: torch.Tensor | None) -> tuple[torch.Tensor, Gradient]:
+    """`function(*inputs)`, and its backward pass by autograd, apart from any graph around it."""
     with torch.enable_grad():
-        inputs = [x if x is None else x.detach().requires_grad_() for x in inputs]
-        y = function(*inputs)
-    found = iter(torch.autograd.grad(y, [x for x in inputs if x is not None], grad))
-    return y.detach(), [x if x is None else next(found) for x in inputs]
+        leaves = [x if x is None else x.detach().requires_grad_() for x in inputs]
+        y = function(*leaves)
+
+    def gradient(grad: torch.Tensor) -> list[torch.Tensor | None]:
+        found = iter(torch.autograd.grad(y, [x for x in leaves if x is not None], grad))
+        return [x if x is None else next(found) for x in leaves]
+
+    return y.detach(), gradient

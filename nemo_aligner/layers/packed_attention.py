@@ -3,7 +3,6 @@
 Legend: T tokens of the pack, Q sequences, L tokens of one sequence, N heads, G key/value groups, D channels per head.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -13,6 +12,7 @@ from nemo_aligner.compat.torch import varlen_attention
 from nemo_aligner.layers.attend import attend
 from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
 from nemo_aligner.layers.masks import blocked_by_window
+from nemo_aligner.layers.ops import Gradient, with_gradient
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ def packed_attention_and_gradient(
     value_TGD: torch.Tensor,
     sequences: PackedSequences,
     options: AttentionOptions = ALL_BEFORE,
-) -> tuple[torch.Tensor, Callable[[torch.Tensor], tuple[torch.Tensor, ...]]]:
+) -> tuple[torch.Tensor, Gradient]:
     """Attention without dropout, for use in a custom autograd function.
 
     Returns:
@@ -86,10 +86,7 @@ def packed_attention_and_gradient(
         # avoids a nested autograd call in the backward pass: 7 % of a layer's host time, by cProfile
         cu_seqlens, longest = sequences.cu_seqlens, max(sequences.lengths)
         return varlen_attention.causal_and_gradient(query_TND, key_TGD, value_TGD, cu_seqlens, longest, options)
-    with torch.enable_grad():
-        qkv = [x.detach().requires_grad_() for x in (query_TND, key_TGD, value_TGD)]
-        context_TND = packed_attention(*qkv, sequences, options=options)
-    return context_TND.detach(), lambda grad_TND: torch.autograd.grad(context_TND, qkv, grad_TND)
+    return with_gradient(lambda *qkv: packed_attention(*qkv, sequences, options=options), query_TND, key_TGD, value_TGD)
 
 
 def _sequences(x_TND: torch.Tensor, lengths: list[int]) -> tuple[torch.Tensor, ...]:

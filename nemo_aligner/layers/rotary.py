@@ -8,6 +8,7 @@ sums.
 import torch
 
 from nemo_aligner.layers.config import AttentionOptions
+from nemo_aligner.layers.dispatch import with_kernel
 from nemo_aligner.layers.ops import put_column_sums_
 
 
@@ -23,6 +24,7 @@ def angles_of_layer(table: torch.Tensor, options: AttentionOptions, num_channels
     return table.unflatten(-1, (2, -1, num_channels // 2))[..., options.angles, :].flatten(-2)
 
 
+@with_kernel
 def apply_rotary_(qkv_TGXD: torch.Tensor, angles_TA: torch.Tensor) -> None:
     """Apply RoPE to the queries and the key of every group in place.
 
@@ -32,14 +34,10 @@ def apply_rotary_(qkv_TGXD: torch.Tensor, angles_TA: torch.Tensor) -> None:
         qkv_TGXD: contiguous.
         angles_TA: float32, both halves equal.
     """
-    if qkv_TGXD.is_cuda:
-        from nemo_aligner.layers.kernels import rotary as rotary_kernels
-
-        rotary_kernels.apply_rotary_(qkv_TGXD, angles_TA)
-    else:
-        turn_(qkv_TGXD, angles_TA.cos(), angles_TA.sin())
+    turn_(qkv_TGXD, angles_TA.cos(), angles_TA.sin())
 
 
+@with_kernel
 def qkv_gradient(
     query_TND: torch.Tensor,
     key_TGD: torch.Tensor,
@@ -51,10 +49,6 @@ def qkv_gradient(
 
     `of_bias_ZP` receives its sums over tokens, for `ops.ColumnSums`.
     """
-    if query_TND.is_cuda and angles_TA is not None:
-        from nemo_aligner.layers.kernels import rotary as rotary_kernels
-
-        return rotary_kernels.qkv_gradient(query_TND, key_TGD, value_TGD, angles_TA, of_bias_ZP)
     query_TGQD = query_TND.unflatten(1, (key_TGD.size(1), -1))
     grad_TGXD = torch.cat([query_TGQD, key_TGD.unsqueeze(2), value_TGD.unsqueeze(2)], dim=2)
     if angles_TA is not None:

@@ -30,9 +30,9 @@ from megatron.core.utils import make_viewless_tensor
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
 from nemo_aligner.layers.attend import attend, level
 from nemo_aligner.layers.config import attention_options, num_rotated_channels
-from nemo_aligner.layers.experts import MixtureOfExperts, check_experts
 from nemo_aligner.layers.fused_layer import fused_layer
 from nemo_aligner.layers.masks import blocked_by_window
+from nemo_aligner.layers.mixture_layer import MixtureOfExperts, check_experts
 from nemo_aligner.layers.norm import Norm
 from nemo_aligner.layers.packed_attention import packed_attention
 from nemo_aligner.layers.rotary import angles_of_layer
@@ -163,6 +163,8 @@ def can_fuse(layer: Layer, dtype: torch.dtype) -> bool:
         layer.input_layernorm, layer.pre_mlp_layernorm, attention.q_layernorm, attention.k_layernorm,
         layer.post_attention_norm, layer.post_mlp_norm,
     )  # fmt: skip
+    # all experts are alike
+    dense = mlp.experts.local_experts[0] if _is_untouched(mlp, MixtureOfExperts) else mlp
     return (
         not (config.sequence_parallel and parallel_state.get_tensor_model_parallel_world_size() > 1)
         and not (layer.training and (config.hidden_dropout or config.attention_dropout))
@@ -170,11 +172,11 @@ def can_fuse(layer: Layer, dtype: torch.dtype) -> bool:
         and dtype == attention.linear_qkv.weight.dtype
         and not torch.is_autocast_enabled(attention.linear_qkv.weight.device.type)
         and _is_untouched(attention, SelfAttention)
-        and _is_untouched(mlp, MLP)
+        and _is_untouched(dense, MLP)
         and _is_untouched(attention.core_attention, ScaledDotProductAttention)
         and all(_is_untouched(norm, Norm, AllHeadsNorm, IdentityOp) for norm in norms if norm is not None)
-        and all(_is_untouched(linear, ColumnParallelLinear) for linear in (attention.linear_qkv, mlp.linear_fc1))
-        and all(_is_untouched(linear, RowParallelLinear) for linear in (attention.linear_proj, mlp.linear_fc2))
+        and all(_is_untouched(linear, ColumnParallelLinear) for linear in (attention.linear_qkv, dense.linear_fc1))
+        and all(_is_untouched(linear, RowParallelLinear) for linear in (attention.linear_proj, dense.linear_fc2))
     )
 
 

@@ -1,7 +1,7 @@
 """Log-probabilities of given tokens from hidden states, materializing logits for one vocabulary piece at a time.
 
 A piece is a part of this rank's vocabulary shard; the arithmetic is that of `logprobs`, applied a level deeper. On a
-GPU each piece takes one kernel of `logprob_kernels`, forward and backward.
+GPU each piece takes one kernel, forward and backward.
 The split is over the vocabulary, not over positions, because the weight gradient of a piece is then one matmul, written
 to (or accumulated in) its rows; a split over positions would accumulate into the whole weight's gradient repeatedly.
 
@@ -17,6 +17,7 @@ from nemo_aligner.compat.torch.cpu_linear import linear, matmul
 from nemo_aligner.compat.torch.float32_accumulation import add_product_
 from nemo_aligner.layers import logprobs
 from nemo_aligner.layers.attend import softcapped
+from nemo_aligner.layers.dispatch import with_kernel
 from nemo_aligner.layers.weight_gradients import add_to_main_grad, stand_in_gradient
 
 
@@ -89,6 +90,7 @@ class TargetLogprobs(torch.autograd.Function):
         return grad_hidden_RH, grad_weight_VH, None, None, None, None, None
 
 
+@with_kernel
 def add_piece_(
     maxima_R: torch.Tensor,
     exp_sums_R: torch.Tensor,
@@ -106,11 +108,6 @@ def add_piece_(
         targets_R: int64, the target's index relative to this shard; it may lie in another one.
         first: index in this shard of the piece's first entry.
     """
-    if logits_RC.is_cuda:
-        from nemo_aligner.layers.kernels import logprobs as logprob_kernels
-
-        logprob_kernels.add_piece_(maxima_R, exp_sums_R, target_logits_R, logits_RC, targets_R, first)
-        return
     before_R = maxima_R.clone()
     torch.maximum(maxima_R, logits_RC.amax(dim=1).to(maxima_R.dtype), out=maxima_R)
     exp_sums_R *= (before_R - maxima_R).exp()
@@ -119,6 +116,7 @@ def add_piece_(
     target_logits_R += logprobs.shard_target_logits(logits_RC[None], place_R[None], zeros_R[None])[0]
 
 
+@with_kernel
 def piece_gradient(
     logits_RC: torch.Tensor,
     targets_R: torch.Tensor,
@@ -134,10 +132,6 @@ def piece_gradient(
         maxima_R, exp_sums_R: over the whole vocabulary.
         grad_R: gradient of the log-probabilities, contiguous.
     """
-    if logits_RC.is_cuda:
-        from nemo_aligner.layers.kernels import logprobs as logprob_kernels
-
-        return logprob_kernels.piece_gradient(logits_RC, targets_R, first, maxima_R, exp_sums_R, grad_R)
     per_position = (targets_R - first, maxima_R, exp_sums_R, grad_R)
     return logprobs.shard_gradient(logits_RC[None], *(tensor[None] for tensor in per_position))[0]
 

@@ -4,8 +4,7 @@ Nothing is copied: generation reads the tensors that training writes. Our own la
 Transformer Engine's keeps its parameters in the linear layer after it; both are mapped to the same records.
 """
 
-import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -15,14 +14,15 @@ from megatron.core.models.gpt import GPTModel
 from megatron.core.transformer.attention import SelfAttention
 from megatron.core.transformer.identity_op import IdentityOp
 from megatron.core.transformer.mlp import MLP
-from megatron.core.transformer.transformer_config import TransformerConfig
 
 from nemo_aligner.layers.activation import Activation, activation_of
+from nemo_aligner.layers.adapters import LINEARS, adapter_of
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
 from nemo_aligner.layers.config import AttentionOptions, attention_options, num_rotated_channels
-from nemo_aligner.layers.experts import MixtureOfExperts
+from nemo_aligner.layers.experts import Experts
+from nemo_aligner.layers.mixture_layer import MixtureOfExperts
 
-_SCALES = ("embedding_scale", "residual_scale", "logit_scale", "logit_softcap")
+_SCALES = ("embedding_scale", "logit_scale", "logit_softcap")
 
 
 @dataclass(frozen=True)
@@ -46,23 +46,18 @@ class Linear:
 
 
 @dataclass(frozen=True)
-class Experts:
-    """A mixture of experts: `experts` has the two matrices of each. `config` says how tokens are routed to them."""
-
-    router: torch.Tensor
-    experts: tuple[tuple[torch.Tensor, torch.Tensor], ...]
-    config: TransformerConfig
-
-
-@dataclass(frozen=True)
 class Layer:
     """Norms that a model does not have are None.
 
     `query_norm` and `key_norm` are of single heads, or of all of them together. `joining_norms` are those of the
     outputs of attention and MLP, before they join the residual stream. The MLP is `fc1` and `fc2`, or `experts`.
+    `heads` is the shape of a token's QKV projection: groups; queries, key and value of each; channels.
     """
 
     attention: AttentionOptions
+    heads: tuple[int, int, int]
+    activation: Activation
+    residual_scale: float | None
     attention_norm: NormWeights | None
     qkv: Linear
     query_norm: NormWeights | AllHeadsNorm | None
@@ -73,6 +68,26 @@ class Layer:
     fc2: Linear | None
     experts: Experts | None
     joining_norms: tuple[NormWeights | None, NormWeights | None]
+
+    @property
+    def linears(self) -> tuple[Linear | None, ...]:
+        return self.qkv, self.proj, self.fc1, self.fc2
+
+    @property
+    def matrices(self) -> list[torch.Tensor]:
+        return [*(linear.weight for linear in self.linears if linear), *(self.experts.matrices if self.experts else ())]
+
+    @property
+    def vectors(self) -> list[torch.Tensor | None]:
+        """The biases of four linear layers, then scale and shift of six norms; None for those that it does not have."""
+        norms = self.attention_norm, self.mlp_norm, self.query_norm, self.key_norm, *self.joining_norms
+        biases = [linear and linear.bias for linear in self.linears]
+        return biases + [getattr(norm, name, None) for norm in norms for name in ("weight", "bias")]
+
+    @property
+    def adapters(self) -> list[torch.nn.Module]:
+        of_experts = (*self.experts.fc1.adapters, *self.experts.fc2.adapters) if self.experts else ()
+        return [*(linear.adapter for linear in self.linears if linear and linear.adapter), *of_experts]
 
 
 @dataclass(frozen=True)
@@ -91,7 +106,6 @@ class Weights:
     positions: torch.Tensor | None
     rotary: torch.nn.Module | None
     layers: tuple[Layer, ...]
-    activation: Activation
     final_norm: NormWeights | None
     output: torch.Tensor | None
     num_groups: int
@@ -100,7 +114,6 @@ class Weights:
     num_rotated: int
     window: int | None
     embedding_scale: float | None = None
-    residual_scale: float | None = None
     logit_scale: float | None = None
     logit_softcap: float | None = None
     first_layer: int = 0
@@ -121,21 +134,12 @@ class Weights:
         """Addresses of all parameters: a captured graph may be replayed only while these do not change."""
         return tuple(tensor.data_ptr() for tensor in self._tensors())
 
-    def _tensors(self) -> Iterator[torch.Tensor]:
-        yield from (tensor for tensor in (self.embedding, self.positions, self.output) if tensor is not None)
-        norms = [self.final_norm]
+    def _tensors(self) -> list[torch.Tensor]:
+        tensors = [self.embedding, self.positions, self.output]
+        tensors += [self.final_norm.weight, self.final_norm.bias] if self.final_norm else []
         for layer in self.layers:
-            norms += layer.attention_norm, layer.query_norm, layer.key_norm, layer.mlp_norm, *layer.joining_norms
-        for norm in filter(None, norms):
-            yield from (tensor for tensor in (norm.weight, norm.bias) if tensor is not None)
-        for experts in filter(None, (layer.experts for layer in self.layers)):
-            yield experts.router
-            yield from itertools.chain.from_iterable(experts.experts)
-        linears = (x for layer in self.layers for x in (layer.qkv, layer.proj, layer.fc1, layer.fc2))
-        for linear in filter(None, linears):
-            yield from (tensor for tensor in (linear.weight, linear.bias) if tensor is not None)
-            if linear.adapter is not None:
-                yield from linear.adapter.parameters()
+            tensors += layer.matrices + layer.vectors + [x for adapter in layer.adapters for x in adapter.parameters()]
+        return [tensor for tensor in tensors if tensor is not None]
 
 
 def find_weights_of_chunks(chunks: Sequence[GPTModel]) -> list[Weights]:
@@ -149,14 +153,12 @@ def find_weights_of_chunks(chunks: Sequence[GPTModel]) -> list[Weights]:
 
 def find_weights(model: GPTModel, first_layer: int = 0) -> Weights:
     config, tp_size = model.config, parallel_state.get_tensor_model_parallel_world_size()
-    layers = tuple(_layer(layer, config) for layer in model.decoder.layers)
     has_learned_positions = model.pre_process and model.position_embedding_type == "learned_absolute"
     return Weights(
         embedding=model.embedding.word_embeddings.weight if model.pre_process else None,
         positions=model.embedding.position_embeddings.weight if has_learned_positions else None,
         rotary=model.rotary_pos_emb if model.position_embedding_type == "rope" else None,
-        layers=layers,
-        activation=activation_of(config),
+        layers=tuple(map(weights_of_layer, model.decoder.layers)),
         final_norm=_norm(model.decoder.final_layernorm, config) if model.post_process else None,
         output=_output(model) if model.post_process else None,
         num_groups=config.num_query_groups // tp_size,
@@ -198,7 +200,8 @@ def unsupported_by_engine(model: torch.nn.Module) -> str | None:
             if unknown:
                 return f"the adapter {unknown[0]}"
     known = {id(tensor) for tensor in find_weights(model)._tensors()}
-    unknown = [name for name, parameter in model.named_parameters() if id(parameter) not in known]
+    # with expert parallelism, generation reads the gathered copies of experts
+    unknown = [name for name, x in model.named_parameters() if id(x) not in known and getattr(x, "allreduce", True)]
     return f"the parameter {unknown[0]}" if unknown else None
 
 
@@ -208,12 +211,17 @@ def _output(model: GPTModel) -> torch.Tensor:
     return model.output_layer.weight
 
 
-def _layer(layer: torch.nn.Module, config) -> Layer:
-    attention, mlp = layer.self_attention, layer.mlp
+def weights_of_layer(layer: torch.nn.Module) -> Layer:
+    """Of megatron-core's `TransformerLayer`."""
+    config, attention, mlp = layer.config, layer.self_attention, layer.mlp
+    num_queries = config.num_attention_heads // config.num_query_groups
     is_dense = isinstance(mlp, MLP)
     joining_norms = (getattr(layer, name, None) for name in ("post_attention_norm", "post_mlp_norm"))
     return Layer(
         attention=attention_options(config, layer.layer_number - 1),
+        heads=(attention.num_query_groups_per_partition, num_queries + 2, config.kv_channels),
+        activation=activation_of(config),
+        residual_scale=getattr(config, "residual_scale", None),
         attention_norm=_norm(layer.input_layernorm, config, attention.linear_qkv),
         qkv=_linear(attention, "linear_qkv"),
         query_norm=_norm(attention.q_layernorm, config),
@@ -222,7 +230,7 @@ def _layer(layer: torch.nn.Module, config) -> Layer:
         mlp_norm=_norm(layer.pre_mlp_layernorm, config, mlp.linear_fc1 if is_dense else None),
         fc1=_linear(mlp, "linear_fc1") if is_dense else None,
         fc2=_linear(mlp, "linear_fc2") if is_dense else None,
-        experts=None if is_dense else _experts(mlp, config),
+        experts=None if is_dense else mlp.weights(),
         joining_norms=tuple(_norm(norm, config) for norm in joining_norms),
     )
 
@@ -243,32 +251,11 @@ def _norm(
     )
 
 
-def _experts(mlp: torch.nn.Module, config: TransformerConfig) -> Experts:
-    experts = tuple((expert.linear_fc1.weight, expert.linear_fc2.weight) for expert in mlp.experts.local_experts)
-    return Experts(mlp.router.weight, experts, config)
-
-
 def _linear(parent: torch.nn.Module, name: str) -> Linear:
     linear = getattr(parent, name)
-    return Linear(linear.weight, _unless_empty(linear.bias), _adapter(parent, name))
-
-
-def _adapter(parent: torch.nn.Module, linear: str) -> torch.nn.Module | None:
-    for name, module in getattr(parent, "adapter_layer", {}).items():
-        if LINEARS.get(name) == linear and parent.adapter_cfg[name]["enabled"]:
-            return module
-    return None
+    return Linear(linear.weight, _unless_empty(linear.bias), adapter_of(parent, name))
 
 
 def _unless_empty(bias: torch.Tensor | None) -> torch.Tensor | None:
     """Transformer Engine gives a layer without a bias an empty one."""
     return None if bias is None or bias.numel() == 0 else bias
-
-
-# NeMo's name of an adapter -> the layer in the same module to whose output the adapter's is added
-LINEARS = {
-    "lora_kqv_adapter": "linear_qkv",
-    "lora_dense_attention_adapter": "linear_proj",
-    "lora_hto4h_adapter": "linear_fc1",
-    "lora_4htoh_adapter": "linear_fc2",
-}

@@ -175,7 +175,13 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
         """Called when rollouts end, or are about to: the optimizer state will soon be needed on the device."""
 
     def onload_adam_states(self) -> None:
-        """Called before a checkpoint is written: the optimizer state must be on the device."""
+        """Bring the optimizer state to the device."""
+
+    @contextlib.contextmanager
+    def saving_adam_states(self, is_train_end: bool) -> Iterator[None]:
+        """Context manager in which a checkpoint begins to be written: the optimizer state is where that reads it."""
+        self.onload_adam_states()
+        yield
 
     def get_init_policy_logprobs(self, rollout_batches: list[dict]):
         """Log-probabilities under the policy that training started from. Rejection sampling does not need them."""

@@ -7,13 +7,13 @@ from omegaconf import DictConfig, OmegaConf
 from nemo_aligner.layers.config import GPTConfig
 from nemo_aligner.log import log
 from nemo_aligner.models.rope_of_archives import SWITCH
-from nemo_aligner.models.settings import ModelSettings
+from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, ModelSettings
 from nemo_aligner.settings import misspelt, sections
 
 # Known keys of the section and of those within it, beside our own settings and those of the checkpoint's own config.
 _FURTHER_KEYS = {
     "rs", "qkv_bias", "tokenizer", "transformer_engine", "forward_micro_batch_size", "reward_standardization",
-    "regression", "ub_tp_comm_overlap", "ub_tp_comm_overlap_cfg", SWITCH,
+    "regression", "ub_tp_comm_overlap", "ub_tp_comm_overlap_cfg", SWITCH, *DISTRIBUTED_OPTIMIZER_KEYS,
     *(field.name for field in dataclasses.fields(GPTConfig)),
 }  # fmt: skip
 

@@ -178,11 +178,16 @@ def load_from_nemo(
 def load_checkpoint_model_config(restore_path: str) -> DictConfig:
     """The model config stored in a `.nemo` archive or extracted folder.
 
+    Without the expert parallelism of the run that wrote it, which would ask as many replicas of whoever loads it.
+
     Raises:
         ConfigError: if that is not a complete checkpoint, or no model can be built from its config.
     """
     with opened(restore_path, only={CONFIG_FILE}) as checkpoint:
-        return checkpoint.config()
+        cfg = checkpoint.config()
+    if cfg.get("expert_model_parallel_size"):
+        cfg.expert_model_parallel_size = 1
+    return cfg
 
 
 def load_and_override_model_config(

@@ -225,8 +225,8 @@ class ModelSettings(OpenSection):
         False, description="with tensor parallelism: split norms and dropout along the sequence"
     )
     context_parallel_size: Literal[1, None] = left_out(None, description="context parallelism is not supported")
-    expert_model_parallel_size: Literal[1, None] = left_out(
-        None, description="expert parallelism is not supported; tensor parallelism splits each expert"
+    expert_model_parallel_size: PositiveInt | None = left_out(
+        None, description="replicas that train some of a mixture's experts each; null: 1"
     )
     mcore_gpt: Literal[True] = Field(True, description="NeMo's own layers are not supported")
     dist_ckpt_format: Literal["zarr", "torch_dist"] = left_out("torch_dist", description="of checkpoints and archives")

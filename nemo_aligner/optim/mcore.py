@@ -1,12 +1,16 @@
 """megatron-core's distributed optimizer, which shards its state and reduces gradients itself."""
 
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
 
 import torch
+from megatron.core.dist_checkpointing.dict_utils import nested_values
+from megatron.core.dist_checkpointing.mapping import ShardedTensor, ShardedTensorFactory
 from megatron.core.distributed import finalize_model_grads
 
+from nemo_aligner import device
+from nemo_aligner.compat.megatron.mcore_optimizer import optimizers_in
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs, norm_over_ranks
 
@@ -40,15 +44,15 @@ class McoreOptimizer(PlainOptimizer):
 
     def finish_param_sync(self) -> None:
         for chunk in self.model.model:
-            for bucket_group in chunk.bucket_groups if chunk.ddp_config.overlap_param_gather else ():
+            bucket_groups = chunk.bucket_groups + chunk.expert_parallel_bucket_groups
+            for bucket_group in bucket_groups if chunk.ddp_config.overlap_param_gather else ():
                 bucket_group.finish_param_sync(skip_next_bucket_dispatch=True)
 
     def clip_gradients(self, clip_val: float) -> float:
         """The norm is over each data-parallel rank's shard of the reduced gradients; the whole buffers are scaled."""
-        optimizer = self.optimizer.mcore_optimizer
-        optimizer.prepare_grads()
-        everybody = torch.distributed.group.WORLD
-        norm = norm_over_ranks(optimizer.get_main_grads_for_grad_norm(), everybody).item()
+        self.optimizer.mcore_optimizer.prepare_grads()
+        gradients = [x for each in optimizers_in(self.optimizer) for x in each.get_main_grads_for_grad_norm()]
+        norm = norm_over_ranks(gradients, torch.distributed.group.WORLD).item()
         factor = clip_val / (norm + 1e-6)  # same epsilon as torch
         if factor < 1:
             for chunk in self.model.model:
@@ -56,16 +60,65 @@ class McoreOptimizer(PlainOptimizer):
         return norm
 
     def state_tensors(self) -> Iterator[torch.Tensor]:
-        optimizer = self.optimizer.mcore_optimizer
-        for state in optimizer.optimizer.state.values():
-            yield from (state[key] for key in ("exp_avg", "exp_avg_sq") if key in state)
-        for group in optimizer.shard_fp32_from_float16_groups:
-            yield from group
+        for distributed in optimizers_in(self.optimizer):
+            for state in distributed.optimizer.state.values():
+                yield from (state[key] for key in ("exp_avg", "exp_avg_sq") if key in state)
+            for group in distributed.shard_fp32_from_float16_groups:
+                yield from group
+
+    @contextmanager
+    def being_built(self, streams_state: bool) -> Iterator[None]:
+        """Master weights that are to leave the GPU are created in the memory of the gradients, which is as large."""
+        buffers = [each for chunk in self.model.model for each in chunk.buffers + chunk.expert_parallel_buffers]
+        gradients = [buffer.grad_data for buffer in buffers if streams_state and buffer.grad_data.is_cuda]
+        for gradient in gradients:
+            gradient.untyped_storage().resize_(0)
+        torch.cuda.empty_cache()
+        yield
+        torch.cuda.empty_cache()
+        for gradient in gradients:
+            gradient.untyped_storage().resize_(gradient.nbytes)
+            gradient.zero_()
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
         """It always steps part by part: torch's Adam makes temporary tensors as large as all that it steps at once."""
-        _add_what_training_loops_add(self.optimizer.mcore_optimizer.optimizer)
-        _step_in_parts(self.optimizer.mcore_optimizer, offload)
+        for distributed in optimizers_in(self.optimizer):
+            # Megatron's scheduler, which NeMo does not use, would exempt biases and norms from weight decay
+            for group in distributed.optimizer.param_groups:
+                group["weight_decay"] *= group["wd_mult"]
+            for part in _parts(distributed):
+                _create_moments(distributed.optimizer, part)
+                if streams_state:
+                    offload.offload()
+                    torch.cuda.synchronize()  # so that the next part gets the same memory
+            _step_in_parts(distributed, offload)
+        _save_and_restore_where_it_is(self.optimizer, offload)
+        if self.model.megatron_amp_O2 and not (self.model.use_peft or device.on_cpu()):
+            _accumulate_in_products(self.model.model)
+
+
+def _accumulate_in_products(chunks: list[torch.nn.Module]) -> None:
+    """Switch on `gradient_accumulation_fusion`, which archives have off, as it needs such an optimizer's buffers."""
+    for module in (module for chunk in chunks for module in chunk.modules()):
+        for owner in (module, getattr(module, "config", None)):
+            if hasattr(owner, "gradient_accumulation_fusion"):
+                owner.gradient_accumulation_fusion = True
+
+
+def _save_and_restore_where_it_is(wrapper: Any, offload: OptimizerOffload) -> None:
+    """Have checkpoints read and write the host's copy of a state that is offloaded."""
+    describe = wrapper.sharded_state_dict
+
+    def sharded_state_dict(*args: Any, **kwargs: Any) -> dict:
+        with offload.on_host():
+            state = describe(*args, **kwargs)
+            for value in nested_values(state):
+                if isinstance(value, ShardedTensor | ShardedTensorFactory):
+                    value.data = value.data.detach()  # another object, which stays on the host
+        return state
+
+    wrapper.sharded_state_dict = sharded_state_dict
+    wrapper.load_state_dict = offload.on_host()(wrapper.load_state_dict)
 
 
 def _finish_grad_sync(chunks: list, num_tokens: torch.Tensor | None = None) -> None:
@@ -74,28 +127,21 @@ def _finish_grad_sync(chunks: list, num_tokens: torch.Tensor | None = None) -> N
         chunk.finish_grad_sync()
 
 
-def _add_what_training_loops_add(adam: torch.optim.Optimizer) -> None:
-    """Set up what Megatron's own training loop would set up later.
-
-    Megatron's scheduler, which NeMo does not use, exempts biases and norms from weight decay. The moments would be
-    created in the first step; but a checkpoint may be written before, and the offload needs the state's size up front.
-    """
-    for group in adam.param_groups:
-        group["weight_decay"] *= group["wd_mult"]
-        for parameter in group["params"]:
-            state = adam.state[parameter]
-            state.setdefault("exp_avg", torch.zeros_like(parameter.data))
-            state.setdefault("exp_avg_sq", torch.zeros_like(parameter.data))
-            if isinstance(adam, torch.optim.Adam):  # torch counts steps per parameter, Apex per group
-                state.setdefault("step", torch.tensor(0.0))
-
-
 class _Shard(NamedTuple):
     """This rank's shard of a parameter: `main` is stepped; `model` is its copy in 16 bits, if it has one."""
 
     group: int
     main: torch.Tensor
     model: torch.Tensor | None
+
+
+def _create_moments(adam: torch.optim.Optimizer, part: list[_Shard]) -> None:
+    """The first step would; but a checkpoint may be written before, and the offload needs the state's size up front."""
+    for _, main, _ in part:
+        state = adam.state[main]
+        state["exp_avg"], state["exp_avg_sq"] = main.new_zeros(main.shape), main.new_zeros(main.shape)
+        if isinstance(adam, torch.optim.Adam):  # torch counts steps per parameter, Apex per group
+            state["step"] = torch.tensor(0.0)
 
 
 def _step_in_parts(distributed: Any, offload: OptimizerOffload) -> None:

@@ -5,21 +5,20 @@ whatever references it keeps. Copies run on dedicated streams; torch's allocator
 of it complete.
 """
 
+import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
 from typing import NamedTuple, TypeVar
 
 import torch
 
-from nemo_aligner.optim.host_buffer import HostBuffer
-from nemo_aligner.tensors import round_up
+from nemo_aligner.optim.host_buffer import PinnedCopies
 
 Key = TypeVar("Key")
 
-# torch's pinned-memory allocator rounds up to powers of two, so pieces of such sizes waste nothing. A piece is also the
-# unit of copying, which takes about a millisecond.
-_PIECE_BYTES, _SMALLEST_PIECE_BYTES = 1 << 26, 1 << 20
+_PIECE_BYTES = 1 << 26  # the unit of copying, which takes about a millisecond
 # In `passing_through`, the number of groups prefetched to the GPU, and of groups in flight back to the host.
 _NUM_ARRIVING, _NUM_LEAVING = 2, 2
 
@@ -29,7 +28,7 @@ class _Away(NamedTuple):
 
     storage: torch.UntypedStorage
     num_bytes: int
-    host_copy: list[torch.Tensor]
+    host_copy: torch.Tensor
 
 
 class OptimizerOffload:
@@ -47,8 +46,10 @@ class OptimizerOffload:
 
     def __init__(self, find_tensors: Callable[[], Iterable[torch.Tensor]]):
         self._find_tensors = find_tensors
-        self._host = _PinnedBuffer()
-        self._away: list[_Away] = []
+        self._host = PinnedCopies()
+        self._away: dict[int, _Away] = {}
+        self._may_overwrite = threading.Event()
+        self._may_overwrite.set()
         self._arrival: torch.cuda.Event | None = None
         self._is_passing = False
 
@@ -62,7 +63,7 @@ class OptimizerOffload:
 
     def pin_in_background(self) -> None:
         """Start allocating pinned memory for the current state, so that the first `offload` need not."""
-        self._host.begin_to_grow(sum(storage.nbytes() for storage in self._storages()))
+        self._host.reserve(self._storages(), keep=self._away)
 
     def __enter__(self) -> "OptimizerOffload":
         self.offload()
@@ -79,23 +80,47 @@ class OptimizerOffload:
         storages = self._storages()
         if not storages:
             return 0
-        if self._away:  # an earlier call was interrupted by an exception
-            self.start_onload()
-            self.finish_onload()
-            storages = self._storages()
-        host_copies = self._host.parts([storage.nbytes() for storage in storages])
+        self._host.reserve(storages, keep=self._away)
         self._way_out.wait_for(torch.cuda.current_stream())
-        for storage, host_copy in zip(storages, host_copies, strict=True):
-            entry = _Away(storage, storage.nbytes(), host_copy)
+        for storage in storages:
+            entry = _Away(storage, storage.nbytes(), self._host.of(storage))
             self._copy_out(entry)
-            self._away.append(entry)
+            self._away[storage._cdata] = entry
             storage.resize_(0)
         return self.num_bytes_away
+
+    @contextmanager
+    def on_host(self) -> Iterator[None]:
+        """Context manager in which offloaded tensors are their copies on the host, to be read or written there."""
+        self.finish_onload()
+        away = [(x, x.data) for x in self._find_tensors() if x.untyped_storage()._cdata in self._away]
+        if away:
+            self._way_out.stream.synchronize()
+        try:
+            for x, on_gpu in away:
+                host_copy = self._away[on_gpu.untyped_storage()._cdata].host_copy
+                x.data = host_copy.view(x.dtype).as_strided(x.shape, x.stride(), x.storage_offset())
+            yield
+        finally:
+            for x, on_gpu in away:
+                x.data = on_gpu
+
+    def reading(self, read: Callable[[], None]) -> Callable[[], None]:
+        """`read` for another thread to call; from now until it has ended, copies to the host wait."""
+
+        def read_and_release() -> None:
+            try:
+                read()
+            finally:
+                self._may_overwrite.set()
+
+        self._may_overwrite.clear()
+        return read_and_release
 
     @property
     def num_bytes_away(self) -> int:
         """GPU memory that the offloaded state needs when it is onloaded."""
-        return sum(num_bytes for _, num_bytes, _ in self._away)
+        return sum(num_bytes for _, num_bytes, _ in self._away.values())
 
     def start_onload(self) -> None:
         """Start copying the state back, concurrently with other GPU work; `finish_onload` makes it usable."""
@@ -103,8 +128,8 @@ class OptimizerOffload:
         if not self._away:
             return
         self._way_back.wait_for(self._way_out.stream)
-        self._arrival = self._fetch(self._away)
-        self._away = []
+        self._arrival = self._fetch(list(self._away.values()))
+        self._away = {}
 
     def finish_onload(self) -> None:
         """Make the current stream wait for an onload in flight, if any. Does not block the host."""
@@ -119,7 +144,6 @@ class OptimizerOffload:
         Close the iterator if it is not exhausted. The host blocks on the copies back, to bound the number of groups on
         the GPU.
         """
-        away = {entry.storage._cdata: entry for entry in self._away}
         coming = [(key, list({t.untyped_storage()._cdata: None for t in group})) for key, group in groups.items()]
         self._way_back.wait_for(self._way_out.stream)
         here, departures = deque(), deque()
@@ -128,7 +152,7 @@ class OptimizerOffload:
             while coming or here:
                 while coming and len(here) <= _NUM_ARRIVING:
                     key, storages = coming.pop(0)
-                    entries = [away[storage] for storage in storages if storage in away]
+                    entries = [self._away[storage] for storage in storages if storage in self._away]
                     here.append((key, entries, self._fetch(entries)))
                 key, entries, arrival = here[0]
                 torch.cuda.current_stream().wait_event(arrival)
@@ -144,8 +168,9 @@ class OptimizerOffload:
             self._is_passing = False
 
     def _copy_out(self, entry: _Away) -> None:
+        self._may_overwrite.wait()
         on_gpu = _as_bytes(entry.storage)
-        self._way_out.copy(entry.host_copy, _split_like(entry.host_copy, entry.storage))
+        self._way_out.copy(entry.host_copy, on_gpu)
         on_gpu.record_stream(self._way_out.stream)  # keeps the memory allocated until the copy completes
 
     def _send(self, entries: Sequence[_Away]) -> torch.cuda.Event:
@@ -162,7 +187,7 @@ class OptimizerOffload:
         _allocate(entries)
         self._way_back.wait_for(torch.cuda.current_stream())  # which may still use the memory's previous contents
         for storage, _, host_copy in entries:
-            self._way_back.copy(_split_like(host_copy, storage), host_copy)
+            self._way_back.copy(_as_bytes(storage), host_copy)
         return self._way_back.stream.record_event()
 
     def _storages(self) -> list[torch.UntypedStorage]:
@@ -186,7 +211,7 @@ class _CopyStream:
     def wait_for(self, stream: torch.cuda.Stream) -> None:
         self.stream.wait_stream(stream)
 
-    def copy(self, targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
         """Copy piece by piece, with a small kernel after each piece.
 
         A copy engine processes the copies of one stream until it has to wait, for instance for a kernel, before it
@@ -194,8 +219,8 @@ class _CopyStream:
         after that copy, waits until the whole state is copied: a quarter of a second for 13.6 GB.
         """
         with torch.cuda.stream(self.stream):
-            for target, source in zip(targets, sources, strict=True):
-                target.copy_(source, non_blocking=True)
+            for to, piece in zip(target.split(_PIECE_BYTES), source.split(_PIECE_BYTES), strict=True):
+                to.copy_(piece, non_blocking=True)
                 self._gap.zero_()
 
 
@@ -210,38 +235,5 @@ def _allocate(entries: Sequence[_Away]) -> None:
         raise
 
 
-class _PinnedBuffer(HostBuffer):
-    def __init__(self):
-        super().__init__(_pinned_pieces)
-
-    def parts(self, sizes: list[int]) -> list[list[torch.Tensor]]:
-        """For each size, disjoint parts of the buffer that add up to it; uint8, one-dimensional."""
-        self.wait()
-        self.begin_to_grow(sum(sizes))
-        self.wait()
-        pieces, rest, found = iter(self.pieces), torch.empty(0, dtype=torch.uint8), []
-        for size in sizes:
-            parts = []
-            while size > 0:
-                rest = rest if rest.numel() else next(pieces)
-                parts.append(rest[:size])
-                rest = rest[size:]
-                size -= parts[-1].numel()
-            found.append(parts)
-        return found
-
-
-def _pinned_pieces(num_bytes: int) -> Iterator[torch.Tensor]:
-    """Powers of two that add up to `num_bytes` or slightly more."""
-    num_full, rest = divmod(num_bytes, _PIECE_BYTES)
-    rest = round_up(rest, _SMALLEST_PIECE_BYTES)
-    for size in [_PIECE_BYTES] * num_full + [1 << bit for bit in reversed(range(rest.bit_length())) if rest >> bit & 1]:
-        yield torch.empty(size, dtype=torch.uint8, pin_memory=True)
-
-
 def _as_bytes(storage: torch.UntypedStorage) -> torch.Tensor:
     return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
-
-
-def _split_like(parts: list[torch.Tensor], storage: torch.UntypedStorage) -> tuple[torch.Tensor, ...]:
-    return _as_bytes(storage).split([part.numel() for part in parts])

@@ -1,6 +1,7 @@
 """An optimizer of torch's kind, which leaves the reduction of gradients over ranks to its caller."""
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -49,7 +50,9 @@ class PlainOptimizer:
     def reduce_gradients(self) -> None:
         """Finish reducing the gradients left by the schedule, so that each is reduced exactly once."""
         self._reduce_partial_gradients()
-        if parallel_state.get_data_parallel_world_size() > 1:
+        if parallel_state.get_expert_model_parallel_world_size() > 1:
+            _average_with_parallel_experts(self._parameters_with_grad())
+        elif parallel_state.get_data_parallel_world_size() > 1:
             if not self.model.megatron_amp_O2:
                 self.model.allreduce_gradients()
             elif not self._reduces_in_backward():
@@ -65,16 +68,19 @@ class PlainOptimizer:
         Returns:
             The norm before clipping.
         """
-        source = self.optimizer if self.model.megatron_amp_O2 else self.model
-        parameters = source.get_parameters_with_grad()
+        parameters = self._parameters_with_grad()
         counted_here = [parameter.grad for parameter in parameters if is_counted_here(parameter)]
-        norm = norm_over_ranks(counted_here, parallel_state.get_model_parallel_group())
+        norm = norm_over_ranks(counted_here, _ranks_of_one_model())
         torch.nn.utils.clip_grads_with_norm_(parameters, clip_val, norm)
         return norm.item()
 
     def state_tensors(self) -> Iterator[torch.Tensor]:
         """The moments and master weights that can leave the GPU, which have their own storage."""
         return iter(())
+
+    def being_built(self, streams_state: bool) -> AbstractContextManager:
+        """Context manager in which it is created, and then `complete`d."""
+        return nullcontext()
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
         """Finish a new optimizer. If it `streams_state`, its step has what is on the host pass through the GPU.
@@ -87,6 +93,9 @@ class PlainOptimizer:
                 "model.rs.training.stream_adam_states=True needs a distributed optimizer as model.optim.name, not "
                 f"{type(self.optimizer).__name__}"
             )
+
+    def _parameters_with_grad(self) -> list[torch.Tensor]:
+        return (self.optimizer if self.model.megatron_amp_O2 else self.model).get_parameters_with_grad()
 
     def _reduces_in_backward(self) -> bool:
         """Whether NeMo's wrapper reduces each gradient as soon as the backward pass produces it."""
@@ -105,8 +114,29 @@ class PlainOptimizer:
             self.model.allreduce_first_last_embeddings()
 
 
+def _is_of_parallel_expert(parameter: torch.Tensor) -> bool:
+    return not getattr(parameter, "allreduce", True)  # megatron-core's mark
+
+
+def _ranks_of_one_model() -> torch.distributed.ProcessGroup:
+    if parallel_state.get_expert_model_parallel_world_size() > 1:
+        return parallel_state.get_model_parallel_group(with_expert_parallel=True)
+    return parallel_state.get_model_parallel_group()
+
+
+def _average_with_parallel_experts(parameters: list[torch.Tensor]) -> None:
+    """The mean of the replicas' gradients. An expert's already has the tokens of those that share the experts."""
+    replicas = parallel_state.get_data_parallel_group()
+    with_same_experts = parallel_state.get_data_modulo_expert_parallel_group()
+    for parameter in parameters:
+        group = with_same_experts if _is_of_parallel_expert(parameter) else replicas
+        torch.distributed.all_reduce(parameter.grad.div_(replicas.size()), group=group)
+
+
 def is_counted_here(parameter: torch.Tensor) -> bool:
     """Whether this rank adds the parameter to a norm over all ranks; others have copies of it."""
+    if parallel_state.get_expert_model_parallel_rank() > 0 and not _is_of_parallel_expert(parameter):
+        return False
     return not getattr(parameter, "shared", False) and param_is_not_tensor_parallel_duplicate(parameter)
 
 

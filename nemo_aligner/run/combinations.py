@@ -12,7 +12,7 @@ from nemo_aligner.run.settings import RunSettings
 from nemo_aligner.settings import check_multiple, check_needs
 
 TP, PP = "model.tensor_model_parallel_size", "model.pipeline_model_parallel_size"
-VPP = "model.virtual_pipeline_model_parallel_size"
+VPP, EP = "model.virtual_pipeline_model_parallel_size", "model.expert_model_parallel_size"
 APEX = "amp_C"  # the extension that its optimizers need; PyPI has another package apex
 
 
@@ -64,6 +64,7 @@ def _check_parallel_sizes(model: DictConfig, run: RunSettings) -> None:
     check_multiple({"trainer.devices": trainer.devices, "trainer.num_nodes": trainer.num_nodes}, tensor | stages)
     num_replicas = trainer.devices * trainer.num_nodes // (tensor[TP] * stages[PP])
     replicas = {"data-parallel replicas": num_replicas}
+    _check_parallel_experts(model, run, replicas)
     check_sizes(
         num_rollouts_per_prompt=rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt,
         top_n_rollouts=rs.top_n_rollouts,
@@ -85,6 +86,22 @@ def _check_parallel_sizes(model: DictConfig, run: RunSettings) -> None:
     if ours.activations_checkpoint_granularity == "full" and ours.activations_checkpoint_method == "uniform":
         recomputed = {"model.activations_checkpoint_num_layers": ours.activations_checkpoint_num_layers or 1}
         check_multiple(num_layers, recomputed | chunks)
+
+
+def _check_parallel_experts(model: DictConfig, run: RunSettings, replicas: dict[str, int]) -> None:
+    ours, size = run.model, run.model.expert_model_parallel_size or 1
+    if size == 1:
+        return
+    key, in_bf16 = f"{EP}={size}", "bf16" in str(run.trainer.precision)
+    is_split, is_of_apex = ours.tensor_model_parallel_size > 1, ours.optim.name == "distributed_fused_adam"
+    check_needs(
+        (key, True, "a mixture of experts, which this model is not", model.get("num_moe_experts")),
+        (key, True, "mcore_distributed_optim or adamw as model.optim.name", not is_of_apex),
+        (f"{key} with {TP}", is_split, "model.sequence_parallel=True", ours.sequence_parallel),
+        (f"{key} in bf16", in_bf16, "model.megatron_amp_O2=True", ours.megatron_amp_O2),
+    )
+    check_multiple({"model.num_moe_experts": model.num_moe_experts}, {EP: size})
+    check_multiple(replicas, {EP: size})
 
 
 def _check_model(model: DictConfig, run: RunSettings) -> None:

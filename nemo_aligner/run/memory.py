@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-import torch
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.device import gpu_memory
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.optim.host_buffer import host_memory
@@ -19,12 +19,15 @@ from nemo_aligner.optim.settings import kind_of
 
 GIB = 2**30
 REST = 3 * GIB  # CUDA's context, kernels, and what a step needs for a moment
+LORA = "model.peft.peft_scheme=lora"
+STREAMED = ["model.optim.name=mcore_distributed_optim", "model.rs.training.stream_adam_states=True"]
 # Bytes per parameter of weights and gradients, and of the optimizer's state.
 _IN_FLOAT32 = 4 + 4, 8
 _IN_BF16 = 2 + 4, 12  # float32 gradients, weights and two moments
 _OF_APEX = 2 + 2, 11  # 16 bits are enough to restore the weights from those in bf16
 _OF_THE_RUN = (
     "optim", "tensor_model_parallel_size", "pipeline_model_parallel_size", "activations_checkpoint_granularity", "peft",
+    "expert_model_parallel_size",
 )  # fmt: skip
 
 
@@ -35,6 +38,8 @@ class RunMemory:
     Attributes:
         held: of weights and gradients, on each GPU.
         state: of the optimizer, on each GPU.
+        passing: of a streamed state, on each GPU at a time; None if all of it has to be there to be saved.
+        gathered: of the experts of all replicas, on each GPU during rollouts.
         per_token: of those that are trained on at a time, on each GPU.
         checkpoint: of a checkpoint on the disk.
         on_gpu: whether GPUs hold it, or this machine's memory.
@@ -42,14 +47,16 @@ class RunMemory:
 
     held: int
     state: int
+    passing: int | None
+    gathered: int
     per_token: int
     checkpoint: int
     on_gpu: bool
 
-    @property
-    def at_start(self) -> int:
-        """Also what a save needs: then all of the optimizer's state is there."""
-        return self.held + self.state + (REST if self.on_gpu else 0)
+    def at_least(self, streams: bool) -> int:
+        """However few tokens there are."""
+        state = self.passing if streams and self.passing is not None else self.state
+        return self.held + (max(state, self.gathered) + REST if self.on_gpu else state + self.gathered)
 
     def in_training(self, num_tokens: int, streams: bool) -> int:
         """With so many tokens at a time. A streamed state comes when their memory is free again."""
@@ -62,14 +69,21 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
     in_bf16, optimizer = "bf16" in str(cfg.trainer.precision), kind_of(own["optim"]["name"])
     weight = 2 if in_bf16 else 4
     held, state = (_OF_APEX if optimizer.stores_remainders else _IN_BF16) if in_bf16 else _IN_FLOAT32
-    if (own.get("peft") or {}).get("peft_scheme") == "lora":
+    if _has_adapters(own):
         held, state = weight, 0
     shards = (own.get("tensor_model_parallel_size") or 1) * (own.get("pipeline_model_parallel_size") or 1)
     num_replicas = cfg.trainer.devices * cfg.trainer.num_nodes // shards if optimizer.is_distributed else 1
-    whole = num_parameters(own)
+    whole, num_sharing = num_parameters(own), own.get("expert_model_parallel_size") or 1
+    of_experts = own["num_layers"] * _num_in_mlps(own) if num_sharing > 1 else 0
+    of_replica = whole - of_experts + of_experts // num_sharing
+    state_here = state * (whole if optimizer.is_distributed else of_replica) // shards // max(1, num_replicas)
+    # five parts of a matrix or more are under way, the largest an embedding; Adam takes a third of that for a moment
+    under_way = own["hidden_size"] * (4 * _inner(own) + 4 * (own.get("override_vocab_size") or 0) // 3)
     return RunMemory(
-        held=held * whole // shards,
-        state=state * whole // shards // max(1, num_replicas),
+        held=held * of_replica // shards,
+        state=state_here,
+        passing=min(state_here, state * under_way) if optimizer.saves_from_host else None,
+        gathered=weight * of_experts // shards,
         per_token=weight * _kept_per_token(own) // shards,
         checkpoint=(weight + state) * whole,
         on_gpu=cfg.trainer.accelerator == "gpu",
@@ -79,22 +93,35 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
 def tokens_at_a_time(cfg: DictConfig) -> int:
     """Of the longest packs, if prompts are no longer than responses may be."""
     width = min(cfg.model.data.seq_length, 2 * cfg.model.rs.length_params.max_length)
-    return cfg.model.rs.training.max_tokens_per_pack or 2 * cfg.model.micro_batch_size * width
+    num_rows = cfg.model.micro_batch_size * (1 if _has_adapters(cfg.model) or cfg.model.get("num_moe_experts") else 2)
+    return cfg.model.rs.training.max_tokens_per_pack or num_rows * width
+
+
+def _has_adapters(model: Mapping) -> bool:
+    return (model.get("peft") or {}).get("peft_scheme") == "lora"
 
 
 def num_parameters(model: Mapping) -> int:
     """Of a GPT model, but for biases and norms; without its embeddings if the archive leaves their number open."""
-    hidden, (queries, keys), inner = model["hidden_size"], _widths(model), _inner(model)
-    num_mlps = model.get("num_moe_experts") or 1
-    of_layer = hidden * (2 * queries + 2 * keys) + num_mlps * hidden * (inner + model["ffn_hidden_size"])
+    hidden, (queries, keys) = model["hidden_size"], _widths(model)
+    of_layer = hidden * (2 * queries + 2 * keys) + _num_in_mlps(model)
     num_tables = 1 if model.get("share_embeddings_and_output_weights", True) else 2
     return model["num_layers"] * of_layer + num_tables * hidden * (model.get("override_vocab_size") or 0)
+
+
+def _num_in_mlps(model: Mapping) -> int:
+    """Parameters of a layer's MLP, or of all its experts."""
+    return (model.get("num_moe_experts") or 1) * model["hidden_size"] * (_inner(model) + model["ffn_hidden_size"])
 
 
 def _kept_per_token(model: Mapping) -> int:
     """Numbers that are kept for the backward pass."""
     queries, keys = _widths(model)
-    in_layer = 2 * model["hidden_size"] + 2 * queries + 2 * keys + _inner(model)
+    in_mlp, is_mixture = _inner(model), bool(model.get("num_moe_experts"))
+    if is_mixture or _has_adapters(model):  # autograd keeps what a fused layer computes again
+        in_mlp += 2 * model["ffn_hidden_size"] + 2 * model["hidden_size"]
+    num_mlps = model.get("moe_router_topk", 2) if is_mixture else 1
+    in_layer = 2 * model["hidden_size"] + 2 * queries + 2 * keys + num_mlps * in_mlp
     is_recomputed = model.get("activations_checkpoint_granularity") == "full"
     return model["num_layers"] * (model["hidden_size"] if is_recomputed else in_layer)
 
@@ -114,8 +141,29 @@ def _inner(model: Mapping) -> int:
 def memory_there(cfg: DictConfig) -> int:
     """Bytes that each process has: those of its GPU, or its share of the machine's."""
     if cfg.trainer.accelerator == "gpu":
-        return torch.cuda.get_device_properties(0).total_memory
+        return gpu_memory(0)
     return host_memory() // cfg.trainer.devices
+
+
+def on_host(needed: RunMemory, cfg: DictConfig) -> int:
+    """Bytes of a machine's memory for the state of all its GPUs."""
+    offloads = needed.on_gpu and cfg.model.rs.offload_adam_states and kind_of(cfg.model.optim.name).is_distributed
+    return needed.state * cfg.trainer.devices if offloads else 0
+
+
+def fits_streamed(model: Mapping, cfg: DictConfig) -> bool:
+    """Whether the run has room with the settings `STREAMED`."""
+    cfg = OmegaConf.merge(cfg, OmegaConf.from_dotlist(STREAMED))
+    needed, can = memory_of_run(model, cfg), "bf16" in str(cfg.trainer.precision)
+    return can and needed.at_least(streams=True) <= memory_there(cfg) and 0 < on_host(needed, cfg) <= host_memory()
+
+
+def _way_to_fit(cfg: DictConfig) -> str:
+    if _has_adapters(cfg.model):
+        return "split the model over GPUs (model.tensor_model_parallel_size)"
+    if fits_streamed(cfg.model, cfg):
+        return f"set {' '.join(STREAMED)}"
+    return f"set {LORA} to train adapters, or split the model over more GPUs"
 
 
 def check_room(cfg: DictConfig) -> None:
@@ -126,15 +174,18 @@ def check_room(cfg: DictConfig) -> None:
     """
     needed, there, on_gpu = memory_of_run(cfg.model, cfg), memory_there(cfg), cfg.trainer.accelerator == "gpu"
     place, size = "a GPU" if on_gpu else "this machine", num_parameters(cfg.model) / 1e9
-    if needed.at_start > there:
-        fix = "set model.peft.peft_scheme=lora to train adapters, or split the model over more GPUs"
-        if cfg.model.peft.peft_scheme == "lora":
-            fix = "split the model over GPUs (model.tensor_model_parallel_size)"
-        raise ConfigError(
-            f"a model of {size:.1f} billion parameters takes {needed.at_start / GIB:.0f} GiB of memory in training, "
-            f"and {place} has {there / GIB:.0f}; {fix}"
-        )
     num_tokens, streams = tokens_at_a_time(cfg), cfg.model.rs.training.stream_adam_states
+    if needed.at_least(streams) > there:
+        raise ConfigError(
+            f"a model of {size:.1f} billion parameters takes {needed.at_least(streams) / GIB:.0f} GiB of memory in "
+            f"training, and {place} has {there / GIB:.0f}; {_way_to_fit(cfg)}"
+        )
+    if on_host(needed, cfg) > host_memory():
+        fix = "model.rs.offload_adam_states=False" if needed.in_training(num_tokens, False) <= there else LORA
+        raise ConfigError(
+            f"the optimizer's state takes {on_host(needed, cfg) / GIB:.0f} GiB of host memory while it is off the GPU, "
+            f"and this machine has {host_memory() / GIB:.0f}; set {fix}"
+        )
     if on_gpu and needed.in_training(num_tokens, streams) > there:
         at_a_time = int((there - needed.in_training(0, streams)) / needed.per_token)
         fix = f"model.rs.training.max_tokens_per_pack={max(at_a_time, 1024) // 1024 * 1024}"

@@ -8,15 +8,19 @@ from pathlib import Path
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM, AutoTokenizer, Qwen3MoeConfig, Qwen3MoeForCausalLM
 
+from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
+from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.models.nlp.gpt.lora import adapters_of, load_adapters_, read_adapters
 from tests.distributed.launch import ForkedScript, run_ranks
 from tests.distributed.test_kill_and_resume import trajectory
 from tests.distributed.test_parallel_layouts import training_batch
 from tests.distributed.test_training_script import REWARD, SCRIPT, G, K, command, environment, rollouts
-from tests.tiny import load_actor, prompt_batch
+from tests.tiny import load_actor, prompt_batch, save_tiny_llama
+from tests.unit.test_loss import hf_logprobs, token_loss
 
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
 LORA = {
@@ -260,6 +264,7 @@ def run_layout(
     model.save_to(f"{folder}/adapters_{tp}_{pp}_{vpp}_{dp_size}.nemo")
     return {
         "in_checkpoint": in_checkpoint,
+        "batch": {key: value.tolist() for key, value in batch.items()},
         "loss": loss,
         "fresh": fresh,
         "gradients": gradients,
@@ -362,3 +367,40 @@ def test_two_processes_equal_one(tiny_nemo, adapters, one_process, tp, pp, vpp):
     saved = adapters.parent / f"adapters_{tp}_{pp}_{vpp}_{2 // tp // pp}.nemo"
     first, again = read_adapters(adapters), read_adapters(saved)
     assert first.keys() == again.keys() and all(torch.equal(first[name], again[name]) for name in first)
+
+
+def test_adapters_of_experts_are_those_of_transformers_with_merged_weights_also_with_tensor_parallelism(tmp_path):
+    base = save_tiny_llama(
+        tmp_path / "base", model_class=Qwen3MoeForCausalLM, config_class=Qwen3MoeConfig, num_hidden_layers=1,
+        num_experts=3, num_experts_per_tok=2, moe_intermediate_size=32, head_dim=16,
+    )  # fmt: skip
+    paths = nemo, adapters = str(tmp_path / "base.nemo"), str(tmp_path / "adapters.nemo")
+    convert(base, nemo)
+    run_ranks(write_adapters, 1, *paths)
+    (one,), two = (run_ranks(run_layout, size, *paths, str(tmp_path), size, size, 1) for size in (1, 2))
+
+    export_adapters(adapters, tmp_path / "peft")
+    theirs, of_peft = AutoModelForCausalLM.from_pretrained(base), load_file(tmp_path / "peft/adapter_model.safetensors")
+    for name, module in theirs.named_modules(prefix="base_model.model"):
+        if name.endswith("_proj"):
+            module.weight.data += 2 * of_peft[f"{name}.lora_B.weight"] @ of_peft[f"{name}.lora_A.weight"]
+    export(nemo, tmp_path / "merged", lora_path=adapters)
+    torch.testing.assert_close(
+        AutoModelForCausalLM.from_pretrained(tmp_path / "merged").state_dict(), theirs.state_dict()
+    )
+
+    tokens, mask = (torch.tensor(one["batch"][key]) for key in ("response_tokens", "mask"))
+    loss = token_loss(hf_logprobs(theirs, tokens), mask)
+    loss.backward()
+    assert [each["loss"] for each in (one, *two)] == pytest.approx([loss.item()] * 3, rel=1e-5)
+    down, gradients = "model.layers.0.mlp.experts.2.down_proj", whole([one], "gradients")
+    expected = 2 * of_peft[f"base_model.model.{down}.lora_B.weight"].T @ theirs.get_submodule(down).weight.grad
+    ours = "model.decoder.layers.0.mlp.experts.local_experts.2.adapter_layer.lora_4htoh_adapter.linear_in.weight"
+    assert (gradients[ours] - expected).norm() <= 1e-5 * expected.norm()
+    for name, gradient in whole(two, "gradients").items():
+        assert (gradient - gradients[name]).norm() <= 1e-5 * gradient.norm() > 0, name
+
+    assert all(each["rollouts"] == one["rollouts"] and each["in_checkpoint"] for each in two)
+    row, start, end = (one["rollouts"][key][0] for key in ("response_tokens", "prompt_lengths", "response_lengths"))
+    logits = theirs(torch.tensor([row])).logits[0, start - 1 : end - 1, : len(AutoTokenizer.from_pretrained(base))]
+    assert logits.argmax(1).tolist() == row[start:end]

@@ -74,23 +74,43 @@ def test_half_a_run_here_and_half_there_is_a_run_of_adamw(workplace, adamw, half
         assert (ours[name] - theirs[name]).norm() <= 1e-5 * theirs[name].norm(), name
 
 
-def test_experts_and_norms_of_all_heads_are_trained_alike_over_two_by_two_ranks(workplace, tmp_path_factory):
-    olmoe = save_tiny_llama(
-        tmp_path_factory.mktemp("olmoe"), config_class=OlmoeConfig, model_class=OlmoeForCausalLM, num_experts=4,
+EP = "+model.expert_model_parallel_size=2"
+# The layout of each step.
+OF_MIXTURES = {
+    "mcore": ((*MCORE, *FIRST_LAYOUT), (*MCORE, "trainer.devices=4", EP, *OVERLAP), MCORE),
+    "adamw": ((), ("trainer.devices=2", EP), ()),
+}
+
+
+def train_olmoe(workplace, name: str, num_steps: int, *layout: str):
+    model, rows = "pretrained_checkpoint.restore_from_path=olmoe.nemo", "model.rs.rollout_micro_batch_size=1"
+    sizes = "model.rs.num_rollout_samples=4", "model.rs.num_val_samples=8", f"model.global_batch_size={4 * K}"
+    process = run_script(workplace, name, *settings(num_steps), model, rows, *sizes, "trainer.rs.max_epochs=3", *layout)
+    assert process.returncode == 0, process.stderr[-3000:]
+    return workplace / name
+
+
+@pytest.fixture(scope="module")
+def olmoe(workplace):
+    """A one-process run of a model with experts, and norms of all heads."""
+    folder = save_tiny_llama(
+        workplace / "olmoe_hf", config_class=OlmoeConfig, model_class=OlmoeForCausalLM, num_experts=4,
         num_experts_per_tok=2, num_hidden_layers=2, pad_token_id=0,
     )  # fmt: skip
-    convert(olmoe, workplace / "olmoe.nemo")
-    layouts = {"olmoe_one": (), "olmoe_four": (*MCORE, *FIRST_LAYOUT)}
-    for name, layout in layouts.items():
-        model = "pretrained_checkpoint.restore_from_path=olmoe.nemo"
-        process = run_script(workplace, name, *settings(2), model, *layout)
-        assert process.returncode == 0, process.stderr[-3000:]
-    theirs, ours = (weights(workplace / name) for name in layouts)
-    assert trajectory(workplace / "olmoe_four")["loss"] == pytest.approx(
-        trajectory(workplace / "olmoe_one")["loss"], rel=1e-5
-    )
-    for name in theirs:
-        assert (ours[name] - theirs[name]).norm() <= 1e-5 * theirs[name].norm(), name
+    convert(folder, workplace / "olmoe.nemo")
+    return train_olmoe(workplace, "olmoe", 3)
+
+
+@pytest.mark.one_in(2)
+@pytest.mark.parametrize("name", OF_MIXTURES)
+def test_a_mixture_resumes_with_and_without_expert_parallelism_and_is_trained_alike(workplace, olmoe, name):
+    for num_steps, layout in enumerate(OF_MIXTURES[name], start=1):
+        run = train_olmoe(workplace, f"olmoe_{name}", num_steps, *layout)
+    for key in ("train_optim/loss", "train_optim/grad_norm"):
+        assert dict(scalars(run)[key]) == pytest.approx(dict(scalars(olmoe)[key]), rel=1e-5)
+    theirs, ours = weights(olmoe), weights(run)
+    for key in theirs:
+        assert (ours[key] - theirs[key]).norm() <= 1e-5 * theirs[key].norm(), key
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "mcore_distributed_optim"])

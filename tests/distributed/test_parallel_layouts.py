@@ -52,7 +52,8 @@ class Layout:
         from nemo.utils import AppState
 
         virtual = self.overrides.get("virtual_pipeline_model_parallel_size")
-        parallel_state.initialize_model_parallel(self.tp, self.pp, virtual)
+        experts = {key: self.overrides.get(key, 1) for key in EP}
+        parallel_state.initialize_model_parallel(self.tp, self.pp, virtual, **experts)
         AppState().data_parallel_rank = parallel_state.get_data_parallel_rank()  # as NeMo does when creating groups
         return load_actor(
             archives[self.model], world_size, rs={"training.max_tokens_per_pack": ROW_WIDTH},
@@ -62,6 +63,7 @@ class Layout:
 
 
 VPP = {"virtual_pipeline_model_parallel_size": 2}
+EP = {"expert_model_parallel_size": 2}
 SP = {"sequence_parallel": True}
 FULL = {"activations_checkpoint_granularity": "full", "activations_checkpoint_num_layers": 1}
 UNIFORM, BLOCK = ({**FULL, "activations_checkpoint_method": method} for method in ("uniform", "block"))
@@ -82,6 +84,7 @@ OF_TWO = {
     "OLMoE, TP=2": Layout("olmoe", tp=2),
     "OLMoE, TP=2 SP": Layout("olmoe", tp=2, overrides=SP),
     "OLMoE, PP=2": Layout("olmoe", pp=2),
+    "OLMoE, EP=2": Layout("olmoe", overrides=EP),
 }
 OF_FOUR = {
     "PP=4": Layout("llama", pp=4),
@@ -92,6 +95,8 @@ OF_FOUR = {
     "TP=2 SP PP=2 VPP=2": Layout("gpt2", tp=2, pp=2, overrides={**SP, **VPP, **UNIFORM}),
     "PP=2 VPP=2 DP=2": Layout("llama", pp=2, overrides={**VPP, **SELECTIVE}),
     "Gemma 3, TP=2 PP=2 VPP=2": Layout("gemma3", tp=2, pp=2, overrides={**VPP, **UNIFORM}),
+    "OLMoE, TP=2 SP EP=2": Layout("olmoe", tp=2, overrides={**SP, **EP}),
+    "OLMoE, PP=2 EP=2": Layout("olmoe", pp=2, overrides={**EP, **UNIFORM}),
 }
 
 
@@ -251,6 +256,9 @@ def local_gradients(model) -> dict[str, torch.Tensor]:
             if ".layers." in name:
                 head, number, tail = name.split(".layers.")[0], *name.split(".layers.")[1].split(".", 1)
                 name = f"{head}.layers.{int(number) + first_layer}.{tail}"
+            if expert := re.search(r"local_experts\.(\d+)", name):
+                number = chunk.decoder.layers[0].mlp.local_expert_indices[int(expert[1])]
+                name = name.replace(expert[0], f"local_experts.{number}")
             if name.endswith("linear_fc1.weight") and model.cfg.activation.endswith("glu"):
                 gradients[f"{name}.gate"], gradients[f"{name}.up"] = parameter.grad.chunk(2)
             elif name == "output_layer.weight" and model.cfg.share_embeddings_and_output_weights:
@@ -386,6 +394,8 @@ def check_num_packs(layout: Layout, outcomes: list[dict]) -> None:
     assert all(of_replica[dp_rank] == num_packs for dp_rank, num_packs in (o["num_packs"] for o in outcomes))
     if layout.pp > 1:
         assert set(of_replica.values()) == {len(ROW_LENGTHS) // len(of_replica)}
+    elif "expert_model_parallel_size" in layout.overrides:
+        assert of_replica == {0: 4, 1: 4}
     else:
         assert of_replica == ({0: 7} if len(of_replica) == 1 else {0: 4, 1: 3})
 

@@ -32,6 +32,20 @@ def exact_matmuls():
     os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # Transformer Engine ignores torch's flags; cuBLAS reads this at first use
 
 
+@pytest.fixture(autouse=True)
+def limits_of_an_h100(monkeypatch):
+    if INTERPRETED:
+        monkeypatch.setattr("nemo_aligner.layers.kernels.launch.num_multiprocessors", lambda device: 132)
+        monkeypatch.setattr("nemo_aligner.layers.kernels.launch.shared_memory", lambda device: 227 * 1024)
+
+
+@pytest.fixture
+def by_kernels(monkeypatch):
+    """Operations take their kernels in the interpreter, too, where tensors are on the CPU."""
+    if INTERPRETED:
+        monkeypatch.setattr("nemo_aligner.layers.dispatch.has_kernels", lambda x: True)
+
+
 @pytest.fixture
 def normal() -> Callable[..., torch.Tensor]:
     """`normal(*shape, dtype=...)`: random numbers on the CPU."""

@@ -21,15 +21,18 @@ from nemo_aligner.generation.lane import PAGE_SIZE
 from nemo_aligner.generation.rows import Decoding, DeviceRows, Row
 from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.schedule import Prefill
-from nemo_aligner.layers import decode_ops as torch_ops
-from nemo_aligner.layers.activation import Activation
+from nemo_aligner.layers import ops
+from nemo_aligner.layers.activation import Activation, activate
+from nemo_aligner.layers.attend import decode_attention
 from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
+from nemo_aligner.layers.products import product, product_in_parts
 from nemo_aligner.layers.rotary import turn_
 from nemo_aligner.layers.weights import NormWeights
 from tests.gpu.conftest import INTERPRETED
 
 triton_launch = pytest.importorskip("nemo_aligner.layers.kernels.launch")
-triton_ops = pytest.importorskip("nemo_aligner.layers.kernels.decode_ops")
+triton_ops = pytest.importorskip("nemo_aligner.layers.kernels.ops")
+triton_products = pytest.importorskip("nemo_aligner.layers.kernels.products")
 triton_attention = pytest.importorskip("nemo_aligner.layers.kernels.decode_attention")
 triton_sampling = pytest.importorskip("nemo_aligner.generation.sampling_kernels")
 
@@ -39,20 +42,13 @@ DEVICE = "cpu" if INTERPRETED else "cuda"
 HALF = torch.float16 if INTERPRETED else torch.bfloat16
 BOUND = {torch.float32: 1e-6, HALF: 4e-3}
 DTYPES = pytest.mark.parametrize("dtype", [torch.float32, HALF], ids=["fp32", "half"])
+add_norm_in_torch = ops.add_norm.__wrapped__
 
 
 @pytest.fixture
 def normal():
     generator = torch.Generator(DEVICE).manual_seed(0)
     return lambda *shape, dtype: torch.randn(*shape, device=DEVICE, generator=generator).to(dtype)
-
-
-@pytest.fixture(autouse=True)
-def multiprocessors(monkeypatch):
-    if INTERPRETED:
-        monkeypatch.setattr(triton_ops, "num_multiprocessors", lambda device: 132)
-        for module in (triton_ops, triton_attention):
-            monkeypatch.setattr(module, "shared_memory", lambda device: 227 * 1024)
 
 
 def assert_close(ours, expected, dtype):
@@ -69,35 +65,37 @@ def test_residual_and_norm(normal, dtype, size, is_rms, zero_centered):
     weight, shift = normal(size, dtype=dtype), None if is_rms else normal(size, dtype=dtype)
     in_float = NormWeights(weight.float(), None if is_rms else shift.float(), 1e-5, is_rms, zero_centered)
     for given in ((None, None), (delta, None), (delta, bias)):
-        expected = torch_ops.add_norm(hidden.float(), *(None if x is None else x.float() for x in given), in_float)
+        expected = add_norm_in_torch(hidden.float(), *(None if x is None else x.float() for x in given), in_float)
         ours = triton_ops.add_norm(hidden.clone(), *given, NormWeights(weight, shift, 1e-5, is_rms, zero_centered))
         for one, other in zip(ours, expected, strict=True):
             assert_close(one, other, dtype)
 
 
-@pytest.mark.parametrize(("rows", "size_in", "size_out"), [(64, 2048, 2048), (3, 8192, 1024), (64, 512, 96)])
+@pytest.mark.parametrize(
+    ("rows", "size_in", "size_out"), [(64, 2048, 2048), (3, 8192, 1024), (64, 512, 96), (9, 1168, 70)]
+)
 def test_products_in_parts_are_summed_with_the_residual(normal, rows, size_in, size_out):
     dtype = HALF
     x, weight = normal(rows, size_in, dtype=dtype), normal(size_out, size_in, dtype=dtype) / size_in**0.5
     hidden, bias = normal(rows, size_out, dtype=dtype), normal(size_out, dtype=dtype)
     ones = torch.ones(size_out, device=DEVICE)
-    parts = triton_ops.product(x, weight)
-    assert parts.shape == (2, rows, size_out)
+    parts = triton_products.product_in_parts(x, weight)
+    assert len(parts) > 1 and parts.shape[1:] == (rows, size_out)
     expected = hidden.float() + x.float() @ weight.float().T + bias.float()
     summed, normed = triton_ops.add_norm(
         hidden.clone(), parts, bias, NormWeights(ones.to(dtype), None, 1e-5, True, False)
     )
     assert_close(summed, expected, dtype)
-    assert_close(normed, torch_ops.add_norm(expected, None, None, NormWeights(ones, None, 1e-5, True, False))[1], dtype)
+    assert_close(normed, add_norm_in_torch(expected, None, None, NormWeights(ones, None, 1e-5, True, False))[1], dtype)
 
 
-@pytest.mark.parametrize(("rows", "size_in", "size_out"), [(64, 2048, 6144), (3, 128, 64), (17, 640, 192)])
+@pytest.mark.parametrize(("rows", "size_in", "size_out"), [(64, 2048, 6144), (3, 128, 64), (17, 640, 192), (5, 80, 70)])
 @pytest.mark.parametrize("with_bias", [True, False])
 def test_products_have_their_bias(normal, rows, size_in, size_out, with_bias):
     x, weight = normal(rows, size_in, dtype=HALF), normal(size_out, size_in, dtype=HALF) / size_in**0.5
     bias = normal(size_out, dtype=HALF)
     expected = x.float() @ weight.float().T + with_bias * bias.float()
-    assert_close(triton_ops.biased_product(x, weight, bias if with_bias else None), expected, HALF)
+    assert_close(triton_products.product(x, weight, bias if with_bias else None, None), expected, HALF)
 
 
 @pytest.mark.parametrize(
@@ -117,11 +115,11 @@ def test_kernels_are_launched_early_where_gpu_and_triton_can(monkeypatch, name, 
     assert options == ({"EARLY": True, "launch_pdl": True} if is_early else {"EARLY": False})
 
 
-def test_many_rows_and_odd_sizes_are_left_to_cublas(normal):
-    for rows, size_in, size_out in ((65, 512, 64), (4, 500, 64), (4, 512, 70), (4, 512, 48), (4, 512, 32768)):
+def test_many_rows_and_odd_sizes_are_left_to_cublas(normal, by_kernels):
+    for rows, size_in, size_out in ((257, 512, 64), (4, 500, 64)):
         x, weight = normal(rows, size_in, dtype=HALF), normal(size_out, size_in, dtype=HALF)
-        assert torch.equal(triton_ops.product(x, weight), F.linear(x, weight))
-        assert torch.equal(triton_ops.biased_product(x, weight, None), F.linear(x, weight))
+        assert torch.equal(product_in_parts(x, weight), F.linear(x, weight))
+        assert torch.equal(product(x, weight, None, None), F.linear(x, weight))
 
 
 @pytest.mark.parametrize("num_rows", [1, 5, 64])
@@ -168,22 +166,22 @@ def test_what_is_seen_of_rows_is_what_the_cpu_sees(num_steps):
 def test_activation(normal, dtype, is_gated, name):
     function = {"silu": F.silu, "gelu": F.gelu, "gelu_tanh": lambda x: F.gelu(x, approximate="tanh")}[name]
     x, activation = normal(33, 3000, dtype=dtype), Activation(name, function, is_gated)
-    assert_close(triton_ops.activate(x, activation), torch_ops.activate(x.float(), activation), dtype)
+    assert_close(triton_ops.activated(x, activation), activate(x.float(), activation), dtype)
 
 
 @pytest.mark.parametrize(("rows", "size_in", "size"), [(64, 2048, 8192), (3, 256, 192), (65, 256, 192), (4, 250, 190)])
 @pytest.mark.parametrize("with_bias", [True, False])
 @pytest.mark.parametrize("is_gated", [True, False])
 @pytest.mark.parametrize("name", ["silu", "gelu", "gelu_tanh"])
-def test_products_are_activated(normal, rows, size_in, size, with_bias, is_gated, name):
+def test_products_are_activated(normal, by_kernels, rows, size_in, size, with_bias, is_gated, name):
     dtype = HALF
     function = {"silu": F.silu, "gelu": F.gelu, "gelu_tanh": lambda x: F.gelu(x, approximate="tanh")}[name]
     x, activation = normal(rows, size_in, dtype=dtype), Activation(name, function, is_gated)
     size_out = size * (1 + is_gated)
     weight, bias = normal(size_out, size_in, dtype=dtype) / size_in**0.5, normal(size_out, dtype=dtype)
-    product = (x.float() @ weight.float().T + with_bias * bias.float()).to(dtype).float()
-    ours = triton_ops.activated_product(x, weight, bias if with_bias else None, activation)
-    assert_close(ours, torch_ops.activate(product, activation), dtype)
+    inner = (x.float() @ weight.float().T + with_bias * bias.float()).to(dtype).float()
+    ours = product(x, weight, bias if with_bias else None, activation)
+    assert_close(ours, activate(inner, activation), dtype)
 
 
 def in_pages(cached_RGTD):
@@ -248,7 +246,7 @@ def test_attention_reads_what_is_filled_and_keeps_the_new_token(
     if options.window is not None:
         is_seen &= torch.arange(T, device=DEVICE) >= positions[:, None] - options.window
     queries = query.unflatten(1, (G, Q))
-    expected = torch_ops.decode_attention(queries, expected_keys, expected_values, is_seen, options)
+    expected = decode_attention(queries, expected_keys, expected_values, is_seen, options)
     # no other positions may be read
     hidden = ~is_seen[:, None, :, None]
     keys.masked_fill_(hidden, torch.nan), values.masked_fill_(hidden, torch.nan)

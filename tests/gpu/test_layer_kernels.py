@@ -14,13 +14,13 @@ import torch
 from megatron.core.transformer.transformer_layer import TransformerLayer
 from torch.nn import functional as F
 
-from nemo_aligner.layers import branch, fused_layer, head_norm, rotary
+from nemo_aligner.layers import head_norm, rotary
 from nemo_aligner.layers import ops as layer_ops
 from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.norm import Norm
 from tests.gpu.conftest import INTERPRETED
 from tests.tiny import load_actor, save_gpt2_like
-from tests.unit.test_fused_layer import MODELS, assert_same, outcome
+from tests.unit.test_fused_layer import MODELS, assert_same, outcome, part_of
 from tests.unit.test_layer_spec import norm
 
 layer_kernels = pytest.importorskip("nemo_aligner.layers.kernels.ops")
@@ -88,16 +88,16 @@ CENTERS = pytest.mark.parametrize("zero_centered", [True, False], ids=["zero", "
 def test_norm_and_residual(normal, record_property, dtype, is_rms, zero_centered, T, H, with_bias):
     module = a_norm(normal, H, is_rms, zero_centered, dtype)
     x, bias = normal(T, H, dtype=dtype) * 3 + 1, normal(H, dtype=dtype) if with_bias else None
-    normed_of_torch, residual_of_torch = layer_ops.norm_and_residual(module, x, bias)
-    normed_exact = layer_ops.norm_and_residual(copy.deepcopy(module).double(), x.double(), None)[0]
+    delta = normal(T, H, dtype=dtype)
+    _, normed_of_torch = layer_ops.add_norm(x, None, None, module)
+    _, normed_exact = layer_ops.add_norm(x.double(), None, None, copy.deepcopy(module).double())
 
     ours = on_device(x)
-    normed, residual = layer_kernels.norm_and_residual(module.to(DEVICE), ours, on_device(bias))
+    _, normed = layer_kernels.add_norm(ours, None, None, module.to(DEVICE))
     check(normed, normed_of_torch, normed_exact, record_property, "norm")
-    if with_bias:
-        check(residual, residual_of_torch, x.double() + bias.double(), record_property, "residual")
-    else:
-        assert torch.equal(residual.cpu(), x) and residual.data_ptr() != ours.data_ptr()
+    residual, _ = layer_kernels.add_norm(ours, on_device(delta), on_device(bias), None)
+    exact = x.double() + delta.double() + (bias.double() if with_bias else 0)
+    check(residual, layer_ops.add_norm(x, delta, bias, None)[0], exact, record_property, "residual")
     assert torch.equal(ours.cpu(), x)
 
 
@@ -113,7 +113,7 @@ def test_norm_gradient(normal, record_property, dtype, is_rms, zero_centered, T,
     x, grad, residual_grad = (normal(T, H, dtype=dtype) * scale + 0.5 for scale in (3, 1, 2))
     of_norm, of_neighbours = summed in ("all", "of the norm"), summed in ("all", "of the neighbours")
     widths = [H if of_norm else None, H if of_norm and not is_rms else None, *[H if of_neighbours else None] * 2]
-    of_torch = layer_ops.norm_gradient(module, x, grad, residual_grad, None, None)
+    of_torch = layer_ops.norm_gradient(x, module, grad, residual_grad, None, None)
     in_double = copy.deepcopy(module).double()
     x_exact = x.double().requires_grad_()
     scale = in_double.weight + 1 if zero_centered else in_double.weight
@@ -126,7 +126,7 @@ def test_norm_gradient(normal, record_property, dtype, is_rms, zero_centered, T,
 
     places = parts(*widths)
     normed, grad_x = layer_kernels.norm_gradient(
-        module.to(DEVICE), *(on_device(x) for x in (x, grad, residual_grad)), *places
+        on_device(x), module.to(DEVICE), on_device(grad), on_device(residual_grad), *places
     )
     check(normed, of_torch[0], exact.detach(), record_property, "norm")
     check(grad_x, of_torch[1], grad_exact, record_property, "gradient")
@@ -192,7 +192,7 @@ def test_norms_of_heads(normal, record_property, dtype, G, Q, D, T, summed):
     places = parts(*widths)
     norms = [module.to(DEVICE) for module in norms]
     check(head_norm_kernels.normalize_heads(on_device(qkv), *norms), of_torch, exact.detach(), record_property, "heads")
-    found = head_norm_kernels.heads_gradient(on_device(qkv), on_device(grad), *norms, *places)
+    found = head_norm_kernels.heads_gradient(on_device(qkv), on_device(grad), *norms, places[0], None, places[1], None)
     check(found, grad_of_torch, qkv_exact.grad, record_property, "gradient")
     for place, module in zip(places, exact_norms, strict=True):
         if place is not None:
@@ -212,31 +212,29 @@ def called_kernel(called: list[str], name: str, kernel, *args):
     return kernel(*args)
 
 
-@pytest.mark.usefixtures("own_layers")
+@pytest.mark.usefixtures("own_layers", "by_kernels")
 @pytest.mark.parametrize("kind", ["llama", *MODELS])
 def test_a_layer(kind, tiny_hf, tiny_nemo, tmp_path, monkeypatch):
     """Gradients of all parameters, without and with frozen ones, against megatron-core's modules."""
     path = tiny_nemo if kind == "llama" else save_gpt2_like(tiny_hf, tmp_path / "model.nemo", **MODELS[kind])
     layer = load_actor(path).model.decoder.layers[0].train()
     called = []
-    for name in ("norm_and_residual", "norm_gradient", "activation_gradient", "qkv_gradient"):
+    for name in ("add_norm", "norm_gradient", "activation_gradient", "qkv_gradient"):
         module = rotary_kernels if name == "qkv_gradient" else layer_kernels
         spy = functools.partial(called_kernel, called, name, getattr(module, name))
-        # with the interpreter, tensors are on the CPU, where the kernels would not be called
-        user = branch if name.startswith("norm") else fused_layer
-        monkeypatch.setattr(user if INTERPRETED else module, name, spy)
+        monkeypatch.setattr(module, name, spy)
     if INTERPRETED:
         monkeypatch.setattr(layer_ops, "_num_parts", lambda device: NUM_PARTS)
-    for frozen in ([], [layer.mlp.linear_fc1.weight, layer.mlp.linear_fc1.bias, layer.input_layernorm.weight]):
+    for frozen in ([], [*part_of(layer, "mlp.linear_fc1").parameters(), layer.input_layernorm.weight]):
         for parameter in frozen:
-            if parameter is not None:
-                parameter.requires_grad_(False)
+            parameter.requires_grad_(False)
         expected = outcome(layer, TransformerLayer.forward)
         called.clear()
         assert_same(outcome(layer), expected)
         of_joining_norm = ["norm_gradient"] * (kind == "norms_on_both_sides")
-        of_mlp = [*of_joining_norm, "activation_gradient", "norm_gradient"]
-        assert called == ["norm_and_residual"] * 2 + of_mlp + [*of_joining_norm, "qkv_gradient", "norm_gradient"]
+        of_mlp = [*of_joining_norm, *["activation_gradient"] * (kind != "experts"), "norm_gradient"]
+        forward = ["add_norm"] * (5 if kind in ("norms_on_both_sides", "scaled") else 3)
+        assert called == forward + of_mlp + [*of_joining_norm, "qkv_gradient", "norm_gradient"]
 
 
 @pytest.mark.skipif(INTERPRETED, reason="the interpreter has one program after the other")
@@ -246,6 +244,6 @@ def test_sums_do_not_depend_on_chance(normal):
     outcomes = []
     for _ in range(3):
         sums = layer_ops.ColumnSums([module.weight, module.bias], x)
-        layer_kernels.norm_gradient(module, x, x.clone(), x, *sums.parts, None, None)
+        layer_kernels.norm_gradient(x, module, x.clone(), x, *sums.parts, None, None)
         outcomes.append(torch.cat(sums.finish(fuse=False)))
     assert all(torch.equal(sums, outcomes[0]) for sums in outcomes)

@@ -14,7 +14,7 @@ from tests.gpu.conftest import INTERPRETED
 from tests.gpu.test_layer_kernels import DEVICE, DTYPES, SUMMED, check, error, on_device
 from tests.tiny import load_actor
 
-logprob_kernels = pytest.importorskip("nemo_aligner.layers.kernels.logprobs")
+logprob_kernels = pytest.importorskip("nemo_aligner.layers.kernels.target_logprobs")
 
 RUNS_INTERPRETED = True
 

@@ -104,14 +104,20 @@ def test_without_room_on_the_gpu_everything_stays_on_the_host(state, offload, mo
 
 
 def test_host_memory_is_kept_and_no_larger_than_the_state(state, offload):
-    num_bytes = memory_of(state[:-1])
-    offload.offload()
-    pieces = list(offload._host.pieces)
-    assert sum(piece.numel() for piece in pieces) <= num_bytes + 2**20
-    assert all(piece.is_pinned() for piece in pieces)
-    offload.start_onload()
-    offload.offload()
-    assert all(kept is piece for kept, piece in zip(offload._host.pieces, pieces, strict=True))
+    num_bytes, places = memory_of(state[:-1]), []
+    for _ in range(2):
+        with offload, offload.on_host():
+            assert memory_of(state[:-1]) == num_bytes and all(tensor.is_pinned() for tensor in state)
+            places.append([tensor.data_ptr() for tensor in state])
+    assert places[0] == places[1]
+
+
+def test_a_state_is_read_and_written_on_the_host(state, offload):
+    expected = [tensor.clone() for tensor in state]
+    with offload, offload.on_host():
+        assert all(torch.equal(tensor, value.cpu()) for tensor, value in zip(state, expected, strict=True))
+        state[1].fill_(3), expected[1].fill_(3)
+    assert all(torch.equal(tensor, value) for tensor, value in zip(state, expected, strict=True))
 
 
 def test_a_state_that_has_grown_finds_room(state, offload):

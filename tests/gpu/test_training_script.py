@@ -2,8 +2,6 @@
 
 import importlib.util
 import json
-import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -11,6 +9,7 @@ import pytest
 import torch
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
+from tests.distributed.launch import ForkedScript, environment
 from tests.distributed.test_training_script import scalars
 
 ROOT = Path(__file__).parents[2]
@@ -75,13 +74,10 @@ def run_script(workplace: Path, name: str, *overrides: str) -> Path:
         "model.optim.lr=1e-3", "model.optim.sched.warmup_steps=0", "model.optim.sched.constant_steps=0",
         "exp_manager.checkpoint_callback_params.save_top_k=0", *NO_DECAY, *overrides,
     ]  # fmt: skip
-    # without the rendezvous of a process group that this process itself may have
-    rendezvous = ("MASTER_ADDR", "MASTER_PORT", "RANK", "LOCAL_RANK", "NODE_RANK", "WORLD_SIZE")
-    environment = {key: value for key, value in os.environ.items() if key not in rendezvous}
-    environment["NVIDIA_TF32_OVERRIDE"] = "0"
-    finished = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=environment)
-    assert finished.returncode == 0, finished.stderr[-5000:]
-    assert "no CUDA graphs" not in finished.stdout + finished.stderr  # not even with tensor parallelism
+    process = ForkedScript(command, workplace, {**environment(), "NVIDIA_TF32_OVERRIDE": "0"})
+    output, errors = process.communicate()
+    assert process.returncode == 0, errors[-5000:]
+    assert "no CUDA graphs" not in output + errors  # not even with tensor parallelism
     return workplace / name
 
 
@@ -199,13 +195,13 @@ def test_stages_with_few_slots_generate_what_one_gpu_does(workplace, check_losse
     assert rollouts(runs["pp2"]) == rollouts(runs["one"]) and len(rollouts(runs["one"])) == 2 * 8 * 4
 
 
-@needs_apex
+@pytest.mark.parametrize("optimizer", OPTIMIZERS[2:])
 @pytest.mark.parametrize("layout", ["one", pytest.param("dp2", marks=needs_two_gpus)])
-def test_a_state_that_passes_through_the_gpu_gives_the_same_losses(workplace, record_property, layout):
-    """Also across a save and a restart, for which the state is on the GPU."""
-    settings = ["model.optim.name=distributed_fused_adam", *PRECISIONS["bf16_O2"], *LAYOUTS[layout], *OVERLAP]
-    name = f"streamed_{layout}"
-    resident = run_script(workplace, f"resident_{layout}", f"trainer.rs.max_steps={NUM_STEPS}", *settings)
+def test_a_state_that_passes_through_the_gpu_gives_the_same_losses(workplace, record_property, optimizer, layout):
+    """Also across a save and a restart."""
+    settings = [f"model.optim.name={optimizer}", *PRECISIONS["bf16_O2"], *LAYOUTS[layout], *OVERLAP]
+    name = f"streamed_{optimizer}_{layout}"
+    resident = run_script(workplace, f"resident_{optimizer}_{layout}", f"trainer.rs.max_steps={NUM_STEPS}", *settings)
     settings.append("model.rs.training.stream_adam_states=True")
     run_script(workplace, name, f"trainer.rs.max_steps={NUM_STEPS // 2}", *settings)
     streamed = run_script(workplace, name, f"trainer.rs.max_steps={NUM_STEPS}", *settings)

@@ -1,6 +1,7 @@
 """When a step is run, captured and replayed; tests/gpu/test_engine.py tests this on a GPU."""
 
 import logging
+import weakref
 from typing import ClassVar
 
 import pytest
@@ -90,3 +91,12 @@ def test_few_sizes_cover_all_numbers_of_rows():
     assert [graph_size(n) for n in (1, 2, 3, 4, 9, 64, 65, 256, 257)] == [1, 2, 4, 4, 16, 64, 128, 256, 320]
     assert len({graph_size(n) for n in range(1, 257)}) <= 10
     assert all(n <= graph_size(n) < 2 * n for n in range(1, 257))
+
+
+def test_graphs_go_before_the_process_groups_whose_collectives_they_may_have_captured(events):
+    torch.distributed.init_process_group("gloo", rank=0, world_size=1, store=torch.distributed.HashStore())
+    graphs = StepGraphs(lambda num_rows, chunk: None, reads=(), warm={(4, 0)})
+    graphs.run(4, 0)
+    captured = weakref.ref(graphs._graphs[4, 0])
+    torch.distributed.destroy_process_group()
+    assert captured() is None and not graphs.are_valid_for(())

@@ -1,31 +1,45 @@
-"""Both ways through a mixture of experts: by those that tokens need, and by all, as in a CUDA graph."""
+"""A mixture of experts against its formula, token by token in float64."""
 
 import pytest
 import torch
 from torch.nn import functional as F
 
-from nemo_aligner.layers import experts
 from nemo_aligner.layers.activation import Activation
+from nemo_aligner.layers.experts import Experts, Linears, mixture_in_parts
 
-M, H, E, K, WIDTH = 7, 6, 5, 3, 4
 
-
-@pytest.mark.parametrize("is_in_graph", [False, True])
-def test_each_token_gets_the_weighted_outputs_of_its_experts(monkeypatch, is_in_graph):
-    monkeypatch.setattr(experts, "_is_captured", lambda hidden: is_in_graph)
+def random_experts(H: int, width: int, E: int, K: int, has_shares_of_all: bool) -> Experts:
+    """A token's first channels are its scores."""
     generator = torch.Generator().manual_seed(0)
 
-    def normal(*shape: int) -> torch.Tensor:
-        return torch.randn(*shape, generator=generator, dtype=torch.float64)
+    def linears(size_out: int, size_in: int) -> Linears:
+        return Linears(tuple(torch.randn(size_out, size_in, generator=generator) / size_in**0.5 for _ in range(E)))
 
-    hidden_MH, matrices = normal(M, H), [(normal(2 * WIDTH, H), normal(H, WIDTH)) for _ in range(E)]
-    weights_MK, chosen_MK = normal(M, E)[:, :4].softmax(1).topk(K)  # nobody chooses the last one
-    expected_MH = torch.zeros(M, H, dtype=torch.float64)
-    for token in range(M):
-        for weight, number in zip(weights_MK[token], chosen_MK[token].tolist(), strict=True):
-            fc1, fc2 = matrices[number]
-            gate, up = (fc1 @ hidden_MH[token]).chunk(2)
-            expected_MH[token] += weight * (fc2 @ (F.silu(gate) * up))
-    with torch.no_grad():
-        mixed_MH = experts.mix(hidden_MH, weights_MK, chosen_MK, matrices, Activation("silu", F.silu, is_gated=True))
-    torch.testing.assert_close(mixed_MH, expected_MH)
+    swiglu = Activation("silu", F.silu, is_gated=True)
+    return Experts(torch.eye(E, H), linears(2 * width, H), linears(H, width), swiglu, K, has_shares_of_all)
+
+
+def random_tokens(M: int, H: int, E: int) -> torch.Tensor:
+    """No two scores of a token are equal, in half precision either, and nobody chooses the second expert."""
+    hidden_MH = torch.randn(M, H, generator=torch.Generator().manual_seed(1))
+    hidden_MH[:, :E] = hidden_MH[:, :E].argsort(dim=1) / 32
+    hidden_MH[:, 1] = -1
+    return hidden_MH
+
+
+def by_formula(hidden_MH: torch.Tensor, experts: Experts) -> torch.Tensor:
+    mixed = []
+    for hidden_H in hidden_MH.double():
+        shares_K, chosen_K = (experts.router.double() @ hidden_H).softmax(0).topk(experts.top_k)
+        outputs = []
+        for number in chosen_K.tolist():
+            gate, up = (experts.fc1.weights[number].double() @ hidden_H).chunk(2)
+            outputs.append(experts.fc2.weights[number].double() @ (F.silu(gate) * up))
+        mixed.append(shares_K @ torch.stack(outputs) / (1 if experts.has_shares_of_all else shares_K.sum()))
+    return torch.stack(mixed)
+
+
+@pytest.mark.parametrize("has_shares_of_all", [False, True])
+def test_each_token_gets_the_weighted_outputs_of_its_experts(has_shares_of_all):
+    hidden_MH, experts = random_tokens(7, 6, 5), random_experts(6, 4, 5, 3, has_shares_of_all)
+    torch.testing.assert_close(mixture_in_parts(hidden_MH, experts), by_formula(hidden_MH, experts).float())

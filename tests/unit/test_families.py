@@ -132,7 +132,6 @@ MODELS = {
     "smollm3": {**family("smollm3"), "no_rope_layers": [1, 0], "pad_token_id": 0},
 }
 # Families whose layers train one operation after the other.
-NOT_FUSED = {"mixtral", "qwen3_moe", "olmoe"}
 NUM_PROMPTS, NUM_NEW_TOKENS = 32, 48
 
 
@@ -198,7 +197,7 @@ def test_logits_and_greedy_responses_equal_those_of_transformers(converted):
 def test_loss_and_every_gradient_equal_those_of_transformers(converted):
     _, reference, actor = converted
     (gpt_model,) = actor.get_model_module_list()
-    assert actor.trains_on_packs and fuses_all_layers(gpt_model) == (reference.config.model_type not in NOT_FUSED)
+    assert actor.trains_on_packs and fuses_all_layers(gpt_model)
     generator = torch.Generator().manual_seed(1)
     tokens_BS = torch.randint(1, 300, (4, 40), generator=generator)
     mask_BS = (torch.rand(4, 39, generator=generator) < 0.5).float()

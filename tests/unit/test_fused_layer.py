@@ -26,6 +26,7 @@ MODELS = {
     "normalized_heads": {"qk_layernorm": True, "window_size": [3, 0], **HALF_TURNED},
     "norms_on_both_sides": {"norms": "both", "qk_layernorm": True, "norms_of_all_heads": True, **HALF_TURNED},
     "scaled": {"residual_scale": 0.3, "attention_softcap": 2.0, **HALF_TURNED},
+    "experts": {"num_moe_experts": 4, "moe_router_topk": 2, "mlp_bias": False, **HALF_TURNED},
 }
 
 
@@ -37,6 +38,15 @@ def layer(request, tiny_hf, tiny_nemo, tmp_path_factory):
         path = tmp_path_factory.mktemp("fused") / "model.nemo"
         save_gpt2_like(tiny_hf, path, **MODELS[request.param])
     return load_actor(path).model.decoder.layers[0].train()
+
+
+def part_of(layer, name: str) -> torch.nn.Module:
+    """The linear layers of a mixture's MLP are those of its first expert."""
+    return layer.get_submodule(name.replace("mlp.", "mlp.experts.local_experts.0.") if is_mixture(layer) else name)
+
+
+def is_mixture(layer) -> bool:
+    return layer.config.num_moe_experts is not None
 
 
 def angles(num_channels: int) -> torch.Tensor:
@@ -95,7 +105,7 @@ def test_output_and_gradients_are_those_of_the_modules(layer, calls):
 
 def test_parameters_that_are_not_trained_get_no_gradient(layer):
     # megatron-core computes no gradient of the bias if the weight is frozen
-    frozen = [*layer.self_attention.linear_qkv.parameters(), *layer.mlp.linear_fc1.parameters()]
+    frozen = [*layer.self_attention.linear_qkv.parameters(), *part_of(layer, "mlp.linear_fc1").parameters()]
     frozen.append(layer.input_layernorm.weight)
     for parameter in frozen:
         parameter.requires_grad_(False)
@@ -143,15 +153,16 @@ PARTS = [
 @pytest.mark.parametrize("kind", ["forward", "forward_pre", "full_backward", "full_backward_pre"])
 def test_modules_that_have_hooks_are_called(layer, calls, part, kind):
     called = []
-    handle = getattr(layer.get_submodule(part), f"register_{kind}_hook")(lambda *args: called.append(part))
+    handle = getattr(part_of(layer, part), f"register_{kind}_hook")(lambda *args: called.append(part))
     outcome(layer)
     handle.remove()
-    assert called == [part] and not calls
+    is_of_expert = is_mixture(layer) and part.startswith("mlp.")  # its weight is read once optimizers' hooks have run
+    assert called == [part] * (kind == "forward_pre" or not is_of_expert) and not calls
 
 
 @pytest.mark.parametrize("part", PARTS)
 def test_modules_that_were_replaced_or_have_another_forward_are_called(layer, calls, part):
-    module = layer.get_submodule(part)
+    module = part_of(layer, part)
     kind, forward = type(module), module.forward
     module.__class__ = type("Other", (kind,), {})
     outcome(layer)

@@ -8,7 +8,7 @@ import torch
 from torch.nn import functional as F
 
 from nemo_aligner.layers.activation import Activation, activate
-from nemo_aligner.layers.ops import ColumnSums, activation_gradient, norm_and_residual, norm_gradient
+from nemo_aligner.layers.ops import ColumnSums, activation_gradient, add_norm, norm_gradient
 from nemo_aligner.layers.rotary import qkv_gradient
 from tests.unit.test_layer_spec import norm
 
@@ -47,7 +47,7 @@ def test_norm_gradient_beside_a_residual_connection(normal, name, zero_centered)
     parts = [part(8) for _ in range(4)]
     if name == "RMSNorm":
         parts[1] = None
-    normed, gradient = norm_gradient(module, x, grad.clone(), residual_grad, *parts)
+    normed, gradient = norm_gradient(x, module, grad.clone(), residual_grad, *parts)
     assert_close(normed, exact)
     assert_close(gradient, exact_gradient)
     assert_close(parts[0].sum(0), scale.grad)
@@ -55,18 +55,17 @@ def test_norm_gradient_beside_a_residual_connection(normal, name, zero_centered)
         assert_close(parts[1].sum(0), shift.grad)
     assert_close(parts[2].sum(0), residual_grad.sum(0))
     assert_close(parts[3].sum(0), exact_gradient.sum(0))
-    for ours, same in zip(norm_gradient(module, x, grad, residual_grad, None, None), (normed, gradient), strict=True):
+    for ours, same in zip(norm_gradient(x, module, grad, residual_grad, None, None), (normed, gradient), strict=True):
         assert torch.equal(ours, same)
 
 
-def test_a_bias_is_added_beside_a_norm(normal):
-    module, x, bias = norm("LayerNorm"), normal(5, 8), normal(8)
+def test_a_branch_and_its_bias_are_added_before_a_norm(normal):
+    module, x, delta, bias = norm("LayerNorm"), normal(5, 8), normal(5, 8), normal(8)
     kept = x.clone()
-    for given, expected in ((bias, x + bias), (None, x)):
-        normed, residual = norm_and_residual(module, kept, given)
-        assert torch.equal(normed, module(x)) and torch.equal(residual, expected)
-        residual += 1
-        assert torch.equal(kept, x)
+    for given, expected in (((delta, bias), x + (delta + bias)), ((delta, None), x + delta), ((None, None), x)):
+        residual, normed = add_norm(kept, *given, module)
+        assert torch.equal(normed, module(expected)) and torch.equal(residual, expected)
+        assert torch.equal(add_norm(kept, *given, None)[1], expected) and torch.equal(kept, x)
 
 
 @pytest.mark.parametrize("is_gated", [True, False])

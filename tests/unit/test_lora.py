@@ -401,7 +401,7 @@ LORA = "peft.lora_tuning"
         ),
         ({"peft.lora_tuning": None}, r"model\.peft\.lora_tuning\.target_modules is not set"),
         ({"perform_initialization": False}, r"model\.peft\.peft_scheme=lora needs model\.perform_initialization=True"),
-        ({"num_moe_experts": 4}, r".*lora needs a model without experts"),
+        ({"expert_model_parallel_size": 2}, r".*lora needs model.expert_model_parallel_size=1"),
         ({"activation": "swiglu"}, r".*lora for mlp_fc1 needs model\.activation=fast-swiglu"),
     ],
     ids=str,

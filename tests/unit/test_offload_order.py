@@ -7,6 +7,7 @@ write, whatever order they happen to run in.
 
 import contextlib
 import random
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -161,15 +162,13 @@ def a_run(monkeypatch):
         fakes = {
             "_CopyStream": lambda: CopyStream(machine),
             "_as_bytes": lambda storage: storage,
-            "_split_like": lambda host_copy, storage: storage,
         }
         for name, fake in fakes.items():
             monkeypatch.setattr(offload, name, fake)
         monkeypatch.setattr(torch.cuda, "current_stream", lambda: machine.main)
         monkeypatch.setattr(Clock, "synchronize", lambda event: machine.host.wait_stream(event), raising=False)
         run = Run(machine)
-        storages = [storage for group in run.groups.values() for storage in group]
-        monkeypatch.setattr(run.offload._host, "parts", lambda sizes: [storage.host_copy for storage in storages])
+        run.offload._host = SimpleNamespace(reserve=lambda storages, keep: None, of=lambda storage: storage.host_copy)
         return run
 
     return make
@@ -202,3 +201,19 @@ def test_a_state_that_passes_through_cannot_be_sent_elsewhere(a_run):
             call()
     turns.close()
     run.come_back()
+
+
+@pytest.mark.parametrize("streams", [False, True])
+def test_the_hosts_copy_stays_as_it_is_until_a_checkpoint_has_read_it(a_run, streams):
+    run, seen = a_run(0), set()
+    run.offload.offload()
+    copies = [storage.host_copy for group in run.groups.values() for storage in group]
+    writer = threading.Timer(0.2, run.offload.reading(lambda: seen.update(copy.value for copy in copies)))
+    writer.start()
+    if streams:
+        run.pass_through(fails=False)
+    else:
+        run.come_back()
+        run.offload.offload()
+    writer.join()
+    assert seen == {0} and 1 in {copy.value for copy in copies}

@@ -28,6 +28,7 @@ QWEN3_30B_A3B = {
 
 def run_config(model: dict, folder=".", optimizer="mcore_distributed_optim", **of_training):
     rs = {"length_params": {"max_length": 2048}, "training": {"max_tokens_per_pack": None, **of_training}}
+    rs["offload_adam_states"] = True
     rs["training"].setdefault("stream_adam_states", False)
     own = {"data": {"seq_length": 8192}, "micro_batch_size": 1, "peft": {"peft_scheme": "none"}, "rs": rs}
     return OmegaConf.create({
@@ -64,7 +65,7 @@ def test_a_step_takes_what_was_measured(model, optimizer, num_tokens, streams, m
 def test_a_start_takes_what_was_measured(model, scheme, measured):
     cfg = run_config(model)
     cfg.model.peft.peft_scheme = scheme
-    assert memory_of_run(model, cfg).at_start / GIB == pytest.approx(measured, abs=3)
+    assert memory_of_run(model, cfg).at_least(streams=False) / GIB == pytest.approx(measured, abs=3)
 
 
 def test_a_checkpoint_takes_what_was_measured():
@@ -77,7 +78,8 @@ def machine(monkeypatch):
     warnings = []
     monkeypatch.setattr(memory.log, "warning", warnings.append)
 
-    def of(gpu: float, disk: float = 1000):
+    def of(gpu: float, disk: float = 1000, host: float = 1000):
+        monkeypatch.setattr(memory, "host_memory", lambda: host * GIB)
         monkeypatch.setattr(memory, "memory_there", lambda cfg: gpu * GIB)
         monkeypatch.setattr(memory.shutil, "disk_usage", lambda path: type("Usage", (), {"free": disk * GIB}))
         return warnings
@@ -86,8 +88,8 @@ def machine(monkeypatch):
 
 
 def test_what_cannot_fit_is_refused_with_what_helps(machine):
-    machine(gpu=80)
-    with pytest.raises(ConfigError, match=r"^a model of 8\.0 billion .* takes 138 GiB .*a GPU has 80; .*scheme=lora "):
+    machine(gpu=40)
+    with pytest.raises(ConfigError, match=r"^a model of 8\.0 billion .* takes 138 GiB .*a GPU has 40; .*scheme=lora "):
         check_room(run_config(LLAMA_8B))
     adapters = run_config(LLAMA_8B)
     adapters.model.peft.peft_scheme = "lora"
@@ -95,6 +97,31 @@ def test_what_cannot_fit_is_refused_with_what_helps(machine):
     machine(gpu=10)
     with pytest.raises(ConfigError, match=r"takes 18 GiB .*tensor_model_parallel_size"):
         check_room(adapters)
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "distributed_fused_adam", "mcore_distributed_optim"])
+def test_the_settings_that_are_named_make_eight_billion_fit_in_80_gb(machine, optimizer):
+    warnings, cfg = machine(gpu=74.5, host=125), run_config(LLAMA_8B, optimizer=optimizer)
+    with pytest.raises(ConfigError, match="stream_adam_states=True") as refusal:
+        check_room(cfg)
+    cfg.merge_with_dotlist(str(refusal.value).partition("; set ")[2].split())
+    check_room(cfg)
+    assert warnings == []
+
+
+@pytest.mark.parametrize(("gpu", "fix"), [(80, "peft_scheme=lora"), (180, "offload_adam_states=False")])
+def test_a_host_without_room_for_the_state_is_refused(machine, gpu, fix):
+    machine(gpu=gpu, host=64)
+    with pytest.raises(ConfigError, match=rf"takes 90 GiB of host memory .* has 64; set model.*{fix}$"):
+        check_room(run_config(LLAMA_8B, stream_adam_states=gpu == 80))
+
+
+def test_parallel_experts_are_held_in_part_and_gathered_whole():
+    cfg = run_config({**QWEN3_30B_A3B, "expert_model_parallel_size": 8})
+    cfg.trainer.devices, of_experts = 8, 48 * 128 * 3 * 768 * 2048
+    needed = memory_of_run(cfg.model, cfg)
+    assert needed.gathered == 2 * of_experts
+    assert needed.held == 6 * (num_parameters(QWEN3_30B_A3B) - of_experts * 7 // 8)
 
 
 def test_what_may_not_fit_is_said(machine, tmp_path):

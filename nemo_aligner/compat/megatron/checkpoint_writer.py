@@ -159,11 +159,17 @@ def _write_in_threads(write_buckets: list, all_results: queue.SimpleQueue) -> No
     with ThreadPoolExecutor(len(write_buckets)) as pool:
         for number, (file, key, (objects, tensors)) in enumerate(write_buckets):
             tokens.put(number)
-            bucket = (file, key, (objects, ((item, data.tensor.detach().cpu()) for item, data in tensors)))
+            bucket = (file, key, (objects, ((item, _alone_on_host(data.tensor)) for item, data in tensors)))
             pool.submit(FileSystemWriterAsync.write_preloaded_data, number, bucket, results, tokens, True)
     by_bucket = dict(results.get() for _ in write_buckets)
     failures = [result for result in by_bucket.values() if isinstance(result, Exception)]
     all_results.put(failures[0] if failures else by_bucket)
+
+
+def _alone_on_host(tensor: torch.Tensor) -> torch.Tensor:
+    """torch writes the whole storage of a view."""
+    tensor = tensor.detach().cpu()
+    return tensor.clone() if tensor.untyped_storage().nbytes() > tensor.nbytes else tensor
 
 
 def _root(error: BaseException) -> BaseException:

@@ -19,6 +19,7 @@ def apply() -> None:
         return
     McoreDistributedOptimizer.step = _step
     McoreDistributedOptimizer.sharded_state_dict = _sharded_state_dict
+    McoreDistributedOptimizer.load_state_dict = _load_state_dict
     # the package has a function of the module's name
     module = importlib.import_module("megatron.core.distributed.finalize_model_grads")
     module._allreduce_layernorm_grads = _all_reduce_partial_gradients
@@ -27,18 +28,37 @@ def apply() -> None:
         _allow_torch_adam(distrib_optimizer)
 
 
+def optimizers_in(wrapper) -> list:
+    """The `DistributedOptimizer` in NeMo's wrapper; with expert parallelism, that of the experts follows."""
+    return getattr(wrapper.mcore_optimizer, "chained_optimizers", [wrapper.mcore_optimizer])
+
+
 def _step(self, closure=None):
-    """NeMo's version requires the closure that Lightning's loop would pass."""
+    """NeMo's version requires the closure that Lightning's loop would pass.
+
+    A chain of optimizers would take the norm of the gradients once more.
+    """
     loss = None if closure is None else closure()
-    _, grad_norm, num_zeros_in_grad = self.mcore_optimizer.step()
+    first, *of_experts = optimizers_in(self)
+    for each in of_experts:
+        each.step()
+    _, grad_norm, num_zeros_in_grad = first.step()
     return loss, grad_norm, num_zeros_in_grad
 
 
 def _sharded_state_dict(self, model_sharded_state_dict, optimizer_state_dict=None, is_loading=False, **_):
-    """NeMo's default ties a checkpoint to the tensor and pipeline parallel sizes that it was written with."""
-    return self.mcore_optimizer.sharded_state_dict(
-        model_sharded_state_dict, is_loading=is_loading, sharding_type="fully_sharded_model_space"
+    """NeMo's default ties a checkpoint to the tensor, pipeline and expert parallel sizes that it was written with."""
+    state, *of_experts = (
+        each.sharded_state_dict(model_sharded_state_dict, is_loading, sharding_type="fully_sharded_model_space")
+        for each in optimizers_in(self)
     )
+    return {**state, "state_of_experts": of_experts[0]["param_state"]} if of_experts else state
+
+
+def _load_state_dict(self, state_dict) -> None:
+    if "state_of_experts" in state_dict:
+        state_dict = [state_dict, {**state_dict, "param_state": state_dict["state_of_experts"]}]
+    self.mcore_optimizer.load_state_dict(state_dict)
 
 
 def _all_reduce_partial_gradients(model: list[torch.nn.Module], config) -> None:

@@ -8,6 +8,8 @@ without these packages, and whose `MCoreSelfAttentionMixin` calls `q_layernorm`.
 import sys
 import types
 
+from omegaconf import DictConfig
+
 
 def apply() -> None:
     from nemo.collections.nlp.modules.common.megatron.adapters import parallel_adapters
@@ -35,6 +37,24 @@ def _normalize_heads(attention: type) -> None:
         return query, key, value
 
     attention.get_query_key_value_tensors = get_query_key_value_tensors
+
+
+def lora_config(cfg: DictConfig):
+    """NeMo's `LoraPEFTConfig`, in which each expert has the adapters of a dense MLP.
+
+    NeMo would give each of E experts E adapters, and use one. Removal: with a NeMo that gives it one.
+    """
+    from nemo.collections.nlp.parts.peft_config import LoraPEFTConfig
+
+    num_experts, dense = cfg.get("num_moe_experts"), cfg.copy()
+    if num_experts:
+        dense.num_moe_experts = None
+    config = LoraPEFTConfig(dense)
+    for places in config.name_key_to_mcore_mixins.values():
+        ((place, mixin),) = places
+        if place == "mlp" and num_experts:
+            places[:] = [(f"mlp.experts.local_experts.{number}", mixin) for number in range(num_experts)]
+    return config
 
 
 def _import_mixins():

@@ -1,8 +1,9 @@
 """Virtual pipeline stages with NeMo 2.0.0 and megatron-core 0.9.0.
 
-- NeMo builds them only with `megatron_amp_O2`, which in float32 has nothing to do, and then cannot wrap the model.
+- NeMo builds them, and parallel experts, only with `megatron_amp_O2`, which in float32 has nothing to do, and then
+  cannot wrap the model.
 - Without O2 it wraps the model in torch's DDP, which sees no parameters, as the chunks are in a plain list. DDP's
-  communication is disabled anyway; see `train_utils.grad_reductions`.
+  communication is disabled anyway; see `optim/plain.py`. It would also give all replicas the first one's experts.
 - Megatron exchanges activations and gradients in one batch of P2P operations, in which the messages between two ranks
   are matched by order alone. In a pipeline of two, the previous stage is also the next, and each silently takes the
   other's gradients for activations. (Megatron's training script refuses such a pipeline; the library does not.)
@@ -24,7 +25,7 @@ def apply() -> None:
         return
 
     def configure_ddp_of_whole_models(self):
-        if count(self.model.cfg) == 1 or self.model.megatron_amp_O2 or self.model.with_distributed_adam:
+        if _is_whole(self.model.cfg) or self.model.megatron_amp_O2 or self.model.with_distributed_adam:
             configure_ddp(self)
         else:
             self._model = self.model
@@ -37,6 +38,10 @@ def count(cfg: DictConfig) -> int:
     return cfg.get("virtual_pipeline_model_parallel_size") or 1
 
 
+def _is_whole(cfg: DictConfig) -> bool:
+    return count(cfg) == 1 and (cfg.get("expert_model_parallel_size") or 1) == 1
+
+
 def choose_messages(cfg: DictConfig) -> None:
     """Set `batch_p2p_comm` in `cfg` to a value that works, unless it is already set."""
     if count(cfg) > 1 and cfg.get("batch_p2p_comm") is None:
@@ -47,7 +52,7 @@ def choose_messages(cfg: DictConfig) -> None:
 @contextlib.contextmanager
 def built_without_O2(model, cfg: DictConfig):
     """Context manager in which NeMo's initializer can build `model` in float32 with virtual stages and without O2."""
-    if count(cfg) == 1 or cfg.get("megatron_amp_O2", False):
+    if _is_whole(cfg) or cfg.get("megatron_amp_O2", False):
         yield
         return
     # object.__setattr__, because a module accepts no attributes before its initializer has run

@@ -9,13 +9,8 @@ import triton
 import triton.language as tl
 
 from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
-from nemo_aligner.layers.kernels.launch import (
-    early_launch,
-    fetch_into_cache,
-    let_next_begin,
-    shared_memory,
-    wait_for_previous,
-)
+from nemo_aligner.layers.kernels import launch
+from nemo_aligner.layers.kernels.launch import early_launch, fetch_into_cache, let_next_begin, wait_for_previous
 
 # Programs that keep every SM of a current GPU busy; with fewer, a row's positions are split.
 _ENOUGH_PROGRAMS = 512
@@ -28,6 +23,7 @@ _ONE_HEAD, _SEVERAL_HEADS = (16, 1, 3), (64, 4, 3)
 _POSITIONS_AHEAD = 16
 # Stands for minus infinity where the difference of two must be 0.
 _LOWEST = -1e30
+TUNE = None
 
 
 def row_attention(
@@ -60,32 +56,37 @@ def row_attention(
     num_programs = num_rows * num_groups
     block_t, num_warps, stages = _ONE_HEAD if heads_per_group == 1 else _SEVERAL_HEADS
     block_d = triton.next_power_of_2(head_dim)
+    one, direct = heads_per_group == 1, False
+    if TUNE:
+        block_t, num_warps, stages, one, direct = TUNE[0]
     # all stages but one hold keys and values in shared memory, which fits fewer of wide float32 heads
-    stages = min(stages, 1 + shared_memory(qkv_BX.device) // (2 * block_t * block_d * keys_PGSD.itemsize))
+    stages = min(stages, 1 + launch.shared_memory(qkv_BX.device) // (2 * block_t * block_d * keys_PGSD.itemsize))
     splits = min(triton.cdiv(_ENOUGH_PROGRAMS, num_programs), triton.cdiv(capacity, 128))
     # with programs enough, only rows that are long are split
     shortest = block_t if splits > 1 else _MOST_POSITIONS
     splits = min(max(splits, triton.cdiv(capacity, _MOST_POSITIONS)), 16)
     splits = 1 << (splits.bit_length() - 1)
+    if TUNE:
+        splits, shortest = TUNE[1]
     num_heads = num_groups * heads_per_group
     scale = head_dim**-0.5 if options.scale is None else options.scale
     context_BX = qkv_BX.new_empty(num_rows, num_heads * head_dim)
-    partial_BNZD = partial_BNZ2 = context_BX
-    if splits > 1:
-        partial_BNZD = torch.empty(num_rows, num_heads, splits, head_dim, dtype=torch.float32, device=qkv_BX.device)
-        partial_BNZ2 = torch.empty(num_rows, num_heads, splits, 2, dtype=torch.float32, device=qkv_BX.device)
+    partial_BNZD, partial_BNZ2 = (
+        qkv_BX.new_empty(num_rows, num_heads, splits, size, dtype=torch.float32) for size in (head_dim, 2)
+    )
     cos_TD, sin_TD = angles if angles is not None else (qkv_BX, qkv_BX)
     _row_attention_kernel[(num_rows, num_groups, splits)](
         qkv_BX, keys_PGSD, values_PGSD, table_RN, positions_B, cos_TD, sin_TD, context_BX, partial_BNZD, partial_BNZ2,
         table_RN.size(1), shortest, scale * 1.4426950408889634, S=page_size,
-        Q=heads_per_group, BLOCK_Q=1 if heads_per_group == 1 else max(16, triton.next_power_of_2(heads_per_group)),
-        D=head_dim, BLOCK_D=block_d, TURNED=0 if angles is None else cos_TD.size(1), BLOCK_T=block_t, Z=splits,
+        Q=heads_per_group, BLOCK_Q=1 if one else max(16, triton.next_power_of_2(heads_per_group)),
+        D=head_dim, BLOCK_D=block_d, TURNED=0 if angles is None else cos_TD.size(1), BLOCK_T=block_t, DIRECT=direct,
         WINDOW=options.window, SOFTCAP=options.softcap, STAGES=stages, LOWEST=_LOWEST, POSITIONS_AHEAD=_POSITIONS_AHEAD,
         num_warps=num_warps, **early_launch(qkv_BX.device),
     )  # fmt: skip
     if splits > 1:
-        _join_splits_kernel[(num_rows * num_heads,)](
-            partial_BNZD, partial_BNZ2, context_BX, D=head_dim, BLOCK_D=block_d, Z=splits, num_warps=1,
+        _join_splits_kernel[(num_rows, num_heads)](
+            partial_BNZD, partial_BNZ2, context_BX, positions_B, splits, shortest, D=head_dim, BLOCK_D=block_d,
+            BLOCK_T=block_t, BLOCK_Z=triton.next_power_of_2(splits), WINDOW=options.window, num_warps=1,
             **early_launch(qkv_BX.device),
         )  # fmt: skip
     return context_BX
@@ -103,11 +104,23 @@ def _turned(start, d, inside, cos, sin, TURNED: tl.constexpr):
 
 
 @triton.jit
+def _splits(position, most, shortest, BLOCK_T: tl.constexpr, WINDOW: tl.constexpr):
+    """A row's first position that is attended to; where its first split begins, their length, and their number."""
+    first = 0
+    if WINDOW is not None:
+        first = tl.maximum(position - WINDOW, 0)
+    start = first // BLOCK_T * BLOCK_T  # so that a block lies within a page
+    length = tl.maximum(position - start, 1)
+    per_split = tl.cdiv(length, tl.minimum(tl.cdiv(length, shortest), most) * BLOCK_T) * BLOCK_T
+    return first, start, per_split, tl.cdiv(length, per_split)
+
+
+@triton.jit(do_not_specialize=["pages_per_row"])
 def _row_attention_kernel(
     qkv, keys, values, table, positions, cos_table, sin_table, context, partial, partial_sums, pages_per_row, shortest,
     scale_log2, S: tl.constexpr,
     Q: tl.constexpr, BLOCK_Q: tl.constexpr, D: tl.constexpr, BLOCK_D: tl.constexpr, TURNED: tl.constexpr,
-    BLOCK_T: tl.constexpr, Z: tl.constexpr, WINDOW: tl.constexpr, SOFTCAP: tl.constexpr, STAGES: tl.constexpr,
+    BLOCK_T: tl.constexpr, DIRECT: tl.constexpr, WINDOW: tl.constexpr, SOFTCAP: tl.constexpr, STAGES: tl.constexpr,
     LOWEST: tl.constexpr, POSITIONS_AHEAD: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
@@ -115,14 +128,11 @@ def _row_attention_kernel(
     num_groups = tl.num_programs(1)
     element: tl.constexpr = keys.dtype.element_ty
     position = tl.load(positions + row).to(tl.int32)
-    first, end = 0, position
-    if WINDOW is not None:
-        first = tl.maximum(position - WINDOW, 0)
-    start = first // BLOCK_T * BLOCK_T  # so that a block lies within a page
-    if Z > 1:
-        per_split = tl.maximum(tl.cdiv(tl.cdiv(position - start, Z), BLOCK_T) * BLOCK_T, shortest)
-        start += split * per_split
-        end = tl.minimum(start + per_split, position)
+    first, start, per_split, num_splits = _splits(position, tl.num_programs(2), shortest, BLOCK_T, WINDOW)
+    if split >= num_splits:
+        return
+    start += split * per_split
+    end = tl.minimum(start + per_split, position)
     table += row * pages_per_row
     at = tl.minimum(start + tl.arange(0, POSITIONS_AHEAD), position)
     soon = _place(tl.load(table + at // S), at, group, num_groups, S, D)
@@ -139,7 +149,7 @@ def _row_attention_kernel(
     group_start = qkv + (row * num_groups + group) * (Q + 2) * D
     q = tl.arange(0, BLOCK_Q)
     is_head = q < Q
-    if Q == 1:
+    if BLOCK_Q == 1:
         query = _turned(group_start, d, inside, cos, sin, TURNED).to(element)
     else:
         heads, both = group_start + q[:, None] * D, is_head[:, None] & inside[None, :]
@@ -149,7 +159,7 @@ def _row_attention_kernel(
 
     # the first split attends to the new token's own key and value, and caches them
     is_first = split == 0
-    if Q == 1:
+    if BLOCK_Q == 1:
         mixed, highest, total = _attend_with_one_head(
             query, key, value, is_first, keys, values, table, group, num_groups, first, start, end, d, scale_log2, S, D,
             BLOCK_T, BLOCK_D, SOFTCAP, STAGES, LOWEST,
@@ -157,7 +167,7 @@ def _row_attention_kernel(
     else:
         mixed, highest, total = _attend_with_heads(
             query, key, value, is_first, keys, values, table, group, num_groups, first, start, end, d, scale_log2, S, D,
-            BLOCK_T, BLOCK_D, BLOCK_Q, SOFTCAP, STAGES, LOWEST,
+            BLOCK_T, BLOCK_D, BLOCK_Q, SOFTCAP, STAGES, LOWEST, DIRECT,
         )  # fmt: skip
     # last, as the compiler cannot know that no load reads what is stored here, and would not move loads across
     if is_first:
@@ -166,11 +176,11 @@ def _row_attention_kernel(
         tl.store(values + own, value, mask=inside)
     head = (row * num_groups + group) * Q + q
     both = is_head[:, None] & inside[None, :]
-    if Z == 1:
+    if num_splits == 1:
         tl.store(context + head[:, None] * D + d[None, :], (mixed / total[:, None]).to(element), mask=both)
     else:
-        part = head * Z + split
-        tl.store(partial + part[:, None] * D + d[None, :], mixed, mask=both & (total > 0)[:, None])
+        part = head * tl.num_programs(2) + split
+        tl.store(partial + part[:, None] * D + d[None, :], mixed, mask=both)
         tl.store(partial_sums + part * 2, highest, mask=is_head)
         tl.store(partial_sums + part * 2 + 1, total, mask=is_head)
 
@@ -244,7 +254,7 @@ def _attend_with_one_head(
 def _attend_with_heads(
     query, key, value, is_first, keys, values, table, group, num_groups, first, start, end, d, scale_log2,
     S: tl.constexpr, D: tl.constexpr, BLOCK_T: tl.constexpr, BLOCK_D: tl.constexpr, BLOCK_Q: tl.constexpr,
-    SOFTCAP: tl.constexpr, STAGES: tl.constexpr, LOWEST: tl.constexpr,
+    SOFTCAP: tl.constexpr, STAGES: tl.constexpr, LOWEST: tl.constexpr, DIRECT: tl.constexpr,
 ):  # fmt: skip
     """The same for all heads of a group, which process blocks of positions together."""
     own = _capped(tl.sum(query.to(tl.float32) * key.to(tl.float32)[None, :], axis=1) * scale_log2, SOFTCAP)
@@ -255,7 +265,7 @@ def _attend_with_heads(
     page = tl.load(table + tl.minimum(start, end) // S)
     for t in tl.range(start, end, BLOCK_T, num_stages=STAGES):
         at = t + tl.arange(0, BLOCK_T)
-        block = _place(page, t, group, num_groups, S, D)
+        block = _place(tl.load(table + t // S) if DIRECT else page, t, group, num_groups, S, D)
         is_filled = (at >= first) & (at < end)
         mask = _is_read(is_filled, d, D, BLOCK_D)
         k = tl.load(keys + block + offset, mask=mask, other=0.0)
@@ -274,22 +284,21 @@ def _attend_with_heads(
 
 @triton.jit
 def _join_splits_kernel(
-    partial, partial_sums, context, D: tl.constexpr, BLOCK_D: tl.constexpr, Z: tl.constexpr, EARLY: tl.constexpr
+    partial, partial_sums, context, positions, most, shortest, D: tl.constexpr, BLOCK_D: tl.constexpr,
+    BLOCK_T: tl.constexpr, BLOCK_Z: tl.constexpr, WINDOW: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
-    head = tl.program_id(0)
-    z, d = tl.arange(0, Z), tl.arange(0, BLOCK_D)
-    inside = d < D
+    head, z, d = tl.program_id(0) * tl.num_programs(1) + tl.program_id(1), tl.arange(0, BLOCK_Z), tl.arange(0, BLOCK_D)
+    _, _, _, num_splits = _splits(tl.load(positions + tl.program_id(0)).to(tl.int32), most, shortest, BLOCK_T, WINDOW)
     wait_for_previous(EARLY)
-    highest = tl.load(partial_sums + (head * Z + z) * 2)
-    total = tl.load(partial_sums + (head * Z + z) * 2 + 1)
-    weight = tl.exp2(highest - tl.max(highest, axis=0))
-    is_used = total > 0  # a short row has fewer parts
-    mixed = tl.load(
-        partial + (head * Z + z)[:, None] * D + d[None, :], mask=is_used[:, None] & inside[None, :], other=0.0
-    )
-    joined = tl.sum(mixed * weight[:, None], axis=0) / tl.sum(total * weight, axis=0)
-    tl.store(context + head * D + d, joined.to(context.dtype.element_ty), mask=inside)
+    if num_splits > 1:
+        part, is_used = head * most + z, z < num_splits
+        highest = tl.load(partial_sums + part * 2, mask=is_used, other=-float("inf"))
+        total = tl.load(partial_sums + part * 2 + 1, mask=is_used, other=0.0)
+        mixed = tl.load(partial + part[:, None] * D + d[None, :], mask=is_used[:, None] & (d < D)[None, :], other=0.0)
+        weight = tl.exp2(highest - tl.max(highest, axis=0))
+        joined = tl.sum(mixed * weight[:, None], axis=0) / tl.sum(total * weight, axis=0)
+        tl.store(context + head * D + d, joined.to(context.dtype.element_ty), mask=d < D)
 
 
 def rope_and_cache_(

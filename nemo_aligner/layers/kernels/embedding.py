@@ -14,7 +14,7 @@ def add_rows_(sum_VH: torch.Tensor, ids_M: torch.Tensor, rows_MH: torch.Tensor) 
     ends_M = torch.searchsorted(sorted_ids_M, sorted_ids_M, right=True)
     block = min(512, triton.next_power_of_2(size))
     _add_rows_kernel[(num_rows, triton.cdiv(size, block))](
-        sum_VH, sorted_ids_M, order_M, ends_M, rows_MH, size, ROWS=8, BLOCK=block, num_warps=4
+        sum_VH, sorted_ids_M, order_M, ends_M, rows_MH.contiguous(), size, ROWS=8, BLOCK=block, num_warps=4
     )
 
 

@@ -4,8 +4,12 @@ import torch
 import triton
 import triton.language as tl
 
+from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
+
 
 def normalize_heads(qkv_TGXD: torch.Tensor, query_norm, key_norm) -> torch.Tensor:
+    if not _is_plain_rms(query_norm):
+        return NotImplemented
     num_tokens, num_groups, num_heads, head_dim = qkv_TGXD.shape
     normed_TGXD = torch.empty_like(qkv_TGXD)
     _normalize_kernel[(num_tokens * num_groups,)](
@@ -15,14 +19,12 @@ def normalize_heads(qkv_TGXD: torch.Tensor, query_norm, key_norm) -> torch.Tenso
 
 
 def heads_gradient(
-    qkv_TGXD: torch.Tensor,
-    grad_TGXD: torch.Tensor,
-    query_norm,
-    key_norm,
-    of_query_scale_ZD: torch.Tensor | None,
-    of_key_scale_ZD: torch.Tensor | None,
+    qkv_TGXD: torch.Tensor, grad_TGXD: torch.Tensor, query_norm, key_norm, *of_norms_ZD: torch.Tensor | None
 ) -> torch.Tensor:
     """Overwrites `grad_TGXD`."""
+    if not _is_plain_rms(query_norm):
+        return NotImplemented
+    of_query_scale_ZD, _, of_key_scale_ZD, _ = of_norms_ZD
     num_tokens, num_groups, num_heads, head_dim = qkv_TGXD.shape
     sums = next((part for part in (of_query_scale_ZD, of_key_scale_ZD) if part is not None), None)
     num_programs, stride = (num_tokens * num_groups, 0) if sums is None else (sums.size(0), sums.stride(0))
@@ -31,6 +33,10 @@ def heads_gradient(
         num_tokens * num_groups, stride, query_norm.eps, **_sizes(num_heads, head_dim),
     )  # fmt: skip
     return grad_TGXD
+
+
+def _is_plain_rms(norm) -> bool:
+    return not isinstance(norm, AllHeadsNorm) and norm.is_rms and not norm.zero_centered
 
 
 def _sizes(num_heads: int, head_dim: int) -> dict[str, int]:

@@ -4,8 +4,8 @@ A kernel launched with `early_launch` starts as soon as each program of the prev
 or ended ("programmatic dependent launch" in NVIDIA's CUDA programming guide). As the previous kernel need not be past
 its own wait, several may run at once, back to the last kernel launched normally; everything before that one has ended.
 Before its wait a kernel may only read what none of these kernels writes, such as weights and positions, and prefetch
-memory. For everything else it calls `wait_for_previous`, which returns when the previous kernel has ended. Every kernel
-must call it on every path: then all earlier kernels have ended, too, and what they read may be overwritten.
+memory. For everything else it calls `wait_for_previous`, which returns when the previous kernel has ended. Some program
+of every kernel must call it: then all earlier kernels have ended, too, and what they read may be overwritten.
 """
 
 import functools

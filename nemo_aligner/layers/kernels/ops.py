@@ -10,24 +10,32 @@ import triton
 import triton.language as tl
 
 from nemo_aligner.layers.activation import Activation
+from nemo_aligner.layers.kernels.launch import early_launch, let_next_begin, wait_for_previous
+from nemo_aligner.layers.weights import NormWeights
 
 # ---- norms
 
 
-def norm_and_residual(
-    norm: torch.nn.Module, x_TH: torch.Tensor, bias_H: torch.Tensor | None
+def add_norm(
+    hidden_TH: torch.Tensor, delta_TH: torch.Tensor | None, bias_H: torch.Tensor | None, norm: NormWeights | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    num_tokens, size = x_TH.shape
-    normed_TH, residual_TH = torch.empty_like(x_TH), torch.empty_like(x_TH)
-    _norm_and_residual_kernel[(num_tokens,)](
-        x_TH, bias_H, norm.weight, norm.bias, normed_TH, residual_TH, size, norm.eps, **_norm_options(norm, size)
-    )
-    return normed_TH, residual_TH
+    if delta_TH is None and norm is None:
+        return hidden_TH, hidden_TH
+    num_tokens, size = hidden_TH.shape
+    summed_TH = hidden_TH if delta_TH is None else torch.empty_like(hidden_TH)
+    normed_TH = summed_TH if norm is None else torch.empty_like(hidden_TH)
+    norm = norm or NormWeights(None, None, 0.0, True, False)
+    _add_norm_kernel[(num_tokens,)](
+        hidden_TH, delta_TH, bias_H, norm.weight, norm.bias, summed_TH, normed_TH, size, norm.eps,
+        Z=0 if delta_TH is None else delta_TH.numel() // hidden_TH.numel(), **_norm_options(norm, size),
+        **early_launch(hidden_TH.device),
+    )  # fmt: skip
+    return summed_TH, normed_TH
 
 
 def norm_gradient(
-    norm: torch.nn.Module,
     x_TH: torch.Tensor,
+    norm: NormWeights,
     grad_TH: torch.Tensor,
     residual_grad_TH: torch.Tensor | None,
     of_scale_ZH: torch.Tensor | None,
@@ -47,7 +55,7 @@ def norm_gradient(
     return normed_TH, grad_TH
 
 
-def _norm_options(norm: torch.nn.Module, size: int) -> dict[str, int | bool]:
+def _norm_options(norm: NormWeights, size: int) -> dict[str, int | bool]:
     block = triton.next_power_of_2(size)
     return {
         "IS_RMS": norm.is_rms,
@@ -86,21 +94,28 @@ def _scale_and_shift(weight, bias, column, inside, ZERO_CENTERED: tl.constexpr):
 
 
 @triton.jit
-def _norm_and_residual_kernel(
-    x, x_bias, weight, bias, normed, residual, size, eps,
-    IS_RMS: tl.constexpr, ZERO_CENTERED: tl.constexpr, BLOCK: tl.constexpr,
+def _add_norm_kernel(
+    hidden, delta, delta_bias, weight, bias, summed, normed, size, eps,
+    Z: tl.constexpr, IS_RMS: tl.constexpr, ZERO_CENTERED: tl.constexpr, BLOCK: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
+    let_next_begin(EARLY)
     column = tl.arange(0, BLOCK)
     inside = column < size
     at = tl.program_id(0).to(tl.int64) * size + column
-    scale, shift = _scale_and_shift(weight, bias, column, inside, ZERO_CENTERED)
-    row = tl.load(x + at, mask=inside, other=0.0).to(tl.float32)
-    along = row
-    if x_bias is not None:
-        along += tl.load(x_bias + column, mask=inside, other=0.0).to(tl.float32)
-    tl.store(residual + at, along.to(residual.dtype.element_ty), mask=inside)
-    unit, _ = _unit(row, inside, size, eps, IS_RMS)
-    tl.store(normed + at, (unit * scale + shift).to(normed.dtype.element_ty), mask=inside)
+    row = tl.zeros([BLOCK], tl.float32)
+    if weight is not None:
+        scale, shift = _scale_and_shift(weight, bias, column, inside, ZERO_CENTERED)
+    if delta_bias is not None:
+        row += tl.load(delta_bias + column, mask=inside, other=0.0).to(tl.float32)
+    wait_for_previous(EARLY)
+    for part in tl.static_range(Z):
+        row += tl.load(delta + part * tl.num_programs(0) * size + at, mask=inside, other=0.0).to(tl.float32)
+    row = (row + tl.load(hidden + at, mask=inside, other=0.0).to(tl.float32)).to(hidden.dtype.element_ty)
+    if Z > 0:
+        tl.store(summed + at, row, mask=inside)
+    if weight is not None:
+        unit, _ = _unit(row.to(tl.float32), inside, size, eps, IS_RMS)
+        tl.store(normed + at, (unit * scale + shift).to(normed.dtype.element_ty), mask=inside)
 
 
 @triton.jit(do_not_specialize=["num_tokens"])
@@ -149,10 +164,33 @@ def _norm_gradient_kernel(
 # ---- the MLP's activation
 
 
+def activated(inner_TE: torch.Tensor, activation: Activation) -> torch.Tensor:
+    if activation.name is None:
+        return NotImplemented
+    num_tokens, size = len(inner_TE), inner_TE.size(1) // (1 + activation.is_gated)
+    activated_TF = inner_TE.new_empty(num_tokens, size)
+    _activation_kernel[(num_tokens, triton.cdiv(size, 1024))](
+        inner_TE, activated_TF, size, NAME=activation.name, IS_GATED=activation.is_gated, BLOCK=1024
+    )
+    return activated_TF
+
+
+@triton.jit
+def _activation_kernel(inner, activated, size, NAME: tl.constexpr, IS_GATED: tl.constexpr, BLOCK: tl.constexpr):
+    row, column = tl.program_id(0).to(tl.int64), tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
+    at_gate, inside = inner + row * size * (2 if IS_GATED else 1) + column, column < size
+    value, _ = value_and_slope(tl.load(at_gate, mask=inside, other=0.0).to(tl.float32), NAME)
+    if IS_GATED:
+        value *= tl.load(at_gate + size, mask=inside, other=0.0).to(tl.float32)
+    tl.store(activated + row * size + column, value.to(activated.dtype.element_ty), mask=inside)
+
+
 def activation_gradient(
     inner_TE: torch.Tensor, grad_TF: torch.Tensor, activation: Activation, of_inner_ZE: torch.Tensor | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """`grad_TF` is overwritten by the gradient of `inner_TE`, or, if that is wider, by the activated values."""
+    if activation.name is None:
+        return NotImplemented
     num_tokens, size = grad_TF.shape
     num_programs, stride = _programs(num_tokens, of_inner_ZE)
     grad_TE, activated_TF = grad_TF, grad_TF
@@ -169,7 +207,7 @@ def activation_gradient(
 
 
 @triton.jit
-def _value_and_slope(x, NAME: tl.constexpr):
+def value_and_slope(x, NAME: tl.constexpr):
     """Activation and derivative. All three are x times a factor in (0, 1); 0.5 (1 + tanh(a)) = sigmoid(2 a)."""
     if NAME == "gelu":
         share = 0.5 * (1.0 + tl.erf(x * 0.7071067811865476))
@@ -198,7 +236,7 @@ def _activation_gradient_kernel(
         row = tl.cast(token, tl.int64)
         at_gate, at = row * width + column, row * size + column
         of_output = tl.load(grad + at, mask=inside, other=0.0).to(tl.float32)
-        value, slope = _value_and_slope(tl.load(inner + at_gate, mask=inside, other=0.0).to(tl.float32), NAME)
+        value, slope = value_and_slope(tl.load(inner + at_gate, mask=inside, other=0.0).to(tl.float32), NAME)
         if IS_GATED:
             of_up = of_output * value
             tl.store(of_inner + at_gate + size, of_up.to(element), mask=inside)

@@ -36,9 +36,11 @@ def qkv_gradient(
     query_TND: torch.Tensor,
     key_TGD: torch.Tensor,
     value_TGD: torch.Tensor,
-    angles_TA: torch.Tensor,
+    angles_TA: torch.Tensor | None,
     of_bias_ZP: torch.Tensor | None = None,
 ) -> torch.Tensor:
+    if angles_TA is None:
+        return NotImplemented
     query_TND, key_TGD, value_TGD = (part.contiguous() for part in (query_TND, key_TGD, value_TGD))
     num_tokens, num_groups, head_dim = key_TGD.shape
     num_queries = query_TND.size(1) // num_groups

@@ -17,13 +17,13 @@ from megatron.core.dist_checkpointing.mapping import ShardedStateDict
 from megatron.core.dist_checkpointing.utils import replace_prefix_for_sharding
 from megatron.core.transformer.mlp import apply_swiglu_sharded_factory
 from nemo.collections.nlp.modules.common.megatron.adapters.parallel_adapters import AdapterName
-from nemo.collections.nlp.parts.peft_config import LoraPEFTConfig
 from omegaconf import DictConfig
 
 from nemo_aligner.checkpoint.archive import naming, opened
 from nemo_aligner.checkpoint.weights import FILE, read_weights
+from nemo_aligner.compat.nemo.adapters import lora_config
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.layers.weights import LINEARS
+from nemo_aligner.layers.adapters import LINEARS
 from nemo_aligner.models.nlp.gpt.lora_settings import PEFT_KEY, check_is_lora
 
 # Their input is split over the tensor-parallel ranks.
@@ -58,7 +58,7 @@ def add_adapters_(model, cfg: DictConfig, restore_from_path: str | None = None, 
     Raises:
         ConfigError: naming `key` and the archive, if it does not hold these adapters.
     """
-    model.add_adapter(LoraPEFTConfig(cfg))
+    model.add_adapter(lora_config(cfg))
     is_first_stage = parallel_state.is_pipeline_first_stage(ignore_virtual=True)
     if cfg.get("activations_checkpoint_granularity") == "full" and is_first_stage:
         # Recomputation needs an input that requires a gradient; the output of a frozen embedding does not.

@@ -29,7 +29,10 @@ def check_peft(cfg: DictConfig) -> None:
     _check_model(lora, model)
     tensor_size = model.get("tensor_model_parallel_size", 1)
     is_split = tensor_size > 1 and model.get("sequence_parallel")
+    has_parallel_experts = (model.get("expert_model_parallel_size") or 1) > 1
     check_needs(
+        # frozen weights are most of what such a run holds, and rollouts need those of all experts
+        (LORA, True, "model.expert_model_parallel_size=1; it would save no memory", not has_parallel_experts),
         (LORA, True, "mcore_distributed_optim or fused_adam", model.optim.name != "distributed_fused_adam"),
         (LORA, True, "model.sequence_parallel=False", not is_split),
         (LORA, True, "model.perform_initialization=True", model.get("perform_initialization") is not False),
@@ -47,7 +50,6 @@ def _check_model(lora: LoraSettings, model: DictConfig) -> None:
     is_wrong = "mlp_fc1" in lora.shapes["target_modules"] and activation in ("swiglu", "geglu", "reglu")
     check_needs(
         (f"{SECTION}.layer_selection={beyond}", beyond, f"a model of more than {model.num_layers} layers", False),
-        (LORA, True, "a model without experts (model.num_moe_experts)", not model.get("num_moe_experts")),
         (f"{LORA} for mlp_fc1", is_wrong, f"model.activation=fast-{activation}, which computes the same", False),
     )
 
@@ -100,7 +102,8 @@ def check_same_model(stored: DictConfig, model: DictConfig, where: str) -> None:
     Raises:
         ConfigError: naming the key and both values.
     """
-    for key in ("num_layers", "hidden_size", "ffn_hidden_size", "num_attention_heads", "num_query_groups"):
+    sizes = "num_layers", "hidden_size", "ffn_hidden_size", "num_attention_heads", "num_query_groups", "num_moe_experts"
+    for key in sizes:
         if stored.get(key) != model.get(key):
             raise ConfigError(
                 f"{where}: its adapters are of a model with {key}={stored.get(key)}, not {model.get(key)}"

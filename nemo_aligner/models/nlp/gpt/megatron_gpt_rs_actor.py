@@ -28,6 +28,7 @@ from nemo_aligner import device
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.data.nlp.prompt_tokens import beginning_in_words, prompt_ids
 from nemo_aligner.device import current_device
+from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import check_end_strings
 from nemo_aligner.generation.environments import Environments
@@ -40,6 +41,7 @@ from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.layers.config import check_longest
 from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, without_padding
 from nemo_aligner.layers.masks import attention_mask_and_position_ids, blocked_later
+from nemo_aligner.layers.mixture_layer import mixtures_of
 from nemo_aligner.layers.packed_forward import packed_forward, unsupported_by_packing
 from nemo_aligner.layers.packing import Pack, pack_batch, rows_of
 from nemo_aligner.layers.spec import fuses_all_layers
@@ -58,6 +60,7 @@ from nemo_aligner.optim.gradients import (
     set_sync_funcs,
 )
 from nemo_aligner.optim.offload import OptimizerOffload
+from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rollout import Prompt, RolloutBatch
 
 
@@ -125,12 +128,24 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         settings.adam_eps = optim_config.get("eps", settings.adam_eps)
         return settings
 
+    def setup_optimizer_param_groups(self) -> None:
+        """Parallel experts stay among the other matrices, so that a checkpoint resumes in any layout."""
+        super().setup_optimizer_param_groups()
+        first, *others = self._optimizer_param_groups
+        first["params"] += [x for group in others if group.get("is_expert") for x in group["params"]]
+        self._optimizer_param_groups = (first, *(group for group in others if not group.get("is_expert")))
+
     def configure_optimizers(self):
-        if device.on_cpu():  # NeMo waits for gradients in flight by synchronizing CUDA only
+        # NeMo waits for gradients in flight by synchronizing CUDA only, and would mix those of different experts
+        if device.on_cpu() or parallel_state.get_expert_model_parallel_world_size() > 1:
             with open_dict(self.cfg):
                 self.cfg.async_grad_allreduce = False
-        optimizers = super().configure_optimizers()
-        optimizer_of(self).complete(self._optimizer_offload, self._training.stream_adam_states)
+        streams = self._training.stream_adam_states
+        with optimizer_of(self).being_built(streams):
+            optimizers = super().configure_optimizers()
+            optimizer_of(self).complete(self._optimizer_offload, streams)
+        if self._optimizer_offload.num_bytes_away:
+            self.offload_adam_states()  # it was created on the host
         if self._offloads():
             self._optimizer_offload.pin_in_background()
         return optimizers
@@ -271,26 +286,30 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """
         config = self.model_parallel_config
         has_stages = parallel_state.get_pipeline_model_parallel_world_size() > 1
-        return pack_batch(
+        pack = functools.partial(
+            pack_batch,
             rows,
-            num_microbatches,
-            max_tokens=None if has_stages else self._max_tokens_of_a_pack(width),
             in_order=self._is_loss_per_micro_batch(),
             equal_lengths=has_stages,
             multiple=config.tensor_model_parallel_size if config.sequence_parallel else 1,
         )
+        packs = pack(num_microbatches, max_tokens=None if has_stages else self._max_tokens_of_a_pack(width))
+        if config.expert_model_parallel_size > 1:  # these replicas exchange tokens in every layer
+            return pack(over_ranks("MAX", len(packs), parallel_state.get_expert_model_parallel_group()))
+        return packs
 
     def _max_tokens_of_a_pack(self, width: int) -> int:
         """As configured, else the size of a padded micro-batch of this width, or twice that if all layers are fused.
 
         With fused layers a token in a pack takes about half of the memory of a padded one, or less if the latter had
         unfused attention or all logits (benchmarks/train_step.py). The layers' own modules save as much per token as
-        without packing, and so does full recomputation, which keeps the input of each layer.
+        without packing, and so do experts, and full recomputation, which keeps the input of each layer.
         """
         if self._training.max_tokens_per_pack is not None:
             return self._training.max_tokens_per_pack
         gpt_model = get_attr_wrapped_model(self.get_model_module_list()[0], "decoder", return_model_obj=True)
-        takes_half = fuses_all_layers(gpt_model) and gpt_model.config.recompute_granularity != "full"
+        keeps_as_much = gpt_model.config.recompute_granularity == "full" or gpt_model.config.num_moe_experts
+        takes_half = fuses_all_layers(gpt_model) and not keeps_as_much
         return self.cfg.micro_batch_size * (2 * width if takes_half else width)
 
     def _packed_forward_output_and_loss_func(self, num_loss_tokens: torch.Tensor, num_microbatches: int) -> Callable:
@@ -418,6 +437,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """Switch off what only training needs. A second call before `finish_inference` changes nothing."""
         self._inference_mode.enter()
         self.offload_adam_states()
+        for mixture in mixtures_of(self.get_model_module_list()):
+            mixture.gather()
 
     def finish_inference(self) -> None:
         """Restore what `prepare_for_inference` switched off, and free the KV caches.
@@ -608,6 +629,22 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             self.distributed_adam_offload_manager.__exit__(None, None, None)
             self.distributed_adam_offload_manager = None
         self._is_prefetching_states = False
+
+    @property
+    def saved_offload(self) -> OptimizerOffload | None:
+        """That whose copy on the host checkpoints are written from; None if they are written from the device."""
+        is_saved = self._offloads() and kind_of(self.cfg.optim.name).saves_from_host and not device.on_cpu()
+        return self._optimizer_offload if is_saved else None
+
+    @contextlib.contextmanager
+    def saving_adam_states(self, is_train_end: bool) -> Iterator[None]:
+        if self.saved_offload is None:
+            self.onload_adam_states()
+        else:  # as the next rollouts would have it
+            self.offload_adam_states()
+        yield
+        if is_train_end and not self._training.stream_adam_states:
+            self.onload_adam_states()
 
     def _offloads(self) -> bool:
         return self.to_offload_adam_states and self.with_distributed_adam and self._optimizer is not None

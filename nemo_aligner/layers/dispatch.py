@@ -1,0 +1,28 @@
+"""An operation is written twice: with torch in this folder, and under the same names as a kernel in `kernels/`."""
+
+import functools
+import importlib
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+import torch
+
+Operation = TypeVar("Operation", bound=Callable)
+
+_module = functools.cache(importlib.import_module)  # when it is needed: Triton is installed only where there is a GPU
+
+
+def has_kernels(x: torch.Tensor) -> bool:
+    return x.is_cuda
+
+
+def with_kernel(in_torch: Operation) -> Operation:
+    """Have the kernel take its place where the first argument is on a GPU, unless it returns `NotImplemented`."""
+    module = in_torch.__module__.replace(".layers.", ".layers.kernels.")
+
+    @functools.wraps(in_torch)
+    def operation(x: torch.Tensor, *args: Any) -> Any:
+        result = getattr(_module(module), in_torch.__name__)(x, *args) if has_kernels(x) else NotImplemented
+        return in_torch(x, *args) if result is NotImplemented else result
+
+    return cast(Operation, operation)

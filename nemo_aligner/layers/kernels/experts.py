@@ -1,0 +1,199 @@
+"""`layers.experts` as Triton kernels: all experts in one launch, which needs nothing from the host.
+
+Legend: M tokens, H hidden size, E experts, K experts of a token, C = M * K choices, I inputs and O outputs of a matrix.
+"""
+
+import functools
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+import triton
+import triton.language as tl
+
+from nemo_aligner.layers.activation import Activation
+from nemo_aligner.layers.kernels.launch import early_launch, let_next_begin, wait_for_previous
+from nemo_aligner.layers.kernels.products import Tile, tile_product
+from nemo_aligner.layers.products import product_in_parts
+
+if TYPE_CHECKING:
+    from nemo_aligner.layers.experts import Experts
+
+
+def mixture_in_parts(hidden_MH: torch.Tensor, experts: "Experts") -> torch.Tensor:
+    """Five launches: scores, choices, their order, and the two products."""
+    if experts.fc1.adapters or experts.fc2.adapters or experts.activation.name is None:
+        return NotImplemented
+    num_tokens, num_experts = len(hidden_MH), len(experts.router)
+    scores_ZME = product_in_parts(hidden_MH, experts.router).view(-1, num_tokens, num_experts)
+    weights_KM = hidden_MH.new_empty(experts.top_k, num_tokens)
+    chosen_KM = torch.empty_like(weights_KM, dtype=torch.int32)
+    _route_kernel[(num_tokens,)](
+        scores_ZME, weights_KM, chosen_KM, Z=len(scores_ZME), E=num_experts, K=experts.top_k,
+        BLOCK=triton.next_power_of_2(num_experts), OF_ALL=experts.has_shares_of_all, num_warps=1,
+        **early_launch(hidden_MH.device),
+    )  # fmt: skip
+    order_C, counts_E = by_experts(chosen_KM.flatten(), num_experts)
+    inner_CF = _grouped(hidden_MH, counts_E, experts.fc1.weights, experts.activation, order_C)
+    return _grouped(inner_CF, counts_E, experts.fc2.weights, None, order_C, weights_KM).unflatten(0, weights_KM.shape)
+
+
+@triton.jit
+def _route_kernel(
+    scores, weights, chosen, Z: tl.constexpr, E: tl.constexpr, K: tl.constexpr, BLOCK: tl.constexpr,
+    OF_ALL: tl.constexpr, EARLY: tl.constexpr,
+):  # fmt: skip
+    let_next_begin(EARLY)
+    token, num_tokens, e = tl.program_id(0), tl.num_programs(0), tl.arange(0, BLOCK)
+    wait_for_previous(EARLY)
+    score = tl.zeros([BLOCK], tl.float32)
+    for part in tl.static_range(Z):
+        score += tl.load(scores + (part * num_tokens + token) * E + e, mask=e < E, other=-float("inf"))
+    score = score.to(weights.dtype.element_ty).to(tl.float32)  # as in training, so that it chooses the same
+    # K different experts even for scores that are NaN; their weights then are
+    left = tl.where(e < E, tl.where(score > -1e30, score, -1e30), -float("inf"))
+    rank = tl.full([BLOCK], K, tl.int32)
+    for k in tl.static_range(K):
+        is_best = e == tl.argmax(left, axis=0)
+        rank, left = tl.where(is_best, k, rank), tl.where(is_best, -float("inf"), left)
+    weight = tl.exp(score - tl.max(score, axis=0))
+    weight /= tl.sum(weight if OF_ALL else weight * (rank < K), axis=0)
+    tl.store(weights + rank * num_tokens + token, weight.to(weights.dtype.element_ty), mask=rank < K)
+    tl.store(chosen + rank * num_tokens + token, e, mask=rank < K)
+
+
+def by_experts(chosen_C: torch.Tensor, num_experts: int) -> tuple[torch.Tensor, torch.Tensor]:
+    order_C, counts_E = (chosen_C.new_empty(size, dtype=torch.int64) for size in (len(chosen_C), num_experts))
+    _order_kernel[(num_experts,)](chosen_C, order_C, counts_E, len(chosen_C), 1024, **early_launch(chosen_C.device))
+    return order_C, counts_E
+
+
+@triton.jit(do_not_specialize=["size"])
+def _order_kernel(chosen, order, counts, size, BLOCK: tl.constexpr, EARLY: tl.constexpr):
+    """A counting sort, with a program for each expert."""
+    let_next_begin(EARLY)
+    expert, c, first, count = tl.program_id(0), tl.arange(0, BLOCK), 0, 0
+    wait_for_previous(EARLY)
+    for start in range(0, size, BLOCK):
+        first += tl.sum((tl.load(chosen + start + c, mask=start + c < size, other=expert) < expert).to(tl.int32))
+    for start in range(0, size, BLOCK):
+        is_own = tl.load(chosen + start + c, mask=start + c < size, other=-1) == expert
+        tl.store(order + first + count + tl.cumsum(is_own.to(tl.int32)) - 1, start + c, mask=is_own)
+        count += tl.sum(is_own.to(tl.int32))
+    tl.store(counts + expert, count)
+
+
+def grouped_product(x_CI: torch.Tensor, counts_E: torch.Tensor, matrices: Sequence[torch.Tensor]) -> torch.Tensor:
+    if len(x_CI) == 0 or torch.is_autocast_enabled("cuda"):
+        return NotImplemented
+    return _GroupedProduct.apply(x_CI.contiguous(), counts_E, *matrices)
+
+
+class _GroupedProduct(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x_CI: torch.Tensor, counts_E: torch.Tensor, *matrices: torch.Tensor) -> torch.Tensor:
+        ctx.save_for_backward(x_CI if any(ctx.needs_input_grad[2:]) else None, counts_E, *matrices)
+        return _grouped(x_CI, counts_E, matrices)
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, grad_CO: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        (x_CI, counts_E, *matrices), grad_CO = ctx.saved_tensors, grad_CO.contiguous()
+        of_matrices = [None] * len(matrices) if x_CI is None else _of_matrices(grad_CO, x_CI, counts_E).unbind()
+        return _grouped(grad_CO, counts_E, [matrix.t() for matrix in matrices]), None, *of_matrices
+
+
+def _tile(x: torch.Tensor, num_choices: int, num_experts: int, is_gated: bool) -> Tile:
+    tokens = min(128, max(16, triton.next_power_of_2(2 * num_choices // num_experts)))
+    if x.itemsize > 2:
+        return Tile(32, 32, 32, 2)
+    return Tile(tokens, 64, 128, 3) if tokens < 128 else Tile(128, 128, 64, 3, 8)
+
+
+def _grouped(
+    x: torch.Tensor,
+    counts_E: torch.Tensor,
+    matrices: Sequence[torch.Tensor],
+    activation: Activation | None = None,
+    order_C: torch.Tensor | None = None,
+    weights_KM: torch.Tensor | None = None,
+) -> torch.Tensor:
+    """The (activated) products [C, O] of rows in the order of their experts.
+
+    With `order_C` alone, `x` has the tokens instead. With weights, too, the result is weighted, and in their order.
+    """
+    first, num_choices = matrices[0], len(x if order_C is None else order_C)
+    is_gated = activation is not None and activation.is_gated
+    tile, y_CO = _tile(x, num_choices, len(matrices), is_gated), x.new_empty(num_choices, len(first) // (1 + is_gated))
+    distances = tuple((matrix.data_ptr() - first.data_ptr()) // first.itemsize for matrix in matrices)
+    most_tiles = min(num_choices, num_choices // tile.tokens + len(matrices))
+    _grouped_kernel[(triton.cdiv(y_CO.size(1), tile.outputs), most_tiles)](
+        x, first, _on_device(distances, x.device), counts_E, order_C, weights_KM, y_CO, len(x), y_CO.size(1),
+        x.size(1), *first.stride(), E=len(matrices), BLOCK_E=triton.next_power_of_2(len(matrices)),
+        ALIGNMENT=math.gcd(16, *distances), **tile.options(x, activation),
+    )  # fmt: skip
+    return y_CO
+
+
+@functools.cache
+def _on_device(distances: tuple[int, ...], device: torch.device) -> torch.Tensor:
+    """Each expert has parameters of its own, wherever its optimizer has put them. Kept for CUDA graphs to read."""
+    return torch.tensor(distances, device=device)
+
+
+@triton.jit(do_not_specialize=["num_rows"])
+def _grouped_kernel(
+    x, first_matrix, distances, counts, order, weights, y, num_rows, size_out, size_in, stride_out, stride_in,
+    E: tl.constexpr, BLOCK_E: tl.constexpr, ALIGNMENT: tl.constexpr, TILE_M: tl.constexpr, TILE_O: tl.constexpr,
+    TILE_I: tl.constexpr, NAME: tl.constexpr, IS_GATED: tl.constexpr, SWAP: tl.constexpr, EARLY: tl.constexpr,
+):  # fmt: skip
+    let_next_begin(EARLY)
+    e, o, number = tl.arange(0, BLOCK_E), tl.program_id(0) * TILE_O + tl.arange(0, TILE_O), tl.program_id(1)
+    wait_for_previous(EARLY)
+    count = tl.load(counts + e, mask=e < E, other=0).to(tl.int32)
+    is_before = tl.cumsum(tl.cdiv(count, TILE_M)) <= number
+    expert = tl.sum(is_before.to(tl.int32))
+    if expert < E:
+        m = (number - tl.sum(tl.cdiv(count, TILE_M) * is_before)) * TILE_M + tl.arange(0, TILE_M)
+        is_row = m < tl.load(counts + expert)
+        source = (tl.sum(count * is_before) + m).to(tl.int64)
+        target = source
+        if weights is not None:
+            target = tl.load(order + source, mask=is_row, other=0)
+        elif order is not None:
+            source = (tl.load(order + source, mask=is_row, other=0).to(tl.int32) % num_rows).to(tl.int64)
+        matrix = first_matrix + tl.multiple_of(tl.load(distances + expert), ALIGNMENT)
+        tile = tile_product(
+            x + source * size_in, is_row, matrix, None, o, size_out, size_in, stride_out, stride_in, TILE_I, NAME,
+            IS_GATED, SWAP,
+        )  # fmt: skip
+        if weights is not None:
+            tile *= tl.load(weights + target, mask=is_row).to(tl.float32)[:, None]
+        at = y + target[:, None] * size_out + o[None, :]
+        tl.store(at, tile.to(y.dtype.element_ty), mask=is_row[:, None] & (o < size_out)[None, :])
+
+
+def _of_matrices(grad_CO: torch.Tensor, x_CI: torch.Tensor, counts_E: torch.Tensor) -> torch.Tensor:
+    """The gradients of all experts' matrices, [E, O, I]."""
+    size_out, size_in, tile = grad_CO.size(1), x_CI.size(1), 128 if x_CI.itemsize == 2 else 32
+    grad_EOI = x_CI.new_empty(len(counts_E), size_out, size_in)
+    _of_matrices_kernel[(triton.cdiv(size_in, tile), triton.cdiv(size_out, tile), len(counts_E))](
+        grad_CO, x_CI, counts_E, counts_E.cumsum(0), grad_EOI, size_out, size_in, TILE=tile, TILE_C=64, num_warps=8
+    )
+    return grad_EOI
+
+
+@triton.jit
+def _of_matrices_kernel(grad, x, counts, ends, result, size_out, size_in, TILE: tl.constexpr, TILE_C: tl.constexpr):
+    i, o = tl.program_id(0) * TILE + tl.arange(0, TILE), tl.program_id(1) * TILE + tl.arange(0, TILE)
+    expert = tl.program_id(2).to(tl.int64)
+    count = tl.load(counts + expert).to(tl.int32)
+    first, total = tl.load(ends + expert) - count, tl.zeros([TILE, TILE], tl.float32)
+    for start in range(0, count, TILE_C):
+        c = start + tl.arange(0, TILE_C)[:, None]
+        of_output = tl.load(grad + (first + c) * size_out + o, mask=(c < count) & (o < size_out), other=0.0)
+        rows = tl.load(x + (first + c) * size_in + i, mask=(c < count) & (i < size_in), other=0.0)
+        total = tl.dot(tl.trans(of_output), rows, total, input_precision="ieee")
+    at = result + (expert * size_out + o[:, None]) * size_in + i
+    tl.store(at, total.to(result.dtype.element_ty), mask=(o[:, None] < size_out) & (i < size_in))

@@ -1,0 +1,141 @@
+"""`layers.products` as a Triton kernel for few tokens, which take as long as reading the weight. cuBLAS has the others.
+
+Legend: M tokens, I inputs, O outputs, Z partial sums.
+"""
+
+from typing import Any, NamedTuple
+
+import torch
+import triton
+import triton.language as tl
+
+from nemo_aligner.layers.activation import Activation
+from nemo_aligner.layers.kernels import launch
+from nemo_aligner.layers.kernels.launch import early_launch, fetch_into_cache, let_next_begin, wait_for_previous
+from nemo_aligner.layers.kernels.ops import value_and_slope
+
+_BYTES_AHEAD = 512
+SWAP = False
+
+
+class Tile(NamedTuple):
+    """A program's tokens and outputs, the inputs that it reads at a time, and how many such reads are under way."""
+
+    tokens: int
+    outputs: int
+    inputs: int
+    stages: int
+    warps: int = 4
+
+    def options(self, x_MI: torch.Tensor, activation: Activation | None) -> dict[str, Any]:
+        """For a kernel that calls `tile_product`; with fewer stages where shared memory has no room for them."""
+        name, is_gated = (None, False) if activation is None else (activation.name, activation.is_gated)
+        stage_bytes = (self.tokens + (1 + is_gated) * self.outputs) * self.inputs * x_MI.itemsize
+        return {
+            "TILE_M": self.tokens, "TILE_O": self.outputs, "TILE_I": self.inputs, "NAME": name, "IS_GATED": is_gated,
+            "num_stages": max(1, min(self.stages, launch.shared_memory(x_MI.device) // stage_bytes)),
+            "num_warps": self.warps, "SWAP": SWAP, **early_launch(x_MI.device),
+        }  # fmt: skip
+
+
+def product(
+    x_MI: torch.Tensor, weight_OI: torch.Tensor, bias_O: torch.Tensor | None, activation: Activation | None
+) -> torch.Tensor:
+    return _product(x_MI, weight_OI, bias_O, activation, may_split=False)
+
+
+def product_in_parts(x_MI: torch.Tensor, weight_OI: torch.Tensor) -> torch.Tensor:
+    """A narrow matrix has too few tiles for all SMs unless its inputs are split, too (split-K)."""
+    return _product(x_MI, weight_OI, None, None, may_split=True)
+
+
+def _tiling(x_MI: torch.Tensor, size_out: int, is_gated: bool, may_split: bool) -> tuple[Tile, int] | None:
+    if len(x_MI) > 64:
+        return None
+    return Tile(max(16, triton.next_power_of_2(len(x_MI))), 32 if may_split else 64, 128, 5), 2 if may_split else 1
+
+
+def _product(
+    x_MI: torch.Tensor,
+    weight_OI: torch.Tensor,
+    bias_O: torch.Tensor | None,
+    activation: Activation | None,
+    may_split: bool,
+) -> torch.Tensor:
+    is_gated = activation is not None and activation.is_gated
+    (num_tokens, size_in), size_out = x_MI.shape, len(weight_OI) // (1 + is_gated)
+    tiling = _tiling(x_MI, size_out, is_gated, may_split)
+    is_aligned = size_in % 16 == 0 and weight_OI.data_ptr() % 16 == 0
+    if tiling is None or x_MI.itemsize != 2 or not is_aligned or (activation and activation.name is None):
+        return NotImplemented
+    tile, num_parts = tiling
+    per_part = triton.cdiv(size_in, num_parts * tile.inputs) * tile.inputs
+    num_parts = triton.cdiv(size_in, per_part)
+    y_ZMO = x_MI.new_empty(num_parts, num_tokens, size_out, dtype=torch.float32 if may_split else None)
+    _product_kernel[(triton.cdiv(size_out, tile.outputs), num_parts)](
+        x_MI.contiguous(), weight_OI, bias_O, y_ZMO, num_tokens, size_out, size_in, per_part,
+        BYTES_AHEAD=min(_BYTES_AHEAD, 2 * size_in), **tile.options(x_MI, activation),
+    )  # fmt: skip
+    return y_ZMO if may_split else y_ZMO[0]
+
+
+@triton.jit(do_not_specialize=["num_tokens"])
+def _product_kernel(
+    x, weight, bias, y, num_tokens, size_out, size_in, per_part, BYTES_AHEAD: tl.constexpr, TILE_M: tl.constexpr,
+    TILE_O: tl.constexpr, TILE_I: tl.constexpr, NAME: tl.constexpr, IS_GATED: tl.constexpr, SWAP: tl.constexpr, EARLY: tl.constexpr,
+):  # fmt: skip
+    let_next_begin(EARLY)
+    m, o, part = tl.arange(0, TILE_M), tl.program_id(0) * TILE_O + tl.arange(0, TILE_O), tl.program_id(1)
+    first = part * per_part
+    soon = weight + tl.minimum(o, size_out - 1) * size_in + tl.minimum(first, size_in - BYTES_AHEAD // 2)
+    fetch_into_cache(soon, BYTES_AHEAD, EARLY)
+    if IS_GATED:
+        fetch_into_cache(soon + size_out * size_in, BYTES_AHEAD, EARLY)
+    wait_for_previous(EARLY)
+    tile = tile_product(
+        x + m * size_in + first, m < num_tokens, weight + first, bias, o, size_out,
+        tl.minimum(per_part, size_in - first), size_in, 1, TILE_I, NAME, IS_GATED, SWAP,
+    )  # fmt: skip
+    at = y + (part * num_tokens + m[:, None]) * size_out + o[None, :]
+    tl.store(at, tile.to(y.dtype.element_ty), mask=(m < num_tokens)[:, None] & (o < size_out)[None, :])
+
+
+@triton.jit
+def tile_product(
+    rows, is_row, weight, bias, o, size_out, size_in, stride_out, stride_in, TILE_I: tl.constexpr, NAME: tl.constexpr,
+    IS_GATED: tl.constexpr, SWAP: tl.constexpr,
+):  # fmt: skip
+    """Outputs `o` of the tokens whose inputs begin at `rows`, float32; activated, if there is a NAME."""
+    element: tl.constexpr = weight.dtype.element_ty
+    gate = tl.zeros([rows.shape[0], o.shape[0]], tl.float32)
+    if SWAP:
+        gate = tl.zeros([o.shape[0], rows.shape[0]], tl.float32)
+    up = tl.zeros_like(gate)
+    for start in range(0, size_in, TILE_I):
+        i = start + tl.arange(0, TILE_I)
+        x = tl.load(rows[:, None] + i[None, :], mask=is_row[:, None] & (i < size_in)[None, :], other=0.0)
+        at = weight + o[:, None] * stride_out + i[None, :] * stride_in
+        inside = (o < size_out)[:, None] & (i < size_in)[None, :]
+        gate = _dot(x, tl.load(at, mask=inside, other=0.0), gate, SWAP)
+        if IS_GATED:
+            up = _dot(x, tl.load(at + size_out * stride_out, mask=inside, other=0.0), up, SWAP)
+    if SWAP:
+        gate, up = tl.trans(gate), tl.trans(up)
+    if bias is not None:
+        gate += tl.load(bias + o, mask=o < size_out).to(tl.float32)[None, :]
+        if IS_GATED:
+            up += tl.load(bias + size_out + o, mask=o < size_out).to(tl.float32)[None, :]
+    if NAME is not None:  # rounded first, as it is in training
+        gate, _ = value_and_slope(gate.to(element).to(tl.float32), NAME)
+    if IS_GATED:
+        gate *= up.to(element).to(tl.float32)
+    return gate
+
+
+@triton.jit
+def _dot(x, w, total, SWAP: tl.constexpr):
+    if SWAP:
+        total = tl.dot(w, tl.trans(x), total, input_precision="ieee")
+    else:
+        total = tl.dot(x, tl.trans(w), total, input_precision="ieee")
+    return total

@@ -1,0 +1,92 @@
+"""The module that owns the parameters of a mixture of experts."""
+
+import torch
+from megatron.core import parallel_state
+from megatron.core.models.gpt import GPTModel
+from megatron.core.transformer.moe.moe_layer import MoELayer
+from megatron.core.transformer.transformer_config import TransformerConfig
+
+from nemo_aligner.layers.activation import activation_of
+from nemo_aligner.layers.adapters import adapter_of
+from nemo_aligner.layers.experts import Experts, Linears, mixture
+
+
+class MixtureOfExperts(MoELayer):
+    """megatron-core's layer, with its parameters, that needs no GPU and no sequence parallelism."""
+
+    _gathered: Experts | None = None
+
+    def forward(self, hidden_SBH: torch.Tensor) -> tuple[torch.Tensor, None]:
+        """Of tokens [S, B, H], or [S/TP, B, H] with sequence parallelism."""
+        self._wait_for_parameters()
+        mixed_MH = mixture(hidden_SBH.flatten(0, 1), self.weights(), self.config.sequence_parallel)
+        return mixed_MH.view_as(hidden_SBH), None
+
+    def weights(self) -> Experts:
+        config = self.config
+        return self._gathered or Experts(
+            self.router.weight, self._linears("linear_fc1"), self._linears("linear_fc2"), activation_of(config),
+            config.moe_router_topk, config.moe_router_pre_softmax,
+        )  # fmt: skip
+
+    def _linears(self, name: str) -> Linears:
+        mlps = self.experts.local_experts
+        adapters = tuple(adapter_of(mlp, name) for mlp in mlps) if adapter_of(mlps[0], name) else ()
+        return Linears(tuple(getattr(mlp, name).weight for mlp in mlps), adapters)
+
+    @torch.no_grad()
+    def gather(self) -> None:
+        """With expert parallelism, hold copies of all experts until `train`. Collective over their ranks.
+
+        Each replica then generates at its own pace, without waiting for the others in every layer.
+        """
+        own, matrices = self.weights(), []
+        if own.are_split:
+            group = parallel_state.get_expert_model_parallel_group()
+            for weights in (own.fc1.weights, own.fc2.weights):
+                all_EOI = weights[0].new_empty(len(own.router), *weights[0].shape)
+                torch.distributed.all_gather_into_tensor(all_EOI, torch.stack(weights), group)
+                matrices += all_EOI.unbind()
+            self._gathered = own.with_matrices(own.router, *matrices)
+
+    def train(self, mode: bool = True) -> "MixtureOfExperts":
+        self._gathered = None if mode else self._gathered
+        return super().train(mode)
+
+    def _wait_for_parameters(self) -> None:
+        """Optimizers may still be gathering them.
+
+        Who needs them waits in hooks of their modules (megatron-core), or on accessing a parameter (Apex).
+        """
+        for module in self.modules():
+            for hook in module._forward_pre_hooks.values() if module is not self else ():
+                hook(module, ())
+            for parameter in module.parameters(recurse=False):
+                parameter.data_ptr()
+
+
+def mixtures_of(chunks: list[torch.nn.Module]) -> list[MixtureOfExperts]:
+    """Those of a stage's `GPTModel`s."""
+    layers = (layer for chunk in chunks if isinstance(chunk, GPTModel) for layer in chunk.decoder.layers)
+    return [layer.mlp for layer in layers if isinstance(layer.mlp, MixtureOfExperts)]
+
+
+# Settings that would change the result or the gradient here, and the values without effect.
+_UNSUPPORTED = {
+    "moe_aux_loss_coeff": 0, "moe_z_loss_coeff": None, "moe_input_jitter_eps": None,
+    "moe_expert_capacity_factor": None, "moe_grouped_gemm": False, "moe_extended_tp": False,
+}  # fmt: skip
+
+
+def check_experts(config: TransformerConfig) -> None:
+    """
+    Raises:
+        ValueError: naming the setting that these modules do not support.
+    """
+    for key, value in _UNSUPPORTED.items():
+        if getattr(config, key) not in (value, None):
+            raise ValueError(f"model.{key}={getattr(config, key)}: a mixture of experts supports only {value}")
+    if config.moe_router_load_balancing_type == "sinkhorn":
+        raise ValueError("model.moe_router_load_balancing_type=sinkhorn is not supported; use none")
+    if config.add_bias_linear and getattr(config, "mlp_bias", None) is not False:
+        raise ValueError("model.bias: experts with biases are not supported; set model.mlp_bias=False")
