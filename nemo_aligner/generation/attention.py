@@ -8,7 +8,6 @@ them attended to, D channels per head; P pages, S positions per page; of M promp
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 import numpy as np
 import torch
@@ -88,7 +87,7 @@ class PrefillAttention:
         self.position_M = to_device_async(torch.from_numpy(position_M), device)
         self.rotary, self.angles = rotary, rotary.at(self.position_M)
         sequences = PackedSequences.of([length for length in (*lengths, prefill.num_padding) if length > 0])
-        self.sequences = replace(sequences, cu_seqlens=to_device_async(sequences.cu_seqlens, device))
+        self.sequences = sequences.to(device)
 
     def __call__(self, number: int, qkv_MX: torch.Tensor) -> torch.Tensor:
         keys_PGSD, values_PGSD = self.cache.keys_LPGSD[number], self.cache.values_LPGSD[number]

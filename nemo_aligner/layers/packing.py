@@ -8,11 +8,12 @@ Legend: B rows, S padded width, T tokens of a pack, R loss tokens of a pack, Q s
 
 import heapq
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 
 from nemo_aligner.layers.packed_attention import PackedSequences
+from nemo_aligner.layers.shared_prompts import SharedKeys, bundles_of
 from nemo_aligner.rollout import RolloutBatch
 from nemo_aligner.tensors import round_up, to_device_async
 
@@ -22,7 +23,7 @@ class Pack:
     """One micro-batch. Padding after the rows, if any, is a sequence of its own, on which nothing depends.
 
     Attributes:
-        tokens_1T, position_ids_1T: int64; positions start at 0 in every row.
+        tokens_1T, position_ids_1T: int64; positions are those within the rows.
         sequences: boundaries of the rows.
         loss_positions_R: int64, the indices in the pack that predict a loss token.
         targets_R: int64, those loss tokens.
@@ -41,7 +42,7 @@ class Pack:
         return Pack(
             tokens_1T=to_device_async(self.tokens_1T, device),
             position_ids_1T=to_device_async(self.position_ids_1T, device),
-            sequences=replace(self.sequences, cu_seqlens=to_device_async(self.sequences.cu_seqlens, device)),
+            sequences=self.sequences.to(device),
             loss_positions_R=to_device_async(self.loss_positions_R, device),
             targets_R=to_device_async(self.targets_R, device),
             weights_R=to_device_async(self.weights_R, device),
@@ -63,6 +64,7 @@ def pack_batch(
     in_order: bool = False,
     equal_lengths: bool = False,
     multiple: int = 1,
+    share_up_to: int = 0,
 ) -> list[Pack]:
     """Assign the rows of a batch to packs and concatenate each pack's rows.
 
@@ -73,24 +75,32 @@ def pack_batch(
         in_order: pack i gets the rows from i * B / num_packs on; otherwise packs are of about the same length.
         equal_lengths: pad all packs to the length of the longest.
         multiple: every pack's length is padded to a multiple of this.
+        share_up_to: unless `in_order`, rows of one prompt have it once while they have at most so many tokens together.
+            With `max_tokens`, they may then take more than `num_packs`.
 
     Returns:
         The packs, each of at least one token, on the CPU.
     """
     # of each row's tokens that the loss needs, through the one that predicts its last loss token
     lengths_B = [int(weights.nonzero().max()) + 1 if weights.any() else 0 for _, weights in rows]
+    bundles = bundles_of(rows, lengths_B, 0 if in_order else share_up_to)
+    sizes = [bundle.length for bundle in bundles]
     if in_order:
         starts = range(0, len(rows), len(rows) // num_packs)
         packs = [[row for row in range(start, start + starts.step) if lengths_B[row]] for start in starts]
     elif max_tokens is None:
-        packs = deal_to_packs(lengths_B, num_packs)
+        packs = deal_to_packs(sizes, num_packs)
     else:
-        packs = deal_to_fewest(lengths_B, num_packs, max_tokens, multiple)
-    widths = [max(multiple, round_up(sum(lengths_B[row] for row in pack), multiple)) for pack in packs]
+        packs = deal_to_fewest(sizes, num_packs if len(bundles) == len(rows) else len(bundles), max_tokens, multiple)
+    widths = [max(multiple, round_up(sum(sizes[number] for number in pack), multiple)) for pack in packs]
     if equal_lengths:
         widths = [max(widths)] * len(widths)
+    parts = [
+        [(*rows[row], 0 if row == bundle.rows[0] else bundle.num_shared, lengths_B[row]) for row in bundle.rows]
+        for bundle in bundles
+    ]
     return [
-        _join([(*rows[row], lengths_B[row]) for row in pack], width) for pack, width in zip(packs, widths, strict=True)
+        _join([x for number in pack for x in parts[number]], width) for pack, width in zip(packs, widths, strict=True)
     ]
 
 
@@ -123,18 +133,22 @@ def deal_to_fewest(lengths: list[int], most: int, max_tokens: int, multiple: int
     return deal_to_packs(lengths, most)
 
 
-def _join(rows: list[tuple[torch.Tensor, torch.Tensor, int]], width: int) -> Pack:
-    lengths = [length for _, _, length in rows]
+def _join(rows: list[tuple[torch.Tensor, torch.Tensor, int, int]], width: int) -> Pack:
+    """Each row with the first position that the pack has of it, and the one behind the last."""
+    lengths = [end - start for _, _, start, end in rows]
     num_behind = width - sum(lengths)
     behind = [torch.zeros(num_behind, dtype=torch.int64)]  # padding; all at position 0, which every position table has
     sequence_lengths = lengths + [num_behind] * (num_behind > 0)
-    weights_T = torch.cat([mask[:length] for _, mask, length in rows] + [torch.zeros(num_behind)]).float()
-    targets_T = torch.cat([tokens[1 : length + 1] for tokens, _, length in rows] + behind)
+    starts = [start for _, _, start, _ in rows] + [0] * (num_behind > 0)
+    weights_T = torch.cat([mask[start:end] for _, mask, start, end in rows] + [torch.zeros(num_behind)]).float()
+    targets_T = torch.cat([tokens[start + 1 : end + 1] for tokens, _, start, end in rows] + behind)
     (loss_positions_R,) = (weights_T > 0).nonzero(as_tuple=True)
     return Pack(
-        tokens_1T=torch.cat([tokens[:length] for tokens, _, length in rows] + behind).unsqueeze(0),
-        position_ids_1T=torch.cat([torch.arange(length) for length in lengths] + behind).unsqueeze(0),
-        sequences=PackedSequences.of(sequence_lengths),
+        tokens_1T=torch.cat([tokens[start:end] for tokens, _, start, end in rows] + behind).unsqueeze(0),
+        position_ids_1T=torch.cat([torch.arange(start, end) for _, _, start, end in rows] + behind).unsqueeze(0),
+        sequences=PackedSequences.of(
+            sequence_lengths, SharedKeys.of(sequence_lengths, starts) if any(starts) else None
+        ),
         loss_positions_R=loss_positions_R,
         targets_R=targets_T[loss_positions_R],
         weights_R=weights_T[loss_positions_R],

@@ -12,8 +12,11 @@ from nemo_aligner.generation.cuda_graph import StepGraphs, pools_in_use
 from nemo_aligner.generation.kv_cache import usable_memory
 from nemo_aligner.generation.lane import Lane
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
-from tests.tiny import load_actor
+from nemo_aligner.run.setup import init_peft
+from tests.distributed.test_lora import LORA
+from tests.tiny import load_actor, save_gpt2_like
 from tests.unit.test_engine import batch_of, ids_with, ragged_prompts, responses_of
+from tests.unit.test_fused_layer import MODELS
 
 NUM_NEW_TOKENS = 32
 
@@ -70,6 +73,21 @@ def test_greedy_tokens_equal_hugging_face_with_rows_ending_and_joining(actor, ti
         assert rollouts["response_tokens"].is_cuda
         assert responses_of(rollouts) == expected
     assert len(set(replays)) > 2  # graphs for several numbers of rows
+
+
+@pytest.mark.usefixtures("own_layers")
+@pytest.mark.parametrize("kind", ["norms_on_both_sides", "scaled", "experts", "experts with adapters"])
+def test_other_layers_decode_in_graphs_what_their_modules_do(tiny_hf, tmp_path, replays, kind):
+    kind, _, adapters = kind.partition(" with ")
+    peft = {"peft_scheme": "lora" if adapters else "none", "lora_tuning": {**LORA, "row_init_method": "xavier"}}
+    actor = load_actor(save_gpt2_like(tiny_hf, tmp_path / "model.nemo", **MODELS[kind]), peft=peft)
+    init_peft(actor, actor.cfg)
+    actor.cuda().prepare_for_inference()
+    actor._sampling_params["use_greedy"] = False
+    batch = batch_of(actor, ragged_prompts(8), rollout_id=torch.arange(8)[:, None])
+    found = responses_of(actor.infer(batch))
+    actor._rollout_generator = RolloutGenerator(actor, GenerationSettings("nemo"))
+    assert found == responses_of(actor.infer(batch)) and replays
 
 
 def test_prefills_have_few_sizes(actor, monkeypatch):

@@ -13,9 +13,11 @@ from transformers import LlamaForCausalLM
 
 from nemo_aligner.compat.torch import float32_accumulation, varlen_attention
 from nemo_aligner.layers import logprobs, packed_attention
+from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.norm import _has_kernel
 from nemo_aligner.layers.packed_attention import PackedSequences
 from nemo_aligner.layers.rotary import apply_rotary_, qkv_gradient
+from nemo_aligner.layers.shared_prompts import SharedKeys
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
 from nemo_aligner.models.settings import TrainingSettings
 from tests.tiny import load_actor
@@ -154,6 +156,23 @@ def test_the_kernel_for_all_sequences_equals_one_after_the_other(record_property
         record_property(name, error / size if size > 0 else error)
         # a lone token attends only to itself, so gradients of its query and key are zero up to float32 sums
         assert error <= 1e-2 * size + 1e-5 * grad.double().norm().item(), (name, error, size)
+
+
+@pytest.mark.parametrize("window", [None, 100])
+def test_the_kernel_attends_to_shared_prompts(normal, record_property, window):
+    lengths, options = [200, 1, 150, 7, 90, 30], AttentionOptions(window=window)
+    sequences = PackedSequences.of(lengths, SharedKeys.of(lengths, [0, 140, 140, 0, 0, 70])).to(torch.device("cuda"))
+    grad, *qkv = (normal(sum(lengths), heads, 64, dtype=torch.bfloat16).cuda() for heads in (8, 8, 2, 2))
+    results = []
+    for dtype in (torch.bfloat16, torch.float64):
+        context, gradient = packed_attention.packed_attention_and_gradient(
+            *(x.to(dtype) for x in qkv), sequences, options
+        )
+        results.append([context, *gradient(grad.to(dtype))])
+    for name, ours, expected in zip(("context", "query", "key", "value"), *results, strict=True):
+        error = ((ours - expected).norm() / expected.norm()).item()
+        record_property(name, error)
+        assert error <= 1e-2, name
 
 
 def test_the_kernel_is_deterministic_where_asked():

@@ -46,7 +46,7 @@ def causal(
         options: has `scale`, the factor of the scores, and `window`, the number of earlier tokens attended to; None for
             torch's defaults.
     """
-    return _kernel(query_TND, key_TGD, value_TGD, cu_seqlens, max_length, options)[0]
+    return _kernel(query_TND, key_TGD, value_TGD, (cu_seqlens, cu_seqlens, max_length, max_length), options)[0]
 
 
 def causal_and_gradient(
@@ -56,28 +56,40 @@ def causal_and_gradient(
     cu_seqlens: torch.Tensor,
     max_length: int,
     options=None,
+    shared=None,
 ) -> tuple[torch.Tensor, Callable[[torch.Tensor], tuple[torch.Tensor, ...]]]:
-    """`causal` without autograd, and its VJP, from the output's gradient to those of query, key and value."""
+    """`causal` without autograd, and its VJP, from the output's gradient to those of query, key and value.
+
+    Args:
+        shared: `SharedKeys`, where sequences have keys before their own. The copies are made again for the gradient.
+    """
+    bounds = cu_seqlens, cu_seqlens, max_length, max_length
+    if shared is not None:
+        bounds = cu_seqlens, shared.cu_seqlens, max_length, max(shared.lengths)
+
+    def key_and_value() -> tuple[torch.Tensor, torch.Tensor]:
+        return (key_TGD, value_TGD) if shared is None else (shared.repeat(key_TGD), shared.repeat(value_TGD))
+
     with torch.no_grad():
-        context_TND, *state, _ = _kernel(query_TND, key_TGD, value_TGD, cu_seqlens, max_length, options)
-    logsumexp, *random_state = state
+        context_TND, logsumexp, *random_state, _ = _kernel(query_TND, *key_and_value(), bounds, options)
     dropout, is_causal = 0.0, True
 
     def gradient(grad_TND: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        return torch.ops.aten._flash_attention_backward(
-            grad_TND, query_TND, key_TGD, value_TGD, context_TND, logsumexp, cu_seqlens, cu_seqlens, max_length,
-            max_length, dropout, is_causal, *random_state, **_keywords(options),
+        of_query, *others = torch.ops.aten._flash_attention_backward(
+            grad_TND, query_TND, *key_and_value(), context_TND, logsumexp, *bounds, dropout, is_causal, *random_state,
+            **_keywords(options),
         )  # fmt: skip
+        return of_query, *(others if shared is None else map(shared.add_up, others))
 
     return context_TND, gradient
 
 
-def _kernel(query_TND, key_TGD, value_TGD, cu_seqlens, max_length, options) -> tuple[torch.Tensor, ...]:
+def _kernel(query_TND, key_TGD, value_TGD, bounds: tuple, options) -> tuple[torch.Tensor, ...]:
+    """A sequence's queries are those of its last keys."""
     dropout, is_causal, return_debug_mask = 0.0, True, False
     return torch.ops.aten._flash_attention_forward(
-        query_TND, key_TGD, value_TGD, cu_seqlens, cu_seqlens, max_length, max_length, dropout, is_causal,
-        return_debug_mask, **_keywords(options),
-    )  # fmt: skip
+        query_TND, key_TGD, value_TGD, *bounds, dropout, is_causal, return_debug_mask, **_keywords(options)
+    )
 
 
 def _keywords(options) -> dict[str, float | int]:

@@ -286,17 +286,23 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """
         config = self.model_parallel_config
         has_stages = parallel_state.get_pipeline_model_parallel_world_size() > 1
+        max_tokens = None if has_stages else self._max_tokens_of_a_pack(width)
         pack = functools.partial(
             pack_batch,
             rows,
             in_order=self._is_loss_per_micro_batch(),
             equal_lengths=has_stages,
             multiple=config.tensor_model_parallel_size if config.sequence_parallel else 1,
+            share_up_to=max_tokens if max_tokens and fuses_all_layers(self._gpt_model) else 0,
         )
-        packs = pack(num_microbatches, max_tokens=None if has_stages else self._max_tokens_of_a_pack(width))
+        packs = pack(num_microbatches, max_tokens=max_tokens)
         if config.expert_model_parallel_size > 1:  # these replicas exchange tokens in every layer
             return pack(over_ranks("MAX", len(packs), parallel_state.get_expert_model_parallel_group()))
         return packs
+
+    @property
+    def _gpt_model(self) -> torch.nn.Module:
+        return get_attr_wrapped_model(self.get_model_module_list()[0], "decoder", return_model_obj=True)
 
     def _max_tokens_of_a_pack(self, width: int) -> int:
         """As configured, else the size of a padded micro-batch of this width, or twice that if all layers are fused.
@@ -307,7 +313,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """
         if self._training.max_tokens_per_pack is not None:
             return self._training.max_tokens_per_pack
-        gpt_model = get_attr_wrapped_model(self.get_model_module_list()[0], "decoder", return_model_obj=True)
+        gpt_model = self._gpt_model
         keeps_as_much = gpt_model.config.recompute_granularity == "full" or gpt_model.config.num_moe_experts
         takes_half = fuses_all_layers(gpt_model) and not keeps_as_much
         return self.cfg.micro_batch_size * (2 * width if takes_half else width)
