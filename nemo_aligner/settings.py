@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import is_dataclass
 from functools import partial
-from typing import get_args
+from typing import Any, cast, get_args
 
 from omegaconf import OmegaConf
 from pydantic import BeforeValidator, ConfigDict, Field, TypeAdapter, ValidationError
@@ -61,6 +61,30 @@ class Section:
             # an unknown key first, as its right spelling may then seem to be missing
             first = min(error.errors(), key=lambda each: each["type"] != _UNKNOWN)
             raise ConfigError(_message(cls, path, first)) from None
+
+    @classmethod
+    def view(cls, values: Mapping | None) -> Self:
+        """The values as they are whenever they are read, and the defaults where there are none; nothing is checked.
+
+        For classes that scripts build with a part of a section, which they may change later.
+        """
+        return cast(Self, _View(cls, values))
+
+
+class _View:
+    def __init__(self, section: type[Section], values: Mapping | None):
+        self._section, self._values = section, {} if values is None else values
+
+    def __getattr__(self, name: str) -> Any:
+        field = None if name.startswith("_") else self._section.__pydantic_fields__.get(name)
+        if field is None:
+            raise AttributeError(f"{name} is no setting of this section")
+        if is_dataclass(field.annotation):
+            return _View(field.annotation, self._values.get(name))
+        if field.is_required():
+            return self._values[name]
+        value = self._values.get(name, field.default)
+        return field.default if value is None and type(None) not in get_args(field.annotation) else value
 
 
 class OpenSection(Section):

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import pandas as pd
 import torch
 from megatron.core import parallel_state
 from omegaconf import OmegaConf
@@ -17,7 +16,6 @@ from nemo_aligner.algorithms.distance import StartingPoint
 from nemo_aligner.algorithms.health import HealthWatch, health_metrics
 from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, Validation
 from nemo_aligner.algorithms.judging import Wanted
-from nemo_aligner.algorithms.memory_peaks import MemoryPeaks
 from nemo_aligner.algorithms.optimizer_batches import (
     count_trained_rows,
     gather_rollouts,
@@ -25,11 +23,10 @@ from nemo_aligner.algorithms.optimizer_batches import (
     optimizer_batches,
 )
 from nemo_aligner.algorithms.own_answers import OwnAnswers
+from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.progress import (
-    check_progress,
     check_sizes,
     compute_num_rollout_microbatches,
-    compute_num_steps_per_epoch,
 )
 from nemo_aligner.algorithms.rollout_log import TRAINED_ON, RolloutLog
 from nemo_aligner.algorithms.rollout_metrics import (
@@ -40,15 +37,14 @@ from nemo_aligner.algorithms.rollout_metrics import (
     selection_metrics,
 )
 from nemo_aligner.algorithms.rollout_phase import ENDS_OF_A_RUN, RolloutPhase, read_prompts
-from nemo_aligner.algorithms.run_settings import data_position, has_other_step_size
 from nemo_aligner.algorithms.selection import Acceptance, Selection
-from nemo_aligner.algorithms.settings import SelectionSettings
+from nemo_aligner.algorithms.settings import RSSettings, SelectionSettings
 from nemo_aligner.algorithms.step_clock import StepClock, timed
 from nemo_aligner.algorithms.step_profile import StepProfile, traced
+from nemo_aligner.algorithms.step_report import StepReport, table_of
 from nemo_aligner.algorithms.summaries import example, held_out, taught, trained
 from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
-from nemo_aligner.checkpoint.in_flight import COUNTERS, advance_save, place_of_model, saving_in_background
-from nemo_aligner.device import current_device
+from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saving_in_background
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.collectives import common_width
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
@@ -57,26 +53,19 @@ from nemo_aligner.errors import ConfigError, PromptError
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.log import log, note
+from nemo_aligner.models.settings import ModelSettings
 from nemo_aligner.optim.gradients import clip_gradients
 from nemo_aligner.report.background import BackgroundPage
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from nemo_aligner.tensors import gc_frozen, round_up
 from nemo_aligner.terminal import ProgressLine
 
-MAX_TABLE_ROWS = 100
 # First number of the key from which the random stream of a phase is derived.
 TRAINING_STREAM, VALIDATION_STREAM = 0, 1
 
 
-class RSTrainer:
-    """Runs the rejection-sampling loop over a policy; see `fit`. `cfg` is the section `trainer.rs`.
-
-    Attributes:
-        step: RS steps done.
-        rs_optimization_step: optimizer steps done, including those skipped because there was nothing to train on.
-        consumed_samples: prompts consumed by the whole job.
-        metrics: what was measured in the current step, by `train` and `val`.
-    """
+class RSTrainer(Position):
+    """Runs the rejection-sampling loop over a policy; see `fit`. `cfg` is the section `trainer.rs`."""
 
     def __init__(
         self,
@@ -103,29 +92,28 @@ class RSTrainer:
         Raises:
             ConfigError: if the sizes do not fit each other.
         """
-        self.cfg, self.model, self.optimizer, self.scheduler = cfg, model, optimizer, scheduler
-        self.train_dataloader, self.val_dataloader = train_dataloader, val_dataloader
-        self.logger, self.ckpt_callback, self.run_timer = logger, ckpt_callback, run_timer
+        rs = RSSettings.view(model.cfg.rs)
+        super().__init__(cfg, train_dataloader, run_timer, rs.sft_steps)
+        self.model, self.optimizer, self.scheduler, self.val_dataloader = model, optimizer, scheduler, val_dataloader
+        self.logger, self.ckpt_callback = logger, ckpt_callback
         self.num_rollouts_per_prompt, self.top_n_rollouts = num_rollouts_per_prompt, top_n_rollouts
-        rs = model.cfg.rs
-        self.acceptance = Acceptance.of(rs.get("accept"), tuple(rs.get("rewards") or ()))
-        settings = SelectionSettings(**(rs.get("selection") or {}))
-        self.selection = Selection(top_n_rollouts, self.acceptance, settings, model.cfg.get("seed") or 0)
-        self.max_rollouts_per_prompt = rs.get("max_rollouts_per_prompt")
+        self.acceptance = Acceptance.of(rs.accept, tuple(rs.rewards or ()))
+        self.selection = Selection(top_n_rollouts, self.acceptance, rs.selection, ModelSettings.view(model.cfg).seed)
+        self.max_rollouts_per_prompt = rs.max_rollouts_per_prompt
         self.has_responses = OmegaConf.select(model.cfg, "data.data_impl") == "rollouts"
-        self.num_sft_steps = rs.get("sft_steps") or 0
-        self.num_val_rollouts_per_prompt = rs.get("num_val_rollouts_per_prompt", 1)
-        self.rollout_batch_seq_length = cfg.get("rollout_batch_seq_length", None)
+        self.num_val_rollouts_per_prompt = rs.num_val_rollouts_per_prompt
+        self.rollout_batch_seq_length = self._loop.rollout_batch_seq_length
         log_dir = model.log_dir
         if rollout_dir is None and log_dir is not None:
             rollout_dir = log_dir / "rollouts"
-        self.timer, self.memory = StepClock(), MemoryPeaks()
-        self.profile = StepProfile(cfg.get("profile", False), None if log_dir is None else log_dir / "profile")
+        self.timer = StepClock()
+        self.profile = StepProfile(self._loop.profile, None if log_dir is None else log_dir / "profile")
+        self.report = StepReport(logger, model.tokenizer, self.timer, self.profile)
         self.termination = TerminationWatch()
         self.rollout_log, self.unscored = self._files_of_rollouts(rollout_dir, rm)
-        is_first, has_page = torch.distributed.get_rank() == 0, cfg.get("report", True)
+        is_first, has_page = torch.distributed.get_rank() == 0, self._loop.report
         self.page = BackgroundPage(log_dir if is_first and has_page else None)
-        self.health, self.held_out = HealthWatch(), HeldOutWatch(cfg.get("stop_at_reward"), cfg.get("patience"))
+        self.health, self.held_out = HealthWatch(), HeldOutWatch(self._loop.stop_at_reward, self._loop.patience)
         self.starting_point = StartingPoint(rollout_dir, cfg.model_gbs)
         self.progress = ProgressLine(is_shown=is_first)
         of_phases = rm, self.rollout_log, self.unscored, self._sync, self.progress.say, self.timer
@@ -136,17 +124,9 @@ class RSTrainer:
             sizes = model.cfg.data.seq_length, model._length_params["max_length"]
             answers = OwnAnswers(train_dataloader.dataset, model.tokenizer, *sizes)
             self.given_phase = RolloutPhase(answers, *of_phases)
-        self.step = self.rs_optimization_step = self.consumed_samples = self._saved_step = 0
-        self._num_steps_before = 0  # prompts consumed, in steps of the present size, minus `step`
-        self._is_time_up = False
+        self._saved_step = 0
         self._dataloader_iter: Iterator | None = None
-        self.metrics: dict[str, dict] = {}
-        columns = ["step", "prompt", "response", "reward"]
-        self.train_df, self.val_df = pd.DataFrame(columns=columns), pd.DataFrame(columns=columns)
-        self.num_prompts_per_step = train_dataloader.batch_sampler.global_batch_size
         self._check_sizes()
-        self.num_steps_per_epoch = compute_num_steps_per_epoch(train_dataloader.batch_sampler)
-        self.set_max_steps()
 
     def _files_of_rollouts(self, folder: Path | None, rm) -> tuple[RolloutLog, UnscoredRollouts]:
         model, rank = self.model, get_model_parallel_src_rank()
@@ -173,7 +153,7 @@ class RSTrainer:
             num_rollout_samples=self.num_prompts_per_step,
             rollout_micro_batch_size=self.train_dataloader.batch_sampler.micro_batch_size,
             global_batch_size=self.cfg.model_gbs,
-            micro_batch_size=self.cfg.get("model_mbs", 1),
+            micro_batch_size=self._loop.model_mbs or 1,
             data_parallel_size=parallel_state.get_data_parallel_world_size(),
         )
         num_prompts = self.train_dataloader.batch_sampler.total_samples
@@ -192,16 +172,6 @@ class RSTrainer:
     def _split(self) -> str:
         """The name of the current step's responses in logs."""
         return "sft" if self.step < self.num_sft_steps else "train"
-
-    @property
-    def epoch(self) -> int:
-        return (self.step + self._num_steps_before) // self.num_steps_per_epoch
-
-    def set_max_steps(self) -> None:
-        self.max_steps = self.num_steps_per_epoch * self.cfg.max_epochs - self._num_steps_before
-        limit = self.cfg.get("max_steps", -1)
-        if limit >= 0:
-            self.max_steps = min(self.max_steps, self.num_sft_steps + limit)
 
     # The loop
 
@@ -224,15 +194,15 @@ class RSTrainer:
                 loss, _ = self.run_training(self._optimizer_batches(kept))
                 in_words = taught if self._split == "sft" else trained
                 self.step += 1
-                note(f"{self._place()} {in_words(self.metrics['train'], self.num_prompts_per_step, loss)}")
+                note(f"{self._place()} {in_words(self.report.metrics['train'], self.num_prompts_per_step, loss)}")
                 self.progress.advance()
                 validates, saves, is_train_end = self._what_is_due()
                 if validates:
                     self.run_validation()
                     is_train_end = self.step >= self.max_steps  # which it lowers if the run may end
                 if saves or is_train_end:
-                    self.save(self._measured(), is_train_end)
-                self._log_times()
+                    self.save(self.report.measured(), is_train_end)
+                self.report.end_step(self.step)
 
     @traced("rollouts")
     @timed("rollout_time")
@@ -274,7 +244,8 @@ class RSTrainer:
             metrics.update(acceptance_metrics(table, self.num_prompts_per_step))
         if not self.is_supervised:
             self.health.look(self.step, metrics, table.reward)
-        self._log_rollouts("train", {**metrics, "consumed_samples": self.consumed_samples}, (kept or rollouts)[0])
+        metrics["consumed_samples"] = self.consumed_samples
+        self.report.log_rollouts(self._split, self.step, metrics, (kept or rollouts)[0])
         return kept
 
     @traced("training")
@@ -289,7 +260,7 @@ class RSTrainer:
         Raises:
             ValueError: if there is no batch.
         """
-        self.memory.end("rollouts")
+        self.report.memory.end("rollouts")
         with self.timer("load_state"):
             self.model.prepare_for_training()
         trained_rows, loss, metrics = [], None, {}
@@ -303,10 +274,10 @@ class RSTrainer:
                 grad_norm = self._update_weights()
             metrics = {**metrics, "lr": lr, "optim_step": self.rs_optimization_step}
             # the weights were still those that sampled the rollouts, and the loss is the mean over tokens
-            if len(trained_rows) == 1 and self.model.cfg.rs.get("loss_normalization") != "micro_batch":
+            if len(trained_rows) == 1 and RSSettings.view(self.model.cfg.rs).loss_normalization != "micro_batch":
                 decoding_gap = loss + mean_logprob(batch)
                 metrics |= {} if math.isnan(decoding_gap) else {"decoding_gap": decoding_gap}
-            if (self.cfg.gradient_clip_val or 0) > 0:
+            if (self._loop.gradient_clip_val or 0) > 0:
                 metrics["grad_norm"] = grad_norm
             metrics.update(max_over_ranks({"train_step_time": time.monotonic() - start}))
             self.logger.log_metrics(metrics, step=self.rs_optimization_step, prefix="train_optim/")
@@ -321,7 +292,7 @@ class RSTrainer:
         with self.timer("optimizer"):
             self.model.finish_training()
             self.optimizer.zero_grad()
-        self.memory.end("training")
+        self.report.memory.end("training")
         return loss, metrics
 
     @timed("validation_time")
@@ -353,13 +324,13 @@ class RSTrainer:
         if acceptance is not None:
             metrics.update(pass_metrics(table, num_rollouts))
         note(f"held out   {held_out(metrics, self.held_out.first_reward)}")
-        self._log_rollouts("val", metrics, rollouts[0])
+        self.report.log_rollouts("val", self.step, metrics, rollouts[0])
         num_passes = self.consumed_samples / self.train_dataloader.batch_sampler.total_samples
         self.held_out.look(Validation.of(self.step, table), num_passes, self.optimizer.param_groups[0]["lr"])
         self._end_if_good()
         if self.step < self.max_steps:  # otherwise the run ends, with a page of all steps
             self.page.refresh()
-        return self.metrics["val"]
+        return self.report.metrics["val"]
 
     def _end_if_good(self) -> bool:
         """End the run after this step if its held-out prompts say so; returns whether they do.
@@ -391,11 +362,13 @@ class RSTrainer:
 
     # What NeMo-Aligner's scripts call
 
+    train_df, val_df = table_of("train"), table_of("val")
+
     def generate_rollouts(self, dataloader_iter: Iterator, num_microbatches: int) -> tuple[Mapping, dict]:
         """Roll out one step's prompts and keep the best; returns this replica's training rows and metrics."""
         prompts = read_prompts(dataloader_iter, num_microbatches, self.train_dataloader.dataset)
         kept = RolloutBatch(self.select(self.generate(prompts)), self.model.tokenizer.eos_id)
-        return self.generate_rs_data([kept])[0], self.metrics["train"]
+        return self.generate_rs_data([kept])[0], self.report.metrics["train"]
 
     def compute_global_rollout_metrics(self, rollout_batches: list[Mapping]) -> dict:
         """Means over the rows of all replicas, and one row of this rank under `table`.
@@ -477,7 +450,7 @@ class RSTrainer:
     def _update_weights(self) -> float | None:
         """Returns the norm of the gradient, None without clipping."""
         self.model.finish_training_step()
-        grad_norm = clip_gradients(self.model, self.cfg.gradient_clip_val)
+        grad_norm = clip_gradients(self.model, self._loop.gradient_clip_val)
         self.optimizer.step()
         return grad_norm
 
@@ -495,15 +468,6 @@ class RSTrainer:
             f"RS step {self.step + 1}: {trained_rows.count(0)} of {num_steps} optimizer steps had nothing to train on "
             f"and were left out; {reason}"
         )
-
-    def _what_is_due(self) -> tuple[bool, bool, bool]:
-        """After a step: whether to validate, whether to save, and whether training is over."""
-        self._is_time_up = self.run_timer.is_finished()
-        validates, saves, is_train_end = check_progress(
-            self.step, self.max_steps, self.cfg.val_check_interval, self.cfg.save_interval, 1.0, self._is_time_up
-        )
-        validates |= self.step == self.num_sft_steps and self.cfg.val_check_interval > 0  # what the answers have taught
-        return validates, saves or is_train_end or self._is_time_up, is_train_end  # a run always leaves its model
 
     # Around the steps
 
@@ -548,11 +512,11 @@ class RSTrainer:
             self.run_validation()
             _, saves, is_train_end = self._what_is_due()
             if saves:
-                self.save(self._measured(), is_train_end)
-            self._log_times()
+                self.save(self.report.measured(), is_train_end)
+            self.report.end_step(self.step)
         elif self.step > 0 and self.step >= self.max_steps and hasattr(self.ckpt_callback, "write_missing_archive"):
             self.ckpt_callback.write_missing_archive()
-        elif self.step == 0 and self.cfg.get("val_at_start", False) and self.cfg.val_check_interval > 0:
+        elif self.step == 0 and self._loop.val_at_start and self._loop.val_check_interval > 0:
             self.run_validation()
         if self.step >= self.max_steps and not (is_validation_pending or is_over):
             note(
@@ -585,78 +549,6 @@ class RSTrainer:
     def _advance_save(self) -> None:
         advance_save(self.ckpt_callback)
 
-    # Reports
-
-    def _log_rollouts(self, split: str, metrics: dict, shown: Rollout) -> None:
-        """Log the metrics of a phase and one of its rollouts, under `train_rollouts/` or `val_rollouts/`."""
-        prefix = self._split if split == "train" else split
-        self.logger.log_metrics(metrics, step=self.step, prefix=f"{prefix}_rollouts/")
-        table = example(shown, self.model.tokenizer)
-        frame = pd.concat([getattr(self, f"{split}_df"), pd.DataFrame([{"step": self.step, **table}])])
-        frame = frame.reset_index(drop=True).tail(MAX_TABLE_ROWS)
-        setattr(self, f"{split}_df", frame)
-        self.logger.log_table(key=f"table/{split}_rollouts", dataframe=frame, step=self.step)
-        self.metrics[split] = {**metrics, "table": table}
-
-    def _measured(self) -> dict[str, torch.Tensor]:
-        """What a checkpoint may be named after and ranked by: the metrics and times of this step."""
-        metrics = {
-            f"{split}_{key}": value for split, of in self.metrics.items() for key, value in of.items() if key != "table"
-        }
-        return {key: torch.tensor(value) for key, value in {**metrics, **max_over_ranks(self.timer.parts())}.items()}
-
-    def _place(self) -> str:
-        return f"step {self.step:>{len(str(self.max_steps))}}/{self.max_steps}".ljust(10)
-
-    def _log_times(self) -> None:
-        """Log where the time of the step went, and forget its metrics."""
-        self.logger.log_metrics(max_over_ranks(self.timer.parts()), step=self.step, prefix="timers/")
-        phases = self.timer.consume()
-        self.logger.log_metrics(max_over_ranks(phases), step=self.step, prefix="timers/phase_")
-        self.memory.end("validation_and_save")
-        self.logger.log_metrics(max_over_ranks(self.memory.take()), step=self.step, prefix="memory/")
-        self.profile.record(self.step, phases)
-        self.metrics = {}
-
-    # State
-
     @property
     def _keeps_last_checkpoint(self) -> bool:
         return getattr(self.ckpt_callback, "save_last", True)
-
-    def state_dict(self) -> dict[str, int]:
-        return {name: getattr(self, name) for name in COUNTERS}
-
-    def load_state_dict(self, state_dict: dict) -> None:
-        """Continue from saved counters, which must be the same on all ranks.
-
-        With the `settings` of the run that saved them, the position in the prompts is exact, even if that run took
-        another number of prompts a step.
-
-        Raises:
-            ValueError: if ranks disagree.
-        """
-        keys = ("step", "consumed_samples", "rs_optimization_step")
-        own = torch.tensor([int(state_dict[key]) for key in keys], dtype=torch.int64, device=current_device())
-        first = own.clone()
-        torch.distributed.broadcast(first, 0)
-        if not torch.equal(own, first):
-            raise ValueError(f"the counters {keys} of this rank, {own.tolist()}, differ from rank 0's {first.tolist()}")
-        self.step, _, self.rs_optimization_step = own.tolist()
-        sampler, num_per_step = self.train_dataloader.batch_sampler, self.num_prompts_per_step
-        self.consumed_samples, num_skipped = data_position(state_dict, sampler.total_samples, num_per_step)
-        sampler.consumed_samples = self.consumed_samples
-        self._num_steps_before = self.consumed_samples // num_per_step - self.step
-        self.set_max_steps()
-        self._report_other_step_size(state_dict, num_skipped)
-
-    def _report_other_step_size(self, state_dict: dict, num_skipped: int) -> None:
-        """Warn if the step size does not fit the checkpoint's position in the prompts."""
-        key = f"model.rs.num_rollout_samples={self.num_prompts_per_step}"
-        if self.epoch >= self.cfg.max_epochs and has_other_step_size(state_dict, self.num_prompts_per_step):
-            log.warning(
-                f"no step of {key} is left in trainer.rs.max_epochs={self.cfg.max_epochs}; lower the one or raise the "
-                "other to train further"
-            )
-        elif num_skipped:
-            log.warning(f"the checkpoint lies inside a step of {key}; {num_skipped} of its prompts are skipped")

@@ -1,13 +1,13 @@
 """Which rollouts of each prompt are kept: its best ones, or those of them that are right (`model.rs.accept`)."""
 
 import math
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from itertools import groupby, islice
 
 import numpy as np
 
-from nemo_aligner.algorithms.settings import SelectionSettings
+from nemo_aligner.algorithms.settings import AcceptSettings, SelectionSettings
 from nemo_aligner.rollout import Rollout
 
 
@@ -24,17 +24,17 @@ class Acceptance:
     reward: str | tuple[str, ...] | None = None
 
     @classmethod
-    def of(cls, settings: Mapping | None, names: tuple[str, ...] = ()) -> "Acceptance | None":
+    def of(cls, settings: AcceptSettings, names: tuple[str, ...] = ()) -> "Acceptance | None":
         """As the section `model.rs.accept` says; None if it is not in use.
 
         Args:
             names: of the rewards in `model.rs.rewards`.
         """
-        if settings is None or settings.get("at_least") is None:
+        if settings.at_least is None:
             return None
         only = names[0] if len(names) == 1 else None
-        reward = settings.get("reward") or only
-        return cls(settings["at_least"], reward if isinstance(reward, str | None) else tuple(reward))
+        reward = settings.reward or only
+        return cls(settings.at_least, reward if isinstance(reward, str | None) else tuple(reward))
 
     def passes(self, rollout: Rollout) -> bool:
         """A rollout that could not be judged (NaN) does not pass."""

@@ -52,14 +52,14 @@ class BackgroundSave:
     Attributes:
         is_in_background: training goes on during a save; otherwise the caller waits for its end.
         has_failed: the last save did not succeed.
-        books: what NeMo's callback had recorded of its checkpoints before the last save.
+        callback_state: what NeMo's callback had recorded of its checkpoints before the last save.
     """
 
     def __init__(self, trainer, best_can_resume: bool = True):
         """`best_can_resume`: False leaves the optimizer's state out of the best checkpoints, where there is a last."""
         self.trainer, self._best_can_resume = trainer, best_can_resume
         self.is_pending = self.is_in_background = self.has_failed = False
-        self.books: dict[str, object] = {}
+        self.callback_state: dict[str, object] = {}
         self._memory = HostMemory()
         self._caller = DistributedAsyncCaller()
         self._failure: Exception | None = None

@@ -66,7 +66,7 @@ def surviving_a_full_disk(callback: Any) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        vars(callback).update(callback.background_save.books)
+        vars(callback).update(callback.background_save.callback_state)
         callback.background_save.has_failed = True
         if error.errno not in DISK_IS_FULL:
             raise

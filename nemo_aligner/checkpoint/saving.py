@@ -57,7 +57,7 @@ def custom_save_ckpt_func(
     if not hasattr(self, "background_save"):  # the script bound this function itself
         self.background_save = BackgroundSave(trainer)
     save = self.background_save
-    save.has_failed, save.books = False, {name: copy.copy(getattr(self, name)) for name in CALLBACK_STATE}
+    save.has_failed, save.callback_state = False, {name: copy.copy(getattr(self, name)) for name in CALLBACK_STATE}
     with _recording(self) as (folders, obsolete):
         why_not_ranked = _why_not_ranked(self.monitor, monitor_candidates)
         if why_not_ranked is None:

@@ -163,7 +163,7 @@ class Lane:
         )
         if self._rotary is None or self._rotary.capacity != cache.capacity:
             self._rotary = RotaryTable(self._weights, cache.capacity)
-        if self._device_rows is None or not self._device_rows.are_for(*size, decoding):
+        if self._device_rows is None or not self._device_rows.matches(*size, decoding):
             self._device_rows = DeviceRows(*size, decoding, self._device)
         self._device_rows.clear_(slice(None))
         cache.table_RN.fill_(cache.num_pages)

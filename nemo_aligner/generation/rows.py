@@ -113,7 +113,7 @@ class DeviceRows:
         self.is_end_V = end_mask(decoding, device)
         self.copies = torch.cuda.Stream() if device.type == "cuda" else None  # device to host
 
-    def are_for(self, num_rows: int, capacity: int, decoding: Decoding) -> bool:
+    def matches(self, num_rows: int, capacity: int, decoding: Decoding) -> bool:
         return self.decoding == decoding and self.tokens_RT.shape == (num_rows, capacity)
 
     def put_(self, slots: list[int], rows: list[Row]) -> None:

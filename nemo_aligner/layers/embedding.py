@@ -3,7 +3,7 @@
 Autograd materializes a dense gradient of the weight's size and dtype, which is then added to the optimizer's float32
 buffer in every micro-batch: for 128,256 entries of 2048 channels three gigabytes are read and written, for rows of some
 megabytes. Here only the rows are added to the buffer. (For a tied weight, megatron-core's data-parallel wrapper still
-gets a dense gradient, of zeros: see `stand_in_gradient`.)
+gets a dense gradient, of zeros: see `dummy_gradient`.)
 
 Legend: M tokens, V vocabulary, H hidden size.
 """
@@ -13,7 +13,7 @@ from megatron.core.tensor_parallel import VocabParallelEmbedding
 from torch.nn import functional as F
 
 from nemo_aligner.layers.dispatch import with_kernel
-from nemo_aligner.layers.weight_gradients import stand_in_gradient
+from nemo_aligner.layers.weight_gradients import dummy_gradient
 
 
 def can_add_in_place(embedding: VocabParallelEmbedding, fuse: bool) -> bool:
@@ -37,7 +37,7 @@ class _Embedding(torch.autograd.Function):
     def backward(ctx, grad):
         ids, weight_VH = ctx.saved_tensors
         add_rows_(weight_VH.main_grad, ids.flatten(), grad.flatten(0, -2))
-        return None, stand_in_gradient(weight_VH)
+        return None, dummy_gradient(weight_VH)
 
 
 @with_kernel

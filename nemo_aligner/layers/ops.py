@@ -15,7 +15,7 @@ import torch
 from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.dispatch import with_kernel
 from nemo_aligner.layers.norm import normalize
-from nemo_aligner.layers.weight_gradients import stand_in_gradient
+from nemo_aligner.layers.weight_gradients import dummy_gradient
 from nemo_aligner.layers.weights import NormWeights
 
 # From the gradient of an operation's result to those of its inputs; it can be called once.
@@ -53,7 +53,7 @@ class ColumnSums:
         if trained:
             sums = self._of_trained(add_up(self._parts_ZC, self._parts_ZC.dtype).split(self._widths))
             torch._foreach_add_([vector.main_grad for vector in trained], [x for x in sums if x is not None])
-        return [vector if vector is None else stand_in_gradient(vector) for vector in self._vectors]
+        return [vector if vector is None else dummy_gradient(vector) for vector in self._vectors]
 
     def _of_trained(self, of_vectors: Sequence[torch.Tensor]) -> list[torch.Tensor | None]:
         return [None if vector is None else x for vector, x in zip(self._vectors, of_vectors, strict=True)]

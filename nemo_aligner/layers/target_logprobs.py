@@ -18,7 +18,7 @@ from nemo_aligner.compat.torch.float32_accumulation import add_product_
 from nemo_aligner.layers import logprobs
 from nemo_aligner.layers.attend import softcapped
 from nemo_aligner.layers.dispatch import with_kernel
-from nemo_aligner.layers.weight_gradients import add_to_main_grad, stand_in_gradient
+from nemo_aligner.layers.weight_gradients import add_to_main_grad, dummy_gradient
 
 
 class TargetLogprobs(torch.autograd.Function):
@@ -86,7 +86,7 @@ class TargetLogprobs(torch.autograd.Function):
         if ctx.reduce_hidden:
             torch.distributed.all_reduce(grad_hidden_RH, group=parallel_state.get_tensor_model_parallel_group())
         if needs_weight and fuses:
-            grad_weight_VH = stand_in_gradient(weight_VH)
+            grad_weight_VH = dummy_gradient(weight_VH)
         return grad_hidden_RH, grad_weight_VH, None, None, None, None, None
 
 

@@ -19,7 +19,7 @@ def weight_gradient(
     if not fuse:
         return matmul(grad_MO.t(), x_MI)
     add_to_main_grad(weight_OI.main_grad, grad_MO, x_MI)
-    return stand_in_gradient(weight_OI)
+    return dummy_gradient(weight_OI)
 
 
 def add_to_main_grad(main_grad_OI: torch.Tensor, grad_MO: torch.Tensor, x_MI: torch.Tensor) -> None:
@@ -28,7 +28,7 @@ def add_to_main_grad(main_grad_OI: torch.Tensor, grad_MO: torch.Tensor, x_MI: to
     add(x_MI, grad_MO, main_grad_OI)
 
 
-def stand_in_gradient(weight_OI: torch.Tensor) -> torch.Tensor | None:
+def dummy_gradient(weight_OI: torch.Tensor) -> torch.Tensor | None:
     """The dummy gradient that autograd gets when the real one is already in `main_grad`.
 
     megatron-core's data-parallel wrapper relies on its hooks being called, which takes a gradient that it then drops.

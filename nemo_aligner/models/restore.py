@@ -18,6 +18,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.models.misspelt_keys import warn_of_misspelt_keys
 from nemo_aligner.models.rope_of_archives import check_rope_scaling
+from nemo_aligner.models.settings import ModelSettings
 
 
 class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
@@ -55,7 +56,7 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
                     )
             if weights.format is None:
                 weights.shapes = self.modify_state_dict(cfg, weights.shapes)
-            wanted_format = cfg.get("dist_ckpt_format", "torch_dist")
+            wanted_format = ModelSettings.view(cfg).dist_ckpt_format
             with open_dict(cfg):  # NeMo reads the format that it is configured to write
                 cfg.dist_ckpt_format = weights.format or wanted_format
 

@@ -10,7 +10,6 @@ from megatron.core.dist_checkpointing.mapping import ShardedTensor, ShardedTenso
 from megatron.core.distributed import finalize_model_grads
 
 from nemo_aligner import device
-from nemo_aligner.compat.megatron.mcore_optimizer import optimizers_in
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs, norm_over_ranks
 
@@ -27,7 +26,7 @@ class McoreOptimizer(PlainOptimizer):
             functions = [getattr(chunk, name) for chunk in chunks]
             return None if not is_used else functions[0] if len(functions) == 1 else functions
 
-        overlaps, ddp_config = optim_cfg.get("overlap_grad_sync", False), chunks[0].ddp_config
+        overlaps, ddp_config = chunks[0].ddp_config.overlap_grad_reduce, chunks[0].ddp_config
         return SyncFuncs(
             no_sync=of_chunks("no_sync", overlaps),
             grad_sync=of_chunks("start_grad_sync", overlaps and optim_cfg.get("align_grad_reduce", True)),
@@ -51,7 +50,7 @@ class McoreOptimizer(PlainOptimizer):
     def clip_gradients(self, clip_val: float) -> float:
         """The norm is over each data-parallel rank's shard of the reduced gradients; the whole buffers are scaled."""
         self.optimizer.mcore_optimizer.prepare_grads()
-        gradients = [x for each in optimizers_in(self.optimizer) for x in each.get_main_grads_for_grad_norm()]
+        gradients = [x for each in self.optimizer.distributed_optimizers for x in each.get_main_grads_for_grad_norm()]
         norm = norm_over_ranks(gradients, torch.distributed.group.WORLD).item()
         factor = clip_val / (norm + 1e-6)  # same epsilon as torch
         if factor < 1:
@@ -60,7 +59,7 @@ class McoreOptimizer(PlainOptimizer):
         return norm
 
     def state_tensors(self) -> Iterator[torch.Tensor]:
-        for distributed in optimizers_in(self.optimizer):
+        for distributed in self.optimizer.distributed_optimizers:
             for state in distributed.optimizer.state.values():
                 yield from (state[key] for key in ("exp_avg", "exp_avg_sq") if key in state)
             for group in distributed.shard_fp32_from_float16_groups:
@@ -82,7 +81,7 @@ class McoreOptimizer(PlainOptimizer):
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
         """It always steps part by part: torch's Adam makes temporary tensors as large as all that it steps at once."""
-        for distributed in optimizers_in(self.optimizer):
+        for distributed in self.optimizer.distributed_optimizers:
             # Megatron's scheduler, which NeMo does not use, would exempt biases and norms from weight decay
             for group in distributed.optimizer.param_groups:
                 group["weight_decay"] *= group["wd_mult"]
@@ -100,7 +99,7 @@ class McoreOptimizer(PlainOptimizer):
 def _accumulate_in_products(chunks: list[torch.nn.Module]) -> None:
     """Switch on `gradient_accumulation_fusion`, which archives have off, as it needs such an optimizer's buffers."""
     for module in (module for chunk in chunks for module in chunk.modules()):
-        for owner in (module, getattr(module, "config", None)):
+        for owner in (module, getattr(module, "config", module)):
             if hasattr(owner, "gradient_accumulation_fusion"):
                 owner.gradient_accumulation_fusion = True
 

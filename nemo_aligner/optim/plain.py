@@ -104,13 +104,13 @@ class PlainOptimizer:
     def _reduce_partial_gradients(self) -> None:
         """Each rank has the gradient of its part of the sequence for all norms, or of its heads for theirs."""
         cfg = self.model.cfg
-        is_partial = cfg.get("sequence_parallel", False) or cfg.get("qk_layernorm", False)
-        if cfg.get("tensor_model_parallel_size", 1) > 1 and is_partial:
+        is_partial = cfg.get("sequence_parallel") or cfg.get("qk_layernorm")
+        if parallel_state.get_tensor_model_parallel_world_size() > 1 and is_partial:
             self.model.allreduce_sequence_parallel_gradients()
 
     def _reduce_tied_embeddings(self) -> None:
-        cfg = self.model.cfg
-        if cfg.get("pipeline_model_parallel_size", 1) > 1 and cfg.get("share_embeddings_and_output_weights", True):
+        is_tied = self.model.cfg.get("share_embeddings_and_output_weights", True)
+        if parallel_state.get_pipeline_model_parallel_world_size() > 1 and is_tied:
             self.model.allreduce_first_last_embeddings()
 
 

@@ -25,7 +25,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.lora_settings import check_peft
-from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
+from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, ScheduleSettings
 from nemo_aligner.optim.settings import OF_MEGATRON, kind_of
 from nemo_aligner.rewards.build import check_reward_config
 from nemo_aligner.run.combinations import check_combinations
@@ -166,7 +166,7 @@ def _check_optimizer(cfg: DictConfig) -> None:
     if sched is not None:
         by_step = {name: made for name, made in AVAILABLE_SCHEDULERS.items() if name != "ReduceLROnPlateau"}
         _check_made("model.optim.sched", sched, by_step)
-        min_lr = sched.get("min_lr", 0)
+        min_lr = ScheduleSettings.view(sched).min_lr
         # With constant steps, NeMo's cosine schedule is Megatron's, which rejects equal rates.
         must_differ = sched.name == "CosineAnnealing" and bool(sched.get("constant_steps"))
         if min_lr > optim.lr or (min_lr == optim.lr and must_differ):

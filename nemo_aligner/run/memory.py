@@ -4,12 +4,13 @@ The bytes per parameter are the sizes of what is stored; those per token are of 
 backward pass (layers/fused_layer.py).
 """
 
+import copy
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from nemo_aligner.device import gpu_memory
 from nemo_aligner.errors import ConfigError
@@ -153,7 +154,8 @@ def on_host(needed: RunMemory, cfg: DictConfig) -> int:
 
 def fits_streamed(model: Mapping, cfg: DictConfig) -> bool:
     """Whether the run has room with the settings `STREAMED`."""
-    cfg = OmegaConf.merge(cfg, OmegaConf.from_dotlist(STREAMED))
+    cfg = copy.deepcopy(cfg)
+    cfg.merge_with_dotlist(STREAMED)
     needed, can = memory_of_run(model, cfg), "bf16" in str(cfg.trainer.precision)
     return can and needed.at_least(streams=True) <= memory_there(cfg) and 0 < on_host(needed, cfg) <= host_memory()
 

@@ -22,6 +22,7 @@ from nemo_aligner.algorithms.run_settings import (
     data_position,
     tracked_settings,
 )
+from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.checkpoint.background_save import BackgroundSave
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.resuming import damage_named, read_run_state
@@ -204,7 +205,7 @@ def _fit_schedule(ptl_trainer: Trainer, model_cfg: DictConfig, train_ds, resumed
     position, _ = data_position(done, num_prompts, num_per_step)
     rs_steps = num_prompts // num_per_step * ptl_trainer.max_epochs - position // num_per_step
     if ptl_trainer.max_steps >= 0:
-        num_sft_steps = model_cfg.rs.get("sft_steps") or 0
+        num_sft_steps = RSSettings.view(model_cfg.rs).sft_steps
         rs_steps = min(rs_steps, num_sft_steps + ptl_trainer.max_steps - done["step"])
     num_steps = max(0, rs_steps) * num_per_step * model_cfg.rs.top_n_rollouts // model_cfg.global_batch_size
     fit_schedule_to_run(sched, max(1, done["rs_optimization_step"] + num_steps), done.get("settings", {}))

@@ -11,6 +11,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, has_same_data
+from nemo_aligner.algorithms.settings import LoopSettings
 from nemo_aligner.checkpoint.archive import KEY, naming
 from nemo_aligner.compat.offline_wandb import repeat_curves
 from nemo_aligner.data.nlp.builders import (
@@ -79,7 +80,7 @@ def train(cfg: DictConfig) -> bool:
     init_using_ptl(trainer, model, dummy_dataloader(cfg, train_ds), train_ds)
     del model._train_dl  # the dummy is no longer needed
     optimizer, scheduler = extract_optimizer_scheduler_from_ptl_model(model)
-    ckpt_callback = add_custom_checkpoint_callback(trainer, model, cfg.trainer.rs.get("best_can_resume", True))
+    ckpt_callback = add_custom_checkpoint_callback(trainer, model, LoopSettings.view(cfg.trainer.rs).best_can_resume)
     if resumed_state is not None and is_global_rank_zero():
         repeat_curves(trainer.loggers, log_dir)
     logger.log_hyperparams(OmegaConf.to_container(cfg))

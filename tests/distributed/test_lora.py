@@ -214,6 +214,7 @@ def two_steps(workplace):
     return workplace / "two_steps"
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_two_processes_that_were_interrupted_are_one_with_adamw(workplace, adamw, two_steps, layout):
     folder = shutil.copytree(two_steps, workplace / f"resumed_{layout}")

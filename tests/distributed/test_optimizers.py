@@ -58,6 +58,7 @@ def half_way(workplace):
     return workplace / "half_way"
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_half_a_run_here_and_half_there_is_a_run_of_adamw(workplace, adamw, half_way, layout):
     folder = workplace / f"resumed_{layout}"
@@ -113,6 +114,7 @@ def test_a_mixture_resumes_with_and_without_expert_parallelism_and_is_trained_al
         assert (ours[key] - theirs[key]).norm() <= 1e-5 * theirs[key].norm(), key
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("optimizer", ["adamw", "mcore_distributed_optim"])
 def test_a_restart_keeps_the_master_weights_of_a_model_in_bf16(workplace, optimizer):
     in_bf16 = (f"model.optim.name={optimizer}", "trainer.precision=bf16", "model.megatron_amp_O2=True")

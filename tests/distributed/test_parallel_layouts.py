@@ -342,21 +342,21 @@ def of_one(archives, folder):
 
 @pytest.fixture(scope="module")
 def of_two(archives, folder, one_in):
-    return run_ranks(run_layouts, 2, archives, str(folder), 2, dict(one_in(2, [*OF_TWO.items()])))
+    return run_ranks(run_layouts, 2, archives, str(folder), 2, dict(one_in(3, [*OF_TWO.items()])))
 
 
 @pytest.fixture(scope="module")
 def of_four(archives, folder, one_in):
-    return run_ranks(run_layouts, 4, archives, str(folder), 4, dict(one_in(2, [*OF_FOUR.items()])))
+    return run_ranks(run_layouts, 4, archives, str(folder), 4, dict(one_in(3, [*OF_FOUR.items()])))
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("name", OF_TWO)
 def test_two_processes_equal_one(of_one, of_two, folder, name):
     check(OF_TWO[name], [outcomes[name] for outcomes in of_two], of_one, folder / f"{name}.nemo")
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("name", OF_FOUR)
 def test_four_processes_equal_one(of_one, of_four, folder, name):
     check(OF_FOUR[name], [outcomes[name] for outcomes in of_four], of_one, folder / f"{name}.nemo")

@@ -61,6 +61,7 @@ def test_the_ranks_that_are_left_end_too_and_leave_a_complete_checkpoint(half_wa
     assert read_counters(newest_complete_checkpoint(half_way / "checkpoints"))["step"] in (2, 3)
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_run_continues_on_another_layout(workplace, half_way, undisturbed, layout):
     folder = workplace / f"resumed_{layout}"

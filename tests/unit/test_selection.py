@@ -14,7 +14,7 @@ from nemo_aligner.algorithms.selection import (
     without_repetitions,
     without_solved_prompts,
 )
-from nemo_aligner.algorithms.settings import SelectionSettings
+from nemo_aligner.algorithms.settings import AcceptSettings, SelectionSettings
 from nemo_aligner.rollout import Prompt, Rollout
 
 NAN, INF = math.nan, math.inf
@@ -70,15 +70,21 @@ def test_rewards_are_compared_in_their_own_precision():
 
 def test_one_of_several_rewards_decides():
     settings, names = {"at_least": 1, "reward": "right"}, ("right", "short")
-    acceptance = Acceptance.of(settings, names)
+    acceptance = Acceptance.of(AcceptSettings.view(settings), names)
     assert acceptance.passes(rollout(0, 0.2, right=1.0, short=-0.8))
     assert not acceptance.passes(rollout(0, 1.5, right=0.5, short=1.0))
-    assert Acceptance.of({"at_least": None}, names) is None is Acceptance.of(None)
-    assert Acceptance.of({"at_least": 1}, ("right",)) == Acceptance(1, "right")
+    assert (
+        Acceptance.of(AcceptSettings.view({"at_least": None}), names)
+        is None
+        is Acceptance.of(AcceptSettings.view(None))
+    )
+    assert Acceptance.of(AcceptSettings.view({"at_least": 1}), ("right",)) == Acceptance(1, "right")
 
 
 def test_of_the_rewards_of_several_tasks_those_that_apply_accept():
-    acceptance = Acceptance.of({"at_least": 1, "reward": ["maths", "code"]}, ("maths", "code", "short"))
+    acceptance = Acceptance.of(
+        AcceptSettings.view({"at_least": 1, "reward": ["maths", "code"]}), ("maths", "code", "short")
+    )
     rewards = [(1.0, NAN), (NAN, 1.0), (1.0, 0.0), (0.0, NAN), (NAN, NAN)]
     rollouts = [rollout(0, 9.0, maths=maths, code=code, short=9.0) for maths, code in rewards]
     assert list(map(acceptance.passes, rollouts)) == [True, True, False, False, False]

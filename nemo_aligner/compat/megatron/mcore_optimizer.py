@@ -17,6 +17,7 @@ def apply() -> None:
 
     if McoreDistributedOptimizer.step.__module__ == __name__:
         return
+    McoreDistributedOptimizer.distributed_optimizers = property(_optimizers_in)
     McoreDistributedOptimizer.step = _step
     McoreDistributedOptimizer.sharded_state_dict = _sharded_state_dict
     McoreDistributedOptimizer.load_state_dict = _load_state_dict
@@ -28,7 +29,7 @@ def apply() -> None:
         _allow_torch_adam(distrib_optimizer)
 
 
-def optimizers_in(wrapper) -> list:
+def _optimizers_in(wrapper) -> list:
     """The `DistributedOptimizer` in NeMo's wrapper; with expert parallelism, that of the experts follows."""
     return getattr(wrapper.mcore_optimizer, "chained_optimizers", [wrapper.mcore_optimizer])
 
@@ -39,7 +40,7 @@ def _step(self, closure=None):
     A chain of optimizers would take the norm of the gradients once more.
     """
     loss = None if closure is None else closure()
-    first, *of_experts = optimizers_in(self)
+    first, *of_experts = self.distributed_optimizers
     for each in of_experts:
         each.step()
     _, grad_norm, num_zeros_in_grad = first.step()
@@ -50,7 +51,7 @@ def _sharded_state_dict(self, model_sharded_state_dict, optimizer_state_dict=Non
     """NeMo's default ties a checkpoint to the tensor, pipeline and expert parallel sizes that it was written with."""
     state, *of_experts = (
         each.sharded_state_dict(model_sharded_state_dict, is_loading, sharding_type="fully_sharded_model_space")
-        for each in optimizers_in(self)
+        for each in self.distributed_optimizers
     )
     return {**state, "state_of_experts": of_experts[0]["param_state"]} if of_experts else state
 

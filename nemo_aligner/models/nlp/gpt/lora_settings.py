@@ -7,7 +7,7 @@ from omegaconf import DictConfig, OmegaConf
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, naming, opened
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.models.settings import LoraSettings, PeftSettings
+from nemo_aligner.models.settings import LoraSettings, ModelSettings, PeftSettings
 from nemo_aligner.settings import check_multiple, check_needs
 
 PEFT_KEY = "model.peft.restore_from_path"
@@ -27,9 +27,9 @@ def check_peft(cfg: DictConfig) -> None:
         return
     lora = LoraSettings.of(model.peft.get("lora_tuning"), SECTION)
     _check_model(lora, model)
-    tensor_size = model.get("tensor_model_parallel_size", 1)
-    is_split = tensor_size > 1 and model.get("sequence_parallel")
-    has_parallel_experts = (model.get("expert_model_parallel_size") or 1) > 1
+    tensor_size = ModelSettings.view(model).tensor_model_parallel_size
+    is_split = tensor_size > 1 and ModelSettings.view(model).sequence_parallel
+    has_parallel_experts = (ModelSettings.view(model).expert_model_parallel_size or 1) > 1
     check_needs(
         # frozen weights are most of what such a run holds, and rollouts need those of all experts
         (LORA, True, "model.expert_model_parallel_size=1; it would save no memory", not has_parallel_experts),
@@ -122,7 +122,7 @@ def _check_same(stored: DictConfig, model: DictConfig, where: str) -> None:
 
 def _check_stages(lora: LoraSettings, model: DictConfig) -> None:
     selected = lora.layer_selection or range(1, model.num_layers + 1)
-    num_chunks = model.get("pipeline_model_parallel_size", 1) * virtual_stages.count(model)
+    num_chunks = ModelSettings.view(model).pipeline_model_parallel_size * virtual_stages.count(model)
     chunks = {(number - 1) * num_chunks // model.num_layers for number in selected}
     key, need = f"{SECTION}.layer_selection={list(selected)}", f"a layer in each of the {num_chunks} pipeline stages"
     check_needs((key, True, need, len(chunks) == num_chunks))

@@ -51,7 +51,7 @@ from nemo_aligner.models.nlp.gpt import direct_use
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
 from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, fill_missing_keys, switch_off_O2_in_float32
 from nemo_aligner.models.nlp.gpt.lora import adapter_state, sharded_adapters
-from nemo_aligner.models.settings import TrainingSettings
+from nemo_aligner.models.settings import ModelSettings, TrainingSettings
 from nemo_aligner.optim.gradients import (
     configure_batch_sizes,
     grad_reductions,
@@ -80,9 +80,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         with virtual_stages.built_without_O2(self, cfg):
             super().__init__(cfg, trainer=trainer)
         self.automatic_optimization = False
-        self.resets = {
-            key: cfg.get("data", {}).get(key, False) for key in ("reset_position_ids", "reset_attention_mask")
-        }
+        self.resets = {key: getattr(self._settings.data, key) for key in ("reset_position_ids", "reset_attention_mask")}
         self._length_params = OmegaConf.to_container(cfg.rs.length_params, resolve=True)
         self._sampling_params = OmegaConf.to_container(cfg.rs.sampling_params, resolve=True)
         # where validation samples otherwise than training
@@ -92,7 +90,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.to_offload_adam_states = cfg.rs.offload_adam_states
         self.forward_micro_batch_size = cfg.rs.forward_micro_batch_size
         # Saved here because the config's own key is switched off during inference.
-        self.trains_with_sequence_parallel = self.cfg.get("sequence_parallel", False)
+        self.trains_with_sequence_parallel = self._settings.sequence_parallel
         self._optimizer_offload = OptimizerOffload(lambda: optimizer_of(self).state_tensors())
         self.distributed_adam_offload_manager: contextlib.AbstractContextManager | None = None
         self._is_prefetching_states = False
@@ -104,6 +102,10 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.rs_trainer_state: dict[str, int] | None = None
         self.rs_settings: dict | None = None  # settings that determine the run's results; set by `init_using_ptl`
         self._is_saving_archive = False
+
+    @property
+    def _settings(self) -> ModelSettings:
+        return ModelSettings.view(self.cfg)
 
     def _build_tokenizer(self):
         if self.cfg.tokenizer.get("files") is None:
@@ -387,7 +389,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         return -total * scale / num_loss_tokens.clamp(min=1)
 
     def _is_loss_per_micro_batch(self) -> bool:
-        return self.cfg.rs.get("loss_normalization", "global_batch") == "micro_batch"
+        return self.cfg.rs.get("loss_normalization") == "micro_batch"
 
     def _stage_inputs(self, microbatch: dict) -> dict:
         """The inputs of a micro-batch that this pipeline stage needs, on its device; None for the rest."""
@@ -461,7 +463,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         uninterrupted one, on any number of replicas, without saving generator states.
         """
         stage, replica = parallel_state.get_pipeline_model_parallel_rank(), parallel_state.get_data_parallel_rank()
-        key = np.random.SeedSequence([self.cfg.get("seed", 1234), step, stage, replica])
+        key = np.random.SeedSequence([self._settings.seed, step, stage, replica])
         for_python, for_numpy, for_torch = key.generate_state(3).tolist()
         random.seed(for_python)
         np.random.seed(for_numpy)
@@ -473,7 +475,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
         Called with the step, it makes a resumed run sample what an uninterrupted one would have sampled.
         """
-        self._sampling_key = (self.cfg.get("seed", 1234), *key)
+        self._sampling_key = (self._settings.seed, *key)
         self._num_rows_sampled = 0
 
     respond, sample, learn = direct_use.respond, direct_use.sample, direct_use.learn
@@ -577,7 +579,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     @property
     def _has_position_table(self) -> bool:
-        return self.cfg.get("position_embedding_type", "learned_absolute") == "learned_absolute"
+        return self._settings.position_embedding_type == "learned_absolute"
 
     def _check_lengths(self, prompts: Sequence[Prompt]) -> None:
         lengths, max_length = [len(prompt.tokens) for prompt in prompts], self._length_params["max_length"]

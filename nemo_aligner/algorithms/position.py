@@ -1,0 +1,98 @@
+"""Where a run stands in its steps, prompts and time, and what is due there."""
+
+import torch
+from omegaconf import DictConfig
+from torch.utils.data import DataLoader
+
+from nemo_aligner.algorithms.progress import check_progress, compute_num_steps_per_epoch
+from nemo_aligner.algorithms.run_settings import data_position, has_other_step_size
+from nemo_aligner.algorithms.settings import LoopSettings
+from nemo_aligner.checkpoint.in_flight import COUNTERS
+from nemo_aligner.device import current_device
+from nemo_aligner.distributed.timers import Timer
+from nemo_aligner.log import log
+
+
+class Position:
+    """The base of `RSTrainer`, as scripts read and set all of this on the trainer itself.
+
+    Attributes:
+        step: RS steps done.
+        rs_optimization_step: optimizer steps done, including those skipped because there was nothing to train on.
+        consumed_samples: prompts consumed by the whole job.
+    """
+
+    def __init__(self, cfg: DictConfig, train_dataloader: DataLoader, run_timer: Timer, num_sft_steps: int):
+        self.cfg, self.train_dataloader, self.run_timer = cfg, train_dataloader, run_timer
+        self.num_sft_steps = num_sft_steps
+        self.step = self.rs_optimization_step = self.consumed_samples = 0
+        self._num_steps_before = 0  # prompts consumed, in steps of the present size, minus `step`
+        self._is_time_up = False
+        self.num_prompts_per_step = train_dataloader.batch_sampler.global_batch_size
+        self.num_steps_per_epoch = compute_num_steps_per_epoch(train_dataloader.batch_sampler)
+        self.set_max_steps()
+
+    @property
+    def _loop(self) -> LoopSettings:
+        return LoopSettings.view(self.cfg)
+
+    @property
+    def epoch(self) -> int:
+        return (self.step + self._num_steps_before) // self.num_steps_per_epoch
+
+    def set_max_steps(self) -> None:
+        self.max_steps = self.num_steps_per_epoch * self._loop.max_epochs - self._num_steps_before
+        limit = self._loop.max_steps
+        if limit >= 0:
+            self.max_steps = min(self.max_steps, self.num_sft_steps + limit)
+
+    def _what_is_due(self) -> tuple[bool, bool, bool]:
+        """After a step: whether to validate, whether to save, and whether training is over."""
+        self._is_time_up = self.run_timer.is_finished()
+        validates, saves, is_train_end = check_progress(
+            self.step, self.max_steps, self._loop.val_check_interval, self._loop.save_interval, 1.0, self._is_time_up
+        )
+        validates |= (
+            self.step == self.num_sft_steps and self._loop.val_check_interval > 0
+        )  # what the answers have taught
+        return validates, saves or is_train_end or self._is_time_up, is_train_end  # a run always leaves its model
+
+    def _place(self) -> str:
+        return f"step {self.step:>{len(str(self.max_steps))}}/{self.max_steps}".ljust(10)
+
+    def state_dict(self) -> dict[str, int]:
+        return {name: getattr(self, name) for name in COUNTERS}
+
+    def load_state_dict(self, state_dict: dict) -> None:
+        """Continue from saved counters, which must be the same on all ranks.
+
+        With the `settings` of the run that saved them, the position in the prompts is exact, even if that run took
+        another number of prompts a step.
+
+        Raises:
+            ValueError: if ranks disagree.
+        """
+        keys = ("step", "consumed_samples", "rs_optimization_step")
+        own = torch.tensor([int(state_dict[key]) for key in keys], dtype=torch.int64, device=current_device())
+        first = own.clone()
+        torch.distributed.broadcast(first, 0)
+        if not torch.equal(own, first):
+            raise ValueError(f"the counters {keys} of this rank, {own.tolist()}, differ from rank 0's {first.tolist()}")
+        self.step, _, self.rs_optimization_step = own.tolist()
+        sampler, num_per_step = self.train_dataloader.batch_sampler, self.num_prompts_per_step
+        self.consumed_samples, num_skipped = data_position(state_dict, sampler.total_samples, num_per_step)
+        sampler.consumed_samples = self.consumed_samples
+        self._num_steps_before = self.consumed_samples // num_per_step - self.step
+        self.set_max_steps()
+        self._report_other_step_size(state_dict, num_skipped)
+
+    def _report_other_step_size(self, state_dict: dict, num_skipped: int) -> None:
+        """Warn if the step size does not fit the checkpoint's position in the prompts."""
+        key = f"model.rs.num_rollout_samples={self.num_prompts_per_step}"
+        if self.epoch >= self._loop.max_epochs and has_other_step_size(state_dict, self.num_prompts_per_step):
+            log.warning(
+                f"no step of {key} is left in trainer.rs.max_epochs={self._loop.max_epochs}; lower the one or raise "
+                "the other to train further"
+            )
+        elif num_skipped:
+            log.warning(f"the checkpoint lies inside a step of {key}; {num_skipped} of its prompts are skipped")
