@@ -31,7 +31,7 @@ from nemo_aligner.rollout import Prompt
 ON_GPU = {"hidden_size": 2048, "intermediate_size": 5504, "num_hidden_layers": 24, "num_attention_heads": 16}
 ON_CPU = {"hidden_size": 256, "intermediate_size": 768, "num_hidden_layers": 4, "num_attention_heads": 4}
 IN_FLOAT32 = {"precision": 32, "megatron_amp_O2": False}
-NUM_ROWS, NUM_TOKENS, NUM_TURNS = 16, 32, 5
+NUM_ROWS, NUM_TURNS = 16, 5
 
 
 def settings_of(model_type: str, sizes: dict) -> dict:
@@ -57,17 +57,18 @@ def seconds(phase: Callable[[object], None], actor) -> float:
 
 
 def generate(actor) -> None:
-    prompts = [Prompt(torch.arange(1, 33), index=number) for number in range(NUM_ROWS)]
+    prompts = [Prompt(torch.arange(1, 33) + number, index=number) for number in range(NUM_ROWS)]
     actor.prepare_for_inference()
     list(actor.roll_out([prompts], 1))
     actor.finish_inference()
 
 
 def train(actor) -> None:
-    tokens = torch.randint(1, 1000, (NUM_ROWS, 4 * NUM_TOKENS), generator=torch.Generator().manual_seed(0))
+    width = 128 if device.on_cpu() else 1024
+    tokens = torch.randint(1, 1000, (NUM_ROWS, width), generator=torch.Generator().manual_seed(0))
     actor.prepare_for_training()
     actor.prepare_for_training_step()
-    actor.get_loss_and_metrics({"response_tokens": tokens, "mask": torch.ones(NUM_ROWS, 4 * NUM_TOKENS - 1)}, False)
+    actor.get_loss_and_metrics({"response_tokens": tokens, "mask": torch.ones(NUM_ROWS, width - 1)}, False)
     for parameter in actor.parameters():
         parameter.grad = None
 
@@ -82,9 +83,9 @@ def main() -> None:
 
     def build(model_type: str):
         settings = {**settings_of(model_type, ON_CPU if args.cpu else ON_GPU), **(IN_FLOAT32 if args.cpu else {})}
-        settings |= {"override_vocab_size": 4096, "micro_batch_size": 1, "global_batch_size": NUM_ROWS}
+        settings |= {"override_vocab_size": 4096, "micro_batch_size": 1 if args.cpu else 4, "global_batch_size": NUM_ROWS}
         with tempfile.TemporaryDirectory() as folder:
-            sizes = argparse.Namespace(sizes=settings, new_tokens=NUM_TOKENS, max_rows=NUM_ROWS)
+            sizes = argparse.Namespace(sizes=settings, new_tokens=32 if args.cpu else 128, max_rows=NUM_ROWS)
             return random_actor(sizes, Path(folder))
 
     llama = build("llama")
@@ -94,7 +95,8 @@ def main() -> None:
     for model_type in args.only:
         actor, factors = build(model_type), []
         for phase in (generate, train):
-            phase(llama), phase(actor)  # warm up
+            for each in (llama, actor) * 2:  # compiles kernels, then captures graphs
+                phase(each)
             turns = [(seconds(phase, llama), seconds(phase, actor)) for _ in range(NUM_TURNS)]
             factors.append(statistics.median(ours / theirs for theirs, ours in turns))
         print(f"{model_type:14}{factors[0]:>12.2f}{factors[1]:>12.2f}", flush=True)

@@ -57,6 +57,8 @@ APEX_NAMES = (
     (nlp_overrides, "McoreDistributedOptimizer"),
     (nlp_overrides, "MegatronDistributedFusedAdam"),
     (optimizer_with_main_params, "HAVE_APEX"),
+)
+APEX_TRANSFORMER_NAMES = (
     (build_model, "set_defaults_if_not_set_tensor_model_parallel_attributes"),
     (utils, "listify_model"),
     (utils, "FusedLayerNorm"),
@@ -153,6 +155,17 @@ def test_apex_is_replaced_only_if_missing(monkeypatch, is_there):
     monkeypatch.setattr(nlp_overrides, "HAVE_APEX", is_there)
     assert set(replaced_by(no_apex.apply, APEX_NAMES, monkeypatch)) == {not is_there}
     assert nlp_overrides.HAVE_APEX
+
+
+@pytest.mark.parametrize("has_optimizers", [True, False])
+def test_apex_transformer_is_replaced_only_if_missing_whatever_else_apex_has(monkeypatch, has_optimizers):
+    replaced_by(lambda: None, APEX_NAMES, monkeypatch)  # to be restored
+    monkeypatch.setattr(nlp_overrides, "HAVE_APEX", has_optimizers)
+    assert not any(replaced_by(no_apex.apply, APEX_TRANSFORMER_NAMES, monkeypatch))
+    for module, name in APEX_TRANSFORMER_NAMES:
+        monkeypatch.delattr(module, name)
+    no_apex.apply()
+    assert all(callable(getattr(module, name)) for module, name in APEX_TRANSFORMER_NAMES)
 
 
 @pytest.mark.parametrize("needs_ours", [True, False])
