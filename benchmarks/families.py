@@ -83,7 +83,11 @@ def main() -> None:
 
     def build(model_type: str):
         settings = {**settings_of(model_type, ON_CPU if args.cpu else ON_GPU), **(IN_FLOAT32 if args.cpu else {})}
-        settings |= {"override_vocab_size": 4096, "micro_batch_size": 1 if args.cpu else 4, "global_batch_size": NUM_ROWS}
+        settings |= {
+            "override_vocab_size": 4096,
+            "micro_batch_size": 1 if args.cpu else 4,
+            "global_batch_size": NUM_ROWS,
+        }
         with tempfile.TemporaryDirectory() as folder:
             sizes = argparse.Namespace(sizes=settings, new_tokens=32 if args.cpu else 128, max_rows=NUM_ROWS)
             return random_actor(sizes, Path(folder))

@@ -32,3 +32,8 @@ def _has_gpu() -> bool:
 def gpu_memory(index: int) -> int:
     """Bytes of a GPU that torch may take: all, unless its `per_process_memory_fraction` is set."""
     return int(torch.cuda.get_device_properties(index).total_memory * torch.cuda.get_per_process_memory_fraction(index))
+
+
+def free_gpu_memory(index: int) -> int:
+    """Bytes of a GPU that torch may take beside those that it holds."""
+    return min(torch.cuda.mem_get_info(index)[0], gpu_memory(index) - torch.cuda.memory_reserved(index))

@@ -44,7 +44,7 @@ from nemo_aligner.algorithms.step_profile import StepProfile, traced
 from nemo_aligner.algorithms.step_report import StepReport, table_of
 from nemo_aligner.algorithms.summaries import example, held_out, taught, trained
 from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
-from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saving_in_background
+from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saves_in_background, saving_in_background
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.collectives import common_width
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
@@ -352,7 +352,7 @@ class RSTrainer(Position):
         self.model.prepare_for_training()
         counters = {key: torch.tensor(value, dtype=torch.int64) for key, value in self.state_dict().items()}
         candidates = {**(extra_candidates or {}), **counters}
-        with self.model.saving_adam_states(is_train_end):
+        with self.model.saving_adam_states(saves_in_background(self.ckpt_callback) and not is_train_end):
             torch.cuda.synchronize()
             torch.distributed.barrier()
             self.ckpt_callback.custom_save(monitor_candidates=candidates, is_train_end=is_train_end)

@@ -34,7 +34,7 @@ def taught(metrics: dict, num_prompts: int, loss: float) -> str:
 def held_out(metrics: dict, first_reward: float | None) -> str:
     """The score of a validation, its standard error, and how far it is from that of the first one."""
     mean = metrics["global_rewards"]
-    line = f"{' ' * (mean >= 0)}{with_error(mean, metrics['global_rewards_stderr'])}{_parts(metrics)}"
+    line = f"{' ' if mean >= 0 else ''}{with_error(mean, metrics['global_rewards_stderr'])}{_parts(metrics)}"
     if first_reward is not None:
         line += f"   {metrics['global_rewards'] - first_reward:+.3f} since the start"
     rates = [name for name in metrics if name.startswith("pass@") and not name.endswith("stderr")]

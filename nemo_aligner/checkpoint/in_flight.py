@@ -37,6 +37,11 @@ def saving_in_background(callback: Any, known_to_all_ranks: tuple[type[BaseExcep
         save.is_in_background = False
 
 
+def saves_in_background(callback: Any) -> bool:
+    """Whether this is within `saving_in_background`."""
+    return hasattr(callback, "background_save") and callback.background_save.is_in_background
+
+
 def advance_save(callback: Any, wait: bool = False) -> None:
     """Advance the save in flight, if any, as far as possible without blocking, or to completion if `wait`.
 

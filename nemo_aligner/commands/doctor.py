@@ -55,13 +55,13 @@ def report() -> Iterator[str]:
 @exit_on_config_error()
 def report_on_model(model: Path) -> list[str]:
     """What training the model takes on this machine, with the settings that `megatron-rs train` would choose."""
-    config, cfg = _config_of(model), configuration("gpt_rs_actor", [])
-    for key, value in chain(for_machine(config), for_memory(config, cfg)):
-        OmegaConf.update(cfg, key, value)
-    lines, there = [_line("model", f"{num_parameters(config) / 1e9:.2f} billion parameters")], memory_there(cfg)
+    config = _config_of(model)
+    lines = [_line("model", f"{num_parameters(config) / 1e9:.2f} billion parameters")]
     for scheme, name in (("none", "all parameters"), ("lora", "adapters")):
-        cfg.model.peft.peft_scheme = scheme
-        needed = memory_of_run(config, cfg)
+        cfg = configuration("gpt_rs_actor", [f"model.peft.peft_scheme={scheme}"])
+        for key, value in chain(for_machine(config), for_memory(config, cfg)):
+            OmegaConf.update(cfg, key, value, force_add=True)
+        needed, there = memory_of_run(config, cfg), memory_there(cfg)
         streams = cfg.trainer.accelerator == "gpu" and kind_of(cfg.model.optim.name).is_distributed
         num_tokens = (there - needed.in_training(0, streams)) // needed.per_token // 100 * 100
         found = f"fit, with texts of up to {min(num_tokens, cfg.model.encoder_seq_length):,} tokens"

@@ -58,7 +58,7 @@ def train(
             cfg.model.data[key] = earlier.model.data.get(key)
     for key, value in choices(load_checkpoint_model_config(str(archive)), data, cfg, given):
         if not f"{key}.".startswith(sections):
-            OmegaConf.update(cfg, key, value)  # before the next one is chosen, which may depend on it
+            OmegaConf.update(cfg, key, value, force_add=True)  # before the next is chosen, which may depend on it
     continue_settings(cfg, [*given, *_KIND_OF_RUN])
     checkpoint = newest_complete_checkpoint(folder / "checkpoints", settles=False)
     state = {} if checkpoint is None else read_run_state(checkpoint)

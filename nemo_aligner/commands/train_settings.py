@@ -16,10 +16,9 @@ from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rewards.find_function import Source, find_named
 from nemo_aligner.run.combinations import APEX, has_package
-from nemo_aligner.run.memory import fits_streamed, memory_of_run, memory_there, tokens_at_a_time
+from nemo_aligner.run.memory import RECOMPUTED, fits_streamed, memory_of_run, memory_there, on_host, tokens_at_a_time
 from nemo_aligner.run.policy import ON_A_CPU, context_of
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
@@ -179,15 +178,20 @@ def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
 
 
 def for_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
-    """Keep the optimizer's state on the host where the GPU has no room for it beside the tokens that it trains on."""
-    is_sharded, has_adapters = kind_of(cfg.model.optim.name).is_distributed, cfg.model.peft.peft_scheme == "lora"
-    if cfg.trainer.accelerator != "gpu" or not is_sharded or has_adapters or not cfg.model.rs.offload_adam_states:
+    """Make room on a GPU for the tokens that are trained on, by what costs the least time first."""
+
+    def lacks_room() -> bool:
+        streams = cfg.model.rs.training.stream_adam_states
+        return memory_of_run(stored, cfg).in_training(tokens_at_a_time(cfg), streams) > memory_there(cfg)
+
+    if cfg.trainer.accelerator != "gpu":
         return
-    needed = memory_of_run(stored, cfg).in_training(tokens_at_a_time(cfg), streams=False)
-    if needed > memory_there(cfg):
+    if lacks_room() and on_host(memory_of_run(stored, cfg), cfg):
         yield "model.rs.training.stream_adam_states", True
         if fits_streamed(stored, cfg):  # Apex's needs all of its state on the GPU to start and to save
             yield "model.optim.name", "mcore_distributed_optim"
+    if lacks_room() and "activations_checkpoint_granularity" not in cfg.model:
+        yield from RECOMPUTED.items()
 
 
 def _num_replicas(cfg: DictConfig) -> int:

@@ -7,8 +7,10 @@ from collections.abc import Callable
 import torch
 
 from nemo_aligner.compat.torch.captured_collectives import before_shutdown
+from nemo_aligner.device import free_gpu_memory
 from nemo_aligner.log import warn_once
 
+_ROOM_TO_CAPTURE = 2 * 2**30  # bytes: a few copies of the logits of 512 rows
 _all: weakref.WeakSet["StepGraphs"] = weakref.WeakSet()
 
 
@@ -33,7 +35,7 @@ class StepGraphs:
     def __init__(self, step: Callable[[int, int], None], reads: tuple, warm: set[tuple[int, int]]):
         self._step, self._reads, self._warm = step, reads, warm
         self._graphs: dict[tuple[int, int], torch.cuda.CUDAGraph] = {}
-        self._pool = None
+        self._pool = self._stream = None
         self._is_refused = False
         _all.add(self)
         before_shutdown(_drop_all)
@@ -53,7 +55,10 @@ class StepGraphs:
             self._warm.add(size)
 
     def _capture(self, size: tuple[int, int]) -> None:
-        graph, stream = torch.cuda.CUDAGraph(), torch.cuda.Stream()
+        if free_gpu_memory(torch.cuda.current_device()) < _ROOM_TO_CAPTURE:
+            torch.cuda.empty_cache()  # a capture can neither use nor free what prefills have left
+        self._stream = self._stream or torch.cuda.Stream()  # a pool's memory is reused only on the same stream
+        graph, stream = torch.cuda.CUDAGraph(), self._stream
         stream.wait_stream(torch.cuda.current_stream())
         # not torch.cuda.graph, which collects garbage and empties the cache before each capture
         with torch.cuda.stream(stream):

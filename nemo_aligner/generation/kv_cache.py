@@ -11,7 +11,7 @@ import psutil
 import torch
 from megatron.core import parallel_state
 
-from nemo_aligner.device import gpu_memory
+from nemo_aligner.device import free_gpu_memory
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.generation.cuda_graph import pools_in_use
 from nemo_aligner.tensors import to_device_async
@@ -55,9 +55,9 @@ class KVCache:
         return 2 * self.keys_LPGSD.numel() * self.keys_LPGSD.element_size()
 
     @property
-    def pointers(self) -> tuple[int, int]:
-        """Addresses in memory."""
-        return self.keys_LPGSD.data_ptr(), self.table_RN.data_ptr()
+    def pointers(self) -> tuple[int, int, int]:
+        """Addresses in memory. A cache of another size may begin at the same one, but its values do not."""
+        return self.keys_LPGSD.data_ptr(), self.values_LPGSD.data_ptr(), self.table_RN.data_ptr()
 
     def assign_(self, pages: Mapping[int, Sequence[int | None]]) -> None:
         """Set the pages of some rows; None for one that is no longer read."""
@@ -86,9 +86,8 @@ def usable_memory(device: torch.device) -> int:
     """Bytes that KV caches may use now: most of what neither this process nor another one uses."""
     if device.type == "cpu":
         return int(psutil.virtual_memory().available * USABLE_SHARE)
-    free = min(torch.cuda.mem_get_info(device)[0], gpu_memory(device.index) - torch.cuda.memory_reserved(device))
     cached = cached_memory(torch.cuda.memory_snapshot(), device.index, pools_in_use())
-    return int((free + cached) * USABLE_SHARE)
+    return int((free_gpu_memory(device.index) + cached) * USABLE_SHARE)
 
 
 def cached_memory(segments: list[dict], device_index: int, pools_of_graphs: Collection[tuple[int, int]]) -> int:

@@ -21,7 +21,7 @@ from nemo_aligner.generation.schedule import SharedPrompt, shared_prompts
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.generation.tool_chat import tool_chat
-from nemo_aligner.layers.mixture_layer import mixtures_of
+from nemo_aligner.layers.mixture_layer import check_gathered
 from nemo_aligner.layers.weights import unsupported_by_engine
 from nemo_aligner.log import warn_once
 from nemo_aligner.rollout import Prompt, Rollout
@@ -112,8 +112,7 @@ class RolloutGenerator:
 
     def has_engine(self) -> bool:
         """Whether the engine generates; if not, `respond` uses the model's own modules. Collective over the stages."""
-        if any(mixture.weights().are_split for mixture in mixtures_of(self._model.get_model_module_list())):
-            raise RuntimeError("rollouts with expert parallelism need prepare_for_inference() on all ranks first")
+        check_gathered(self._model.get_model_module_list())
         if self._settings.backend == "nemo":
             return False
         reason = "model.data.reset_attention_mask or reset_position_ids" if any(self._model.resets.values()) else None

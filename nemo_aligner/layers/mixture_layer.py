@@ -71,6 +71,12 @@ def mixtures_of(chunks: list[torch.nn.Module]) -> list[MixtureOfExperts]:
     return [layer.mlp for layer in layers if isinstance(layer.mlp, MixtureOfExperts)]
 
 
+def check_gathered(chunks: list[torch.nn.Module]) -> None:
+    """Refuse to generate with experts of other replicas, which would wait for ever once one of them has ended."""
+    if any(mixture.weights().are_split for mixture in mixtures_of(chunks)):
+        raise RuntimeError("rollouts with expert parallelism need prepare_for_inference() on all ranks first")
+
+
 # Settings that would change the result or the gradient here, and the values without effect.
 _UNSUPPORTED = {
     "moe_aux_loss_coeff": 0, "moe_z_loss_coeff": None, "moe_input_jitter_eps": None,

@@ -178,8 +178,11 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
         """Bring the optimizer state to the device."""
 
     @contextlib.contextmanager
-    def saving_adam_states(self, is_train_end: bool) -> Iterator[None]:
-        """Context manager in which a checkpoint begins to be written: the optimizer state is where that reads it."""
+    def saving_adam_states(self, rollouts_follow: bool) -> Iterator[None]:
+        """Context manager in which a checkpoint begins to be written: the optimizer state is where that reads it.
+
+        Afterwards it is where training needs it, unless `rollouts_follow`.
+        """
         self.onload_adam_states()
         yield
 

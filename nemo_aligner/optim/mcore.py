@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -92,7 +93,8 @@ class McoreOptimizer(PlainOptimizer):
                     torch.cuda.synchronize()  # so that the next part gets the same memory
             _step_in_parts(distributed, offload)
         _save_and_restore_where_it_is(self.optimizer, offload)
-        if self.model.megatron_amp_O2 and not (self.model.use_peft or device.on_cpu()):
+        # the loss of packs is ours; another may use a weight directly, and fusion would drop that part of its gradient
+        if self.model.megatron_amp_O2 and not (self.model.use_peft or device.on_cpu()) and self.model.trains_on_packs:
             _accumulate_in_products(self.model.model)
 
 
@@ -117,7 +119,16 @@ def _save_and_restore_where_it_is(wrapper: Any, offload: OptimizerOffload) -> No
         return state
 
     wrapper.sharded_state_dict = sharded_state_dict
-    wrapper.load_state_dict = offload.on_host()(wrapper.load_state_dict)
+    for name in ("load_state_dict", "reload_model_params", "save_parameter_state", "load_parameter_state"):
+        setattr(wrapper, name, offload.on_host()(getattr(wrapper, name)))
+    for distributed in wrapper.distributed_optimizers:
+        distributed.optimizer.load_state_dict = partial(_load_groups, distributed.optimizer)
+
+
+def _load_groups(adam: torch.optim.Optimizer, state_dict: dict) -> None:
+    """megatron-core hands its Adam the state that this has, and fills it later. Adam might make copies of it."""
+    saved = zip(adam.param_groups, state_dict["param_groups"], strict=True)
+    adam.param_groups = [{**group, **settings, "params": group["params"]} for group, settings in saved]
 
 
 def _finish_grad_sync(chunks: list, num_tokens: torch.Tensor | None = None) -> None:

@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeVar
 
 import torch
 
+from nemo_aligner.log import log
 from nemo_aligner.optim.host_buffer import PinnedCopies
 
 Key = TypeVar("Key")
@@ -95,6 +96,7 @@ class OptimizerOffload:
         self.finish_onload()
         away = [(x, x.data) for x in self._find_tensors() if x.untyped_storage()._cdata in self._away]
         if away:
+            self._may_overwrite.wait()
             self._way_out.stream.synchronize()
         try:
             for x, on_gpu in away:
@@ -168,7 +170,9 @@ class OptimizerOffload:
             self._is_passing = False
 
     def _copy_out(self, entry: _Away) -> None:
-        self._may_overwrite.wait()
+        if not self._may_overwrite.is_set():
+            log.info("training waits until the optimizer's state is written to the last checkpoint")
+            self._may_overwrite.wait()
         on_gpu = _as_bytes(entry.storage)
         self._way_out.copy(entry.host_copy, on_gpu)
         on_gpu.record_stream(self._way_out.stream)  # keeps the memory allocated until the copy completes

@@ -22,6 +22,10 @@ GIB = 2**30
 REST = 3 * GIB  # CUDA's context, kernels, and what a step needs for a moment
 LORA = "model.peft.peft_scheme=lora"
 STREAMED = ["model.optim.name=mcore_distributed_optim", "model.rs.training.stream_adam_states=True"]
+RECOMPUTED = {
+    "model.activations_checkpoint_granularity": "full", "model.activations_checkpoint_method": "uniform",
+    "model.activations_checkpoint_num_layers": 1,
+}  # fmt: skip
 # Bytes per parameter of weights and gradients, and of the optimizer's state.
 _IN_FLOAT32 = 4 + 4, 8
 _IN_BF16 = 2 + 4, 12  # float32 gradients, weights and two moments
@@ -102,6 +106,10 @@ def _has_adapters(model: Mapping) -> bool:
     return (model.get("peft") or {}).get("peft_scheme") == "lora"
 
 
+def _is_recomputed(model: Mapping) -> bool:
+    return model.get("activations_checkpoint_granularity") == "full"
+
+
 def num_parameters(model: Mapping) -> int:
     """Of a GPT model, but for biases and norms; without its embeddings if the archive leaves their number open."""
     hidden, (queries, keys) = model["hidden_size"], _widths(model)
@@ -123,8 +131,9 @@ def _kept_per_token(model: Mapping) -> int:
         in_mlp += 2 * model["ffn_hidden_size"] + 2 * model["hidden_size"]
     num_mlps = model.get("moe_router_topk", 2) if is_mixture else 1
     in_layer = 2 * model["hidden_size"] + 2 * queries + 2 * keys + num_mlps * in_mlp
-    is_recomputed = model.get("activations_checkpoint_granularity") == "full"
-    return model["num_layers"] * (model["hidden_size"] if is_recomputed else in_layer)
+    if _is_recomputed(model):  # each layer's input, and all of one layer
+        return model["num_layers"] * model["hidden_size"] + in_layer
+    return model["num_layers"] * in_layer
 
 
 def _widths(model: Mapping) -> tuple[int, int]:
@@ -189,9 +198,10 @@ def check_room(cfg: DictConfig) -> None:
             f"and this machine has {host_memory() / GIB:.0f}; set {fix}"
         )
     if on_gpu and needed.in_training(num_tokens, streams) > there:
-        at_a_time = int((there - needed.in_training(0, streams)) / needed.per_token)
-        fix = f"model.rs.training.max_tokens_per_pack={max(at_a_time, 1024) // 1024 * 1024}"
-        if not streams and kind_of(cfg.model.optim.name).is_distributed:
+        fix = " ".join(f"++{key}={value}" for key, value in RECOMPUTED.items())
+        if _is_recomputed(cfg.model):
+            fix = "a lower model.micro_batch_size or model.rs.length_params.max_length"
+        if not streams and on_host(needed, cfg):
             fix = "model.rs.training.stream_adam_states=True"
         log.warning(
             f"training on {num_tokens} tokens at a time may take {needed.in_training(num_tokens, streams) / GIB:.0f} "

@@ -15,7 +15,7 @@ from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerato
 from nemo_aligner.run.setup import init_peft
 from tests.distributed.test_lora import LORA
 from tests.tiny import load_actor, save_gpt2_like
-from tests.unit.test_engine import batch_of, ids_with, ragged_prompts, responses_of
+from tests.unit.test_engine import batch_of, bytes_per_page, ids_with, ragged_prompts, responses_of
 from tests.unit.test_fused_layer import MODELS
 
 NUM_NEW_TOKENS = 32
@@ -88,6 +88,17 @@ def test_other_layers_decode_in_graphs_what_their_modules_do(tiny_hf, tmp_path, 
     found = responses_of(actor.infer(batch))
     actor._rollout_generator = RolloutGenerator(actor, GenerationSettings("nemo"))
     assert found == responses_of(actor.infer(batch)) and replays
+
+
+def test_a_cache_that_memory_limits_may_change_its_size_between_phases(actor, tiny_hf, monkeypatch):
+    """The allocator puts it where the last one was, for which the graphs were captured."""
+    expected, batch = expected_responses(actor, tiny_hf), batch_of(actor, ragged_prompts(24))
+    actor.infer(batch)
+    page = bytes_per_page(actor)
+    for num_pages in (20, 20, 19, 18, 22):
+        actor._rollout_generator.release()
+        monkeypatch.setattr(lane_module, "usable_memory", lambda device, size=num_pages * page: size)
+        assert responses_of(actor.infer(batch)) == expected
 
 
 def test_prefills_have_few_sizes(actor, monkeypatch):

@@ -72,7 +72,7 @@ def run_script(workplace: Path, name: str, *overrides: str) -> Path:
         f"model.rs.sampling_params.end_strings={ENDS}", "model.global_batch_size=4",
         "model.rs.num_rollout_samples=4", "model.rs.rollout_micro_batch_size=2",
         "model.optim.lr=1e-3", "model.optim.sched.warmup_steps=0", "model.optim.sched.constant_steps=0",
-        "exp_manager.checkpoint_callback_params.save_top_k=0", *NO_DECAY, *overrides,
+        "exp_manager.checkpoint_callback_params.save_top_k=0", "trainer.rs.report=False", *NO_DECAY, *overrides,
     ]  # fmt: skip
     process = ForkedScript(command, workplace, {**environment(), "NVIDIA_TF32_OVERRIDE": "0"})
     output, errors = process.communicate()

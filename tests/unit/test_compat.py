@@ -254,7 +254,7 @@ def test_numpy_2_gets_back_the_name_that_megatron_core_calls(monkeypatch):
 
 def everything_that_is_replaced() -> list:
     return [
-        *(getattr(module, name, None) for module, name in APEX_NAMES),
+        *(getattr(module, name, None) for module, name in APEX_NAMES + APEX_TRANSFORMER_NAMES),
         filesystem_async._write_item, megatron_init._set_random_seed, schedules.torch, torch.Tensor.cuda,
         torch.cuda.current_device, nlp_overrides.HAVE_APEX, list(log_noise_filters()),
         layers.linear_with_grad_accumulation_and_async_allreduce, torch.distributed.new_group,

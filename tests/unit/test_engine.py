@@ -375,12 +375,15 @@ def test_memory_that_captured_graphs_hold_is_not_usable(monkeypatch):
     ]
     assert kv_cache.cached_memory(segments, 0, {(0, 3)}) == 600 + 50
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (2000, 9000))
+    monkeypatch.setattr("nemo_aligner.device.gpu_memory", lambda index: 9000)
     monkeypatch.setattr(torch.cuda, "memory_snapshot", lambda: segments)
     graphs = StepGraphs(lambda num_rows, chunk: None, reads=(), warm=set())
     graphs._pool = (0, 3)
     assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 2650)
     del graphs
     assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 2740)
+    monkeypatch.setattr("nemo_aligner.device.gpu_memory", lambda index: 500)  # all that torch may take
+    assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 1240)
 
 
 def test_rows_that_memory_limits_stay_as_many_from_one_phase_to_the_next(generating, monkeypatch):
@@ -403,6 +406,24 @@ def test_rows_that_memory_limits_stay_as_many_from_one_phase_to_the_next(generat
     actor._rollout_generator.release()
     actor.infer(batch_of(actor, prompts[:3]))
     assert found[-1] == [False]
+
+
+def test_graphs_are_not_kept_for_a_cache_of_another_size_at_the_same_address(generating, monkeypatch):
+    actor, prompts, memory, zeros = generating(), ragged_prompts(12), torch.zeros(2**22), torch.zeros
+
+    def as_an_allocator_may(*shape, **more):
+        made = zeros(*shape, **more)
+        return memory[: made.numel()].view_as(made).zero_() if made.dim() == 6 else made
+
+    actor.infer(batch_of(actor, prompts))
+    monkeypatch.setattr(torch, "zeros", as_an_allocator_may)
+    page, graphs = bytes_per_page(actor), []
+    for num_pages in (10, 10, 9):
+        actor._rollout_generator.release()
+        monkeypatch.setattr(lane_module, "usable_memory", lambda device, size=num_pages * page: size)
+        actor.infer(batch_of(actor, prompts))
+        graphs.append(actor._rollout_generator._engine.lanes[0]._graphs)
+    assert graphs[0] is graphs[1] is not graphs[2]
 
 
 class FakeMemory:
@@ -437,7 +458,7 @@ def test_too_little_memory_on_one_rank_lowers_the_rows_of_all(generating, monkey
     actor, memory = generating(), FakeMemory(num_pages=99)
     monkeypatch.setattr(lane_module, "KVCache", memory)
     of_the_other_rank = iter([13, 0, 0, 1])  # its estimate of pages, then whether each allocation succeeded
-    monkeypatch.setattr(lane_module, "min_over_ranks", lambda number: min(number, next(of_the_other_rank)))
+    monkeypatch.setattr(lane_module, "min_over_ranks", lambda number: min(number, next(of_the_other_rank, number)))
     actor.infer(batch_of(actor, ragged_prompts(9)))
     assert actor._rollout_generator._engine.lanes[0]._cache.num_pages == 3 and next(of_the_other_rank, None) is None
 

@@ -3,6 +3,7 @@
 import pytest
 from omegaconf import OmegaConf
 
+from nemo_aligner.commands import train_settings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run import memory
 from nemo_aligner.run.memory import GIB, check_room, memory_of_run, num_parameters
@@ -80,7 +81,7 @@ def machine(monkeypatch):
 
     def of(gpu: float, disk: float = 1000, host: float = 1000):
         monkeypatch.setattr(memory, "host_memory", lambda: host * GIB)
-        monkeypatch.setattr(memory, "memory_there", lambda cfg: gpu * GIB)
+        monkeypatch.setattr(memory, "gpu_memory", lambda index: gpu * GIB)
         monkeypatch.setattr(memory.shutil, "disk_usage", lambda path: type("Usage", (), {"free": disk * GIB}))
         return warnings
 
@@ -114,6 +115,30 @@ def test_a_host_without_room_for_the_state_is_refused(machine, gpu, fix):
     machine(gpu=gpu, host=64)
     with pytest.raises(ConfigError, match=rf"takes 90 GiB of host memory .* has 64; set model.*{fix}$"):
         check_room(run_config(LLAMA_8B, stream_adam_states=gpu == 80))
+
+
+@pytest.mark.parametrize(
+    ("gpu", "scheme", "streams", "recomputes"),
+    [(180, "none", False, False), (74.5, "none", True, False), (64, "none", True, True), (74.5, "lora", False, False),
+     (22, "lora", False, True)],
+)  # fmt: skip
+def test_the_command_makes_room_only_as_far_as_needed(machine, gpu, scheme, streams, recomputes):
+    warnings, cfg = machine(gpu=gpu), run_config(LLAMA_8B)
+    cfg.model.peft.peft_scheme = scheme
+    for key, value in train_settings.for_memory(LLAMA_8B, cfg):
+        OmegaConf.update(cfg, key, value)
+    check_room(cfg)
+    assert warnings == [] and cfg.model.rs.training.stream_adam_states == streams
+    assert ("activations_checkpoint_granularity" in cfg.model) == recomputes
+
+
+def test_adapters_are_not_told_to_stream_a_state_that_takes_no_room(machine):
+    warnings, cfg = machine(gpu=29), run_config(LLAMA_8B)
+    cfg.model.peft.peft_scheme = "lora"
+    check_room(cfg)
+    cfg.merge_with_dotlist(warnings.pop().partition(", set ")[2].replace("++", "").split())
+    check_room(cfg)
+    assert warnings == []
 
 
 def test_parallel_experts_are_held_in_part_and_gathered_whole():

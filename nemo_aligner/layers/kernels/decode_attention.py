@@ -9,21 +9,19 @@ import triton
 import triton.language as tl
 
 from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
-from nemo_aligner.layers.kernels import launch
 from nemo_aligner.layers.kernels.launch import early_launch, fetch_into_cache, let_next_begin, wait_for_previous
 
 # Programs that keep every SM of a current GPU busy; with fewer, a row's positions are split.
-_ENOUGH_PROGRAMS = 512
-# Positions that one program attends to at most, so that a step need not wait for the longest of many rows.
+_ENOUGH_PROGRAMS, _MOST_SPLITS = 2048, 32
+# Rows with more positions are split anyway, so that a step need not wait for the longest of many rows.
 _MOST_POSITIONS = 2048
-# Positions per block, warps and stages of the attention kernel, for one query head per group and for several: the best
-# of those tried on an H100.
-_ONE_HEAD, _SEVERAL_HEADS = (16, 1, 3), (64, 4, 3)
+# Positions per block, and pipeline stages. With one warp the best of twenty tried on an H200, for 2 to 512
+# rows, with one head in a group or four.
+_BLOCK_T, _STAGES = 32, 2
 # Positions of a row's keys and values prefetched into the L2 cache before the previous kernel has ended.
 _POSITIONS_AHEAD = 16
 # Stands for minus infinity where the difference of two must be 0.
 _LOWEST = -1e30
-TUNE = None
 
 
 def row_attention(
@@ -54,20 +52,12 @@ def row_attention(
     num_rows, (_, num_groups, page_size, head_dim) = qkv_BX.size(0), keys_PGSD.shape
     capacity = page_size * table_RN.size(1)
     num_programs = num_rows * num_groups
-    block_t, num_warps, stages = _ONE_HEAD if heads_per_group == 1 else _SEVERAL_HEADS
-    block_d = triton.next_power_of_2(head_dim)
-    one, direct = heads_per_group == 1, False
-    if TUNE:
-        block_t, num_warps, stages, one, direct = TUNE[0]
-    # all stages but one hold keys and values in shared memory, which fits fewer of wide float32 heads
-    stages = min(stages, 1 + launch.shared_memory(qkv_BX.device) // (2 * block_t * block_d * keys_PGSD.itemsize))
+    block_q, block_d = (max(16, triton.next_power_of_2(size)) for size in (heads_per_group, head_dim))
+    num_warps = min(8, triton.cdiv(block_q * block_d, 16 * 128)) if keys_PGSD.itemsize == 2 else 4
     splits = min(triton.cdiv(_ENOUGH_PROGRAMS, num_programs), triton.cdiv(capacity, 128))
-    # with programs enough, only rows that are long are split
-    shortest = block_t if splits > 1 else _MOST_POSITIONS
-    splits = min(max(splits, triton.cdiv(capacity, _MOST_POSITIONS)), 16)
-    splits = 1 << (splits.bit_length() - 1)
-    if TUNE:
-        splits, shortest = TUNE[1]
+    # the more programs there are, the less a short row gains from being split
+    shortest = max(64, triton.next_power_of_2(num_programs) // 2) if splits > 1 else _MOST_POSITIONS
+    splits = min(max(splits, capacity // _MOST_POSITIONS), _MOST_SPLITS) if capacity > shortest else 1
     num_heads = num_groups * heads_per_group
     scale = head_dim**-0.5 if options.scale is None else options.scale
     context_BX = qkv_BX.new_empty(num_rows, num_heads * head_dim)
@@ -78,15 +68,15 @@ def row_attention(
     _row_attention_kernel[(num_rows, num_groups, splits)](
         qkv_BX, keys_PGSD, values_PGSD, table_RN, positions_B, cos_TD, sin_TD, context_BX, partial_BNZD, partial_BNZ2,
         table_RN.size(1), shortest, scale * 1.4426950408889634, S=page_size,
-        Q=heads_per_group, BLOCK_Q=1 if one else max(16, triton.next_power_of_2(heads_per_group)),
-        D=head_dim, BLOCK_D=block_d, TURNED=0 if angles is None else cos_TD.size(1), BLOCK_T=block_t, DIRECT=direct,
-        WINDOW=options.window, SOFTCAP=options.softcap, STAGES=stages, LOWEST=_LOWEST, POSITIONS_AHEAD=_POSITIONS_AHEAD,
-        num_warps=num_warps, **early_launch(qkv_BX.device),
+        Q=heads_per_group, BLOCK_Q=block_q,
+        D=head_dim, BLOCK_D=block_d, TURNED=0 if angles is None else cos_TD.size(1), BLOCK_T=_BLOCK_T,
+        WINDOW=options.window, SOFTCAP=options.softcap, STAGES=_STAGES, LOWEST=_LOWEST,
+        POSITIONS_AHEAD=_POSITIONS_AHEAD, num_warps=num_warps, **early_launch(qkv_BX.device),
     )  # fmt: skip
     if splits > 1:
         _join_splits_kernel[(num_rows, num_heads)](
             partial_BNZD, partial_BNZ2, context_BX, positions_B, splits, shortest, D=head_dim, BLOCK_D=block_d,
-            BLOCK_T=block_t, BLOCK_Z=triton.next_power_of_2(splits), WINDOW=options.window, num_warps=1,
+            BLOCK_T=_BLOCK_T, BLOCK_Z=triton.next_power_of_2(splits), WINDOW=options.window, num_warps=1,
             **early_launch(qkv_BX.device),
         )  # fmt: skip
     return context_BX
@@ -120,7 +110,7 @@ def _row_attention_kernel(
     qkv, keys, values, table, positions, cos_table, sin_table, context, partial, partial_sums, pages_per_row, shortest,
     scale_log2, S: tl.constexpr,
     Q: tl.constexpr, BLOCK_Q: tl.constexpr, D: tl.constexpr, BLOCK_D: tl.constexpr, TURNED: tl.constexpr,
-    BLOCK_T: tl.constexpr, DIRECT: tl.constexpr, WINDOW: tl.constexpr, SOFTCAP: tl.constexpr, STAGES: tl.constexpr,
+    BLOCK_T: tl.constexpr, WINDOW: tl.constexpr, SOFTCAP: tl.constexpr, STAGES: tl.constexpr,
     LOWEST: tl.constexpr, POSITIONS_AHEAD: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
@@ -149,33 +139,42 @@ def _row_attention_kernel(
     group_start = qkv + (row * num_groups + group) * (Q + 2) * D
     q = tl.arange(0, BLOCK_Q)
     is_head = q < Q
-    if BLOCK_Q == 1:
-        query = _turned(group_start, d, inside, cos, sin, TURNED).to(element)
-    else:
-        heads, both = group_start + q[:, None] * D, is_head[:, None] & inside[None, :]
-        query = _turned(heads, d[None, :], both, cos[None, :], sin[None, :], TURNED).to(element)
+    both = is_head[:, None] & inside[None, :]
+    query = _turned(group_start + q[:, None] * D, d[None, :], both, cos[None, :], sin[None, :], TURNED).to(element)
     key = _turned(group_start + Q * D, d, inside, cos, sin, TURNED).to(element)
     value = tl.load(group_start + (Q + 1) * D + d, mask=inside, other=0.0)
 
     # the first split attends to the new token's own key and value, and caches them
     is_first = split == 0
-    if BLOCK_Q == 1:
-        mixed, highest, total = _attend_with_one_head(
-            query, key, value, is_first, keys, values, table, group, num_groups, first, start, end, d, scale_log2, S, D,
-            BLOCK_T, BLOCK_D, SOFTCAP, STAGES, LOWEST,
-        )  # fmt: skip
-    else:
-        mixed, highest, total = _attend_with_heads(
-            query, key, value, is_first, keys, values, table, group, num_groups, first, start, end, d, scale_log2, S, D,
-            BLOCK_T, BLOCK_D, BLOCK_Q, SOFTCAP, STAGES, LOWEST, DIRECT,
-        )  # fmt: skip
+    of_own = _capped(tl.sum(query.to(tl.float32) * key.to(tl.float32)[None, :], axis=1) * scale_log2, SOFTCAP)
+    highest = tl.where(is_first, of_own, LOWEST)
+    total = tl.where(is_first, 1.0, 0.0) + tl.zeros([BLOCK_Q], tl.float32)
+    mixed = tl.where(is_first, value.to(tl.float32), 0.0)[None, :] + tl.zeros([BLOCK_Q, BLOCK_D], tl.float32)
+    offset = tl.arange(0, BLOCK_T)[:, None] * D + d[None, :]
+    # loads run ahead; they would not if an iteration loaded the page it needs
+    page = tl.load(table + tl.minimum(start, end) // S)
+    for t in tl.range(start, end, BLOCK_T, num_stages=STAGES):
+        place = t + tl.arange(0, BLOCK_T)
+        block = _place(page, t, group, num_groups, S, D)
+        is_filled = (place >= first) & (place < end)
+        mask = _is_read(is_filled, d, D, BLOCK_D)
+        k = tl.load(keys + block + offset, mask=mask, other=0.0)
+        v = tl.load(values + block + offset, mask=mask, other=0.0)
+        score = _capped(tl.dot(query, tl.trans(k), input_precision="ieee") * scale_log2, SOFTCAP)
+        score = tl.where(is_filled[None, :], score, -float("inf"))
+        new_highest = tl.maximum(highest, tl.max(score, axis=1))
+        fade = tl.exp2(highest - new_highest)
+        weight = tl.exp2(score - new_highest[:, None])
+        total = total * fade + tl.sum(weight, axis=1)
+        mixed = mixed * fade[:, None] + tl.dot(weight.to(query.dtype), v, input_precision="ieee")
+        highest = new_highest
+        page = tl.load(table + tl.minimum(t + BLOCK_T, end) // S)
     # last, as the compiler cannot know that no load reads what is stored here, and would not move loads across
     if is_first:
         own = _place(tl.load(table + position // S), position, group, num_groups, S, D) + d
         tl.store(keys + own, key, mask=inside)
         tl.store(values + own, value, mask=inside)
     head = (row * num_groups + group) * Q + q
-    both = is_head[:, None] & inside[None, :]
     if num_splits == 1:
         tl.store(context + head[:, None] * D + d[None, :], (mixed / total[:, None]).to(element), mask=both)
     else:
@@ -207,79 +206,6 @@ def _capped(score_log2, SOFTCAP: tl.constexpr):
         cap: tl.constexpr = SOFTCAP * 1.4426950408889634
         score_log2 = cap * (2 * tl.sigmoid(2 * score_log2 / cap) - 1)
     return score_log2
-
-
-@triton.jit
-def _attend_with_one_head(
-    query, key, value, is_first, keys, values, table, group, num_groups, first, start, end, d, scale_log2,
-    S: tl.constexpr, D: tl.constexpr, BLOCK_T: tl.constexpr, BLOCK_D: tl.constexpr, SOFTCAP: tl.constexpr,
-    STAGES: tl.constexpr, LOWEST: tl.constexpr,
-):  # fmt: skip
-    """Weighted sum of values before normalization [1, D], highest score [1] and total of the weights [1].
-
-    Every lane of a block keeps its own online softmax over every BLOCK_T-th position; they are merged after the loop.
-    Within it no lane waits for another, and loads run ahead; they would not if an iteration loaded the page it needs.
-    """
-    query = query.to(tl.float32) * scale_log2
-    lane = tl.arange(0, BLOCK_T)
-    is_own = (lane == 0) & is_first
-    highest = tl.where(is_own, _capped(tl.sum(query * key.to(tl.float32), axis=0), SOFTCAP), LOWEST)
-    total = tl.where(is_own, 1.0, 0.0)
-    mixed = tl.where(is_own[:, None], value.to(tl.float32)[None, :], 0.0)
-    offset = tl.arange(0, BLOCK_T)[:, None] * D + d[None, :]
-    page = tl.load(table + tl.minimum(start, end) // S)
-    for t in tl.range(start, end, BLOCK_T, num_stages=STAGES):
-        at = t + lane
-        block = _place(page, t, group, num_groups, S, D)
-        is_filled = (at >= first) & (at < end)
-        mask = _is_read(is_filled, d, D, BLOCK_D)
-        k = tl.load(keys + block + offset, mask=mask, other=0.0)
-        v = tl.load(values + block + offset, mask=mask, other=0.0)
-        score = _capped(tl.sum(k.to(tl.float32) * query[None, :], axis=1), SOFTCAP)
-        score = tl.where(is_filled, score, LOWEST)
-        new_highest = tl.maximum(highest, score)
-        fade = tl.exp2(highest - new_highest)
-        weight = tl.where(is_filled, tl.exp2(score - new_highest), 0.0)
-        total = total * fade + weight
-        mixed = mixed * fade[:, None] + weight[:, None] * v.to(tl.float32)
-        highest = new_highest
-        page = tl.load(table + tl.minimum(t + BLOCK_T, end) // S)
-    top = tl.max(highest, axis=0)
-    fade = tl.exp2(highest - top)
-    one = tl.zeros([1], tl.float32)
-    return tl.sum(mixed * fade[:, None], axis=0)[None, :], top + one, tl.sum(total * fade, axis=0) + one
-
-
-@triton.jit
-def _attend_with_heads(
-    query, key, value, is_first, keys, values, table, group, num_groups, first, start, end, d, scale_log2,
-    S: tl.constexpr, D: tl.constexpr, BLOCK_T: tl.constexpr, BLOCK_D: tl.constexpr, BLOCK_Q: tl.constexpr,
-    SOFTCAP: tl.constexpr, STAGES: tl.constexpr, LOWEST: tl.constexpr, DIRECT: tl.constexpr,
-):  # fmt: skip
-    """The same for all heads of a group, which process blocks of positions together."""
-    own = _capped(tl.sum(query.to(tl.float32) * key.to(tl.float32)[None, :], axis=1) * scale_log2, SOFTCAP)
-    highest = tl.where(is_first, own, LOWEST)
-    total = tl.where(is_first, 1.0, 0.0) + tl.zeros([BLOCK_Q], tl.float32)
-    mixed = tl.where(is_first, value.to(tl.float32), 0.0)[None, :] + tl.zeros([BLOCK_Q, BLOCK_D], tl.float32)
-    offset = tl.arange(0, BLOCK_T)[:, None] * D + d[None, :]
-    page = tl.load(table + tl.minimum(start, end) // S)
-    for t in tl.range(start, end, BLOCK_T, num_stages=STAGES):
-        at = t + tl.arange(0, BLOCK_T)
-        block = _place(tl.load(table + t // S) if DIRECT else page, t, group, num_groups, S, D)
-        is_filled = (at >= first) & (at < end)
-        mask = _is_read(is_filled, d, D, BLOCK_D)
-        k = tl.load(keys + block + offset, mask=mask, other=0.0)
-        v = tl.load(values + block + offset, mask=mask, other=0.0)
-        score = _capped(tl.dot(query, tl.trans(k), input_precision="ieee") * scale_log2, SOFTCAP)
-        score = tl.where(is_filled[None, :], score, -float("inf"))
-        new_highest = tl.maximum(highest, tl.max(score, axis=1))
-        fade = tl.exp2(highest - new_highest)
-        weight = tl.exp2(score - new_highest[:, None])
-        total = total * fade + tl.sum(weight, axis=1)
-        mixed = mixed * fade[:, None] + tl.dot(weight.to(query.dtype), v, input_precision="ieee")
-        highest = new_highest
-        page = tl.load(table + tl.minimum(t + BLOCK_T, end) // S)
-    return mixed, highest, total
 
 
 @triton.jit

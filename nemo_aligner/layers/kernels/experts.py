@@ -20,6 +20,9 @@ from nemo_aligner.layers.products import product_in_parts
 if TYPE_CHECKING:
     from nemo_aligner.layers.experts import Experts
 
+# Multiplications of one expert from which cuBLAS, called for each, trains faster: some 50 us on an H200.
+_LARGE_PRODUCT = 2**34
+
 
 def mixture_in_parts(hidden_MH: torch.Tensor, experts: "Experts") -> torch.Tensor:
     """Five launches: scores, choices, their order, and the two products."""
@@ -85,7 +88,8 @@ def _order_kernel(chosen, order, counts, size, BLOCK: tl.constexpr, EARLY: tl.co
 
 
 def grouped_product(x_CI: torch.Tensor, counts_E: torch.Tensor, matrices: Sequence[torch.Tensor]) -> torch.Tensor:
-    if len(x_CI) == 0 or torch.is_autocast_enabled("cuda"):
+    is_large = torch.is_grad_enabled() and len(x_CI) * matrices[0].numel() > _LARGE_PRODUCT * len(matrices)
+    if is_large or len(x_CI) == 0 or torch.is_autocast_enabled("cuda"):
         return NotImplemented
     return _GroupedProduct.apply(x_CI.contiguous(), counts_E, *matrices)
 
@@ -105,10 +109,13 @@ class _GroupedProduct(torch.autograd.Function):
 
 
 def _tile(x: torch.Tensor, num_choices: int, num_experts: int, is_gated: bool) -> Tile:
+    """Mostly with all rows of an expert; the best of those tried on an H200 for the shape of Qwen3-30B-A3B."""
     tokens = min(128, max(16, triton.next_power_of_2(2 * num_choices // num_experts)))
     if x.itemsize > 2:
         return Tile(32, 32, 32, 2)
-    return Tile(tokens, 64, 128, 3) if tokens < 128 else Tile(128, 128, 64, 3, 8)
+    if tokens == 128:
+        return Tile(128, 128 if is_gated else 256, 64, 4, warps=8)
+    return Tile(16, 64, 128, 3) if tokens == 16 else Tile(tokens, 64, 64, 4)
 
 
 def _grouped(
@@ -146,7 +153,7 @@ def _on_device(distances: tuple[int, ...], device: torch.device) -> torch.Tensor
 def _grouped_kernel(
     x, first_matrix, distances, counts, order, weights, y, num_rows, size_out, size_in, stride_out, stride_in,
     E: tl.constexpr, BLOCK_E: tl.constexpr, ALIGNMENT: tl.constexpr, TILE_M: tl.constexpr, TILE_O: tl.constexpr,
-    TILE_I: tl.constexpr, NAME: tl.constexpr, IS_GATED: tl.constexpr, SWAP: tl.constexpr, EARLY: tl.constexpr,
+    TILE_I: tl.constexpr, NAME: tl.constexpr, IS_GATED: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
     e, o, number = tl.arange(0, BLOCK_E), tl.program_id(0) * TILE_O + tl.arange(0, TILE_O), tl.program_id(1)
@@ -166,7 +173,7 @@ def _grouped_kernel(
         matrix = first_matrix + tl.multiple_of(tl.load(distances + expert), ALIGNMENT)
         tile = tile_product(
             x + source * size_in, is_row, matrix, None, o, size_out, size_in, stride_out, stride_in, TILE_I, NAME,
-            IS_GATED, SWAP,
+            IS_GATED,
         )  # fmt: skip
         if weights is not None:
             tile *= tl.load(weights + target, mask=is_row).to(tl.float32)[:, None]

@@ -109,7 +109,8 @@ def _add_norm_kernel(
         row += tl.load(delta_bias + column, mask=inside, other=0.0).to(tl.float32)
     wait_for_previous(EARLY)
     for part in tl.static_range(Z):
-        row += tl.load(delta + part * tl.num_programs(0) * size + at, mask=inside, other=0.0).to(tl.float32)
+        of_part = delta + part * tl.num_programs(0).to(tl.int64) * size
+        row += tl.load(of_part + at, mask=inside, other=0.0).to(tl.float32)
     row = (row + tl.load(hidden + at, mask=inside, other=0.0).to(tl.float32)).to(hidden.dtype.element_ty)
     if Z > 0:
         tl.store(summed + at, row, mask=inside)

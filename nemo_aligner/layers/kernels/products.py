@@ -14,8 +14,8 @@ from nemo_aligner.layers.kernels import launch
 from nemo_aligner.layers.kernels.launch import early_launch, fetch_into_cache, let_next_begin, wait_for_previous
 from nemo_aligner.layers.kernels.ops import value_and_slope
 
+# Bytes of each row of the weight that are prefetched into the L2 cache before the previous kernel has ended.
 _BYTES_AHEAD = 512
-SWAP = False
 
 
 class Tile(NamedTuple):
@@ -34,7 +34,7 @@ class Tile(NamedTuple):
         return {
             "TILE_M": self.tokens, "TILE_O": self.outputs, "TILE_I": self.inputs, "NAME": name, "IS_GATED": is_gated,
             "num_stages": max(1, min(self.stages, launch.shared_memory(x_MI.device) // stage_bytes)),
-            "num_warps": self.warps, "SWAP": SWAP, **early_launch(x_MI.device),
+            "num_warps": self.warps, **early_launch(x_MI.device),
         }  # fmt: skip
 
 
@@ -49,12 +49,6 @@ def product_in_parts(x_MI: torch.Tensor, weight_OI: torch.Tensor) -> torch.Tenso
     return _product(x_MI, weight_OI, None, None, may_split=True)
 
 
-def _tiling(x_MI: torch.Tensor, size_out: int, is_gated: bool, may_split: bool) -> tuple[Tile, int] | None:
-    if len(x_MI) > 64:
-        return None
-    return Tile(max(16, triton.next_power_of_2(len(x_MI))), 32 if may_split else 64, 128, 5), 2 if may_split else 1
-
-
 def _product(
     x_MI: torch.Tensor,
     weight_OI: torch.Tensor,
@@ -64,15 +58,18 @@ def _product(
 ) -> torch.Tensor:
     is_gated = activation is not None and activation.is_gated
     (num_tokens, size_in), size_out = x_MI.shape, len(weight_OI) // (1 + is_gated)
-    tiling = _tiling(x_MI, size_out, is_gated, may_split)
-    is_aligned = size_in % 16 == 0 and weight_OI.data_ptr() % 16 == 0
-    if tiling is None or x_MI.itemsize != 2 or not is_aligned or (activation and activation.name is None):
+    # the best of those tried on an H200, with the shapes of Llamas of 1.3 and 8 billion parameters
+    tile = Tile(max(16, triton.next_power_of_2(num_tokens)), outputs=64, inputs=128, stages=5)
+    num_tiles, num_sms = triton.cdiv(size_out, tile.outputs), launch.num_multiprocessors(x_MI.device)
+    ends_with_few = num_tiles > num_sms and 0 < num_tiles % num_sms < 0.6 * num_sms  # which cannot keep the memory busy
+    is_aligned = size_in % 16 == 0 and weight_OI.data_ptr() % 16 == 0 and weight_OI.is_contiguous()
+    if num_tokens > 64 or ends_with_few or x_MI.itemsize != 2 or not is_aligned or (activation and not activation.name):
         return NotImplemented
-    tile, num_parts = tiling
+    num_parts = max(1, min(4, num_sms // num_tiles)) if may_split else 1
     per_part = triton.cdiv(size_in, num_parts * tile.inputs) * tile.inputs
     num_parts = triton.cdiv(size_in, per_part)
     y_ZMO = x_MI.new_empty(num_parts, num_tokens, size_out, dtype=torch.float32 if may_split else None)
-    _product_kernel[(triton.cdiv(size_out, tile.outputs), num_parts)](
+    _product_kernel[(num_tiles, num_parts)](
         x_MI.contiguous(), weight_OI, bias_O, y_ZMO, num_tokens, size_out, size_in, per_part,
         BYTES_AHEAD=min(_BYTES_AHEAD, 2 * size_in), **tile.options(x_MI, activation),
     )  # fmt: skip
@@ -82,7 +79,7 @@ def _product(
 @triton.jit(do_not_specialize=["num_tokens"])
 def _product_kernel(
     x, weight, bias, y, num_tokens, size_out, size_in, per_part, BYTES_AHEAD: tl.constexpr, TILE_M: tl.constexpr,
-    TILE_O: tl.constexpr, TILE_I: tl.constexpr, NAME: tl.constexpr, IS_GATED: tl.constexpr, SWAP: tl.constexpr, EARLY: tl.constexpr,
+    TILE_O: tl.constexpr, TILE_I: tl.constexpr, NAME: tl.constexpr, IS_GATED: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
     m, o, part = tl.arange(0, TILE_M), tl.program_id(0) * TILE_O + tl.arange(0, TILE_O), tl.program_id(1)
@@ -94,7 +91,7 @@ def _product_kernel(
     wait_for_previous(EARLY)
     tile = tile_product(
         x + m * size_in + first, m < num_tokens, weight + first, bias, o, size_out,
-        tl.minimum(per_part, size_in - first), size_in, 1, TILE_I, NAME, IS_GATED, SWAP,
+        tl.minimum(per_part, size_in - first), size_in, 1, TILE_I, NAME, IS_GATED,
     )  # fmt: skip
     at = y + (part * num_tokens + m[:, None]) * size_out + o[None, :]
     tl.store(at, tile.to(y.dtype.element_ty), mask=(m < num_tokens)[:, None] & (o < size_out)[None, :])
@@ -103,10 +100,11 @@ def _product_kernel(
 @triton.jit
 def tile_product(
     rows, is_row, weight, bias, o, size_out, size_in, stride_out, stride_in, TILE_I: tl.constexpr, NAME: tl.constexpr,
-    IS_GATED: tl.constexpr, SWAP: tl.constexpr,
+    IS_GATED: tl.constexpr,
 ):  # fmt: skip
     """Outputs `o` of the tokens whose inputs begin at `rows`, float32; activated, if there is a NAME."""
     element: tl.constexpr = weight.dtype.element_ty
+    SWAP: tl.constexpr = rows.shape[0] < 64  # Hopper's products take 64 rows: then these are of the weight
     gate = tl.zeros([rows.shape[0], o.shape[0]], tl.float32)
     if SWAP:
         gate = tl.zeros([o.shape[0], rows.shape[0]], tl.float32)

@@ -43,7 +43,9 @@ def sample(
     tools_timeout_s: float = 60,
     **sampling,
 ) -> Iterator[list[Rollout]]:
-    """Yield `n` rollouts of each prompt, with the weights as they are now. Collective over the replica.
+    """Yield `n` rollouts of each prompt, with the weights as they are now.
+
+    Collective over the replica, and over those that share its experts.
 
     Args:
         prompts: questions, or chats as lists of messages, for which the model's chat template is used if it has

@@ -41,7 +41,7 @@ from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.layers.config import check_longest
 from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, without_padding
 from nemo_aligner.layers.masks import attention_mask_and_position_ids, blocked_later
-from nemo_aligner.layers.mixture_layer import mixtures_of
+from nemo_aligner.layers.mixture_layer import check_gathered, mixtures_of
 from nemo_aligner.layers.packed_forward import packed_forward, unsupported_by_packing
 from nemo_aligner.layers.packing import Pack, pack_batch, rows_of
 from nemo_aligner.layers.spec import fuses_all_layers
@@ -482,6 +482,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def generate(self, inputs, length_params, sampling_params=None, *, strategy=None):
         """NeMo's `generate`, except that texts begin like the prompts of a dataset, whatever `add_BOS` says."""
+        check_gathered(self.get_model_module_list())
         if isinstance(inputs, list) and all(isinstance(text, str) for text in inputs):
             num_new = (length_params or get_default_length_params())["max_length"]
             prompts = [prompt_ids(text, self.tokenizer) for text in inputs]
@@ -645,13 +646,13 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         return self._optimizer_offload if is_saved else None
 
     @contextlib.contextmanager
-    def saving_adam_states(self, is_train_end: bool) -> Iterator[None]:
+    def saving_adam_states(self, rollouts_follow: bool) -> Iterator[None]:
         if self.saved_offload is None:
             self.onload_adam_states()
         else:  # as the next rollouts would have it
             self.offload_adam_states()
         yield
-        if is_train_end and not self._training.stream_adam_states:
+        if not rollouts_follow and not self._training.stream_adam_states:
             self.onload_adam_states()
 
     def _offloads(self) -> bool:
