@@ -19,6 +19,21 @@ NOTHING_SOLVED = (
 )
 
 
+OTHER_POLICY = (
+    "responses were sampled with other probabilities than they have in training; unless the model has dropout, that is "
+    "a fault: set model.rs.generation.backend=nemo and report it (said once; see train_optim/decoding_gap)"
+)
+_LARGEST_GAP = 0.25  # nats per token, far more than rounding in bf16
+
+
+def gap_metrics(loss: float, mean_logprob: float) -> dict[str, float]:
+    """Compare the mean loss of tokens with their log-probability, if known, when the same weights sampled them."""
+    gap = loss + mean_logprob
+    if abs(gap) > _LARGEST_GAP:
+        warn_once(OTHER_POLICY)
+    return {} if math.isnan(gap) else {"decoding_gap": gap}
+
+
 def health_metrics(table: pd.DataFrame, comparable: pd.DataFrame) -> dict[str, float]:
     """Of the rollouts of a step, as `rollout_table` has them; only what is defined.
 

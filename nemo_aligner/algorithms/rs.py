@@ -1,7 +1,6 @@
 """Rejection sampling: roll out several responses per prompt, score them, train on the best, repeat."""
 
 import contextlib
-import math
 import time
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -13,7 +12,7 @@ from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
 from nemo_aligner.algorithms.distance import StartingPoint
-from nemo_aligner.algorithms.health import HealthWatch, health_metrics
+from nemo_aligner.algorithms.health import HealthWatch, gap_metrics, health_metrics
 from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, Validation
 from nemo_aligner.algorithms.judging import Wanted
 from nemo_aligner.algorithms.optimizer_batches import (
@@ -275,8 +274,7 @@ class RSTrainer(Position):
             metrics = {**metrics, "lr": lr, "optim_step": self.rs_optimization_step}
             # the weights were still those that sampled the rollouts, and the loss is the mean over tokens
             if len(trained_rows) == 1 and RSSettings.view(self.model.cfg.rs).loss_normalization != "micro_batch":
-                decoding_gap = loss + mean_logprob(batch)
-                metrics |= {} if math.isnan(decoding_gap) else {"decoding_gap": decoding_gap}
+                metrics |= gap_metrics(loss, mean_logprob(batch))
             if (self._loop.gradient_clip_val or 0) > 0:
                 metrics["grad_norm"] = grad_norm
             metrics.update(max_over_ranks({"train_step_time": time.monotonic() - start}))

@@ -9,6 +9,7 @@ from megatron.core.dist_checkpointing.strategies.common import COMMON_STATE_FNAM
 from torch.distributed.checkpoint.metadata import Metadata
 
 from nemo_aligner.compat.megatron.checkpoint_writer import is_of_model
+from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.compat.torch.checkpoint_pickles import read_pickle
 
 METADATA = ".metadata"
@@ -27,7 +28,7 @@ def share_model(checkpoint: Path, other: Path) -> None:
     for name in {place.relative_path for place in metadata.storage_data.values()}:
         link_or_copy(checkpoint / name, other / name)
     (other / METADATA).write_bytes(pickle.dumps(metadata))
-    common = torch.load(checkpoint / COMMON_STATE_FNAME, map_location="cpu", weights_only=True)
+    common = read_common_state(checkpoint / COMMON_STATE_FNAME)
     torch.save({key: common[key] for key in common if key != OPTIMIZER}, other / COMMON_STATE_FNAME)
 
 

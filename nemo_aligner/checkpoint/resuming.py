@@ -12,6 +12,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from nemo_aligner.checkpoint.background_save import PARTIAL, complete_in, is_complete, settle
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.model_part import OPTIMIZER
+from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.errors import ConfigError, one_line
 
 # Errors raised while reading a checkpoint that do not mean the checkpoint is damaged.
@@ -72,7 +73,7 @@ def read_run_state(ckpt_path: str | Path) -> dict:
     common = Path(ckpt_path, "common.pt")
     with damage_named(ckpt_path):
         try:
-            stored = torch.load(common, map_location="cpu", weights_only=True)
+            stored = read_common_state(common)
         except FileNotFoundError:  # a checkpoint of the original, or renamed by rank 0 in the meantime
             stored = {}
     counters, settings = stored.get("rs_trainer"), stored.get("rs_settings")
@@ -91,7 +92,7 @@ def check_can_resume(ckpt_path: str | Path) -> None:
     common = Path(ckpt_path, "common.pt")
     if common.exists():  # one of the original may have none
         with damage_named(ckpt_path):
-            stored = torch.load(common, map_location="cpu", weights_only=True)
+            stored = read_common_state(common)
         if OPTIMIZER not in stored:
             raise ConfigError(
                 f"{ckpt_path} holds a model without the optimizer's state, so no run can go on from it; to train that "

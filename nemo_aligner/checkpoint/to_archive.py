@@ -20,6 +20,7 @@ from nemo_aligner.checkpoint.resuming import damage_named, read_counters
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.checkpoint.weights import FILE, FOLDER
 from nemo_aligner.compat.megatron.checkpoint_writer import is_of_model
+from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.errors import ConfigError
 
 _STEP = "rs.of_step"  # in the config of an archive that was made of a checkpoint
@@ -65,7 +66,7 @@ def write_archive(checkpoint: Path, archive: Path, like: str | Path) -> None:
 
 def _config_of(checkpoint: Path) -> DictConfig:
     with damage_named(checkpoint):
-        common = torch.load(checkpoint / COMMON_STATE_FNAME, map_location="cpu", weights_only=True)
+        common = read_common_state(checkpoint / COMMON_STATE_FNAME)
     config = (common.get("hyper_parameters") or {}).get("cfg")
     if config is None:
         raise ConfigError(f"{checkpoint} does not say how its model is built; give the run's .nemo archive instead")

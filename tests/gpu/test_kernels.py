@@ -222,7 +222,8 @@ def test_attention_reads_what_is_filled_and_keeps_the_new_token(
     normal, monkeypatch, dtype, B, G, Q, D, T, turned, options
 ):
     if options is not ALL_BEFORE:  # also with programs enough, in which only long rows are split
-        monkeypatch.setattr(triton_attention, "_ENOUGH_PROGRAMS", 1)
+        for name in ("_FEW_ROWS", "_MANY_ROWS"):
+            monkeypatch.setattr(triton_attention, name, (*getattr(triton_attention, name)[:2], 1))
         monkeypatch.setattr(triton_attention, "_MOST_POSITIONS", 64)
     keys, values = normal(B, G, T, D, dtype=dtype), normal(B, G, T, D, dtype=dtype)
     positions = torch.randint(0, T, (B,), device=DEVICE, generator=torch.Generator(DEVICE).manual_seed(1))

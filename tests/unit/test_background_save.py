@@ -94,6 +94,12 @@ def test_the_checkpoint_holds_the_state_of_its_moment_and_appears_when_it_is_wri
     assert all(torch.equal(ours, theirs) for ours, theirs in zip(run.state(), saved, strict=True))
 
 
+def test_a_process_that_has_imported_no_model_reads_a_checkpoint(run, tmp_path, monkeypatch):
+    run.save(val_global_rewards=0.0)
+    monkeypatch.setattr(torch._weights_only_unpickler, "_marked_safe_globals_set", set())
+    assert names(tmp_path) == {"1", "1-last"}
+
+
 def test_the_best_and_the_last_checkpoint_share_their_files(run, tmp_path, monkeypatch):
     run.save(val_global_rewards=0.0)
     best, last = sorted(tmp_path.glob("[!.]*"))

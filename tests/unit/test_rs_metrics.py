@@ -4,13 +4,22 @@ import json
 import math
 import types
 
+import numpy as np
 import pandas as pd
 import pytest
 import torch
 
-from nemo_aligner.algorithms.health import ALL_EQUAL, NOTHING_SOLVED, HealthWatch, health_metrics
+from nemo_aligner.algorithms.health import (
+    ALL_EQUAL,
+    NOTHING_SOLVED,
+    OTHER_POLICY,
+    HealthWatch,
+    gap_metrics,
+    health_metrics,
+)
 from nemo_aligner.algorithms.rollout_metrics import rollout_table
 from nemo_aligner.algorithms.selection import Acceptance
+from nemo_aligner.algorithms.summaries import held_out
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.testing.utils import Utils
@@ -182,6 +191,19 @@ def test_equal_rewards_are_said_unless_all_responses_are_right(metrics, is_said,
 def test_a_step_without_a_right_response_is_told_where_to_begin(log_lines):
     HealthWatch().look(0, {**FIRST, "pass@1": 0.0, "fraction_solved_prompts": 0.0}, pd.Series([0.0, 0.0]))
     assert log_lines == [NOTHING_SOLVED]
+
+
+def test_rollouts_that_are_not_of_the_trained_policy_are_said(log_lines):
+    assert gap_metrics(10.0, -9.98) == {"decoding_gap": pytest.approx(0.02)}
+    assert gap_metrics(10.0, math.nan) == {} and log_lines == []
+    gap_metrics(11.6, -10.0)
+    assert log_lines == [OTHER_POLICY]
+
+
+@pytest.mark.filterwarnings("error")  # of what NumPy 2 refuses
+def test_a_validation_is_told_from_numbers_of_numpy():
+    metrics = {"global_rewards": np.float64(0.5), "global_rewards_stderr": np.float64(0.1)}
+    assert held_out(metrics, None) == " 0.500 ± 0.100"
 
 
 def test_the_distance_from_the_start_is_that_of_the_first_validations_responses(tmp_path):

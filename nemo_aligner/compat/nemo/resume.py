@@ -39,6 +39,12 @@ def _allow_more_in_checkpoints() -> None:
     )  # fmt: skip
 
 
+def read_common_state(file: Path) -> dict:
+    """A checkpoint's `common.pt`, also in a process that has imported no model."""
+    _allow_more_in_checkpoints()
+    return torch.load(file, map_location="cpu", weights_only=True)
+
+
 def _hold_the_state_once() -> None:
     """megatron-core loads into the tensors that are there, but then copies the halves of gated MLPs into new ones.
 

@@ -11,13 +11,12 @@ import triton.language as tl
 from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
 from nemo_aligner.layers.kernels.launch import early_launch, fetch_into_cache, let_next_begin, wait_for_previous
 
-# Programs that keep every SM of a current GPU busy; with fewer, a row's positions are split.
-_ENOUGH_PROGRAMS, _MOST_SPLITS = 2048, 32
+# Positions per block, warps, and the programs that keep every SM busy; with fewer, a row's positions are split. The
+# best of those tried on an H200, between the other kernels of a layer, for 2 to 512 rows and 1 to 4 heads in a group.
+_FEW_ROWS, _MANY_ROWS = (64, 2, 512), (32, 1, 2048)
+_STAGES, _MOST_SPLITS = 2, 32
 # Rows with more positions are split anyway, so that a step need not wait for the longest of many rows.
 _MOST_POSITIONS = 2048
-# Positions per block, and pipeline stages. With one warp the best of twenty tried on an H200, for 2 to 512
-# rows, with one head in a group or four.
-_BLOCK_T, _STAGES = 32, 2
 # Positions of a row's keys and values prefetched into the L2 cache before the previous kernel has ended.
 _POSITIONS_AHEAD = 16
 # Stands for minus infinity where the difference of two must be 0.
@@ -53,8 +52,10 @@ def row_attention(
     capacity = page_size * table_RN.size(1)
     num_programs = num_rows * num_groups
     block_q, block_d = (max(16, triton.next_power_of_2(size)) for size in (heads_per_group, head_dim))
-    num_warps = min(8, triton.cdiv(block_q * block_d, 16 * 128)) if keys_PGSD.itemsize == 2 else 4
-    splits = min(triton.cdiv(_ENOUGH_PROGRAMS, num_programs), triton.cdiv(capacity, 128))
+    in_16_bits = keys_PGSD.itemsize == 2
+    block_t, num_warps, enough = _FEW_ROWS if in_16_bits and num_programs <= _FEW_ROWS[2] else _MANY_ROWS
+    num_warps = min(8, num_warps * triton.cdiv(block_q * block_d, 16 * 128)) if in_16_bits else 4
+    splits = min(triton.cdiv(enough, num_programs), triton.cdiv(capacity, 128))
     # the more programs there are, the less a short row gains from being split
     shortest = max(64, triton.next_power_of_2(num_programs) // 2) if splits > 1 else _MOST_POSITIONS
     splits = min(max(splits, capacity // _MOST_POSITIONS), _MOST_SPLITS) if capacity > shortest else 1
@@ -69,14 +70,14 @@ def row_attention(
         qkv_BX, keys_PGSD, values_PGSD, table_RN, positions_B, cos_TD, sin_TD, context_BX, partial_BNZD, partial_BNZ2,
         table_RN.size(1), shortest, scale * 1.4426950408889634, S=page_size,
         Q=heads_per_group, BLOCK_Q=block_q,
-        D=head_dim, BLOCK_D=block_d, TURNED=0 if angles is None else cos_TD.size(1), BLOCK_T=_BLOCK_T,
+        D=head_dim, BLOCK_D=block_d, TURNED=0 if angles is None else cos_TD.size(1), BLOCK_T=block_t,
         WINDOW=options.window, SOFTCAP=options.softcap, STAGES=_STAGES, LOWEST=_LOWEST,
         POSITIONS_AHEAD=_POSITIONS_AHEAD, num_warps=num_warps, **early_launch(qkv_BX.device),
     )  # fmt: skip
     if splits > 1:
         _join_splits_kernel[(num_rows, num_heads)](
             partial_BNZD, partial_BNZ2, context_BX, positions_B, splits, shortest, D=head_dim, BLOCK_D=block_d,
-            BLOCK_T=_BLOCK_T, BLOCK_Z=triton.next_power_of_2(splits), WINDOW=options.window, num_warps=1,
+            BLOCK_T=block_t, BLOCK_Z=triton.next_power_of_2(splits), WINDOW=options.window, num_warps=1,
             **early_launch(qkv_BX.device),
         )  # fmt: skip
     return context_BX
