@@ -52,9 +52,8 @@ class Position:
         validates, saves, is_train_end = check_progress(
             self.step, self.max_steps, self._loop.val_check_interval, self._loop.save_interval, 1.0, self._is_time_up
         )
-        validates |= (
-            self.step == self.num_sft_steps and self._loop.val_check_interval > 0
-        )  # what the answers have taught
+        # what the answers have taught
+        validates |= self.step == self.num_sft_steps and self._loop.val_check_interval > 0
         return validates, saves or is_train_end or self._is_time_up, is_train_end  # a run always leaves its model
 
     def _place(self) -> str:

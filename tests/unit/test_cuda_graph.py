@@ -7,6 +7,7 @@ from typing import ClassVar
 import pytest
 import torch
 
+from nemo_aligner.generation import cuda_graph
 from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size, pools_in_use
 
 
@@ -35,6 +36,8 @@ class Graph:
 def events(monkeypatch):
     Graph.events = []
     monkeypatch.setattr(torch.cuda, "CUDAGraph", Graph)
+    monkeypatch.setattr(cuda_graph, "free_gpu_memory", lambda index: 2**40)
+    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: Graph.events.append("cache emptied"))
     return Graph.events
 
 
@@ -67,6 +70,12 @@ def test_what_cannot_be_captured_is_run_one_kernel_at_a_time_and_said_once(event
     ]  # fmt: skip
     assert sum("no CUDA graphs" in message for message in caplog.messages) == 1
     assert not graphs.are_valid_for(())  # the next phase tries again
+
+
+def test_a_full_gpu_gets_room_for_a_capture(events, monkeypatch):
+    monkeypatch.setattr(cuda_graph, "free_gpu_memory", lambda index: 2**20)
+    StepGraphs(lambda num_rows, chunk: None, reads=(), warm={(4, 0)}).run(4, 0)
+    assert events[:2] == ["cache emptied", "graph 1, pool (), begins"]
 
 
 def test_what_ran_before_memory_moved_is_captured_at_once(events):

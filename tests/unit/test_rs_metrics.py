@@ -202,7 +202,7 @@ def test_rollouts_that_are_not_of_the_trained_policy_are_said(log_lines):
 
 @pytest.mark.filterwarnings("error")  # of what NumPy 2 refuses
 def test_a_validation_is_told_from_numbers_of_numpy():
-    metrics = {"global_rewards": np.float64(0.5), "global_rewards_stderr": np.float64(0.1)}
+    metrics = {"global_rewards": np.float64(0.5), "global_rewards_stderr": np.float64(0.1), "fraction_unjudged": 0}
     assert held_out(metrics, None) == " 0.500 ± 0.100"
 
 

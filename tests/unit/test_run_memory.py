@@ -69,6 +69,18 @@ def test_a_start_takes_what_was_measured(model, scheme, measured):
     assert memory_of_run(model, cfg).at_least(streams=False) / GIB == pytest.approx(measured, abs=3)
 
 
+@pytest.mark.parametrize(
+    ("model", "of_card", "of_host"), [(SMALL_VOCABULARY, 45.9, 87.0 - 3.2), (SIX_LAYERS, 13.9, 22.7 - 2.6)]
+)
+def test_a_start_with_a_streamed_state_takes_what_was_measured(model, of_card, of_host):
+    """whole_run-h200-2026-12-25.txt"""
+    cfg = run_config(model, stream_adam_states=True)
+    needed = memory_of_run(model, cfg)
+    assert needed.in_training(0, streams=True) / GIB == pytest.approx(of_card, abs=2)
+    assert needed.at_least(streams=True) / GIB > of_card
+    assert memory.on_host(needed, cfg) / GIB == pytest.approx(of_host, abs=2)
+
+
 def test_a_checkpoint_takes_what_was_measured():
     assert memory_of_run(SIX_LAYERS, run_config(SIX_LAYERS)).checkpoint / GIB == pytest.approx(22.3, rel=0.005)
 
