@@ -6,12 +6,12 @@ from pathlib import Path
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.settings import RSSettings
+from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.models.settings import (
     DISTRIBUTED_OPTIMIZER_KEYS,
     TARGETS,
-    DataSettings,
     LoraSettings,
     OptimizerSettings,
 )

@@ -16,6 +16,7 @@ from nemo_aligner.data.nlp.datasets import BlendedDataset, RLHFDataset
 from nemo_aligner.data.nlp.held_out import KeptPrompts, split_files
 from nemo_aligner.data.nlp.held_out import split_rows as split_rows  # scripts import it from here
 from nemo_aligner.data.nlp.samplers import RandomBatchSampler, SequentialBatchSampler
+from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.layers.masks import attention_mask_and_position_ids, blocked_later
 from nemo_aligner.log import log
 
@@ -153,7 +154,7 @@ def _build_dataset(cls, cfg, parts: list[Part], num_samples, seq_length, seed, t
     if len(datasets) == 1:
         return datasets[0]
     size = num_samples if num_samples > 0 else sum(len(dataset) for dataset in datasets)
-    keeps_order = cfg.data.get("in_order") and all(part.weight is None for part in used)
+    keeps_order = DataSettings.view(cfg.data).in_order and all(part.weight is None for part in used)
     weights = None if keeps_order else [part.weight or len(part.documents) for part in used]
     return BlendedDataset(datasets, weights, size)
 
@@ -217,9 +218,9 @@ def collate_with_pad_to_max_batch(
         collate_with_batch_max_sequence_length,
         response_token_length=max_seqlen,
         eos_id=tokenizer_eos_id,
-        reset_position_ids=cfg.model.data.get("reset_position_ids", False),
-        reset_attention_mask=cfg.model.data.get("reset_attention_mask", False),
-        eod_mask_loss=cfg.model.data.get("eod_mask_loss", False),
+        reset_position_ids=DataSettings.view(cfg.model.data).reset_position_ids,
+        reset_attention_mask=DataSettings.view(cfg.model.data).reset_attention_mask,
+        eod_mask_loss=DataSettings.view(cfg.model.data).eod_mask_loss,
         generate_masks_and_position_ids=generate_masks_and_position_ids,
     )
 
@@ -267,7 +268,7 @@ def build_dataloader(
         )
     if not use_random_sampler and len(dataset) <= gbs - mbs * data_parallel_size:  # more than a batch is missing
         log.warning(f"the validation set has {len(dataset)} prompts, fewer than the {gbs} of a pass; all are used")
-    seed = None if cfg.model.data.get("in_order") else cfg.model.seed
+    seed = None if DataSettings.view(cfg.model.data).in_order else cfg.model.seed
     sampler_class = partial(RandomBatchSampler, seed=seed) if use_random_sampler else SequentialBatchSampler
     num_workers = cfg.model.data.num_workers
     return DataLoader(

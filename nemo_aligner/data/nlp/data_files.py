@@ -13,6 +13,7 @@ from nemo_aligner.data.nlp.in_words import prompts_in_words, responses_in_words
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile, first_records
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.data.settings import DataSettings
 
 SPLITS = ("train", "validation", "test")
 _MOST_SHOWN = 5
@@ -62,7 +63,7 @@ def count_split_prompts(data: DictConfig, seed: int) -> tuple[int, int]:
 
 def impl_of(split: str, data: DictConfig, data_impl: str) -> str:
     """The `data_impl` of a key of `data_prefix`: whoever learns from responses may validate on prompts."""
-    return (data.get("validation_impl") if split_of(split) == "validation" else None) or data_impl
+    return (DataSettings.view(data).validation_impl if split_of(split) == "validation" else None) or data_impl
 
 
 def _file_lists(data: DictConfig, without: Sequence[str] = ()) -> list[tuple[Sequence, str]]:

@@ -13,6 +13,7 @@ from omegaconf import DictConfig
 
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.log import log
 
 _VERSIONS = "versions.json"
@@ -52,7 +53,7 @@ def split_files(files: Sequence, data: DictConfig, splits_string: str | None, se
     Raises:
         ValueError: it is not set, or twice.
     """
-    held_out = data.get("held_out")
+    held_out = DataSettings.view(data).held_out
     if held_out is None:
         return [tuple(split_rows(splits_string, len(file))) for file in files]
     if data.get("data_impl") == "mmap":
@@ -61,7 +62,7 @@ def split_files(files: Sequence, data: DictConfig, splits_string: str | None, se
         raise ValueError(
             f"model.data.held_out={held_out} and splits_string={splits_string} exclude each other; set one"
         )
-    return _sample_held_out(files, held_out, seed, data.get("system_prompt"))
+    return _sample_held_out(files, held_out, seed, DataSettings.view(data).system_prompt)
 
 
 def _sample_held_out(files: Sequence, count: int, seed: int, system_prompt: str | None) -> list[Split]:
@@ -118,7 +119,9 @@ class KeptPrompts:
 
         If the files have changed since the run began, what was held out then stays so, and all else is trained on.
         """
-        is_of_earlier_version = self._is_resumed and not self._has_begun and data.get("splits_string") is not None
+        is_of_earlier_version = (
+            self._is_resumed and not self._has_begun and DataSettings.view(data).splits_string is not None
+        )
         if is_of_earlier_version and len(files) == 1:
             splits = [_split_of_earlier(data.splits_string, len(files[0]), self._num_trained)]
         elif is_of_earlier_version and self._num_trained != sum(len(split[0]) for split in splits):
@@ -127,7 +130,7 @@ class KeptPrompts:
                 "not note what it held out, which may be trained on from here on; bring them back, or begin another run"
             )
         chosen = [[(file, rows) for rows in split] for file, split in zip(files, splits, strict=True)]
-        prompt = data.get("system_prompt")
+        prompt = DataSettings.view(data).system_prompt
         if not self._has_begun:
             held_out = {
                 _name(split, number): of_file[_SPLITS.index(split)]
@@ -160,7 +163,7 @@ class KeptPrompts:
         Files that are trained on, too, are not held out.
         """
         whole = {name: [(file, np.arange(len(file))) for file in of_split] for name, of_split in files.items()}
-        trained, prompt = {file.path for file in files["train"]}, data.get("system_prompt")
+        trained, prompt = {file.path for file in files["train"]}, DataSettings.view(data).system_prompt
         held_out = {
             _name(name, number): (name, number)
             for name, of_split in files.items()

@@ -13,6 +13,7 @@ from nemo_aligner.data.nlp.chats import is_chat, without_nulls
 from nemo_aligner.data.nlp.choices import may_be_option
 from nemo_aligner.data.nlp.columns import MISSING, parsed, value_of
 from nemo_aligner.data.nlp.prompt_forms import CHATS, KNOWN, Reading, as_it_is, is_prompt, read_form, whole_answer
+from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError, one_line
 
 LONGEST = 10_000_000  # characters of a prompt
@@ -41,14 +42,15 @@ class RecordForm:
     @classmethod
     def of(cls, data: DictConfig) -> "RecordForm":
         """That of `model.data`."""
-        columns = data.get("columns") or {}
+        settings = DataSettings.view(data)
+        columns = settings.columns or {}
         if isinstance(columns, str):
             raise ConfigError(
                 f"model.data.columns={columns!r} is a text; without quotes around the braces it is a mapping: "
                 f"'model.data.columns={columns}'"
             )
-        columns = tuple(columns.items())
-        return cls(columns, *(data.get(key) for key in ("system_prompt", "encoding", "delimiter")))
+        pairs = tuple(columns.items())
+        return cls(pairs, settings.system_prompt, settings.encoding, settings.delimiter)
 
     def renamed(self, record: dict) -> dict:
         """The record with our keys. What has a key of its own is moved, a part of something else is copied."""
