@@ -142,7 +142,8 @@ model: # what is not listed here comes from the checkpoint's own config
       checkpoint_name: null # ignored
 
     lora_tuning: # the adapters
-      target_modules: ["attention_qkv"] # the layers that get adapters
+      # the layers that get adapters: attention_qkv, attention_dense, mlp_fc1, mlp_fc2, attention, mlp, all
+      target_modules: ["attention_qkv"]
       adapter_dim: 32 # rank of the adapters
       alpha: null # adapter outputs are scaled by alpha / adapter_dim; null: alpha = adapter_dim
       adapter_dropout: 0.0 # share of the adapters' outputs that training leaves out

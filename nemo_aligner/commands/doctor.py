@@ -14,7 +14,7 @@ import psutil
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.commands.train_settings import for_machine, for_memory
+from nemo_aligner.commands.train_settings import for_machine, for_memory, take
 from nemo_aligner.convert.hf_source import source_config
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config
@@ -59,8 +59,7 @@ def report_on_model(model: Path) -> list[str]:
     lines = [_line("model", f"{num_parameters(config) / 1e9:.2f} billion parameters")]
     for scheme, name in (("none", "all parameters"), ("lora", "adapters")):
         cfg = configuration("gpt_rs_actor", [f"model.peft.peft_scheme={scheme}"])
-        for key, value in chain(for_machine(config), for_memory(config, cfg)):
-            OmegaConf.update(cfg, key, value, force_add=True)
+        take(chain(for_machine(config), for_memory(config, cfg)), cfg)
         needed, there = memory_of_run(config, cfg), memory_there(cfg)
         streams = cfg.trainer.accelerator == "gpu" and kind_of(cfg.model.optim.name).is_distributed
         num_tokens = (there - needed.in_training(0, streams)) // needed.per_token // 100 * 100

@@ -7,7 +7,7 @@ from itertools import chain
 
 import numpy as np
 import torch
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
@@ -61,6 +61,14 @@ def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str
         yield from _for_prompts(data, cfg)
         yield from _for_reward(cfg.model.rs, given)
     yield from for_memory(stored, cfg)
+
+
+def take(chosen: Choices, cfg: DictConfig, given: Sequence[str] = ()) -> None:
+    """Set those that are not `given`, nor in a section that is; each before the next is chosen."""
+    sections = tuple(f"{key}." for key in given)
+    for key, value in chosen:
+        if not f"{key}.".startswith(sections):
+            OmegaConf.update(cfg, key, value, force_add=True)
 
 
 def _warn_of_trained_prompts(data: Data, cfg: DictConfig) -> None:
@@ -162,8 +170,22 @@ def _for_steps(num_prompts: int, cfg: DictConfig) -> Choices:
     num_replicas = _num_replicas(cfg)
     num_steps = -(-num_prompts // (_PER_STEP_AND_REPLICA[cfg.trainer.accelerator] * num_replicas))
     yield "model.rs.num_rollout_samples", max(1, num_prompts // num_steps // num_replicas) * num_replicas
+    yield from _for_batches(cfg)
+
+
+def _for_batches(cfg: DictConfig) -> Choices:
+    num_replicas = _num_replicas(cfg)
     yield "model.rs.rollout_micro_batch_size", math.gcd(cfg.model.rs.num_rollout_samples // num_replicas, 8)
     yield "model.global_batch_size", cfg.model.rs.num_rollout_samples * cfg.model.rs.top_n_rollouts
+
+
+def refitted_batches(cfg: DictConfig) -> Choices:
+    """For a resumed run: those sizes of its checkpoint that do not divide its steps as they are now."""
+    rs = cfg.model.rs
+    wholes = rs.num_rollout_samples // _num_replicas(cfg), rs.num_rollout_samples * rs.top_n_rollouts
+    for (key, size), whole in zip(_for_batches(cfg), wholes, strict=True):
+        if whole % OmegaConf.select(cfg, key):
+            yield key, size
 
 
 def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:

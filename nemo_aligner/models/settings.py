@@ -45,7 +45,7 @@ class LoraSettings(Section):
     """`model.peft.lora_tuning`."""
 
     target_modules: list[Literal[tuple(TARGETS)]] = Field(
-        min_length=1, examples=[["attention_qkv"]], description="the layers that get adapters"
+        min_length=1, examples=[["attention_qkv"]], description=f"the layers that get adapters: {', '.join(TARGETS)}"
     )
     adapter_dim: PositiveInt = Field(examples=[32], description="rank of the adapters")
     alpha: float | None = Field(

@@ -64,7 +64,7 @@ def _check_parallel_sizes(model: DictConfig, run: RunSettings) -> None:
     check_multiple({"trainer.devices": trainer.devices, "trainer.num_nodes": trainer.num_nodes}, tensor | stages)
     num_replicas = trainer.devices * trainer.num_nodes // (tensor[TP] * stages[PP])
     replicas = {"data-parallel replicas": num_replicas}
-    _check_parallel_experts(model, run, replicas)
+    _check_parallel_experts(model, run, tensor | stages)
     check_sizes(
         num_rollouts_per_prompt=rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt,
         top_n_rollouts=rs.top_n_rollouts,
@@ -88,7 +88,7 @@ def _check_parallel_sizes(model: DictConfig, run: RunSettings) -> None:
         check_multiple(num_layers, recomputed | chunks)
 
 
-def _check_parallel_experts(model: DictConfig, run: RunSettings, replicas: dict[str, int]) -> None:
+def _check_parallel_experts(model: DictConfig, run: RunSettings, of_replica: dict[str, int]) -> None:
     ours, size = run.model, run.model.expert_model_parallel_size or 1
     if size == 1:
         return
@@ -101,7 +101,8 @@ def _check_parallel_experts(model: DictConfig, run: RunSettings, replicas: dict[
         (f"{key} in bf16", in_bf16, "model.megatron_amp_O2=True", ours.megatron_amp_O2),
     )
     check_multiple({"model.num_moe_experts": model.num_moe_experts}, {EP: size})
-    check_multiple(replicas, {EP: size})
+    processes = {"trainer.devices": run.trainer.devices, "trainer.num_nodes": run.trainer.num_nodes}
+    check_multiple(processes, {**of_replica, EP: size})
 
 
 def _check_model(model: DictConfig, run: RunSettings) -> None:

@@ -58,7 +58,8 @@ def tell_beginning(cfg: DictConfig, model, trainer: RSTrainer, log_dir: Path) ->
 def _prompts_in_words(trainer: RSTrainer) -> str:
     """How many are used, of those that there are."""
     there, held_out = (of.batch_sampler.total_samples for of in (trainer.train_dataloader, trainer.val_dataloader))
-    words = f"{_part(trainer.max_steps * trainer.num_prompts_per_step, there)} to train on"
+    to_come = max(0, trainer.max_steps - trainer.step) * trainer.num_prompts_per_step
+    words = f"{_part(trainer.consumed_samples + to_come, there)} to train on"
     if trainer.cfg.val_check_interval == 0:
         return words
     return f"{words}, {_part(count_validated(trainer.val_dataloader), held_out)} held out"

@@ -11,6 +11,8 @@ from tests.unit.working_config import config, refusal
 VPP = "++model.virtual_pipeline_model_parallel_size=2"
 PP = "model.pipeline_model_parallel_size"
 TP = "model.tensor_model_parallel_size"
+EXPERTS = ["++model.num_moe_experts=6", "model.optim.name=adamw"]
+EP = "++model.expert_model_parallel_size"
 RECOMPUTE = "++model.activations_checkpoint_granularity=full"
 
 
@@ -27,6 +29,9 @@ RECOMPUTE = "++model.activations_checkpoint_granularity=full"
             [f"{PP}=2", VPP, "++model.num_layers=6"],
             f"num_layers=6 must be a multiple of {PP}=2 * model.virtual_pipeline_model_parallel_size=2",
         ),
+        ([*EXPERTS, f"{EP}=4"], "num_moe_experts=6 must be a multiple of model.expert_model_parallel_size=4"),
+        ([*EXPERTS, f"{EP}=3"], "trainer.devices=2 * trainer.num_nodes=1 must be a multiple of"),
+        ([*EXPERTS, f"{EP}=2", f"{TP}=2"], "needs model.sequence_parallel=True"),
         ([VPP], f"model.virtual_pipeline_model_parallel_size needs {PP} of 2 or more"),
         (
             [f"{PP}=2", VPP, "model.global_batch_size=8", "model.micro_batch_size=8"],

@@ -137,8 +137,7 @@ def test_a_host_without_room_for_the_state_is_refused(machine, gpu, fix):
 def test_the_command_makes_room_only_as_far_as_needed(machine, gpu, scheme, streams, recomputes):
     warnings, cfg = machine(gpu=gpu), run_config(LLAMA_8B)
     cfg.model.peft.peft_scheme = scheme
-    for key, value in train_settings.for_memory(LLAMA_8B, cfg):
-        OmegaConf.update(cfg, key, value)
+    train_settings.take(train_settings.for_memory(LLAMA_8B, cfg), cfg)
     check_room(cfg)
     assert warnings == [] and cfg.model.rs.training.stream_adam_states == streams
     assert ("activations_checkpoint_granularity" in cfg.model) == recomputes

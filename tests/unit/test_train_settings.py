@@ -9,7 +9,7 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.commands import train_settings
 from nemo_aligner.commands.output import check_output, hand_over
-from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate
+from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate, refitted_batches, take
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.command_line import configuration
@@ -29,14 +29,21 @@ def chosen(tmp_path, monkeypatch):
 
     def choose(data: Data, *settings: str):
         cfg, given = configuration("gpt_rs_actor", settings), [setting.partition("=")[0] for setting in settings]
-        for key, value in choices(MODEL, data, cfg, given):
-            if key not in given:
-                OmegaConf.update(cfg, key, value)
+        take(choices(MODEL, data, cfg, given), cfg, given)
         if "model.optim.lr" not in given:
             fit_learning_rate(cfg, None)
         return cfg
 
     return choose
+
+
+def test_batches_of_a_resumed_run_change_only_if_they_no_longer_divide_a_step(chosen):
+    cfg = chosen(Data(["train.jsonl"]))
+    assert (cfg.model.rs.rollout_micro_batch_size, cfg.model.global_batch_size) == (8, 16)
+    cfg.model.rs.num_rollout_samples = 32
+    assert dict(refitted_batches(cfg)) == {}
+    cfg.model.rs.num_rollout_samples = 12
+    assert dict(refitted_batches(cfg)) == {"model.rs.rollout_micro_batch_size": 4, "model.global_batch_size": 12}
 
 
 def test_all_prompts_of_a_file_to_measure_on_are_used(chosen):
