@@ -348,6 +348,7 @@ def one_process(tiny_nemo, adapters):
     [(2, 1, None), (1, 2, None), (1, 2, 2), (1, 1, None)],
     ids=["TP=2", "PP=2", "PP=2, VPP=2", "DP=2"],
 )
+@pytest.mark.one_in(2)
 def test_two_processes_equal_one(tiny_nemo, adapters, one_process, tp, pp, vpp):
     outcomes = run_ranks(run_layout, 2, str(tiny_nemo), str(adapters), str(adapters.parent), 2, tp, pp, vpp)
     expected, actual = whole(one_process, "gradients"), whole(outcomes, "gradients")

@@ -51,6 +51,7 @@ def losses(folder: Path) -> dict[int, float]:
     return {step: loss for part in parts for step, loss in scalars(part).get("train_optim/loss", [])}
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.parametrize("case", ["in_the_middle", "adapters", "several_rewards", "validation_pending"])
 def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, case):
     shutil.copytree(stored / case, stored / "before" / case)

@@ -17,6 +17,7 @@ from typer.testing import CliRunner
 from nemo_aligner import load_policy
 from nemo_aligner.commands.main import app
 from nemo_aligner.errors import ConfigError
+from tests.distributed.launch import ForkedScript
 
 ROOT = Path(__file__).parents[2]
 REWARDS = "def length(responses):\n    return [len(response) / 10 for response in responses]\n"
@@ -45,11 +46,11 @@ def run(tmp_path, monkeypatch):
 
 def in_a_process(*arguments) -> str:
     """Run a command in the working directory; returns what it printed."""
-    command = [sys.executable, "-c", "from nemo_aligner.commands.main import app; app()", *map(str, arguments)]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    process = subprocess.run(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert process.returncode == 0, process.stdout
-    return process.stdout
+    command = [sys.executable, Path(sys.executable).with_name("megatron-rs"), *arguments]
+    process = ForkedScript(command, Path.cwd(), {**os.environ, "PYTHONPATH": str(ROOT)})
+    printed = "".join(process.communicate())
+    assert process.returncode == 0, printed
+    return printed
 
 
 def test_responses(policy):
