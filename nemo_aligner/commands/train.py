@@ -13,7 +13,7 @@ from omegaconf import DictConfig, OmegaConf
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
 from nemo_aligner.commands.output import check_output, hand_over, trained_model
-from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate, refitted_batches, take
+from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate, is_given, refitted_batches, take
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config
@@ -50,7 +50,6 @@ def train(
     archive = archive_for_run(model, folder)
     cfg.pretrained_checkpoint.restore_from_path = str(archive)
     cfg.exp_manager.explicit_log_dir, cfg.exp_manager.name = str(folder), folder.name
-    sections = tuple(f"{key}." for key in given)
     earlier = _earlier_settings(folder)
     is_split = data.validation or cfg.model.data.held_out is not None or cfg.model.data.splits_string is not None
     if earlier is not None and not is_split:
@@ -61,7 +60,7 @@ def train(
         take(refitted_batches(cfg), cfg, given)
     checkpoint = newest_complete_checkpoint(folder / "checkpoints", settles=False)
     state = {} if checkpoint is None else read_run_state(checkpoint)
-    if not "model.optim.lr.".startswith(sections):
+    if not is_given("model.optim.lr", given):
         fit_learning_rate(cfg, state.get("settings"))
     if data.sft_epochs and cfg.model.rs.sft_steps == 0:
         raise ConfigError(f"{folder} holds a run that has begun without --sft-epochs; give another --run")

@@ -63,11 +63,15 @@ def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str
     yield from for_memory(stored, cfg)
 
 
+def is_given(key: str, given: Sequence[str]) -> bool:
+    """Itself, or a section that it is in."""
+    return any(f"{key}.".startswith(f"{section}.") for section in given)
+
+
 def take(chosen: Choices, cfg: DictConfig, given: Sequence[str] = ()) -> None:
-    """Set those that are not `given`, nor in a section that is; each before the next is chosen."""
-    sections = tuple(f"{key}." for key in given)
+    """Set those that are not `given`, each before the next is chosen."""
     for key, value in chosen:
-        if not f"{key}.".startswith(sections):
+        if not is_given(key, given):
             OmegaConf.update(cfg, key, value, force_add=True)
 
 

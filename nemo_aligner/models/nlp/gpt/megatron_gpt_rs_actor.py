@@ -299,7 +299,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         )
         packs = pack(num_microbatches, max_tokens=max_tokens)
         if config.expert_model_parallel_size > 1:  # these replicas exchange tokens in every layer
-            return pack(over_ranks("MAX", len(packs), parallel_state.get_expert_model_parallel_group()))
+            most = over_ranks("MAX", len(packs), parallel_state.get_expert_model_parallel_group())
+            return packs if len(packs) == most else pack(most)
         return packs
 
     @property
