@@ -272,6 +272,15 @@ def settle(partial: Path) -> None:
     shutil.rmtree(partial, ignore_errors=True)  # files still held by a network file system go next time
 
 
+def bytes_left_over(folder: Path) -> int:
+    """About what an interrupted save has left among these checkpoints, which the next one frees."""
+    sizes = {}
+    with contextlib.suppress(FileNotFoundError):  # another rank frees it just now
+        for status in map(Path.stat, (folder / PARTIAL).rglob("*")):
+            sizes[status.st_ino] = status.st_size  # checkpoints of one step share files
+    return sum(sizes.values())
+
+
 def _make_room(folder: Path, num_bytes: int) -> None:
     """Create the folder if there is room for so many bytes, and for a checkpoint of the size of the existing ones.
 

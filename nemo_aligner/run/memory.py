@@ -12,6 +12,7 @@ from pathlib import Path
 
 from omegaconf import DictConfig
 
+from nemo_aligner.checkpoint.background_save import bytes_left_over
 from nemo_aligner.device import gpu_memory
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
@@ -215,6 +216,7 @@ def _check_disk(cfg: DictConfig, needed: RunMemory) -> None:
     free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
     if not cfg.exp_manager.create_checkpoint_callback:
         return
+    free += bytes_left_over(folder / "checkpoints")
     takes = f"a checkpoint takes {needed.checkpoint / GIB:.0f} GiB, and there are {free / GIB:.0f} for {folder}"
     if free < needed.checkpoint:
         log.warning(

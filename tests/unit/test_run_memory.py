@@ -160,6 +160,16 @@ def test_parallel_experts_are_held_in_part_and_gathered_whole():
     assert needed.held == 6 * (num_parameters(QWEN3_30B_A3B) - of_experts * 7 // 8)
 
 
+def test_what_a_killed_save_has_left_counts_as_free(machine, tmp_path):
+    (partial := tmp_path / "checkpoints" / ".partial" / "step=2").mkdir(parents=True)
+    with (partial / "weights").open("wb") as file:
+        file.truncate(GIB)
+    (partial / "the same").hardlink_to(partial / "weights")
+    warnings = machine(gpu=140, disk=64)
+    check_room(run_config(LLAMA_8B, tmp_path, stream_adam_states=True))
+    assert "there are 65 for" in warnings[0]
+
+
 def test_what_may_not_fit_is_said(machine, tmp_path):
     warnings = machine(gpu=140)
     check_room(run_config(LLAMA_8B))
