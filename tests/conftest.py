@@ -7,7 +7,6 @@ import logging
 import os
 import random
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -15,7 +14,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from nemo_aligner import device
 from nemo_aligner.compat import cpu
 from nemo_aligner.log import log, warn_once
 
@@ -88,15 +86,9 @@ def tiny_hf(tmp_path_factory):
 @pytest.fixture(scope="session")
 def tiny_nemo(tiny_hf, tmp_path_factory):
     """The same model as a `.nemo` archive."""
-    path = tmp_path_factory.mktemp("tiny_nemo") / "tiny.nemo"
-    if device.on_cpu():
-        from nemo_aligner.convert.hf_to_nemo import convert
+    from tests.tiny import convert_on_cpu
 
-        convert(tiny_hf, path)
-    else:  # the converter runs on the CPU, so it needs its own process
-        script = Path(__file__).parent.parent / "examples/nlp/gpt/convert_hf_to_nemo.py"
-        subprocess.run([sys.executable, script, "--input", tiny_hf, "--output", path], check=True)
-    return path
+    return convert_on_cpu(tiny_hf, tmp_path_factory.mktemp("tiny_nemo") / "tiny.nemo")
 
 
 @pytest.fixture

@@ -1,5 +1,7 @@
 """A tiny Llama model with its own tokenizer, and the actor restored from it."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import torch
@@ -45,6 +47,19 @@ def save_tiny_llama(
                 parameter.add_(0.3 * torch.randn_like(parameter))
     model.save_pretrained(folder)
     return folder
+
+
+def convert_on_cpu(folder: Path, path: Path) -> Path:
+    """Write the `.nemo` archive of a Hugging Face folder; in another process, if this one uses a GPU."""
+    from nemo_aligner import device
+    from nemo_aligner.convert.hf_to_nemo import convert
+
+    if device.on_cpu():
+        convert(folder, path)
+    else:
+        script = Path(__file__).parent.parent / "examples/nlp/gpt/convert_hf_to_nemo.py"
+        subprocess.run([sys.executable, script, "--input", folder, "--output", path], check=True)
+    return path
 
 
 def save_gpt2_like(tiny_hf: Path, path: Path, **overrides) -> Path:

@@ -78,10 +78,11 @@ class StepGraphs:
             self._graphs[size] = graph
 
 
-def graph_size(num_rows: int) -> int:
+def graph_size(num_rows: int, max_length: int) -> int:
     """The number of rows that a step is captured for, at least `num_rows`.
 
     There are few sizes, as a capture takes as long as several steps and padding rows cost little: they have no
-    positions to attend to, and GEMMs with few rows take as long as reading the weights.
+    positions to attend to, and GEMMs with few rows take as long as reading the weights. Long responses repay more.
     """
-    return 1 << (num_rows - 1).bit_length() if num_rows <= 64 else -(-num_rows // 64) * 64
+    step = 16 if max_length > 2048 else 64
+    return 1 << (num_rows - 1).bit_length() if num_rows <= 64 else -(-num_rows // step) * step

@@ -72,10 +72,6 @@ class KVCache:
         for cached in (self.keys_LPGSD, self.values_LPGSD):
             cached[layers, page, :, :length] = cached[layers, source, :, :length]
 
-    def row_of(self, cached_PGSD: torch.Tensor, pages: torch.Tensor) -> torch.Tensor:
-        """The positions of rows in one layer's keys or values, [..., G, T, D], of pages int [..., N]."""
-        return cached_PGSD[pages.long()].transpose(-4, -3).flatten(-3, -2)
-
 
 def bytes_per_position(num_layers: int, num_groups: int, head_dim: int, dtype: torch.dtype) -> int:
     """Bytes of the keys and values of one token."""

@@ -18,20 +18,15 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.compat.torch import captured_collectives
-from nemo_aligner.generation.attention import (
-    DecodeAttention,
-    FusedDecodeAttention,
-    FusedPrefillAttention,
-    PrefillAttention,
-    RotaryTable,
-)
+from nemo_aligner.generation.attention import DecodeAttention, PrefillAttention
 from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import KVCache, bytes_per_position, min_over_ranks, usable_memory
-from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, Snapshot
+from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, Snapshot, advance_
 from nemo_aligner.generation.schedule import MAX_PROMPTS_PER_PREFILL, Copy, Prefill, Schedule, SharedPrompt
 from nemo_aligner.layers.forward import forward, vocabulary_logits
+from nemo_aligner.layers.heads import cos_and_sin
 from nemo_aligner.layers.weights import Weights, find_weights_of_chunks
 from nemo_aligner.log import log
 from nemo_aligner.tensors import round_up, to_device_async
@@ -55,13 +50,11 @@ class Turn:
 
     Attributes:
         num_rows: rows decoded after the actions, on a GPU possibly padded with idle ones; 0 for no decode step.
-        max_context: exclusive upper bound of the positions of these rows.
     """
 
     finished: list[Row] = field(default_factory=list)
     actions: list[Prefill | Copy] = field(default_factory=list)
     num_rows: int = 0
-    max_context: int = 0
 
     @property
     def is_idle(self) -> bool:
@@ -92,7 +85,7 @@ class Lane:
         self._steps_a_turn, self._snapshots_behind = (2 if is_alone else 1, 1) if self._on_gpu else (1, 0)
         self._prefill_step, self._page_size = (PREFILL_STEP, PAGE_SIZE) if self._on_gpu else (1, None)
         self.turn = Turn()
-        self._rotary: RotaryTable | None = None
+        self._rope_T2A: torch.Tensor | None = None
         self._device_rows: DeviceRows | None = None
         self._table_RN: torch.Tensor | None = None
         # between stages: hidden states in and out, and the tokens that the last stage samples
@@ -161,10 +154,10 @@ class Lane:
             prefill_step=self._prefill_step,
             window=self._weights[0].window,
         )
-        if self._rotary is None or self._rotary.capacity != cache.capacity:
-            self._rotary = RotaryTable(self._weights, cache.capacity)
         if self._device_rows is None or not self._device_rows.matches(*size, decoding):
             self._device_rows = DeviceRows(*size, decoding, self._device)
+            if (rotary := self._weights[0].rotary) is not None:
+                self._rope_T2A = cos_and_sin(rotary(cache.capacity).flatten(1).chunk(2, dim=1)[0].to(self._device))
         self._device_rows.clear_(slice(None))
         cache.table_RN.fill_(cache.num_pages)
         if not self._is_alone and (self._hidden_RH is None or len(self._hidden_RH) != size[0]):
@@ -173,7 +166,7 @@ class Lane:
             self._sampled_R = torch.empty(size[0], dtype=torch.int64, device=self._device)
         between_stages = None if self._hidden_RH is None else self._hidden_RH.data_ptr()
         parameters = tuple(weights.pointers() for weights in self._weights)
-        reads = (parameters, cache.pointers, size, between_stages, self._device_rows, self._rotary)
+        reads = (parameters, cache.pointers, size, between_stages, self._device_rows)  # and the angles
         # the ranks of a replica capture their collectives together, or none does
         if not min_over_ranks(int(parameters == self._warm_parameters)):
             self._warm_sizes, self._warm_parameters = {}, parameters
@@ -194,7 +187,8 @@ class Lane:
         if not is_again:
             self._graphs = None  # they can no longer become valid, and their memory may be needed
         weights, num_layers = self._weights[0], sum(len(weights.layers) for weights in self._weights)
-        sizes = {"num_layers": num_layers, "num_groups": weights.num_groups, "head_dim": weights.head_dim}
+        num_groups, _, head_dim = weights.layers[0].heads
+        sizes = {"num_layers": num_layers, "num_groups": num_groups, "head_dim": head_dim}
         bytes_per_page = page_size * bytes_per_position(**sizes, dtype=weights.dtype)
         memory = int(usable_memory(self._device) * share)
         fitting = min_over_ranks(memory // bytes_per_page) - 1  # and one for idle rows
@@ -274,9 +268,8 @@ class Lane:
         if pages:
             self._cache.assign_(pages)
         if self._are_needed():
-            num_rows = len(self.in_flight)
-            turn.num_rows = min(graph_size(num_rows), len(self._cache.table_RN)) if self._on_gpu else num_rows
-            turn.max_context = self._max_context()
+            padded = min(graph_size(len(self.in_flight), self._decoding.max_length), len(self._cache.table_RN))
+            turn.num_rows = padded if self._on_gpu else len(self.in_flight)
         self.turn = turn
 
     def give_up(self) -> None:
@@ -338,15 +331,14 @@ class Lane:
 
     def advance(self) -> None:
         """Advance the rows by the tokens sampled in a turn."""
-        self._device_rows.advance_(self.sampled)
+        advance_(self.sampled, self._device_rows)
         self._take_snapshot()
 
     def _take_snapshot(self) -> None:
         self._snapshots.append(Snapshot(self._device_rows, self.in_flight, self._steps_a_turn))
 
     def _prefill(self, prefill: Prefill, weights: Weights, hidden_MH: torch.Tensor | None) -> torch.Tensor:
-        make_attention = FusedPrefillAttention if self._on_gpu else PrefillAttention
-        attention = make_attention(weights, self._rotary, self._cache, prefill)
+        attention = PrefillAttention(weights, self._rope_T2A, self._cache, prefill)
         # numpy converts a list far faster than torch
         tokens = [token for tokens in prefill.tokens for token in tokens] + [0] * prefill.num_padding
         tokens_M = to_device_async(torch.from_numpy(np.array(tokens)), self._device)
@@ -354,32 +346,23 @@ class Lane:
 
     def _step(self, num_rows: int, chunk: int) -> None:
         """One decode step for the first `num_rows` rows; all its inputs are on the device."""
-        weights, max_context = self._weights[chunk], self.turn.max_context
+        weights = self._weights[chunk]
         tokens_B, positions_B = self._device_rows.newest_tokens(num_rows)
-        if self._on_gpu:
-            attention = FusedDecodeAttention(weights, self._rotary, self._cache, positions_B)
-        else:
-            attention = DecodeAttention(weights, self._rotary, self._cache, positions_B, max_context)
+        attention = DecodeAttention(weights, self._rope_T2A, self._cache, positions_B)
         hidden_BH = None if self._is_alone else self._hidden_RH[:num_rows]
         hidden_BH = forward(weights, tokens_B, positions_B, attention, hidden_BH)
         if weights.output is None:
             self._hidden_RH[:num_rows] = hidden_BH
             return
-        sampled_B = self._device_rows.sample(self._logits(hidden_BH), max_context)
+        sampled_B = self._device_rows.sample(self._logits(hidden_BH))
         if self._is_alone:
-            self._device_rows.advance_(sampled_B)
+            advance_(sampled_B, self._device_rows)
         else:
             self._sampled_R[:num_rows] = sampled_B
 
     def _logits(self, hidden_BH: torch.Tensor) -> torch.Tensor:
         """Next-token logits of the first rows, [B, V]."""
         return vocabulary_logits(self._weights[-1], hidden_BH)
-
-    def _max_context(self) -> int:
-        """Exclusive upper bound of all rows' positions; on a GPU the capacity, as the exact one would need a sync."""
-        if self._on_gpu:
-            return self._cache.capacity
-        return max(len(row.prompt) + len(row.generated) for row in self.in_flight)
 
 
 def _unless_out_of_memory(make: Callable):

@@ -13,7 +13,7 @@ import torch
 
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.sampling import SamplingParams, sample
+from nemo_aligner.generation.sampling import SamplingParams, sample, with_sampling_kernel
 from nemo_aligner.tensors import to_device_async
 
 if TYPE_CHECKING:
@@ -151,74 +151,58 @@ class DeviceRows:
         position_B = self.position_R[:num_rows]
         return self.tokens_RT[:num_rows].gather(1, position_B[:, None]).squeeze(1), position_B
 
-    def sample(self, logits_BV: torch.Tensor, max_context: int) -> torch.Tensor:
-        """The next token of each row, int64 [B], or INVALID_TOKEN. `logits_BV` may be modified.
-
-        Args:
-            max_context: exclusive upper bound of the rows' positions.
-        """
+    def sample(self, logits_BV: torch.Tensor) -> torch.Tensor:
+        """The next token of each row, int64 [B], or INVALID_TOKEN; its log-probability is noted."""
         logits_BV = logits_BV[:, : self.decoding.num_logits]
-        normalizer_B = log_normalizer(logits_BV)
-        sampled_B = self._drawn(logits_BV, max_context)
-        logprob_B1 = logits_BV.gather(1, sampled_B.clamp(min=0)[:, None]) - normalizer_B[:, None]
-        num_generated_B1 = (self.position_R + 1 - self.prompt_length_R)[: len(sampled_B), None]
-        self.logprob_RL[: len(sampled_B)].scatter_(1, num_generated_B1, logprob_B1)
+        sampled_B = draw_next(logits_BV, self)
+        note_logprobs_(logits_BV, sampled_B, self)
         return sampled_B
 
-    def _drawn(self, logits_BV: torch.Tensor, max_context: int) -> torch.Tensor:
-        decoding, num_rows = self.decoding, logits_BV.size(0)
-        position_B = self.position_R[:num_rows]
-        if logits_BV.is_cuda and decoding.sampling.draws_from_all:
-            from nemo_aligner.generation import sampling_kernels
+    def num_generated(self, num_rows: int) -> torch.Tensor:
+        return self.position_R[:num_rows] + 1 - self.prompt_length_R[:num_rows]
 
-            return sampling_kernels.draw_next(
-                logits_BV, self.uniform_RL, decoding.num_tokens, decoding.sampling.temperature, decoding.min_length,
-                position_B, self.prompt_length_R, self.is_end_V,
-            )  # fmt: skip
-        previous_BT = None
-        if decoding.sampling.repetition_penalty != 1.0:
-            tokens_BT = self.tokens_RT[:num_rows, :max_context]
-            is_known_BT = torch.arange(max_context, device=tokens_BT.device) <= position_B[:, None]
-            previous_BT = torch.where(is_known_BT, tokens_BT, tokens_BT[:, :1])
-        num_generated_B = position_B + 1 - self.prompt_length_R[:num_rows]
-        return draw(logits_BV, num_generated_B, previous_BT, self.uniform_RL[:num_rows], decoding, self.is_end_V)
 
-    def advance_(self, sampled_B: torch.Tensor) -> None:
-        """Append the sampled tokens to rows that are not done, and update which rows are done or invalid."""
-        num_rows = sampled_B.numel()
-        position_B, is_done_B = self.position_R[:num_rows], self.is_done_R[:num_rows]
-        if sampled_B.is_cuda:
-            from nemo_aligner.generation import sampling_kernels
+@with_sampling_kernel
+def draw_next(logits_BV: torch.Tensor, rows: DeviceRows) -> torch.Tensor:
+    """`draw` for the first B rows."""
+    num_rows, previous_BT = len(logits_BV), None
+    if rows.decoding.sampling.repetition_penalty != 1.0:
+        tokens_BT = rows.tokens_RT[:num_rows]
+        is_known_BT = torch.arange(tokens_BT.size(1), device=tokens_BT.device) <= rows.position_R[:num_rows, None]
+        previous_BT = torch.where(is_known_BT, tokens_BT, tokens_BT[:, :1])
+    uniform_BL = rows.uniform_RL[:num_rows]
+    return draw(logits_BV, rows.num_generated(num_rows), previous_BT, uniform_BL, rows.decoding, rows.is_end_V)
 
-            return sampling_kernels.advance_(
-                self.tokens_RT, position_B, self.prompt_length_R, is_done_B, self.is_invalid_R, sampled_B,
-                self.is_end_V, self.decoding.max_length,
-            )  # fmt: skip
-        has_token_B = sampled_B != INVALID_TOKEN
-        self.is_invalid_R[:num_rows] |= ~is_done_B & ~has_token_B
-        is_done_B |= ~has_token_B
-        next_B = (position_B + ~is_done_B)[:, None]
-        tokens_BT = self.tokens_RT[:num_rows]
-        tokens_BT.scatter_(1, next_B, torch.where(is_done_B[:, None], tokens_BT.gather(1, next_B), sampled_B[:, None]))
-        position_B.copy_(next_B.squeeze(1))
-        num_generated_B = position_B + 1 - self.prompt_length_R[:num_rows]
-        is_done_B |= self.is_end_V[sampled_B.clamp(min=0)] | (num_generated_B >= self.decoding.max_length)
 
-    def seen(self, num_rows: int, num_steps: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Position, is_invalid and the last `num_steps` tokens of each of the first rows, int64 [B, 2 + K].
+@with_sampling_kernel
+def note_logprobs_(logits_BV: torch.Tensor, sampled_B: torch.Tensor, rows: DeviceRows) -> None:
+    logprob_B1 = logits_BV.gather(1, sampled_B.clamp(min=0)[:, None]) - logits_BV.float().logsumexp(1, keepdim=True)
+    rows.logprob_RL.scatter_(1, rows.num_generated(len(sampled_B))[:, None], logprob_B1)
 
-        And the log-probabilities of these tokens, float32 [B, K], as far as they were generated.
-        """
-        if self.position_R.is_cuda:
-            from nemo_aligner.generation import sampling_kernels
 
-            state = self.tokens_RT, self.logprob_RL, self.position_R, self.prompt_length_R, self.is_invalid_R
-            return sampling_kernels.seen(*state, num_rows, num_steps)
-        position_B1, prompt_length_B1 = self.position_R[:num_rows, None], self.prompt_length_R[:num_rows, None]
-        recent_BK = position_B1 - torch.arange(num_steps - 1, -1, -1)
-        tokens_BK = self.tokens_RT[:num_rows].gather(1, recent_BK.clamp(min=0))
-        logprobs_BK = self.logprob_RL[:num_rows].gather(1, (recent_BK - prompt_length_B1).clamp(min=0))
-        return torch.cat((position_B1, self.is_invalid_R[:num_rows, None], tokens_BK), dim=1), logprobs_BK
+@with_sampling_kernel
+def advance_(sampled_B: torch.Tensor, rows: DeviceRows) -> None:
+    """Append the sampled tokens to rows that are not done, and update which rows are done or invalid."""
+    num_rows, has_token_B = sampled_B.numel(), sampled_B != INVALID_TOKEN
+    tokens_BT, position_B, is_done_B = rows.tokens_RT[:num_rows], rows.position_R[:num_rows], rows.is_done_R[:num_rows]
+    rows.is_invalid_R[:num_rows] |= ~is_done_B & ~has_token_B
+    is_done_B |= ~has_token_B
+    position_B += ~is_done_B
+    next_B1 = position_B[:, None]
+    tokens_BT.scatter_(1, next_B1, torch.where(is_done_B[:, None], tokens_BT.gather(1, next_B1), sampled_B[:, None]))
+    is_done_B |= rows.is_end_V[sampled_B.clamp(min=0)] | (rows.num_generated(num_rows) >= rows.decoding.max_length)
+
+
+@with_sampling_kernel
+def progress(position_B: torch.Tensor, rows: DeviceRows, num_steps: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Position, is_invalid and the last `num_steps` tokens of each of the first rows, int64 [B, 2 + K].
+
+    And the log-probabilities of these tokens, float32 [B, K], as far as they were generated.
+    """
+    num_rows, recent_BK = len(position_B), position_B[:, None] - torch.arange(num_steps - 1, -1, -1)
+    tokens_BK = rows.tokens_RT.gather(1, recent_BK.clamp(min=0))
+    logprobs_BK = rows.logprob_RL.gather(1, (recent_BK - rows.prompt_length_R[:num_rows, None]).clamp(min=0))
+    return torch.cat((position_B[:, None], rows.is_invalid_R[:num_rows, None], tokens_BK), dim=1), logprobs_BK
 
 
 def end_mask(decoding: Decoding, device: torch.device) -> torch.Tensor:
@@ -226,15 +210,6 @@ def end_mask(decoding: Decoding, device: torch.device) -> torch.Tensor:
     is_end_V = torch.zeros(max(decoding.num_tokens, *decoding.end_ids) + 1, dtype=torch.bool, device=device)
     is_end_V[torch.tensor(decoding.end_ids, device=device)] = True
     return is_end_V
-
-
-def log_normalizer(logits_BV: torch.Tensor) -> torch.Tensor:
-    """By how much logits exceed log-probabilities, float32 [B]."""
-    if logits_BV.is_cuda:
-        from nemo_aligner.generation import sampling_kernels
-
-        return sampling_kernels.log_normalizer(logits_BV)
-    return logits_BV.float().logsumexp(dim=-1)
 
 
 def draw(
@@ -246,7 +221,7 @@ def draw(
     is_end_V: torch.Tensor,
 ) -> torch.Tensor:
     """The next token of each row, int64 [B], or INVALID_TOKEN; `is_end_V` is the `end_mask` of `decoding`."""
-    logits_BV = logits_BV[:, : decoding.num_logits].float()
+    logits_BV = logits_BV[:, : decoding.num_logits].to(torch.float32, copy=True)
     logits_BV[:, decoding.num_tokens :] = -torch.inf
     if decoding.min_length > 0:
         is_short_B1 = (num_generated_B < decoding.min_length)[:, None]
@@ -267,7 +242,7 @@ class Snapshot:
     def __init__(self, device_rows: DeviceRows, rows: list[Row], num_steps: int):
         """`num_steps` is the number of each row's latest tokens to copy."""
         self.rows = list(rows)
-        seen = device_rows.seen(len(rows), num_steps)
+        seen = progress(device_rows.position_R[: len(rows)], device_rows, num_steps)
         self._event = None
         if device_rows.copies is None:
             self._on_host = seen

@@ -3,6 +3,7 @@
 Shapes: logits_BV float32 over the vocabulary, B rows, V ids, in K blocks of W; a filtered id has logit -inf.
 """
 
+import functools
 from collections.abc import Iterable
 
 import numpy as np
@@ -11,10 +12,13 @@ from torch.nn import functional as F
 
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.settings import SamplingParams
+from nemo_aligner.layers.dispatch import with_kernel
 
 _BLOCK = 128  # tokens whose probabilities are summed at once
 # A CPU samples for as many rows at a time as have this many probabilities, which fit in its cache even in float64.
 _NUMBERS_AT_ONCE = 2**18
+
+with_sampling_kernel = functools.partial(with_kernel, module="nemo_aligner.generation.sampling_kernels")
 
 
 def random_streams(key: tuple[int, ...], row_ids: Iterable[tuple[int, ...]], length: int) -> torch.Tensor:
@@ -67,16 +71,13 @@ def keep_top_p(logits_BV: torch.Tensor, p: float) -> torch.Tensor:
     return logits_BV.masked_fill(reached_before.scatter(1, order, reached_before), -torch.inf)
 
 
+@with_sampling_kernel
 def sample_token(logits_BV: torch.Tensor, uniform_B: torch.Tensor) -> torch.Tensor:
     """One draw per row from softmax(logits), int64 [B]: where the cumulative probability first exceeds `uniform_B`.
 
     INVALID_TOKEN where the probabilities are NaN. The sums are in float64, as the error of a float32 sum over a
     vocabulary exceeds the probability of rare tokens.
     """
-    if logits_BV.is_cuda:
-        from nemo_aligner.generation import sampling_kernels
-
-        return sampling_kernels.sample_token(logits_BV, uniform_B)
     num_rows = max(1, _NUMBERS_AT_ONCE // logits_BV.size(1))
     return torch.cat(list(map(_draw, logits_BV.split(num_rows), uniform_B.split(num_rows))))
 

@@ -1,4 +1,4 @@
-"""Triton kernels for the end of a decode step: sample the next tokens, advance the rows, take a snapshot.
+"""The end of a decode step as Triton kernels, under the names that `rows.py` and `sampling.py` have for it.
 
 Legend: B rows, R KV cache slots, T positions per row, L maximum number of generated tokens, V vocabulary, K blocks of
 it.
@@ -9,21 +9,18 @@ import triton
 import triton.language as tl
 
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
+from nemo_aligner.generation.rows import DeviceRows
 
 
-def advance_(
-    tokens_RT: torch.Tensor, position_B: torch.Tensor, prompt_length_B: torch.Tensor, is_done_B: torch.Tensor,
-    is_invalid_B: torch.Tensor, sampled_B: torch.Tensor, is_end_V: torch.Tensor, max_length: int,
-) -> None:  # fmt: skip
-    """`DeviceRows.advance_` in one kernel instead of ten."""
-    num_rows = sampled_B.numel()
+def advance_(sampled_B: torch.Tensor, rows: DeviceRows) -> None:
     _advance_kernel[(1,)](
-        tokens_RT, position_B, prompt_length_B, is_done_B, is_invalid_B, sampled_B, is_end_V, num_rows,
-        tokens_RT.size(1), max_length, INVALID_TOKEN=INVALID_TOKEN, BLOCK=triton.next_power_of_2(num_rows),
+        rows.tokens_RT, rows.position_R, rows.prompt_length_R, rows.is_done_R, rows.is_invalid_R, sampled_B,
+        rows.is_end_V, len(sampled_B), rows.tokens_RT.size(1), rows.decoding.max_length, INVALID_TOKEN=INVALID_TOKEN,
+        BLOCK=triton.next_power_of_2(len(rows.tokens_RT)),
     )  # fmt: skip
 
 
-@triton.jit
+@triton.jit(do_not_specialize=["num_rows"])
 def _advance_kernel(
     tokens, position, prompt_length, is_done, is_invalid, drawn, is_end, num_rows, capacity, max_length,
     INVALID_TOKEN: tl.constexpr, BLOCK: tl.constexpr,
@@ -45,22 +42,18 @@ def _advance_kernel(
     tl.store(is_invalid + row, breaks, mask=inside & breaks)
 
 
-def seen(
-    tokens_RT: torch.Tensor, logprob_RL: torch.Tensor, position_R: torch.Tensor, prompt_length_R: torch.Tensor,
-    is_invalid_R: torch.Tensor, num_rows: int, num_steps: int,
-) -> tuple[torch.Tensor, torch.Tensor]:  # fmt: skip
-    """`DeviceRows.seen` in one kernel instead of ten."""
-    seen_BX = torch.empty(num_rows, 2 + num_steps, dtype=torch.int64, device=tokens_RT.device)
-    logprobs_BK = torch.empty(num_rows, num_steps, device=tokens_RT.device)
-    _seen_kernel[(num_rows,)](
-        tokens_RT, logprob_RL, position_R, prompt_length_R, is_invalid_R, seen_BX, logprobs_BK, tokens_RT.size(1),
-        logprob_RL.size(1), K=num_steps, num_warps=1,
+def progress(position_B: torch.Tensor, rows: DeviceRows, num_steps: int) -> tuple[torch.Tensor, torch.Tensor]:
+    seen_BX = position_B.new_empty(len(position_B), 2 + num_steps)
+    logprobs_BK = rows.logprob_RL.new_empty(len(position_B), num_steps)
+    _progress_kernel[(len(position_B),)](
+        rows.tokens_RT, rows.logprob_RL, position_B, rows.prompt_length_R, rows.is_invalid_R, seen_BX, logprobs_BK,
+        rows.tokens_RT.size(1), rows.logprob_RL.size(1), K=num_steps, num_warps=1,
     )  # fmt: skip
     return seen_BX, logprobs_BK
 
 
 @triton.jit
-def _seen_kernel(
+def _progress_kernel(
     tokens, logprob, position, prompt_length, is_invalid, seen, logprobs, capacity, max_generated, K: tl.constexpr
 ):
     row = tl.program_id(0).to(tl.int64)
@@ -74,30 +67,23 @@ def _seen_kernel(
         tl.store(logprobs + row * K + k, tl.load(logprob + row * max_generated + tl.maximum(place - num_before, 0)))
 
 
-def log_normalizer(logits_BV: torch.Tensor) -> torch.Tensor:
-    """`rows.log_normalizer` in one pass over the logits, whose rows are contiguous."""
-    num_rows, num_tokens = logits_BV.shape
-    normalizer_B = torch.empty(num_rows, device=logits_BV.device)
-    _log_normalizer_kernel[(num_rows,)](
-        logits_BV, logits_BV.stride(0), num_tokens, normalizer_B, BLOCK=4096, num_warps=8
-    )
-    return normalizer_B
+def note_logprobs_(logits_BV: torch.Tensor, sampled_B: torch.Tensor, rows: DeviceRows) -> None:
+    _logprob_kernel[(len(logits_BV),)](
+        logits_BV, logits_BV.stride(0), logits_BV.size(1), sampled_B, rows.position_R, rows.prompt_length_R,
+        rows.logprob_RL, rows.logprob_RL.size(1), BLOCK=16384, num_warps=16,
+    )  # fmt: skip
 
 
 @triton.jit
-def _log_normalizer_kernel(logits, row_stride, num_tokens, normalizer, BLOCK: tl.constexpr):
-    row = tl.program_id(0).to(tl.int64)
-    # each lane has the highest logit that it has seen, and the sum of the exponentials relative to it
-    highest, total = tl.full((BLOCK,), -float("inf"), tl.float32), tl.zeros((BLOCK,), tl.float32)
+def _logprob_kernel(logits, stride, num_tokens, drawn, position, prompt_length, logprobs, length, BLOCK: tl.constexpr):
+    row, highest, total = tl.program_id(0).to(tl.int64), -1e30, 0.0
     for first in range(0, num_tokens, BLOCK):
         index = first + tl.arange(0, BLOCK)
-        x = tl.load(logits + row * row_stride + index, mask=index < num_tokens, other=-float("inf")).to(tl.float32)
-        top = tl.maximum(highest, x, propagate_nan=tl.PropagateNan.ALL)
-        total = tl.where(top == -float("inf"), 0.0, total * tl.exp(highest - top) + tl.exp(x - top))
-        highest = top
-    top = tl.max(highest, axis=0)
-    total = tl.sum(tl.where(highest == -float("inf"), 0.0, total * tl.exp(highest - top)), axis=0)
-    tl.store(normalizer + row, top + tl.log(total))
+        x = tl.load(logits + row * stride + index, mask=index < num_tokens, other=-float("inf")).to(tl.float32)
+        top = tl.maximum(highest, tl.max(x))
+        highest, total = top, total * tl.exp(highest - top) + tl.sum(tl.exp(x - top))
+    logit = tl.load(logits + row * stride + tl.maximum(tl.load(drawn + row), 0)).to(tl.float32)
+    tl.store(logprobs + row * length + _num_generated(row, position, prompt_length), logit - highest - tl.log(total))
 
 
 def sample_token(logits_BV: torch.Tensor, uniform_B: torch.Tensor) -> torch.Tensor:
@@ -109,16 +95,12 @@ def sample_token(logits_BV: torch.Tensor, uniform_B: torch.Tensor) -> torch.Tens
     return _drawn(logits_BV, uniform_B, 0, logits_BV.size(1), 1.0, None)
 
 
-def draw_next(
-    logits_BV: torch.Tensor, uniform_RL: torch.Tensor, num_tokens: int, temperature: float, min_length: int,
-    position_B: torch.Tensor, prompt_length_R: torch.Tensor, is_end_V: torch.Tensor,
-) -> torch.Tensor:  # fmt: skip
-    """`sample_token` from softmax(logits / temperature) for each row's token after `position_B`, by its `uniform_RL`.
-
-    Ids from `num_tokens` on are not sampled, nor those of `is_end_V` before `min_length` tokens are generated.
-    """
-    rows, num_tokens = (position_B, prompt_length_R, is_end_V), min(num_tokens, logits_BV.size(1))
-    return _drawn(logits_BV, uniform_RL, min_length, num_tokens, temperature, rows)
+def draw_next(logits_BV: torch.Tensor, rows: DeviceRows) -> torch.Tensor:
+    decoding, of_rows = rows.decoding, (rows.position_R, rows.prompt_length_R, rows.is_end_V)
+    if not decoding.sampling.draws_from_all:
+        return NotImplemented
+    num_tokens = min(decoding.num_tokens, logits_BV.size(1))
+    return _drawn(logits_BV, rows.uniform_RL, decoding.min_length, num_tokens, decoding.sampling.temperature, of_rows)
 
 
 def _drawn(logits_BV, uniform, min_length, num_tokens, temperature, rows) -> torch.Tensor:

@@ -18,13 +18,14 @@ class AllHeadsNorm(torch.nn.Module):
         hidden_size: channels of a head.
     """
 
-    bias = None
+    bias, is_rms, zero_centered = None, True, False
 
     def __init__(self, config: TransformerConfig, hidden_size: int, eps: float, num_heads: str):
         super().__init__()
         self.eps = eps
         self.num_channels = getattr(config, num_heads) * hidden_size
         num_here = self.num_channels // parallel_state.get_tensor_model_parallel_world_size()
+        self.is_split = num_here < self.num_channels
         self.weight = torch.nn.Parameter(torch.ones(num_here, dtype=config.params_dtype))
         self.weight.tensor_model_parallel, self.weight.partition_dim, self.weight.partition_stride = True, 0, 1
 
@@ -40,7 +41,7 @@ def normalize_all_heads(heads_MND: torch.Tensor, weight: torch.Tensor, norm: All
     """Apply `norm` with the given weight instead of its own. All tensor-parallel ranks call it together."""
     x_MND = heads_MND.float() if heads_MND.dtype != torch.float64 else heads_MND
     squares_M11 = x_MND.square().sum(dim=(-2, -1), keepdim=True)
-    if parallel_state.get_tensor_model_parallel_world_size() > 1:
+    if norm.is_split:
         squares_M11 = all_reduce(squares_M11, group=parallel_state.get_tensor_model_parallel_group())
     normed_MND = x_MND * torch.rsqrt(squares_M11 / norm.num_channels + norm.eps)
     return (normed_MND * weight.view(heads_MND.shape[-2:])).to(heads_MND.dtype)

@@ -91,6 +91,9 @@ class AttentionOptions:
     angles: int | None = 0
     level: tuple[int, float] | None = None
 
+    def scale_for(self, heads: torch.Tensor) -> float:
+        return heads.size(-1) ** -0.5 if self.scale is None else self.scale
+
 
 ALL_BEFORE = AttentionOptions()
 

@@ -16,9 +16,12 @@ def has_kernels(x: torch.Tensor) -> bool:
     return x.is_cuda
 
 
-def with_kernel(in_torch: Operation) -> Operation:
-    """Have the kernel take its place where the first argument is on a GPU, unless it returns `NotImplemented`."""
-    module = in_torch.__module__.replace(".layers.", ".layers.kernels.")
+def with_kernel(in_torch: Operation, module: str = "") -> Operation:
+    """Have the kernel take its place where the first argument is on a GPU, unless it returns `NotImplemented`.
+
+    `module` has the kernel of an operation outside this folder.
+    """
+    module = module or in_torch.__module__.replace(".layers.", ".layers.kernels.")
 
     @functools.wraps(in_torch)
     def operation(x: torch.Tensor, *args: Any) -> Any:

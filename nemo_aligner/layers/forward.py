@@ -21,26 +21,22 @@ from torch.nn import functional as F
 
 from nemo_aligner.compat.torch.cpu_linear import linear
 from nemo_aligner.layers.activation import Activation
-from nemo_aligner.layers.attend import level, softcapped
+from nemo_aligner.layers.attend import softcapped
 from nemo_aligner.layers.customize import scaled
 from nemo_aligner.layers.experts import Experts, mixture, mixture_in_parts
-from nemo_aligner.layers.head_norm import normalize_heads
-from nemo_aligner.layers.ops import Gradient, activated, add_norm, with_gradient
+from nemo_aligner.layers.ops import Branch, Gradient, activated, add_norm, with_gradient
 from nemo_aligner.layers.products import product, product_in_parts
-from nemo_aligner.layers.weights import Layer, Linear, NormWeights, Weights
-
-# The residual stream [M, H], and the output and the bias of the last branch, which the next `add_norm` adds to it.
-Residual = tuple[torch.Tensor, torch.Tensor | None, torch.Tensor | None]
+from nemo_aligner.layers.weights import Layer, Linear, Weights
 
 
 class Kept(NamedTuple):
-    """What a layer's backward pass needs of the forward pass; the last three only where they go into a norm."""
+    """What a layer's backward pass needs of the forward pass; the last two only where they go into a norm."""
 
     hidden_MH: torch.Tensor
     context_MX: torch.Tensor
     middle_MH: torch.Tensor
     inner_MF: torch.Tensor | None
-    qkv_MX: torch.Tensor | None
+    qkv_MX: torch.Tensor
     of_attention_MH: torch.Tensor | None
     of_mlp_MH: torch.Tensor | None
 
@@ -59,28 +55,27 @@ def forward(
         attend: as for `through_layer`, with the layer's number first.
         hidden_MH: the previous stage's output; unused on the first stage.
     """
-    stream: Residual = (hidden_MH if weights.embedding is None else _embed(weights, tokens_M, positions_M), None, None)
+    hidden_MH, branch = hidden_MH if weights.embedding is None else _embed(weights, tokens_M, positions_M), None
     for number, layer in enumerate(weights.layers, start=weights.first_layer):
-        stream = through_layer(layer, stream, partial(attend, number))[0]
-    hidden_MH = add_norm(*stream, weights.final_norm)[1]
+        hidden_MH, branch = through_layer(layer, hidden_MH, branch, partial(attend, number))[:2]
+    hidden_MH = add_norm(hidden_MH, branch, weights.final_norm)[1]
     return scaled(hidden_MH, weights.logit_scale) if weights.final_norm and weights.logit_scale else hidden_MH
 
 
 def through_layer(
-    layer: Layer, stream: Residual, attend: Callable[[torch.Tensor], torch.Tensor], trains: bool = False
-) -> tuple[Residual, Kept, Gradient | None]:
-    """The residual stream behind a layer; and if it `trains`, what to keep, and the backward pass of its experts.
+    layer: Layer, hidden_MH: torch.Tensor, branch: Branch | None, attend: Callable, trains: bool = False
+) -> tuple[torch.Tensor, Branch, Kept, Gradient | None]:
+    """The residual stream and a branch still to add; if it `trains`, what to keep, and the backward pass of experts.
 
     Args:
-        attend: from the QKV projection [M, X], before RoPE, which it may overwrite, to the context [M, X].
+        attend: from the QKV projection, in the shape of `layer.heads`, which it may overwrite, to the context [M, X].
     """
-    hidden_MH, normed_MH = add_norm(*stream, layer.attention_norm)
+    hidden_MH, normed_MH = add_norm(hidden_MH, branch, layer.attention_norm)
     qkv_MX = _column_parallel(layer.qkv, normed_MH)
-    context_MX = attend(_normalized_heads(layer, qkv_MX))
-    output = _row_parallel(layer.proj, context_MX)
-    stream, of_attention_MH = _join(hidden_MH, *output, layer.joining_norms[0], layer.residual_scale)
+    context_MX = attend(qkv_MX.view(-1, *layer.heads))
+    attention = Branch(*_row_parallel(layer.proj, context_MX), layer.joining_norms[0], layer.residual_scale)
 
-    middle_MH, normed_MH = add_norm(*stream, layer.mlp_norm)
+    middle_MH, normed_MH = add_norm(hidden_MH, attention, layer.mlp_norm)
     inner_MF = of_experts = None
     if layer.experts is not None:
         mixed_MH, of_experts = _mixture(layer.experts, normed_MH, trains)
@@ -90,15 +85,15 @@ def through_layer(
         output = _row_parallel(layer.fc2, activated(inner_MF, layer.activation))
     else:
         output = _row_parallel(layer.fc2, _column_parallel(layer.fc1, normed_MH, layer.activation))
-    stream, of_mlp_MH = _join(middle_MH, *output, layer.joining_norms[1], layer.residual_scale)
-    kept = Kept(hidden_MH, context_MX, middle_MH, inner_MF, layer.query_norm and qkv_MX, of_attention_MH, of_mlp_MH)
-    return stream, kept, of_experts
+    mlp = Branch(*output, layer.joining_norms[1], layer.residual_scale)
+    outputs = (each.with_bias(hidden_MH.dtype) if trains and each.norm else None for each in (attention, mlp))
+    return middle_MH, mlp, Kept(hidden_MH, context_MX, middle_MH, inner_MF, qkv_MX, *outputs), of_experts
 
 
 def vocabulary_logits(weights: Weights, hidden_MH: torch.Tensor) -> torch.Tensor:
     """Logits over the whole vocabulary, [M, V], on every tensor-parallel rank."""
     logits_MV = gather_from_tensor_model_parallel_region(linear(hidden_MH, weights.output))
-    return logits_MV if weights.logit_softcap is None else softcapped(logits_MV, weights.logit_softcap)
+    return softcapped(logits_MV, weights.logit_softcap)
 
 
 def _embed(weights: Weights, tokens_M: torch.Tensor, positions_M: torch.Tensor) -> torch.Tensor:
@@ -115,16 +110,6 @@ def _embed(weights: Weights, tokens_M: torch.Tensor, positions_M: torch.Tensor) 
     if weights.positions is not None:
         hidden_MH = hidden_MH + F.embedding(positions_M, weights.positions)
     return hidden_MH
-
-
-def _normalized_heads(layer: Layer, qkv_MX: torch.Tensor) -> torch.Tensor:
-    """The projection with whatever a model does to queries and keys before RoPE."""
-    qkv_MGXD = qkv_MX.view(-1, *layer.heads)
-    if layer.query_norm is not None:
-        qkv_MGXD = normalize_heads(qkv_MGXD, layer.query_norm, layer.key_norm)
-    if layer.attention.level is not None:
-        qkv_MGXD[:, :, :-2] = level(qkv_MGXD[:, :, :-2], layer.attention)
-    return qkv_MGXD.flatten(1)
 
 
 def _column_parallel(layer: Linear, x_MH: torch.Tensor, activation: Activation | None = None) -> torch.Tensor:
@@ -147,25 +132,5 @@ def _mixture(experts: Experts, x_MH: torch.Tensor, trains: bool) -> tuple[torch.
         return with_gradient(lambda x, *matrices: mixture(x, experts.with_matrices(*matrices)), x_MH, *experts.matrices)
     mixed_MH = mixture_in_parts(x_MH, experts)
     if parallel_state.get_tensor_model_parallel_world_size() > 1:
-        mixed_MH = reduce_from_tensor_model_parallel_region(_whole(mixed_MH))
+        mixed_MH = reduce_from_tensor_model_parallel_region(mixed_MH.view(-1, *x_MH.shape).sum(0))
     return mixed_MH, None
-
-
-def _join(
-    hidden_MH: torch.Tensor,
-    output_MH: torch.Tensor,
-    bias_H: torch.Tensor | None,
-    norm: NormWeights | None,
-    scale: float | None,
-) -> tuple[Residual, torch.Tensor | None]:
-    """The stream with a branch's output, normalized and scaled where a model does so; and what went into the norm."""
-    if norm is None and scale is None:
-        return (hidden_MH, output_MH, bias_H), None
-    output_MH = (_whole(output_MH) if bias_H is None else _whole(output_MH) + bias_H).to(hidden_MH.dtype)
-    _, delta_MH = add_norm(output_MH, None, None, norm)
-    return (hidden_MH, delta_MH if scale is None else delta_MH * scale, None), norm and output_MH
-
-
-def _whole(x_MH: torch.Tensor) -> torch.Tensor:
-    """Of partial sums, if it is in such."""
-    return x_MH.sum(0) if x_MH.dim() == 3 else x_MH

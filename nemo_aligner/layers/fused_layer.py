@@ -5,7 +5,7 @@ forward and backward, that keep a GPU waiting; this takes some thirty. It also s
 MLP's activation are recomputed in the backward pass, and RoPE is applied in place.
 
 Legend: T tokens, H hidden size, N heads, G key/value groups, X heads of a group in the QKV projection (its queries, its
-key, its value), D channels per head, P width of that projection, A rotated channels, F width of the MLP; of a linear
+key, its value), D channels per head, P width of that projection, A rotary angles, F width of the MLP; of a linear
 layer I inputs and O outputs; Z partial sums.
 """
 
@@ -13,12 +13,10 @@ import torch
 from megatron.core.tensor_parallel import reduce_from_tensor_model_parallel_region as over_ranks
 
 from nemo_aligner.compat.torch.cpu_linear import matmul
-from nemo_aligner.layers.attend import level
 from nemo_aligner.layers.forward import Kept, through_layer
-from nemo_aligner.layers.head_norm import heads_gradient
+from nemo_aligner.layers.heads import cos_and_sin, heads_gradient_, prepare_heads
 from nemo_aligner.layers.ops import ColumnSums, activation_gradient, add_norm, norm_gradient, put_column_sums_
-from nemo_aligner.layers.packed_attention import PackedSequences, packed_attention_and_gradient
-from nemo_aligner.layers.rotary import apply_rotary_, qkv_gradient
+from nemo_aligner.layers.packed_attention import PackedSequences, attention_of_heads
 from nemo_aligner.layers.weight_gradients import weight_gradient
 from nemo_aligner.layers.weights import NormWeights, weights_of_layer
 
@@ -28,35 +26,32 @@ def fused_layer(
 ) -> torch.Tensor:
     """The output [T, H] of a layer that passes `can_fuse`; `angles_TA` are the rotary angles, None without RoPE."""
     layer, fuse = weights_of_layer(module), module.config.gradient_accumulation_fusion
-    return _FusedLayer.apply(layer, fuse, angles_TA, sequences, hidden_TH.contiguous(), *layer.matrices, *layer.vectors)
+    rope_T2A = None if angles_TA is None else cos_and_sin(angles_TA)
+    return _FusedLayer.apply(layer, fuse, rope_T2A, sequences, hidden_TH.contiguous(), *layer.matrices, *layer.vectors)
 
 
 class _FusedLayer(torch.autograd.Function):
     @staticmethod
-    def forward(ctx, layer, fuse, angles_TA, sequences, hidden_TH, *parameters):
+    def forward(ctx, layer, fuse, rope_T2A, sequences, hidden_TH, *parameters):
         # With `overlap_param_sync`, Apex waits for a parameter's values when the parameter is accessed.
         for parameter in parameters:
             if parameter is not None:
                 parameter.data_ptr()
 
-        def attend(qkv_TP: torch.Tensor) -> torch.Tensor:
-            qkv_TGXD = qkv_TP.view(-1, *layer.heads)
-            if angles_TA is not None:
-                apply_rotary_(qkv_TGXD, angles_TA)
-            context_TND, ctx.of_attention = packed_attention_and_gradient(
-                qkv_TGXD[:, :, :-2].flatten(1, 2), qkv_TGXD[:, :, -2], qkv_TGXD[:, :, -1], sequences, layer.attention
-            )
+        def attend(qkv_TGXD: torch.Tensor) -> torch.Tensor:
+            heads_TGXD = prepare_heads(qkv_TGXD, layer, rope_T2A)
+            context_TND, ctx.of_attention = attention_of_heads(heads_TGXD, sequences, layer.attention)
             return context_TND.flatten(1)
 
-        stream, kept, ctx.of_experts = through_layer(layer, (hidden_TH, None, None), attend, trains=True)
-        ctx.save_for_backward(angles_TA, *kept)
+        *stream, kept, ctx.of_experts = through_layer(layer, hidden_TH, None, attend, trains=True)
+        ctx.save_for_backward(rope_T2A, *kept)
         ctx.layer, ctx.fuse = layer, fuse
         return add_norm(*stream, None)[0]
 
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(ctx, grad_TH):
-        angles_TA, *saved = ctx.saved_tensors
+        rope_T2A, *saved = ctx.saved_tensors
         layer, kept, of_attention, of_experts = ctx.layer, Kept(*saved), ctx.of_attention, ctx.of_experts
         del ctx.of_attention, ctx.of_experts  # they hold activations, and the autograd graph lives on
 
@@ -87,14 +82,10 @@ class _FusedLayer(torch.autograd.Function):
 
         branch_TH = _of_branch(grad_TH, kept.of_attention_MH, after_attention, scale, *of_norms[8:10], of_proj_b)
         of_proj = of_weight(layer.proj, branch_TH, kept.context_MX)
-        of_query_TND, *others = of_attention(matmul(branch_TH, layer.proj.weight).unflatten(1, (-1, layer.heads[2])))
-        of_heads = level(of_query_TND, layer.attention), *others
-        if kept.qkv_MX is None:
-            grad_TP = qkv_gradient(*of_heads, angles_TA, of_qkv_b).flatten(1)
-        else:
-            grad_TGXD, norms = qkv_gradient(*of_heads, angles_TA), (layer.query_norm, layer.key_norm)
-            grad_TP = heads_gradient(kept.qkv_MX.view_as(grad_TGXD), grad_TGXD, *norms, *of_head_norms).flatten(1)
-            put_column_sums_(of_qkv_b, grad_TP)
+        (grad_TGXD,) = of_attention(matmul(branch_TH, layer.proj.weight).unflatten(1, (-1, layer.heads[2])))
+        grad_TGXD = grad_TGXD.contiguous()
+        heads_gradient_(grad_TGXD, kept.qkv_MX.view_as(grad_TGXD), layer, rope_T2A, of_qkv_b, *of_head_norms)
+        grad_TP = grad_TGXD.flatten(1)
         branch_TH = over_ranks(matmul(grad_TP, layer.qkv.weight))
         normed_TH, grad_TH = _of_stream(kept.hidden_MH, layer.attention_norm, branch_TH, grad_TH, *of_input_norm)
         of_qkv = of_weight(layer.qkv, grad_TP, normed_TH)

@@ -1,4 +1,4 @@
-"""Attention masks, and position ids of right-padded rows; documents may reset them, windows limit them."""
+"""Attention masks, and position ids of right-padded rows; documents may reset them."""
 
 import torch
 
@@ -33,19 +33,3 @@ def attention_mask_and_position_ids(
 def blocked_later(num_tokens: int, device: torch.device) -> torch.Tensor:
     """The mask of purely causal attention, where one is asked for: bool [1, 1, S, S], True for later positions."""
     return torch.ones(1, 1, num_tokens, num_tokens, dtype=torch.bool, device=device).triu(1)
-
-
-def blocked_by_window(
-    num_queries: int, num_keys: int, window: int | None, is_causal: bool, device: torch.device
-) -> torch.Tensor | None:
-    """The keys that a token cannot attend to because they are more than `window` positions before it.
-
-    The queries are those of the last positions. Returns bool [queries, keys], which also blocks later keys if
-    `is_causal`, or None if the window blocks nothing.
-    """
-    if window is None or num_keys <= window + 1:
-        return None
-    key = torch.arange(num_keys, device=device)
-    query = key[num_keys - num_queries :, None]
-    is_too_far = key < query - window
-    return is_too_far | (key > query) if is_causal else is_too_far

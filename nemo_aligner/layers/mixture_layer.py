@@ -65,6 +65,10 @@ class MixtureOfExperts(MoELayer):
                 parameter.data_ptr()
 
 
+def is_of_parallel_expert(parameter: torch.Tensor) -> bool:
+    return not getattr(parameter, "allreduce", True)  # megatron-core's mark
+
+
 def mixtures_of(chunks: list[torch.nn.Module]) -> list[MixtureOfExperts]:
     """Those of a stage's `GPTModel`s."""
     layers = (layer for chunk in chunks if isinstance(chunk, GPTModel) for layer in chunk.decoder.layers)

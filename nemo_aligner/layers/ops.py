@@ -9,6 +9,7 @@ Legend: T tokens, H hidden size, F width of the MLP, E = F, or 2 F if it is gate
 
 import functools
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import torch
 
@@ -49,19 +50,14 @@ class ColumnSums:
         trained = [vector for vector in self._vectors if vector is not None]
         # NeMo's half-precision optimizer has no gradient buffer for float32 parameters
         if not (fuse and all(hasattr(vector, "main_grad") for vector in trained)):
-            return self._of_trained(add_up(self._parts_ZC, self._dtype).split(self._widths))
+            return self._of_trained(self._parts_ZC.sum(0).to(self._dtype).split(self._widths))
         if trained:
-            sums = self._of_trained(add_up(self._parts_ZC, self._parts_ZC.dtype).split(self._widths))
+            sums = self._of_trained(self._parts_ZC.sum(0).split(self._widths))
             torch._foreach_add_([vector.main_grad for vector in trained], [x for x in sums if x is not None])
         return [vector if vector is None else dummy_gradient(vector) for vector in self._vectors]
 
     def _of_trained(self, of_vectors: Sequence[torch.Tensor]) -> list[torch.Tensor | None]:
         return [None if vector is None else x for vector, x in zip(self._vectors, of_vectors, strict=True)]
-
-
-@with_kernel
-def add_up(parts_ZC: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    return parts_ZC.sum(0).to(dtype)
 
 
 @functools.cache
@@ -74,29 +70,39 @@ def _num_parts(device: torch.device) -> int:
     return 2 * torch.cuda.get_device_properties(device).multi_processor_count if device.type == "cuda" else 1
 
 
-def put_column_sums_(part_ZC: torch.Tensor | None, x_TC: torch.Tensor) -> None:
-    """Column sums of a matrix that no kernel processes, in the first part."""
+def put_column_sums_(part_ZC: torch.Tensor | None, x: torch.Tensor) -> None:
+    """Sums over the rows of C columns that no kernel processes, in the first part."""
     if part_ZC is not None:
-        put_sums_(part_ZC, x_TC.sum(0, dtype=part_ZC.dtype))
-
-
-def put_sums_(part_ZC: torch.Tensor | None, sums_C: torch.Tensor | None) -> None:
-    if part_ZC is not None:
-        part_ZC[0] = sums_C
+        part_ZC[0] = x.reshape(-1, part_ZC.size(1)).sum(0, dtype=part_ZC.dtype)
         part_ZC[1:] = 0
+
+
+class Branch(NamedTuple):
+    """The output of attention or MLP, [T, H], or its partial sums [Z, T, H] from a kernel; what it gets, in order."""
+
+    output: torch.Tensor
+    bias_H: torch.Tensor | None = None
+    norm: NormWeights | None = None
+    scale: float | None = None
+
+    def with_bias(self, dtype: torch.dtype) -> torch.Tensor:
+        output_TH = self.output.sum(0) if self.output.dim() == 3 else self.output
+        return (output_TH if self.bias_H is None else output_TH + self.bias_H).to(dtype)
 
 
 @with_kernel
 def add_norm(
-    hidden_TH: torch.Tensor, delta_TH: torch.Tensor | None, bias_H: torch.Tensor | None, norm: NormWeights | None
+    hidden_TH: torch.Tensor, branch: Branch | None, norm: NormWeights | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """The residual stream with `delta_TH` and its bias added, and its norm, or itself without one; both [T, H].
+    """The residual stream with a branch added, and its norm, or itself without one; both [T, H]."""
+    if branch is not None:
+        delta_TH = _normed(branch.with_bias(hidden_TH.dtype), branch.norm)
+        hidden_TH = hidden_TH + (delta_TH if branch.scale is None else delta_TH * branch.scale)
+    return hidden_TH, _normed(hidden_TH, norm)
 
-    The kernel also takes the partial sums [Z, T, H] of `delta_TH` that other kernels leave.
-    """
-    if delta_TH is not None:
-        hidden_TH = hidden_TH + (delta_TH if bias_H is None else delta_TH + bias_H)
-    return hidden_TH, hidden_TH if norm is None else normalize(hidden_TH, norm.weight, norm.bias, norm)
+
+def _normed(x_TH: torch.Tensor, norm: NormWeights | None) -> torch.Tensor:
+    return x_TH if norm is None else normalize(x_TH, norm.weight, norm.bias, norm)
 
 
 @with_kernel
@@ -126,8 +132,8 @@ def norm_gradient(
     grad_x_TH, scale_grad_H, shift_grad_H = gradient(grad_TH)
     if residual_grad_TH is not None:
         grad_x_TH += residual_grad_TH
-    put_sums_(of_scale_ZH, scale_grad_H)
-    put_sums_(of_shift_ZH, shift_grad_H)
+    put_column_sums_(of_scale_ZH, scale_grad_H)
+    put_column_sums_(of_shift_ZH, shift_grad_H)
     put_column_sums_(of_residual_ZH, residual_grad_TH)
     put_column_sums_(of_input_ZH, grad_x_TH)
     return normed_TH, grad_x_TH

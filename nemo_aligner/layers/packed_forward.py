@@ -46,53 +46,25 @@ def packed_forward(model: torch.nn.Module, pack: Pack) -> torch.Tensor:
         [T, 1, H], or [T/TP, 1, H] with sequence parallelism.
     """
     gpt_model = get_attr_wrapped_model(model, "decoder", return_model_obj=True)
-    rotary_positions = _rotary_positions(gpt_model, pack.position_ids_1T[0])
-    with _embedding_gradient_in_place(gpt_model), rotary_positions, _logprobs_for_logits(gpt_model, pack):
-        output = model(pack.tokens_1T, pack.position_ids_1T, None, labels=None, packed_seq_params=pack.sequences)
-    return output.squeeze(0) if gpt_model.post_process else output
 
+    def angles(module, args, table_T11D: torch.Tensor) -> torch.Tensor:
+        return table_T11D.squeeze(1)[pack.position_ids_1T[0]]
 
-@contextlib.contextmanager
-def _embedding_gradient_in_place(gpt_model: GPTModel) -> Iterator[None]:
-    if not gpt_model.pre_process:
-        yield
-        return
-    module = gpt_model.embedding.word_embeddings
-    if not can_add_in_place(module, gpt_model.config.gradient_accumulation_fusion):
-        yield
-        return
-    with _other_forward(module, lambda ids: embed(ids, module.weight)):
-        yield
-
-
-@contextlib.contextmanager
-def _rotary_positions(gpt_model: GPTModel, position_ids_T: torch.Tensor) -> Iterator[None]:
-    """Replace the model's table of angles [T, 1, 1, D] by [T, 1, D], indexed by each token's position."""
-    if gpt_model.position_embedding_type != "rope":
-        yield
-        return
-    hook = gpt_model.rotary_pos_emb.register_forward_hook(
-        lambda module, args, table_T11D: table_T11D.squeeze(1)[position_ids_T]
-    )
-    try:
-        yield
-    finally:
-        hook.remove()
-
-
-@contextlib.contextmanager
-def _logprobs_for_logits(gpt_model: GPTModel, pack: Pack) -> Iterator[None]:
-    if not gpt_model.post_process:
-        yield
-        return
-    layer = gpt_model.output_layer
-
-    def forward(hidden_T1H, weight=None, **_):
+    def logprobs(hidden_T1H, weight=None, **_):
+        layer = gpt_model.output_layer
         logprobs_R = _target_logprobs(layer, hidden_T1H, layer.weight if weight is None else weight, pack)
         return logprobs_R.unsqueeze(1), None  # [positions, rows], transposed by GPTModel
 
-    with _other_forward(layer, forward):
-        yield
+    with contextlib.ExitStack() as patches:
+        words = gpt_model.pre_process and gpt_model.embedding.word_embeddings
+        if words and can_add_in_place(words, gpt_model.config.gradient_accumulation_fusion):
+            patches.enter_context(_other_forward(words, lambda ids: embed(ids, words.weight)))
+        if gpt_model.position_embedding_type == "rope":
+            patches.enter_context(gpt_model.rotary_pos_emb.register_forward_hook(angles))
+        if gpt_model.post_process:
+            patches.enter_context(_other_forward(gpt_model.output_layer, logprobs))
+        output = model(pack.tokens_1T, pack.position_ids_1T, None, labels=None, packed_seq_params=pack.sequences)
+    return output.squeeze(0) if gpt_model.post_process else output
 
 
 @contextlib.contextmanager

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 
 from nemo_aligner.layers.packed_attention import PackedSequences
-from nemo_aligner.layers.shared_prompts import SharedKeys, bundles_of
+from nemo_aligner.layers.shared_prompts import bundles_of
 from nemo_aligner.rollout import RolloutBatch
 from nemo_aligner.tensors import round_up, to_device_async
 
@@ -39,14 +39,8 @@ class Pack:
 
     def to(self, device: torch.device) -> "Pack":
         """Copy to `device` without blocking the host."""
-        return Pack(
-            tokens_1T=to_device_async(self.tokens_1T, device),
-            position_ids_1T=to_device_async(self.position_ids_1T, device),
-            sequences=self.sequences.to(device),
-            loss_positions_R=to_device_async(self.loss_positions_R, device),
-            targets_R=to_device_async(self.targets_R, device),
-            weights_R=to_device_async(self.weights_R, device),
-        )
+        tensors = {name: to_device_async(x, device) for name, x in vars(self).items() if name != "sequences"}
+        return Pack(sequences=self.sequences.to(device), **tensors)
 
 
 def rows_of(batch: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
@@ -146,9 +140,7 @@ def _join(rows: list[tuple[torch.Tensor, torch.Tensor, int, int]], width: int) -
     return Pack(
         tokens_1T=torch.cat([tokens[start:end] for tokens, _, start, end in rows] + behind).unsqueeze(0),
         position_ids_1T=torch.cat([torch.arange(start, end) for _, _, start, end in rows] + behind).unsqueeze(0),
-        sequences=PackedSequences.of(
-            sequence_lengths, SharedKeys.of(sequence_lengths, starts) if any(starts) else None
-        ),
+        sequences=PackedSequences.of(sequence_lengths, starts),
         loss_positions_R=loss_positions_R,
         targets_R=targets_T[loss_positions_R],
         weights_R=weights_T[loss_positions_R],

@@ -28,14 +28,13 @@ from megatron.core.transformer.transformer_layer import TransformerLayer, Transf
 from megatron.core.utils import make_viewless_tensor
 
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
-from nemo_aligner.layers.attend import attend, level
+from nemo_aligner.layers.attend import attend_causally, level
 from nemo_aligner.layers.config import attention_options, num_rotated_channels
 from nemo_aligner.layers.fused_layer import fused_layer
-from nemo_aligner.layers.masks import blocked_by_window
+from nemo_aligner.layers.heads import angles_of_layer
 from nemo_aligner.layers.mixture_layer import MixtureOfExperts, check_experts
 from nemo_aligner.layers.norm import Norm
 from nemo_aligner.layers.packed_attention import packed_attention
-from nemo_aligner.layers.rotary import angles_of_layer
 
 # Transformer Engine fuses a norm into the linear layer after it, if there is just one; checkpoints use its names.
 FUSED_NORMS = (
@@ -61,36 +60,22 @@ class ScaledDotProductAttention(MegatronModule):
         **_,  # later versions of megatron-core pass more, for context parallelism
     ):
         super().__init__(config=config)
-        self.attn_mask_type = attn_mask_type
         self.dropout = config.attention_dropout if attention_dropout is None else attention_dropout
         self.options = attention_options(config, layer_number - 1)  # `Layer` knows the number over all stages
 
     def forward(self, query, key, value, attention_mask, attn_mask_type=None, packed_seq_params=None, **_):
         """Attend from query_SBND to key_TBGD and value_TBGD; returns [S, B, N * D].
 
-        With `attn_mask_type` `no_mask` (decode from a KV cache) every query sees every key. With `packed_seq_params`,
+        Fewer queries than keys (decode from a KV cache) are those of the last positions. With `packed_seq_params`,
         which are `PackedSequences`, megatron-core omits the dimension B, and attention is causal within each sequence.
         """
         query, dropout = level(query, self.options), self.dropout if self.training else 0.0
-        if packed_seq_params is not None:
-            with self._dropout_rng():
+        # heads are split over tensor-parallel ranks, so each rank draws its dropout from its own stream
+        with get_cuda_rng_tracker().fork() if dropout > 0 else contextlib.nullcontext():
+            if packed_seq_params is not None:
                 return packed_attention(query, key, value, packed_seq_params, dropout, self.options).flatten(1)
-        query_BNSD, key_BGTD, value_BGTD = (x.permute(1, 2, 0, 3) for x in (query, key, value))
-        is_causal = (attn_mask_type or self.attn_mask_type) == AttnMaskType.causal and attention_mask is None
-        blocked_ST = blocked_by_window(len(query), len(key), self.options.window, is_causal, query.device)
-        if blocked_ST is not None:
-            attention_mask = blocked_ST if attention_mask is None else attention_mask | blocked_ST
-            is_causal = False
-        with self._dropout_rng():
-            is_seen = None if attention_mask is None else ~attention_mask
-            context_BNSD = attend(query_BNSD, key_BGTD, value_BGTD, self.options, is_seen, is_causal, dropout)
-        return context_BNSD.permute(2, 0, 1, 3).flatten(2)
-
-    def _dropout_rng(self):
-        """Heads are split over tensor-parallel ranks, so each rank draws its dropout from its own stream."""
-        if self.training and self.dropout > 0:
-            return get_cuda_rng_tracker().fork()
-        return contextlib.nullcontext()
+            by_rows = (x.permute(1, 2, 0, 3) for x in (query, key, value))
+            return attend_causally(*by_rows, self.options, dropout, attention_mask).permute(2, 0, 1, 3).flatten(2)
 
 
 class Layer(TransformerLayer):
@@ -125,19 +110,13 @@ class Layer(TransformerLayer):
                 parameter.sequence_parallel = True
 
     def forward(self, hidden_states, attention_mask, *args, rotary_pos_emb=None, packed_seq_params=None, **kwargs):
-        if rotary_pos_emb is not None:
-            options = self.self_attention.core_attention.options
-            rotary_pos_emb = angles_of_layer(rotary_pos_emb, options, num_rotated_channels(self.config))
+        options = self.self_attention.core_attention.options
+        angles = angles_of_layer(rotary_pos_emb, options, num_rotated_channels(self.config))
         if packed_seq_params is None or not can_fuse(self, hidden_states.dtype):
-            return super().forward(
-                hidden_states,
-                attention_mask,
-                *args,
-                rotary_pos_emb=rotary_pos_emb,
-                packed_seq_params=packed_seq_params,
-                **kwargs,
-            )
-        angles_TA = None if rotary_pos_emb is None else rotary_pos_emb.squeeze(1)
+            if angles is not None:
+                kwargs["rotary_pos_emb"] = rotary_pos_emb if self.config.rotary_interleaved else angles.tile(2)
+            return super().forward(hidden_states, attention_mask, *args, packed_seq_params=packed_seq_params, **kwargs)
+        angles_TA = None if angles is None else angles.squeeze(1)
         output_T1H = fused_layer(self, hidden_states.squeeze(1), angles_TA, packed_seq_params).unsqueeze(1)
         # the pipeline schedule deallocates outputs it has sent, which is impossible for a view
         return make_viewless_tensor(output_T1H, requires_grad=output_T1H.requires_grad, keep_graph=True), None

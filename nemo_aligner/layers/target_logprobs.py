@@ -49,8 +49,8 @@ class TargetLogprobs(torch.autograd.Function):
         # Not -inf: where all logits are -inf, the difference of two maxima would be NaN.
         maxima_R.fill_(torch.finfo(dtype).min)
         ctx.num_here = logprobs.num_tokens_here(weight_VH.size(0), num_tokens)
-        for piece, logits_RC in _pieces(hidden_RH, weight_VH[: ctx.num_here], softcap):
-            add_piece_(maxima_R, exp_sums_R, target_logits_R, logits_RC, targets_R, piece.start)
+        for piece, logits_RC in _pieces(hidden_RH, weight_VH[: ctx.num_here]):
+            add_piece_(maxima_R, exp_sums_R, target_logits_R, logits_RC, targets_R, piece.start, softcap)
 
         own_maxima_R, maxima_R = maxima_R, maxima_R.clone()
         torch.distributed.all_reduce(maxima_R, torch.distributed.ReduceOp.MAX, group=group)
@@ -73,10 +73,8 @@ class TargetLogprobs(torch.autograd.Function):
         if needs_weight and not fuses:
             grad_weight_VH = torch.empty_like(weight_VH)
             grad_weight_VH[ctx.num_here :] = 0
-        for piece, logits_RC in _pieces(hidden_RH, weight_VH[: ctx.num_here], ctx.softcap):
-            slope_RC = None if ctx.softcap is None else 1 - (logits_RC / ctx.softcap).square()
-            grad_RC = piece_gradient(logits_RC, targets_R, piece.start, maxima_R, exp_sums_R, grad_R)
-            grad_RC = grad_RC if slope_RC is None else grad_RC * slope_RC
+        for piece, logits_RC in _pieces(hidden_RH, weight_VH[: ctx.num_here]):
+            grad_RC = piece_gradient(logits_RC, targets_R, piece.start, maxima_R, exp_sums_R, grad_R, ctx.softcap)
             add_product_(grad_hidden_RH, grad_RC, weight_VH[piece])
             if needs_weight and fuses:
                 add_to_main_grad(weight_VH.main_grad[piece], grad_RC, hidden_RH)
@@ -98,6 +96,7 @@ def add_piece_(
     logits_RC: torch.Tensor,
     targets_R: torch.Tensor,
     first: int,
+    softcap: float | None = None,
 ) -> None:
     """Online softmax: update each position's running statistics with the logits of a piece, in place.
 
@@ -108,7 +107,7 @@ def add_piece_(
         targets_R: int64, the target's index relative to this shard; it may lie in another one.
         first: index in this shard of the piece's first entry.
     """
-    before_R = maxima_R.clone()
+    logits_RC, before_R = softcapped(logits_RC, softcap), maxima_R.clone()
     torch.maximum(maxima_R, logits_RC.amax(dim=1).to(maxima_R.dtype), out=maxima_R)
     exp_sums_R *= (before_R - maxima_R).exp()
     exp_sums_R += logprobs.shard_exp_sums(logits_RC[None], maxima_R[None])[0]
@@ -124,6 +123,7 @@ def piece_gradient(
     maxima_R: torch.Tensor,
     exp_sums_R: torch.Tensor,
     grad_R: torch.Tensor,
+    softcap: float | None = None,
 ) -> torch.Tensor:
     """The gradient of a piece's logits, [R, C] in their dtype.
 
@@ -132,18 +132,16 @@ def piece_gradient(
         maxima_R, exp_sums_R: over the whole vocabulary.
         grad_R: gradient of the log-probabilities, contiguous.
     """
-    per_position = (targets_R - first, maxima_R, exp_sums_R, grad_R)
-    return logprobs.shard_gradient(logits_RC[None], *(tensor[None] for tensor in per_position))[0]
+    logits_RC, per_position = softcapped(logits_RC, softcap), (targets_R - first, maxima_R, exp_sums_R, grad_R)
+    grad_RC = logprobs.shard_gradient(logits_RC[None], *(tensor[None] for tensor in per_position))[0]
+    return grad_RC if softcap is None else grad_RC * (1 - (logits_RC / softcap).square())
 
 
-def _pieces(
-    hidden_RH: torch.Tensor, weight_VH: torch.Tensor, softcap: float | None
-) -> Iterator[tuple[slice, torch.Tensor]]:
+def _pieces(hidden_RH: torch.Tensor, weight_VH: torch.Tensor) -> Iterator[tuple[slice, torch.Tensor]]:
     """For each piece, its slice of this rank's vocabulary and its logits [R, C]; R * C <= `MAX_CHUNK_ENTRIES`."""
     size = max(1, logprobs.MAX_CHUNK_ENTRIES // max(1, len(hidden_RH)))
     if size > 128:
         size -= size % 128  # aligned for tensor cores
     for start in range(0, len(weight_VH), size):
         piece = slice(start, min(start + size, len(weight_VH)))
-        logits_RC = linear(hidden_RH, weight_VH[piece])
-        yield piece, logits_RC if softcap is None else softcapped(logits_RC, softcap)
+        yield piece, linear(hidden_RH, weight_VH[piece])

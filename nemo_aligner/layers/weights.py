@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
-from megatron.core import parallel_state
 from megatron.core.models.common.embeddings.language_model_embedding import LanguageModelEmbedding
 from megatron.core.models.gpt import GPTModel
 from megatron.core.transformer.attention import SelfAttention
@@ -20,7 +19,7 @@ from nemo_aligner.layers.adapters import LINEARS, adapter_of
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
 from nemo_aligner.layers.config import AttentionOptions, attention_options, num_rotated_channels
 from nemo_aligner.layers.experts import Experts
-from nemo_aligner.layers.mixture_layer import MixtureOfExperts
+from nemo_aligner.layers.mixture_layer import MixtureOfExperts, is_of_parallel_expert
 
 _SCALES = ("embedding_scale", "logit_scale", "logit_softcap")
 
@@ -95,7 +94,6 @@ class Weights:
     """A GPT model, or this pipeline stage's part of it, or this tensor-parallel rank's shard of that.
 
     `embedding` and `positions` are the first stage's, `final_norm` and `output` the last stage's; None elsewhere.
-    This rank has `num_groups` key/value groups with `heads_per_group` query heads each, of `head_dim` channels.
     `first_layer` is the place of its first layer among those of all chunks of this stage. `rotary(n)` returns the
     angles of the first n positions for `num_rotated` channels, and if layers differ in them, all side by side; None
     without RoPE. No layer of the model, of any stage, attends to more than `window` earlier tokens; None for all.
@@ -108,19 +106,12 @@ class Weights:
     layers: tuple[Layer, ...]
     final_norm: NormWeights | None
     output: torch.Tensor | None
-    num_groups: int
-    heads_per_group: int
-    head_dim: int
     num_rotated: int
     window: int | None
     embedding_scale: float | None = None
     logit_scale: float | None = None
     logit_softcap: float | None = None
     first_layer: int = 0
-
-    def options(self, number: int) -> AttentionOptions:
-        """How a layer attends, given its place among those of all chunks."""
-        return self.layers[number - self.first_layer].attention
 
     @property
     def dtype(self) -> torch.dtype:
@@ -152,7 +143,7 @@ def find_weights_of_chunks(chunks: Sequence[GPTModel]) -> list[Weights]:
 
 
 def find_weights(model: GPTModel, first_layer: int = 0) -> Weights:
-    config, tp_size = model.config, parallel_state.get_tensor_model_parallel_world_size()
+    config = model.config
     has_learned_positions = model.pre_process and model.position_embedding_type == "learned_absolute"
     return Weights(
         embedding=model.embedding.word_embeddings.weight if model.pre_process else None,
@@ -161,9 +152,6 @@ def find_weights(model: GPTModel, first_layer: int = 0) -> Weights:
         layers=tuple(map(weights_of_layer, model.decoder.layers)),
         final_norm=_norm(model.decoder.final_layernorm, config) if model.post_process else None,
         output=_output(model) if model.post_process else None,
-        num_groups=config.num_query_groups // tp_size,
-        heads_per_group=config.num_attention_heads // config.num_query_groups,
-        head_dim=config.kv_channels,
         num_rotated=num_rotated_channels(config),
         window=_window(config),
         **{key: getattr(config, key, None) for key in _SCALES},
@@ -201,7 +189,7 @@ def unsupported_by_engine(model: torch.nn.Module) -> str | None:
                 return f"the adapter {unknown[0]}"
     known = {id(tensor) for tensor in find_weights(model)._tensors()}
     # with expert parallelism, generation reads the gathered copies of experts
-    unknown = [name for name, x in model.named_parameters() if id(x) not in known and getattr(x, "allreduce", True)]
+    unknown = [name for name, x in model.named_parameters() if id(x) not in known and not is_of_parallel_expert(x)]
     return f"the parameter {unknown[0]}" if unknown else None
 
 

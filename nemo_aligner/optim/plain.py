@@ -8,6 +8,7 @@ import torch
 from megatron.core import parallel_state
 from megatron.core.tensor_parallel.layers import param_is_not_tensor_parallel_duplicate
 
+from nemo_aligner.layers.mixture_layer import is_of_parallel_expert
 from nemo_aligner.optim.offload import OptimizerOffload
 
 # One function, or one for each chunk of the model.
@@ -114,10 +115,6 @@ class PlainOptimizer:
             self.model.allreduce_first_last_embeddings()
 
 
-def _is_of_parallel_expert(parameter: torch.Tensor) -> bool:
-    return not getattr(parameter, "allreduce", True)  # megatron-core's mark
-
-
 def _ranks_of_one_model() -> torch.distributed.ProcessGroup:
     if parallel_state.get_expert_model_parallel_world_size() > 1:
         return parallel_state.get_model_parallel_group(with_expert_parallel=True)
@@ -129,13 +126,13 @@ def _average_with_parallel_experts(parameters: list[torch.Tensor]) -> None:
     replicas = parallel_state.get_data_parallel_group()
     with_same_experts = parallel_state.get_data_modulo_expert_parallel_group()
     for parameter in parameters:
-        group = with_same_experts if _is_of_parallel_expert(parameter) else replicas
+        group = with_same_experts if is_of_parallel_expert(parameter) else replicas
         torch.distributed.all_reduce(parameter.grad.div_(replicas.size()), group=group)
 
 
 def is_counted_here(parameter: torch.Tensor) -> bool:
     """Whether this rank adds the parameter to a norm over all ranks; others have copies of it."""
-    if parallel_state.get_expert_model_parallel_rank() > 0 and not _is_of_parallel_expert(parameter):
+    if parallel_state.get_expert_model_parallel_rank() > 0 and not is_of_parallel_expert(parameter):
         return False
     return not getattr(parameter, "shared", False) and param_is_not_tensor_parallel_duplicate(parameter)
 

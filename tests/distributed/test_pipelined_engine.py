@@ -217,8 +217,8 @@ def error_of(actor) -> str:
     """The error when every row fails at position 13: those with longer prompts first, in an early token."""
     draw = DeviceRows.sample
 
-    def spoiling(self, logits_BV, max_context):
-        sampled_B = draw(self, logits_BV, max_context)
+    def spoiling(self, logits_BV):
+        sampled_B = draw(self, logits_BV)
         return sampled_B.masked_fill(self.position_R[: len(sampled_B)] == 13, INVALID_TOKEN)
 
     rows = [[5 + row] * (12 if row % 2 else 5) for row in range(8)]

@@ -105,7 +105,7 @@ def test_prefills_have_few_sizes(actor, monkeypatch):
     sizes, forward = [], lane_module.forward
 
     def recording(weights, tokens_M, positions_M, attend, *rest):
-        if isinstance(attend, lane_module.FusedPrefillAttention):
+        if isinstance(attend, lane_module.PrefillAttention):
             sizes.append(len(tokens_M))
         return forward(weights, tokens_M, positions_M, attend, *rest)
 

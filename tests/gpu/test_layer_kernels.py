@@ -14,18 +14,18 @@ import torch
 from megatron.core.transformer.transformer_layer import TransformerLayer
 from torch.nn import functional as F
 
-from nemo_aligner.layers import head_norm, rotary
+from nemo_aligner.layers import heads
 from nemo_aligner.layers import ops as layer_ops
 from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.norm import Norm
 from tests.gpu.conftest import INTERPRETED
 from tests.tiny import load_actor, save_gpt2_like
 from tests.unit.test_fused_layer import MODELS, assert_same, outcome, part_of
+from tests.unit.test_heads import KINDS, SHAPES, a_layer, exact_heads, some_angles
 from tests.unit.test_layer_spec import norm
 
 layer_kernels = pytest.importorskip("nemo_aligner.layers.kernels.ops")
-head_norm_kernels = pytest.importorskip("nemo_aligner.layers.kernels.head_norm")
-rotary_kernels = pytest.importorskip("nemo_aligner.layers.kernels.rotary")
+head_kernels = pytest.importorskip("nemo_aligner.layers.kernels.heads")
 
 RUNS_INTERPRETED = True
 DEVICE = "cpu" if INTERPRETED else "cuda"
@@ -89,15 +89,15 @@ def test_norm_and_residual(normal, record_property, dtype, is_rms, zero_centered
     module = a_norm(normal, H, is_rms, zero_centered, dtype)
     x, bias = normal(T, H, dtype=dtype) * 3 + 1, normal(H, dtype=dtype) if with_bias else None
     delta = normal(T, H, dtype=dtype)
-    _, normed_of_torch = layer_ops.add_norm(x, None, None, module)
-    _, normed_exact = layer_ops.add_norm(x.double(), None, None, copy.deepcopy(module).double())
+    _, normed_of_torch = layer_ops.add_norm(x, None, module)
+    _, normed_exact = layer_ops.add_norm(x.double(), None, copy.deepcopy(module).double())
 
     ours = on_device(x)
-    _, normed = layer_kernels.add_norm(ours, None, None, module.to(DEVICE))
+    _, normed = layer_kernels.add_norm(ours, None, module.to(DEVICE))
     check(normed, normed_of_torch, normed_exact, record_property, "norm")
-    residual, _ = layer_kernels.add_norm(ours, on_device(delta), on_device(bias), None)
+    residual, _ = layer_kernels.add_norm(ours, layer_ops.Branch(on_device(delta), on_device(bias)), None)
     exact = x.double() + delta.double() + (bias.double() if with_bias else 0)
-    check(residual, layer_ops.add_norm(x, delta, bias, None)[0], exact, record_property, "residual")
+    check(residual, layer_ops.add_norm(x, layer_ops.Branch(delta, bias), None)[0], exact, record_property, "residual")
     assert torch.equal(ours.cpu(), x)
 
 
@@ -160,51 +160,31 @@ def test_activation_gradient(normal, record_property, dtype, name, is_gated, T, 
 
 
 @DTYPES
-@pytest.mark.parametrize(("G", "Q", "D", "turned"), [(4, 1, 32, 32), (3, 3, 64, 32), (2, 4, 80, 80)])
-@pytest.mark.parametrize("T", [1, 57])
-def test_sums_of_the_turned_gradient(normal, dtype, G, Q, D, turned, T):
-    qkv = normal(T, G, Q + 2, D, dtype=dtype) + 0.5
-    of_parts = [qkv[:, :, :Q].flatten(1, 2), qkv[:, :, Q], qkv[:, :, Q + 1]]
-    angles = (normal(T, turned // 2, dtype=torch.float32) * 50).repeat(1, 2)
-    exact = rotary.qkv_gradient(*(part.double() for part in of_parts), angles.double()).flatten(1).sum(0)
-    given = [on_device(part) for part in (*of_parts, angles)]
-    (place,) = parts(qkv[0].numel())
-    summed = rotary_kernels.qkv_gradient(*given, place)
-    assert torch.equal(summed, rotary_kernels.qkv_gradient(*given, None))
-    # in float32 the angles themselves are no more accurate
-    assert error(place.sum(0), exact) <= 1e-5
+@SHAPES
+@KINDS
+def test_heads(normal, record_property, request, dtype, G, Q, D, A, kind):
+    qkv, grad = (normal(23, G, Q + 2, D, dtype=dtype) * scale + 0.5 for scale in (3, 1))
+    angles, layer = some_angles(23, A), a_layer(G, Q, D, A, kind, dtype)
+    exact, exact_grad, exact_sums = exact_heads(qkv, grad, layer, angles)
+    of_torch, grad_of_torch = heads.prepare_heads(qkv.clone(), layer, angles), grad.clone()
+    heads.heads_gradient_(grad_of_torch, qkv, layer, angles, *[None] * 5)
 
-
-@DTYPES
-@pytest.mark.parametrize(("G", "Q", "D"), [(4, 1, 32), (3, 3, 80), (2, 4, 128)])
-@pytest.mark.parametrize(("T", "summed"), [(1, "both"), (57, "both"), (9, "of keys"), (9, "none")])
-def test_norms_of_heads(normal, record_property, dtype, G, Q, D, T, summed):
-    norms = [a_norm(normal, D, True, False, dtype) for _ in range(2)]
-    qkv, grad = normal(T, G, Q + 2, D, dtype=dtype) * 3 + 0.5, normal(T, G, Q + 2, D, dtype=dtype) + 0.5
-    of_torch = head_norm.normalize_heads(qkv, *norms)
-    grad_of_torch = head_norm.heads_gradient(qkv, grad.clone(), *norms, None, None, None, None)
-    exact_norms = [copy.deepcopy(module).double() for module in norms]
-    qkv_exact = qkv.double().requires_grad_()
-    exact = head_norm.normalize_heads(qkv_exact, *exact_norms)
-    exact.backward(grad.double())
-
-    widths = [D if summed == "both" else None, D if summed != "none" else None]
-    places = parts(*widths)
-    norms = [module.to(DEVICE) for module in norms]
-    check(head_norm_kernels.normalize_heads(on_device(qkv), *norms), of_torch, exact.detach(), record_property, "heads")
-    found = head_norm_kernels.heads_gradient(on_device(qkv), on_device(grad), *norms, places[0], None, places[1], None)
-    check(found, grad_of_torch, qkv_exact.grad, record_property, "gradient")
-    for place, module in zip(places, exact_norms, strict=True):
-        if place is not None:
-            check_sums(place, module.weight.grad)
-
-
-@DTYPES
-@pytest.mark.parametrize(("num_parts", "size"), [(1, 1), (5, 100), (264, 130)])
-def test_parts_are_added_up(normal, record_property, dtype, num_parts, size):
-    given = normal(num_parts, size, dtype=torch.float32)
-    exact = given.double().sum(0)
-    check(layer_kernels.add_up(on_device(given), dtype), given.sum(0).to(dtype), exact, record_property, "sums")
+    request.getfixturevalue("by_kernels")
+    angles, layer = some_angles(23, A, DEVICE), a_layer(G, Q, D, A, kind, dtype, DEVICE)
+    cached = torch.full((2, 5, G, 8, D), torch.nan, dtype=dtype, device=DEVICE)
+    position = torch.arange(23, device=DEVICE)
+    found = heads.prepare_heads(on_device(qkv), layer, angles, heads.CachePlaces(*cached, 3 - position // 8, position))
+    check(found, of_torch, exact, record_property, "heads")
+    check(heads.prepare_heads(on_device(qkv), layer, angles), of_torch, exact, record_property, "without a cache")
+    in_order = cached[:, [3, 2, 1, 0, 4]].permute(1, 3, 2, 0, 4).flatten(0, 1)
+    assert torch.equal(in_order[:23], found[:, :, -2:]) and in_order[23:].isnan().all()
+    for summed in (range(5), [3], []):
+        places = parts(*(None if x is None or n not in summed else len(x) for n, x in enumerate(exact_sums)))
+        heads.heads_gradient_(found := on_device(grad), on_device(qkv), layer, angles, *places)
+        check(found, grad_of_torch, exact_grad, record_property, "gradient")
+        for place, sums in zip(places, exact_sums, strict=True):
+            if place is not None and (kind != "layer norm" or dtype == torch.float32):  # that one is torch's
+                check_sums(place, sums)
 
 
 def called_kernel(called: list[str], name: str, kernel, *args):
@@ -219,8 +199,8 @@ def test_a_layer(kind, tiny_hf, tiny_nemo, tmp_path, monkeypatch):
     path = tiny_nemo if kind == "llama" else save_gpt2_like(tiny_hf, tmp_path / "model.nemo", **MODELS[kind])
     layer = load_actor(path).model.decoder.layers[0].train()
     called = []
-    for name in ("add_norm", "norm_gradient", "activation_gradient", "qkv_gradient"):
-        module = rotary_kernels if name == "qkv_gradient" else layer_kernels
+    for name in ("add_norm", "norm_gradient", "activation_gradient", "heads_gradient_"):
+        module = head_kernels if name == "heads_gradient_" else layer_kernels
         spy = functools.partial(called_kernel, called, name, getattr(module, name))
         monkeypatch.setattr(module, name, spy)
     if INTERPRETED:
@@ -233,8 +213,9 @@ def test_a_layer(kind, tiny_hf, tiny_nemo, tmp_path, monkeypatch):
         assert_same(outcome(layer), expected)
         of_joining_norm = ["norm_gradient"] * (kind == "norms_on_both_sides")
         of_mlp = [*of_joining_norm, *["activation_gradient"] * (kind != "experts"), "norm_gradient"]
-        forward = ["add_norm"] * (5 if kind in ("norms_on_both_sides", "scaled") else 3)
-        assert called == forward + of_mlp + [*of_joining_norm, "qkv_gradient", "norm_gradient"]
+        forward = ["add_norm"] * 3
+        of_heads = ["heads_gradient_"] * (1 + (not getattr(layer.self_attention.q_layernorm, "is_rms", True)))
+        assert called == forward + of_mlp + [*of_joining_norm, *of_heads, "norm_gradient"]
 
 
 @pytest.mark.skipif(INTERPRETED, reason="the interpreter has one program after the other")

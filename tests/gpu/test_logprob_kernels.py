@@ -88,6 +88,19 @@ def test_gradient_of_a_piece(normal, logits_and_targets, record_property, dtype,
     check(ours, of_torch, exact_RV.grad, record_property, "gradient")
 
 
+@DTYPES
+def test_logits_with_a_soft_cap(normal, record_property, dtype):
+    logits_RC, targets_R, grad_R = normal(9, 300, dtype=dtype) * 3, torch.arange(9) * 31, torch.arange(9.0)
+    exact_RC = logits_RC.double().requires_grad_()
+    exact_R = (2 * (exact_RC / 2).tanh()).log_softmax(1)[range(9), targets_R]
+    exact_R.backward(grad_R.double())
+    seen = through_pieces(logits_RC, targets_R, [170, 130], lambda *args: logprob_kernels.add_piece_(*args, 2.0))
+    assert error(seen[2] - seen[0] - seen[1].log(), exact_R.detach()) <= SUMMED
+    given = logits_RC, targets_R, 0, *seen[:2], grad_R, 2.0
+    ours = logprob_kernels.piece_gradient(*map(on_device, given))
+    check(ours, target_logprobs.piece_gradient(*given), exact_RC.grad, record_property, "gradient")
+
+
 def test_the_place_of_the_logits_is_used_again(logits_and_targets):
     logits_RC, targets_R = (on_device(x) for x in logits_and_targets(3, 10, torch.float32))
     ones_R = torch.ones(3, device=DEVICE)

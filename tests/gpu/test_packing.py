@@ -11,13 +11,9 @@ import torch
 from omegaconf import OmegaConf
 from transformers import LlamaForCausalLM
 
-from nemo_aligner.compat.torch import float32_accumulation, varlen_attention
-from nemo_aligner.layers import logprobs, packed_attention
-from nemo_aligner.layers.config import AttentionOptions
+from nemo_aligner.compat.torch import float32_accumulation
+from nemo_aligner.layers import logprobs
 from nemo_aligner.layers.norm import _has_kernel
-from nemo_aligner.layers.packed_attention import PackedSequences
-from nemo_aligner.layers.rotary import apply_rotary_, qkv_gradient
-from nemo_aligner.layers.shared_prompts import SharedKeys
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
 from nemo_aligner.models.settings import TrainingSettings
 from tests.tiny import load_actor
@@ -117,81 +113,19 @@ def load_in_bfloat16(tiny_nemo, kind: str):
 @pytest.mark.parametrize("kind", ["O2", "O2 fused", "autocast"])
 def test_packs_in_bfloat16(tiny_nemo, of_rounded_weights, monkeypatch, record_property, kind):
     actor = load_in_bfloat16(tiny_nemo, kind)
-    of_kernel = []
+    kernels, of_kernel = pytest.importorskip("nemo_aligner.layers.kernels.packed_attention"), []
 
-    def kernel(*args, kernel=varlen_attention._kernel):
+    def kernel(*args, kernel=kernels.attention_of_heads):
         of_kernel.append(args[0].dtype)
         return kernel(*args)
 
-    monkeypatch.setattr(varlen_attention, "_kernel", kernel)
+    monkeypatch.setattr(kernels, "attention_of_heads", kernel)
     padded = training_step(actor, packing=False)
     assert of_kernel == []
     packed = training_step(actor, packing=True)
     assert of_kernel == [torch.bfloat16] * 4 * NUM_PACKS  # four layers
     assert packed[0] == pytest.approx(of_rounded_weights[0], rel=1e-2)
     check_errors(packed, padded, of_rounded_weights, record_property)
-
-
-@pytest.mark.parametrize("num_groups", [2, 8])
-@pytest.mark.parametrize("lengths", [[1, 130, 17, 260], [1], [1, 1, 1]])
-def test_the_kernel_for_all_sequences_equals_one_after_the_other(record_property, lengths, num_groups):
-    generator = torch.Generator("cuda").manual_seed(1)
-    sequences = PackedSequences.of(lengths)
-    sequences = PackedSequences(sequences.lengths, sequences.cu_seqlens.cuda())
-    shapes = [(sum(lengths), heads, 64) for heads in (8, num_groups, num_groups)]
-    exact = [torch.randn(shape, device="cuda", generator=generator).bfloat16().double() for shape in shapes]
-    grad = torch.randn(sum(lengths), 8, 64, device="cuda", generator=generator).bfloat16()
-    results, rounding = [], {torch.float64: 1e-12, torch.bfloat16: 2**-7}
-    for dtype in rounding:
-        qkv = [x.detach().to(dtype).requires_grad_() for x in exact]
-        assert varlen_attention.can_compute(qkv[0]) == (dtype == torch.bfloat16)
-        context = packed_attention.packed_attention(*qkv, sequences, 0.0)
-        context.backward(grad.to(dtype))
-        results.append([context, *(x.grad for x in qkv)])
-        context, gradient = packed_attention.packed_attention_and_gradient(*qkv, sequences)
-        for of_function, of_autograd in zip([context, *gradient(grad.to(dtype))], results[-1], strict=True):
-            torch.testing.assert_close(of_function, of_autograd, rtol=rounding[dtype], atol=rounding[dtype])
-    for name, ours, expected in zip(("context", "query", "key", "value"), *reversed(results), strict=True):
-        error, size = (ours.double() - expected).norm().item(), expected.norm().item()
-        record_property(name, error / size if size > 0 else error)
-        # a lone token attends only to itself, so gradients of its query and key are zero up to float32 sums
-        assert error <= 1e-2 * size + 1e-5 * grad.double().norm().item(), (name, error, size)
-
-
-@pytest.mark.parametrize("window", [None, 100])
-def test_the_kernel_attends_to_shared_prompts(normal, record_property, window):
-    lengths, options = [200, 1, 150, 7, 90, 30], AttentionOptions(window=window)
-    sequences = PackedSequences.of(lengths, SharedKeys.of(lengths, [0, 140, 140, 0, 0, 70])).to(torch.device("cuda"))
-    grad, *qkv = (normal(sum(lengths), heads, 64, dtype=torch.bfloat16).cuda() for heads in (8, 8, 2, 2))
-    results = []
-    for dtype in (torch.bfloat16, torch.float64):
-        context, gradient = packed_attention.packed_attention_and_gradient(
-            *(x.to(dtype) for x in qkv), sequences, options
-        )
-        results.append([context, *gradient(grad.to(dtype))])
-    for name, ours, expected in zip(("context", "query", "key", "value"), *results, strict=True):
-        error = ((ours - expected).norm() / expected.norm()).item()
-        record_property(name, error)
-        assert error <= 1e-2, name
-
-
-def test_the_kernel_is_deterministic_where_asked():
-    sequences = PackedSequences.of([500, 300])
-    sequences = PackedSequences(sequences.lengths, sequences.cu_seqlens.cuda())
-    torch.use_deterministic_algorithms(True)
-    try:
-        gradients = []
-        for _ in range(5):
-            generator = torch.Generator("cuda").manual_seed(1)
-            qkv = [
-                torch.randn(800, 8, 64, device="cuda", generator=generator).bfloat16().requires_grad_()
-                for _ in range(3)
-            ]
-            packed_attention.packed_attention(*qkv, sequences, 0.0).sum().backward()
-            gradients.append(torch.cat([x.grad for x in qkv]))
-    finally:
-        torch.use_deterministic_algorithms(False)
-    assert all(torch.equal(gradient, gradients[0]) for gradient in gradients)
 
 
 def test_products_are_added_in_float32():
@@ -247,20 +181,3 @@ def test_nothing_in_the_loop_over_packs_makes_the_host_wait(tiny_nemo, monkeypat
     monkeypatch.setattr(megatron_gpt_rs_actor.MegatronGPTRSModel, "_normalized_loss", loss_that_waits)
     with pytest.raises(RuntimeError, match="synchronizing CUDA operation"):
         training_step(actor, packing=True)
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["fp32", "bf16"])
-@pytest.mark.parametrize(("G", "Q", "D", "turned"), [(16, 1, 128, 128), (3, 3, 64, 32), (2, 4, 80, 80)])
-def test_rotary_positions_and_their_gradient_are_those_of_the_cpu(dtype, G, Q, D, turned):
-    generator = torch.Generator().manual_seed(0)
-    qkv_TGXD = torch.randn(50, G, Q + 2, D, generator=generator).to(dtype)
-    half = torch.rand(50, turned // 2, generator=generator) * 500
-    angles = torch.cat([half, half], dim=1)
-    bound = {"atol": 3e-2 if dtype == torch.bfloat16 else 1e-4, "rtol": 0}
-    ours, expected = qkv_TGXD.cuda(), qkv_TGXD.double()
-    apply_rotary_(ours, angles.cuda())
-    apply_rotary_(expected, angles.double())
-    torch.testing.assert_close(ours.cpu().double(), expected, **bound)
-    parts = qkv_TGXD[:, :, :Q].flatten(1, 2), qkv_TGXD[:, :, Q], qkv_TGXD[:, :, Q + 1]
-    ours = qkv_gradient(*(part.cuda() for part in parts), angles.cuda())
-    torch.testing.assert_close(ours.cpu().double(), qkv_gradient(*(part.double() for part in parts), angles), **bound)

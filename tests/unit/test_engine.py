@@ -13,16 +13,15 @@ import pytest
 import torch
 from transformers import LlamaForCausalLM
 
-from nemo_aligner.generation import kv_cache, schedule
 from nemo_aligner.generation import lane as lane_module
-from nemo_aligner.generation.cuda_graph import StepGraphs
+from nemo_aligner.generation import schedule
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.lane import Lane
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
-from nemo_aligner.generation.rows import Decoding, DeviceRows, Row
+from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, advance_
 from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.schedule import Schedule, sequel, shared_prompts
 from nemo_aligner.layers import weights
@@ -205,13 +204,13 @@ def many_device_rows(decoding: Decoding) -> tuple[DeviceRows, torch.Tensor]:
 @pytest.mark.parametrize(("sampling", "expected"), FILTERED)
 def test_draws_follow_the_filtered_distribution_over_the_ids_that_have_a_token(sampling, expected):
     rows, logits = many_device_rows(Decoding(sampling, 3, 0, (5,), num_tokens=6))
-    assert_drawn_from(rows.sample(logits, 2), expected)
+    assert_drawn_from(rows.sample(logits), expected)
 
 
 def test_draws_before_the_minimum_length_leave_out_what_ends_a_row():
     rows, logits = many_device_rows(Decoding(SamplingParams(), 3, 1, (1, 5), num_tokens=6))
     rest = 1 - PROBABILITIES[1] - PROBABILITIES[5]
-    assert_drawn_from(rows.sample(logits, 2), [0 if i in (1, 5) else p / rest for i, p in enumerate(PROBABILITIES)])
+    assert_drawn_from(rows.sample(logits), [0 if i in (1, 5) else p / rest for i, p in enumerate(PROBABILITIES)])
 
 
 @pytest.mark.parametrize("num_logits", [None, 6])
@@ -219,7 +218,7 @@ def test_a_tokenizer_may_have_more_tokens_than_the_model_logits(num_logits):
     decoding = Decoding(SamplingParams(), 3, 1, (1, 8), num_tokens=9, num_logits=num_logits)
     rows, logits = many_device_rows(decoding)
     without_1 = [0 if i == 1 else p / (1 - PROBABILITIES[1]) for i, p in enumerate(PROBABILITIES)]
-    assert_drawn_from(rows.sample(logits if num_logits else logits[:, :6], 2), without_1)
+    assert_drawn_from(rows.sample(logits if num_logits else logits[:, :6]), without_1)
 
 
 def test_draws_with_a_repetition_penalty_count_the_rows_own_tokens_and_no_others():
@@ -227,7 +226,7 @@ def test_draws_with_a_repetition_penalty_count_the_rows_own_tokens_and_no_others
     rows.tokens_RT[:, 2:] = 3  # left over from an earlier row in this slot
     logits = torch.tensor([1.0, 2.0, 0.5, 1.5, -1.0, 0.0]).repeat(len(rows.position_R), 1)
     penalized = torch.tensor([1.0, 1.0, 0.5, 1.5, -2.0, 0.0])  # the prompt's tokens 4 and 1 are penalized
-    assert_drawn_from(rows.sample(logits, 4), penalized.softmax(0))
+    assert_drawn_from(rows.sample(logits), penalized.softmax(0))
 
 
 # What rows share, and who waits
@@ -286,7 +285,6 @@ def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, 
     expected = responses_of(actor.infer(batch_of(actor, prompts)))
     engine = actor._rollout_generator._engine
     engine.lanes[0]._steps_a_turn, engine.lanes[0]._snapshots_behind = 2, 1
-    monkeypatch.setattr(Lane, "_max_context", lambda self: self._cache.capacity)
     num_rows, step = [], Lane._step
 
     def counted(self, rows, chunk):
@@ -344,150 +342,6 @@ def test_no_token_depends_on_who_shares_the_pages_or_has_to_wait(generating, mon
         assert bool(waited) == (num_pages < 100)
 
 
-def test_too_little_memory_lowers_the_rows_in_flight_and_says_so_once(generating, monkeypatch, caplog):
-    prompts = ragged_prompts(9)
-    expected = responses_of(generating().infer(batch_of(generating(), prompts)))
-    actor = generating()
-    actor.infer(batch_of(actor, prompts))
-    page = bytes_per_page(actor)  # holds a row, a prompt, or what idle rows write
-    for memory, num_rows in ((0, 1), (4 * page, 2)):
-        actor._rollout_generator.release()
-        monkeypatch.setattr(lane_module, "usable_memory", lambda device, memory=memory: memory)
-        caplog.clear()
-        with caplog.at_level(logging.WARNING, "nemo_logger"):
-            assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
-            assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
-        engine = actor._rollout_generator._engine
-        assert engine.lanes[0]._schedule.num_slots == num_rows
-        assert sum(f"{num_rows} rows in flight instead of 9" in message for message in caplog.messages) == 1
-
-
-def segment(device, pool, total, allocated):
-    return {"device": device, "segment_pool_id": pool, "total_size": total, "allocated_size": allocated}
-
-
-def test_memory_that_captured_graphs_hold_is_not_usable(monkeypatch):
-    segments = [
-        segment(0, (0, 0), 1000, 400),
-        segment(0, (0, 3), 100, 10),  # of graphs that still exist
-        segment(0, (0, 2), 50, 0),  # of graphs that no longer exist
-        segment(1, (0, 0), 7000, 0),
-    ]
-    assert kv_cache.cached_memory(segments, 0, {(0, 3)}) == 600 + 50
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (2000, 9000))
-    monkeypatch.setattr("nemo_aligner.device.gpu_memory", lambda index: 9000)
-    monkeypatch.setattr(torch.cuda, "memory_snapshot", lambda: segments)
-    graphs = StepGraphs(lambda num_rows, chunk: None, reads=(), warm=set())
-    graphs._pool = (0, 3)
-    assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 2650)
-    del graphs
-    assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 2740)
-    monkeypatch.setattr("nemo_aligner.device.gpu_memory", lambda index: 500)  # all that torch may take
-    assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 1240)
-
-
-def test_rows_that_memory_limits_stay_as_many_from_one_phase_to_the_next(generating, monkeypatch):
-    """Graphs fit a cache of one size; they are dropped before memory is measured only if they have become useless."""
-    actor, prompts = generating(), ragged_prompts(40)
-    actor.infer(batch_of(actor, prompts))
-    engine = actor._rollout_generator._engine
-    page, found = bytes_per_page(actor), []
-    for num_fitting in (20, 22, 20, 19, 21, 24, 40):
-
-        def measured(device, num_fitting=num_fitting):
-            found.append([engine.lanes[0]._graphs is not None])
-            return (num_fitting + 1) * page
-
-        actor._rollout_generator.release()
-        monkeypatch.setattr(lane_module, "usable_memory", measured)
-        actor.infer(batch_of(actor, prompts))
-        found[-1].append(engine.lanes[0]._cache.num_pages)
-    assert found == [[True, number] for number in (20, 20, 20, 19, 19, 24, 40)]
-    actor._rollout_generator.release()
-    actor.infer(batch_of(actor, prompts[:3]))
-    assert found[-1] == [False]
-
-
-def test_graphs_are_not_kept_for_a_cache_of_another_size_at_the_same_address(generating, monkeypatch):
-    actor, prompts, memory, zeros = generating(), ragged_prompts(12), torch.zeros(2**22), torch.zeros
-
-    def as_an_allocator_may(*shape, **more):
-        made = zeros(*shape, **more)
-        return memory[: made.numel()].view_as(made).zero_() if made.dim() == 6 else made
-
-    actor.infer(batch_of(actor, prompts))
-    monkeypatch.setattr(torch, "zeros", as_an_allocator_may)
-    page, graphs = bytes_per_page(actor), []
-    for num_pages in (10, 10, 9):
-        actor._rollout_generator.release()
-        monkeypatch.setattr(lane_module, "usable_memory", lambda device, size=num_pages * page: size)
-        actor.infer(batch_of(actor, prompts))
-        graphs.append(actor._rollout_generator._engine.lanes[0]._graphs)
-    assert graphs[0] is graphs[1] is not graphs[2]
-
-
-class FakeMemory:
-    """Has room for so many pages only, and records how many were asked for."""
-
-    def __init__(self, num_pages: int):
-        self.num_pages, self.asked = num_pages, []
-        self.make = lane_module.KVCache
-
-    def __call__(self, *, num_pages, **more):
-        self.asked.append(num_pages)
-        if num_pages > self.num_pages:
-            raise torch.OutOfMemoryError("as from an allocator")
-        return self.make(num_pages=num_pages, **more)
-
-
-def test_rows_in_flight_are_halved_until_there_is_memory_for_them_and_one_line_says_so(generating, monkeypatch, caplog):
-    prompts = ragged_prompts(9)
-    expected = responses_of(generating().infer(batch_of(generating(), prompts)))
-    actor, memory = generating(), FakeMemory(num_pages=4)
-    monkeypatch.setattr(lane_module, "KVCache", memory)
-    with caplog.at_level(logging.WARNING, "nemo_logger"):
-        assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
-        assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
-    assert memory.asked == [9 + 7, 8, 4]  # nine rows and seven prompts
-    assert [message for message in caplog.messages if "instead of" in message] == [
-        "rollouts: memory for the keys and values of 3 rows in flight instead of 9; the others wait for a free slot"
-    ]
-
-
-def test_too_little_memory_on_one_rank_lowers_the_rows_of_all(generating, monkeypatch):
-    actor, memory = generating(), FakeMemory(num_pages=99)
-    monkeypatch.setattr(lane_module, "KVCache", memory)
-    of_the_other_rank = iter([13, 0, 0, 1])  # its estimate of pages, then whether each allocation succeeded
-    monkeypatch.setattr(lane_module, "min_over_ranks", lambda number: min(number, next(of_the_other_rank, number)))
-    actor.infer(batch_of(actor, ragged_prompts(9)))
-    assert actor._rollout_generator._engine.lanes[0]._cache.num_pages == 3 and next(of_the_other_rank, None) is None
-
-
-def test_memory_for_not_even_one_row_is_a_clear_error(generating, monkeypatch):
-    actor = generating()
-    monkeypatch.setattr(lane_module, "KVCache", FakeMemory(num_pages=0))
-    # 128 positions for the row and 64 for its prompt, 2 * 4 layers * 2 groups * 16 channels * 4 bytes each
-    message = r"keys and values of a single row of 128 tokens and its prompt, 0 MiB; lower model\.rs\.length_params"
-    with pytest.raises(torch.OutOfMemoryError, match=message):
-        actor.infer(batch_of(actor, ragged_prompts(9)))
-
-
-def test_memory_cut_for_few_long_rows_is_cut_anew_for_more_shorter_ones(generating, monkeypatch):
-    actor, prompts, long_prompt = generating(), ragged_prompts(9), [5] * 150
-    actor.infer(batch_of(actor, [long_prompt]))
-    long_page = bytes_per_page(actor)
-    expected = responses_of(actor.infer(batch_of(actor, prompts)))
-    actor._rollout_generator.release()
-    monkeypatch.setattr(lane_module, "usable_memory", lambda device: 6 * long_page)
-    found, caches = [], []
-    for batch in ([long_prompt] * 6, prompts, prompts[:3], prompts):
-        found.append(responses_of(actor.infer(batch_of(actor, batch))))
-        caches.append(actor._rollout_generator._engine.lanes[0]._cache)
-    assert [(cache.num_pages, cache.capacity) for cache in caches[:2]] == [(5, 256), (11, 128)]
-    assert caches[1] is caches[2] is caches[3]
-    assert found[1] == found[3] == expected and found[2] == expected[:3]
-
-
 def test_what_was_broken_off_leaves_nothing_behind(generating):
     """The device state of rows is kept across phases."""
     actor, prompts = generating(), prompts_of(ragged_prompts(9))
@@ -507,16 +361,6 @@ def test_what_was_broken_off_leaves_nothing_behind(generating):
         patch.setattr(DeviceRows, "put_", noting)
         actor.infer(batch_of(actor, ragged_prompts(9)))
     assert actor._rollout_generator._engine.lanes[0]._device_rows is rows and slots[0] == ([0] * 9, True)
-
-
-def test_keys_and_values_are_given_back_behind_inference(tiny_nemo):
-    actor = load_actor(tiny_nemo)
-    actor.prepare_for_inference()
-    actor.infer(batch_of(actor, [[5, 6]]))
-    engine = actor._rollout_generator._engine
-    assert engine.lanes[0]._cache.num_bytes > 0
-    actor.finish_inference()
-    assert engine.lanes[0]._cache is None
 
 
 def test_few_rows_are_left_when_half_of_the_slots_are_free(generating):
@@ -664,8 +508,8 @@ def test_a_row_that_is_done_or_elsewhere_is_not_broken_by_logits_of_its_place():
     decoding = Decoding(SamplingParams(), max_length=4, min_length=0, end_ids=(2,), num_tokens=9)
     rows = DeviceRows(5, 20, decoding, torch.device("cpu"))
     rows.put_([0, 1, 2], [Row([3] * length, torch.zeros(4, dtype=torch.float64), 0) for length in (1, 2, 3)])
-    rows.advance_(torch.tensor([2, 5, 6, INVALID_TOKEN]))
-    rows.advance_(torch.tensor([INVALID_TOKEN, INVALID_TOKEN, 7, INVALID_TOKEN]))
+    advance_(torch.tensor([2, 5, 6, INVALID_TOKEN]), rows)
+    advance_(torch.tensor([INVALID_TOKEN, INVALID_TOKEN, 7, INVALID_TOKEN]), rows)
     assert rows.is_invalid_R.tolist() == [False, True, False, False, False]
     assert rows.is_done_R.tolist() == [True, True, False, True, True]
     assert rows.position_R.tolist() == [1, 2, 4, 0, 0]  # the position of each row's newest token

@@ -33,7 +33,7 @@ from nemo_aligner.layers import attend
 from nemo_aligner.layers.config import GPTConfig, check_longest, rotary_frequencies
 from nemo_aligner.layers.spec import fuses_all_layers
 from nemo_aligner.layers.weights import unsupported_by_engine
-from tests.tiny import load_actor, prompt_batch, save_tiny_llama, save_tokenizer
+from tests.tiny import convert_on_cpu, load_actor, prompt_batch, save_tiny_llama, save_tokenizer
 
 
 def family(model_type: str) -> dict:
@@ -131,16 +131,18 @@ MODELS = {
     "gpt2_other": {**family("gpt2"), "n_inner": 96, "activation_function": "gelu", "tie_word_embeddings": False},
     "smollm3": {**family("smollm3"), "no_rope_layers": [1, 0], "pad_token_id": 0},
 }
-# Families whose layers train one operation after the other.
 NUM_PROMPTS, NUM_NEW_TOKENS = 32, 48
 
 
 @pytest.fixture(scope="module", params=MODELS)
 def converted(request, tmp_path_factory):
+    return convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
+
+
+def convert_tiny(name: str, folder: Path):
     """The folder that transformers wrote and the archive; transformers' model; the actor restored from the archive."""
-    folder = tmp_path_factory.mktemp(request.param)
-    save_tiny_llama(folder / "hf", num_hidden_layers=2, **MODELS[request.param])
-    convert(folder / "hf", folder / "model.nemo")
+    save_tiny_llama(folder / "hf", num_hidden_layers=2, **MODELS[name])
+    convert_on_cpu(folder / "hf", folder / "model.nemo")
     rs = {"length_params.max_length": NUM_NEW_TOKENS}
     actor = load_actor(folder / "model.nemo", rs=rs, micro_batch_size=2, global_batch_size=4)
     reference = AutoModelForCausalLM.from_pretrained(folder / "hf", attn_implementation="eager")  # has soft caps
@@ -220,7 +222,7 @@ def test_loss_and_every_gradient_equal_those_of_transformers(converted):
         of_hugging_face = [turned(gradients.pop(hf_name), hf_name) for hf_name in hf_names(name, tensors)]
         expected = pack(of_hugging_face, num_groups, num_heads if has_queries(name) else None)
         found, padding = parameter.grad[: len(expected)], parameter.grad[len(expected) :]
-        assert (found - expected).norm() <= 1e-4 * expected.norm() > 0, name
+        assert (found.cpu() - expected).norm() <= 1e-4 * expected.norm() > 0, name
         assert not padding.any()
     assert not gradients
 

@@ -10,7 +10,6 @@ from megatron.core.transformer.transformer_layer import TransformerLayer
 from nemo_aligner.layers import fused_layer
 from nemo_aligner.layers import spec as layer_spec
 from nemo_aligner.layers.packed_attention import PackedSequences
-from nemo_aligner.layers.rotary import apply_rotary_, qkv_gradient
 from tests.tiny import load_actor, save_gpt2_like
 
 LENGTHS = [5, 1, 9]
@@ -128,14 +127,14 @@ def test_hooks_see_each_gradient_once(layer):
 
 def test_queries_keys_and_values_are_let_go_with_the_backward_pass(layer, monkeypatch):
     """Even though the output, and with it the layer's part of the graph, is still alive."""
-    of_attention, attend = [], fused_layer.packed_attention_and_gradient
+    of_attention, attend = [], fused_layer.attention_of_heads
 
     def spy(*args):
         context, gradient = attend(*args)
         of_attention.append(weakref.ref(gradient))
         return context, gradient
 
-    monkeypatch.setattr(fused_layer, "packed_attention_and_gradient", spy)
+    monkeypatch.setattr(fused_layer, "attention_of_heads", spy)
     hidden_TH = torch.randn(sum(LENGTHS), 64, requires_grad=True)
     output_TH = fused_layer.fused_layer(layer, hidden_TH, None, PackedSequences.of(LENGTHS))
     assert of_attention[0]() is not None
@@ -198,15 +197,11 @@ def test_other_dtypes_and_autocast_are_left_to_the_modules(layer):
         assert not layer_spec.can_fuse(layer, torch.float32)
 
 
-def test_turning_is_complex_multiplication_and_its_gradient_undoes_it():
-    qkv_TGXD = torch.randn(15, 2, 4, 16, generator=torch.Generator().manual_seed(0))
-    turned, by = qkv_TGXD.clone(), angles(8).squeeze(1)
-    apply_rotary_(turned, by)
-    assert torch.equal(turned[:, :, 3], qkv_TGXD[:, :, 3]) and torch.equal(turned[..., 8:], qkv_TGXD[..., 8:])
-    as_complex = torch.complex(qkv_TGXD[:, :, :3, :4].double(), qkv_TGXD[:, :, :3, 4:8].double())
-    expected = as_complex * torch.exp(1j * by[:, None, None, :4].double())
-    torch.testing.assert_close(turned[:, :, :3, :4], expected.real.float())
-    torch.testing.assert_close(turned[:, :, :3, 4:8], expected.imag.float())
-    parts = turned[:, :, :2].flatten(1, 2), turned[:, :, 2], turned[:, :, 3]
-    torch.testing.assert_close(qkv_gradient(*parts, by), qkv_TGXD)
-    assert torch.equal(qkv_gradient(*parts, None), turned)
+@pytest.mark.parametrize(
+    "rope", [{"rotary_interleaved": True}, {"rotary_percentage": 0.45}], ids=["interleaved", "odd"]
+)
+def test_the_modules_get_the_angles_that_megatron_gives_them(tiny_hf, tmp_path, rope):
+    model = load_actor(save_gpt2_like(tiny_hf, tmp_path / "model.nemo", position_embedding_type="rope", **rope)).model
+    given = model.eval().decoder.layers[0], torch.randn(20, 1, 64), None
+    kinds, table = (layer_spec.Layer, TransformerLayer), model.rotary_pos_emb(20)
+    assert torch.equal(*(kind.forward(*given, rotary_pos_emb=table)[0] for kind in kinds))

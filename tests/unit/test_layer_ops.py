@@ -8,8 +8,7 @@ import torch
 from torch.nn import functional as F
 
 from nemo_aligner.layers.activation import Activation, activate
-from nemo_aligner.layers.ops import ColumnSums, activation_gradient, add_norm, norm_gradient
-from nemo_aligner.layers.rotary import qkv_gradient
+from nemo_aligner.layers.ops import Branch, ColumnSums, activation_gradient, add_norm, norm_gradient
 from tests.unit.test_layer_spec import norm
 
 FLOAT32 = {"rtol": 1e-5, "atol": 1e-5}
@@ -62,10 +61,14 @@ def test_norm_gradient_beside_a_residual_connection(normal, name, zero_centered)
 def test_a_branch_and_its_bias_are_added_before_a_norm(normal):
     module, x, delta, bias = norm("LayerNorm"), normal(5, 8), normal(5, 8), normal(8)
     kept = x.clone()
-    for given, expected in (((delta, bias), x + (delta + bias)), ((delta, None), x + delta), ((None, None), x)):
-        residual, normed = add_norm(kept, *given, module)
+    for given, expected in (
+        (Branch(delta, bias), x + (delta + bias)),
+        (Branch(delta, None, module, 0.3), x + module(delta) * 0.3),
+        (None, x),
+    ):
+        residual, normed = add_norm(kept, given, module)
         assert torch.equal(normed, module(expected)) and torch.equal(residual, expected)
-        assert torch.equal(add_norm(kept, *given, None)[1], expected) and torch.equal(kept, x)
+        assert torch.equal(add_norm(kept, given, None)[1], expected) and torch.equal(kept, x)
 
 
 @pytest.mark.parametrize("is_gated", [True, False])
@@ -80,13 +83,6 @@ def test_activation_gradient(normal, function, is_gated):
     assert_close(activated, exact)
     assert_close(gradient, exact_inner.grad)
     assert_close(sums.sum(0), exact_inner.grad.sum(0))
-
-
-def test_the_sums_of_a_query_key_value_gradient(normal):
-    parts, sums = [normal(5, 4, 6), normal(5, 2, 6), normal(5, 2, 6)], part(2 * 4 * 6)
-    for angles in (None, normal(5, 2).repeat(1, 2)):
-        gradient = qkv_gradient(*parts, angles, sums)
-        assert_close(sums.sum(0), gradient.flatten(1).sum(0))
 
 
 def test_only_trained_vectors_get_sums_each_its_own(normal):

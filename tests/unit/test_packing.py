@@ -8,12 +8,10 @@ import itertools
 import pytest
 import torch
 from nemo.core.optim.optimizer_with_main_params import MainParamsOptimizerWrapper
-from torch.nn.attention import varlen
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from nemo_aligner.compat.torch import float32_accumulation, varlen_attention
+from nemo_aligner.compat.torch import float32_accumulation
 from nemo_aligner.layers import logprobs, packed_forward, packing
-from nemo_aligner.layers.packed_attention import PackedSequences, packed_attention
 from nemo_aligner.layers.target_logprobs import TargetLogprobs, add_piece_
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
@@ -62,7 +60,7 @@ def test_a_pack_holds_what_the_loss_depends_on():
     assert pack.tokens_1T.tolist() == [[1, 2, 3, 5, 0, 0]]  # up to the last token that predicts a trained one
     assert pack.position_ids_1T.tolist() == [[0, 1, 2, 0, 0, 0]]
     assert pack.sequences.lengths == [3, 1, 2]
-    assert pack.sequences.cu_seqlens.tolist() == [0, 3, 4, 6] and pack.sequences.cu_seqlens.dtype == torch.int32
+    assert pack.sequences.table_Q5[:, 0].tolist() == [0, 3, 4] and pack.sequences.table_Q5.dtype == torch.int32
     assert pack.loss_positions_R.tolist() == [1, 2, 3]
     assert pack.targets_R.tolist() == [3, 4, 6]
     assert pack.weights_R.tolist() == [1.0, 0.5, 1.0]
@@ -368,94 +366,6 @@ def test_a_frozen_output_layer_gets_no_gradient(llama):
 
 
 # torch's GPU kernels, which are replaced on a CPU
-
-
-@pytest.mark.parametrize("num_groups", [2, 4])
-def test_the_kernel_is_asked_for_causal_attention_within_sequences(num_groups):
-    generator = torch.Generator().manual_seed(1)
-    query, key, value = (torch.randn(7, heads, 8, generator=generator) for heads in (4, num_groups, num_groups))
-    sequences = PackedSequences.of([3, 4])
-    calls = []
-
-    def kernel(query, key, value, cum_seq_q, cum_seq_k, max_q, max_k, dropout_p, is_causal, return_debug_mask):
-        calls.append((cum_seq_q.tolist(), cum_seq_k.tolist(), max_q, max_k, dropout_p, is_causal, return_debug_mask))
-        nothing = torch.empty(0)
-        return packed_attention(query, key, value, sequences, 0.0), nothing, nothing, nothing, nothing
-
-    with torch.library._scoped_library("aten", "IMPL") as library:
-        library.impl("_flash_attention_forward", kernel, "CPU")
-        ours = varlen_attention.causal(query, key, value, sequences.cu_seqlens, 4)
-    torch.testing.assert_close(ours, packed_attention(query, key, value, sequences, 0.0), rtol=0, atol=0)
-    assert calls == [([0, 3, 7], [0, 3, 7], 4, 4, 0.0, True, False)]
-
-
-def test_the_kernel_has_the_arguments_and_the_gradient_that_we_rely_on():
-    """The name is not public: if this fails, adapt compat/torch/varlen_attention.py to torch's change."""
-    schema = torch.ops.aten._flash_attention_forward.default._schema
-    assert [f"{argument.type} {argument.name}" for argument in schema.arguments if not argument.kwarg_only] == [
-        "Tensor query", "Tensor key", "Tensor value", "Optional[Tensor] cum_seq_q", "Optional[Tensor] cum_seq_k",
-        "int max_q", "int max_k", "float dropout_p", "bool is_causal", "bool return_debug_mask",
-    ]  # fmt: skip
-    assert all(argument.has_default_value() for argument in schema.arguments if argument.kwarg_only)
-    results = [result.name for result in schema.returns]
-    assert results == ["output", "softmax_logsumexp", "rng_state", "unused", "debug_attn_mask"]
-    schema = torch.ops.aten._flash_attention_backward.default._schema
-    assert [f"{argument.type} {argument.name}" for argument in schema.arguments if not argument.kwarg_only] == [
-        "Tensor grad_out", "Tensor query", "Tensor key", "Tensor value", "Tensor out", "Tensor logsumexp",
-        "Tensor cum_seq_q", "Tensor cum_seq_k", "int max_q", "int max_k", "float dropout_p", "bool is_causal",
-        "Tensor rng_state", "Tensor unused",
-    ]  # fmt: skip
-    assert all(argument.has_default_value() for argument in schema.arguments if argument.kwarg_only)
-    options = {"device": "meta", "dtype": torch.bfloat16, "requires_grad": True}
-    query, key, value = (torch.empty(7, heads, 8, **options) for heads in (4, 2, 2))
-    cu_seqlens = torch.empty(3, dtype=torch.int32, device="meta")
-    context = varlen_attention.causal(query, key, value, cu_seqlens, 4)
-    assert type(context.grad_fn).__name__ == "FlashAttentionBackward0"  # from C++
-    context.sum().backward()
-    assert [context.shape, key.grad.shape] == [query.shape, key.shape]
-    context, gradient = varlen_attention.causal_and_gradient(query, key, value, cu_seqlens, 4)
-    assert not context.requires_grad
-    assert [x.shape for x in gradient(context)] == [query.shape, key.shape, value.shape]
-
-
-class KernelCalls(TorchDispatchMode):
-    """The arguments of the kernel's gradient; tensors are named as in the kernel's inputs and results."""
-
-    def __init__(self, inputs: dict[str, torch.Tensor]):
-        super().__init__()
-        self.names = {x.untyped_storage()._cdata: name for name, x in inputs.items()}
-        self.alive, self.seen = [], []
-
-    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        if function is torch.ops.aten._flash_attention_backward.default:
-            assert not kwargs
-            self.seen.append([self._name(x) if isinstance(x, torch.Tensor) else x for x in args[1:]])
-        results = function(*args, **(kwargs or {}))
-        if function is torch.ops.aten._flash_attention_forward.default:
-            self.alive.append(results)
-            named = zip(("output", "logsumexp", "random state", "unused"), results, strict=False)
-            self.names.update({x.untyped_storage()._cdata: name for name, x in named})
-        return results
-
-    def _name(self, x: torch.Tensor) -> str:
-        return self.names[x.untyped_storage()._cdata]
-
-
-def test_the_gradient_is_asked_for_as_autograd_does():
-    options = {"device": "meta", "dtype": torch.bfloat16, "requires_grad": True}
-    inputs = {name: torch.empty(7, 4, 8, **options) for name in ("query", "key", "value")}
-    inputs["cu_seqlens"] = torch.empty(3, dtype=torch.int32, device="meta")
-    with KernelCalls(inputs) as calls:
-        varlen_attention.causal(*inputs.values(), 5).sum().backward()
-        context, gradient = varlen_attention.causal_and_gradient(*inputs.values(), 5)
-        gradient(torch.empty_like(context))
-    assert len(calls.seen) == 2 and calls.seen[0] == calls.seen[1]
-    assert calls.seen[0][:7] == ["query", "key", "value", "output", "logsumexp", "cu_seqlens", "cu_seqlens"]
-
-
-def test_the_public_way_to_the_kernel_is_still_in_python():
-    """If this fails, check whether it now costs the host less; then compat/torch/varlen_attention.py can be deleted."""
-    assert isinstance(varlen._varlen_attn, torch.library.CustomOpDef)
 
 
 def test_products_are_added_in_float32():

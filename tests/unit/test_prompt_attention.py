@@ -8,10 +8,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from nemo_aligner.generation.attention import PrefillAttention, RotaryTable
+from nemo_aligner.generation.attention import PrefillAttention
 from nemo_aligner.generation.kv_cache import KVCache
 from nemo_aligner.generation.schedule import Prefill
 from nemo_aligner.layers.config import ALL_BEFORE
+from nemo_aligner.layers.heads import cos_and_sin
 
 LENGTHS, CAPACITY = [5, 0, 17, 1], 32
 
@@ -33,11 +34,8 @@ def test_prompts_attend_to_themselves_and_are_cached_and_padding_is_not(num_padd
     angles_TD = None
     if num_turned:
         angles_TD = (torch.rand(CAPACITY, num_turned // 2, generator=generator) * 6).double().repeat(1, 2)
-    weights = SimpleNamespace(
-        num_groups=G, heads_per_group=Q, head_dim=D, dtype=torch.float32, device=torch.device("cpu"),
-        layers=[SimpleNamespace(attention=ALL_BEFORE)], options=lambda number: ALL_BEFORE, num_rotated=num_turned,
-        rotary=None if angles_TD is None else lambda capacity: angles_TD[:capacity, None, None],
-    )  # fmt: skip
+    layer = SimpleNamespace(attention=ALL_BEFORE, query_norm=None)
+    weights = SimpleNamespace(device=torch.device("cpu"), layers=[layer], first_layer=1, num_rotated=num_turned)
     num_tokens = sum(LENGTHS)
     qkv_MX = torch.randn(num_tokens + num_padding, G * (Q + 2) * D, generator=generator)
     cache = KVCache(
@@ -49,8 +47,8 @@ def test_prompts_attend_to_themselves_and_are_cached_and_padding_is_not(num_padd
     prefill = Prefill(
         [[0] * length for length in LENGTHS], [[row] for row in range(len(LENGTHS))], [0] * len(LENGTHS), num_padding
     )
-    attend = PrefillAttention(weights, RotaryTable([weights], CAPACITY), cache, prefill)
-    context_MX = attend(1, qkv_MX.clone())
+    attend = PrefillAttention(weights, cos_and_sin(angles_TD) if num_turned else None, cache, prefill)
+    context_MX = attend(1, qkv_MX.clone().view(-1, G, Q + 2, D))
 
     expected_keys, expected_values = torch.full_like(cache.keys_LPGSD, torch.nan), cache.values_LPGSD.clone()
     expected_values.fill_(torch.nan)
@@ -78,5 +76,6 @@ def test_prompts_attend_to_themselves_and_are_cached_and_padding_is_not(num_padd
         start += length
     close = {"rtol": 1e-4, "atol": 1e-5}
     torch.testing.assert_close(context_MX.double(), expected_MGQD.flatten(1), **close)
-    torch.testing.assert_close(cache.keys_LPGSD, expected_keys, equal_nan=True, **close)
-    torch.testing.assert_close(cache.values_LPGSD, expected_values, equal_nan=True, rtol=0, atol=0)
+    # the last page is nobody's
+    torch.testing.assert_close(cache.keys_LPGSD[:, :-1], expected_keys[:, :-1], equal_nan=True, **close)
+    torch.testing.assert_close(cache.values_LPGSD[:, :-1], expected_values[:, :-1], equal_nan=True, rtol=0, atol=0)

@@ -34,7 +34,7 @@ def test_attention_is_computed_by_any_kernel_but_cudnns(choices):
     assert allowed() == TORCHS
     attention()(query, key, value, None)
     attention()(query[:1], key, value, None, attn_mask_type=AttnMaskType.no_mask)
-    packed_attention(query[:, 0], key[:, 0], value[:, 0], PackedSequences.of([3, 2]), dropout=0.0)
+    packed_attention(query[:, 0], key[:, 0], value[:, 0], PackedSequences.of([3, 2]))
     blocked = torch.ones(5, 5, dtype=torch.bool).triu(1)
     scaled_dot_product_attention(*(x.permute(1, 2, 0, 3) for x in (query, query, query)), attn_mask=~blocked)
     assert choices == [OURS] * 5 and allowed() == TORCHS

@@ -1,12 +1,10 @@
 """Rows of one prompt in a pack that has it once: worked out by hand, and against transformers on whole rows."""
 
 import pytest
-import torch
 from transformers import MistralForCausalLM
 
 from nemo_aligner.layers import shared_prompts
 from nemo_aligner.layers.packing import pack_batch, rows_of
-from nemo_aligner.layers.shared_prompts import SharedKeys
 from tests.tiny import load_actor
 from tests.unit.test_loss import assert_same, hf_logprobs, hf_training_step, make_batch, token_loss, training_step
 
@@ -21,8 +19,8 @@ def test_later_rows_begin_with_the_last_token_of_their_prompt(monkeypatch):
     assert pack.tokens_1T.tolist() == [[1, 2, 3, 4, 3, 6, 1, 7, 1, 7, 0]]
     assert pack.position_ids_1T.tolist() == [[0, 1, 2, 3, 2, 3, 0, 1, 0, 1, 0]]
     assert pack.targets_R.tolist() == [4, 5, 6, 9, 8, 9] and pack.loss_positions_R.tolist() == [2, 3, 4, 5, 7, 9]
-    assert pack.sequences.shared.token_U.tolist() == [0, 1, 2, 3, 0, 1, 4, 5, 6, 7, 8, 9, 10]
-    assert pack.sequences.shared.cu_seqlens.tolist() == [0, 4, 8, 10, 12, 13]
+    assert pack.sequences.starts == [0, 2, 0, 0, 0]
+    assert pack.sequences.table_Q5[:3].tolist() == [[0, 0, 4, 0, 1], [4, 2, 2, 0, 0], [6, 0, 2, 6, 0]]
 
 
 def test_neither_tokens_nor_keys_outgrow_a_pack():
@@ -30,12 +28,6 @@ def test_neither_tokens_nor_keys_outgrow_a_pack():
     assert [pack.sequences.lengths for pack in packs] == [[89, 20], [89, 20], [89]]
     (pack,) = pack_batch(rows_of(make_batch([(PROMPT, [5])] * 6)), 6, max_tokens=200, share_up_to=200)
     assert pack.sequences.lengths == [70, 1, 1, 1, 70, 1]
-
-
-def test_adding_up_is_the_gradient_of_repeating():
-    shared, keys_TGD = SharedKeys.of([3, 1, 2, 2], [0, 2, 2, 0]), torch.randn(8, 2, 4, requires_grad=True)
-    shared.repeat(keys_TGD).backward(grad_UGD := torch.randn(12, 2, 4))
-    torch.testing.assert_close(shared.add_up(grad_UGD), keys_TGD.grad)
 
 
 @pytest.mark.parametrize("window", [None, 9])

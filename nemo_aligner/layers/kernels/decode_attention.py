@@ -1,282 +1,183 @@
-"""Triton kernels for attention: decode attention, and RoPE with KV cache writes for prefill.
+"""`layers.decode_attention` as Triton kernels, whose time is that of reading the cache.
 
-Legend: M tokens, B rows, G key/value groups of this rank, Q query heads per group, N = G * Q, P pages of the KV cache,
-S positions per page, D channels per head, Z splits of a row's positions.
+A row has two spans of positions: the first pages, which it shares with a bundle of other rows and which are read once
+for all their queries, and the rest. All spans are laid end to end and cut into equal shares, one for each program
+(as in arXiv:2405.10480), so that these end together, whatever the rows' lengths; only the device knows them. A program
+leaves a part for each span that it touches, and a row's parts are joined in a fixed order.
+
+Legend: B rows, K of them in a bundle, G key/value groups of Q queries, X = Q + 2, D channels per head, P pages of S
+positions, N pages of a row, Z parts.
 """
+
+from typing import TYPE_CHECKING
 
 import torch
 import triton
 import triton.language as tl
 
-from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
+from nemo_aligner.layers.config import AttentionOptions
+from nemo_aligner.layers.kernels import launch
 from nemo_aligner.layers.kernels.launch import early_launch, fetch_into_cache, let_next_begin, wait_for_previous
+from nemo_aligner.layers.kernels.softmax import LOWEST, add_block, score_options, scores_and_slopes
 
-# Positions per block, warps, and the programs that keep every SM busy; with fewer, a row's positions are split. The
-# best of those tried on an H200, between the other kernels of a layer, for 2 to 512 rows and 1 to 4 heads in a group.
-_FEW_ROWS, _MANY_ROWS = (64, 2, 512), (32, 1, 2048)
-_STAGES, _MOST_SPLITS = 2, 32
-# Rows with more positions are split anyway, so that a step need not wait for the longest of many rows.
-_MOST_POSITIONS = 2048
-# Positions of a row's keys and values prefetched into the L2 cache before the previous kernel has ended.
-_POSITIONS_AHEAD = 16
-# Stands for minus infinity where the difference of two must be 0.
-_LOWEST = -1e30
+if TYPE_CHECKING:
+    from nemo_aligner.layers.decode_attention import Planned
+
+# What beginning a span costs, in blocks of positions. Without it, the program with the idle rows ends last.
+_OVERHEAD = tl.constexpr(1)
 
 
-def row_attention(
-    qkv_BX: torch.Tensor,
-    keys_PGSD: torch.Tensor,
-    values_PGSD: torch.Tensor,
-    table_RN: torch.Tensor,
-    positions_B: torch.Tensor,
-    angles: tuple[torch.Tensor, torch.Tensor] | None,
-    heads_per_group: int,
-    options: AttentionOptions = ALL_BEFORE,
-) -> torch.Tensor:
-    """Attention of one new token of each row to itself and earlier positions; the token is added to the cache.
-
-    Flash decoding (Dao et al., 2023): if rows and groups are too few to fill the device, or rows are long, a row's
-    positions are split and the partial results merged. Only positions attended to are read, so the cost follows the
-    lengths, which are known on the device alone.
-
-    Args:
-        qkv_BX: [B, G * (Q + 2) * D], without RoPE applied.
-        table_RN: int32, the pages of each row; S is a multiple of the positions per block.
-        positions_B: int64 [B], positions of the new tokens.
-        angles: cosine and signed sine [T, rotated channels], or None.
-
-    Returns:
-        [B, N * D].
-    """
-    num_rows, (_, num_groups, page_size, head_dim) = qkv_BX.size(0), keys_PGSD.shape
-    capacity = page_size * table_RN.size(1)
-    num_programs = num_rows * num_groups
-    block_q, block_d = (max(16, triton.next_power_of_2(size)) for size in (heads_per_group, head_dim))
-    in_16_bits = keys_PGSD.itemsize == 2
-    block_t, num_warps, enough = _FEW_ROWS if in_16_bits and num_programs <= _FEW_ROWS[2] else _MANY_ROWS
-    num_warps = min(8, num_warps * triton.cdiv(block_q * block_d, 16 * 128)) if in_16_bits else 4
-    splits = min(triton.cdiv(enough, num_programs), triton.cdiv(capacity, 128))
-    # the more programs there are, the less a short row gains from being split
-    shortest = max(64, triton.next_power_of_2(num_programs) // 2) if splits > 1 else _MOST_POSITIONS
-    splits = min(max(splits, capacity // _MOST_POSITIONS), _MOST_SPLITS) if capacity > shortest else 1
-    num_heads = num_groups * heads_per_group
-    scale = head_dim**-0.5 if options.scale is None else options.scale
-    context_BX = qkv_BX.new_empty(num_rows, num_heads * head_dim)
-    partial_BNZD, partial_BNZ2 = (
-        qkv_BX.new_empty(num_rows, num_heads, splits, size, dtype=torch.float32) for size in (head_dim, 2)
-    )
-    cos_TD, sin_TD = angles if angles is not None else (qkv_BX, qkv_BX)
-    _row_attention_kernel[(num_rows, num_groups, splits)](
-        qkv_BX, keys_PGSD, values_PGSD, table_RN, positions_B, cos_TD, sin_TD, context_BX, partial_BNZD, partial_BNZ2,
-        table_RN.size(1), shortest, scale * 1.4426950408889634, S=page_size,
-        Q=heads_per_group, BLOCK_Q=block_q,
-        D=head_dim, BLOCK_D=block_d, TURNED=0 if angles is None else cos_TD.size(1), BLOCK_T=block_t,
-        WINDOW=options.window, SOFTCAP=options.softcap, STAGES=_STAGES, LOWEST=_LOWEST,
-        POSITIONS_AHEAD=_POSITIONS_AHEAD, num_warps=num_warps, **early_launch(qkv_BX.device),
+def plan_attention(
+    position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None
+) -> tuple[torch.Tensor, "Planned"]:
+    (num_rows, num_pages), (_, num_groups, page_size, head_dim) = table_BN.shape, keys_PGSD.shape
+    # The sizes here are the best of those tried on an H200, between the other kernels of a layer, for 5 to 503 rows.
+    at_once = max(1, (6 if head_dim <= 64 else 4) * launch.num_multiprocessors(table_BN.device) // num_groups)
+    has_whole_rows = num_pages * page_size <= 512 and num_rows * num_groups >= 256  # joining would cost them more
+    num_programs, in_bundle = (num_rows, 1) if has_whole_rows else (at_once, max(1, 16 // num_queries))
+    block_t, num_warps = (32, 1) if num_programs > at_once else (64, 2)
+    if keys_PGSD.itemsize > 2 or head_dim > 128:
+        block_t, num_warps = 32, 4 if keys_PGSD.itemsize > 2 else 2
+    sizes = {"S": page_size, "K": in_bundle, "BLOCK_T": block_t, "BLOCK_B": max(512, triton.next_power_of_2(num_rows))}
+    page_B, early = torch.empty_like(position_B), early_launch(table_BN.device)
+    bounds_B4, costs_B2, bundle_BK = (table_BN.new_empty(num_rows, size) for size in (4, 2, in_bundle))
+    _plan_kernel[(num_rows,)](
+        position_B, table_BN, num_pages, page_B, bounds_B4, costs_B2, bundle_BK,
+        WINDOW=None if window is None or window >= num_pages * page_size else window,
+        BLOCK_N=max(256, triton.next_power_of_2(num_pages)), **sizes,
     )  # fmt: skip
-    if splits > 1:
-        _join_splits_kernel[(num_rows, num_heads)](
-            partial_BNZD, partial_BNZ2, context_BX, positions_B, splits, shortest, D=head_dim, BLOCK_D=block_d,
-            BLOCK_T=block_t, BLOCK_Z=triton.next_power_of_2(splits), WINDOW=options.window, num_warps=1,
-            **early_launch(qkv_BX.device),
+    plan = bounds_B4, costs_B2, costs_B2.flatten().cumsum(0, dtype=torch.int32), bundle_BK
+
+    def attend(
+        heads_BGXD: torch.Tensor, keys_PGSD: torch.Tensor, values_PGSD: torch.Tensor, options: AttentionOptions
+    ) -> torch.Tensor:
+        context_BX = heads_BGXD.new_empty(num_rows, num_groups * num_queries * head_dim)
+        parts: list[torch.Tensor | None] = [context_BX, None]
+        if not has_whole_rows:  # with the logarithms of their softmax's sums
+            shape = num_programs + 2 * num_rows, in_bundle, num_groups * num_queries
+            parts = [heads_BGXD.new_empty(*shape, size, dtype=torch.float32) for size in (head_dim, 1)]
+        _parts_kernel[(num_groups, num_programs)](
+            heads_BGXD, keys_PGSD, values_PGSD, table_BN, num_pages, num_rows, *plan, *parts, Q=num_queries,
+            BLOCK_Q=max(16, triton.next_power_of_2(num_queries)), num_warps=num_warps, num_stages=2,
+            **score_options(heads_BGXD, options), **sizes, **early,
         )  # fmt: skip
-    return context_BX
+        if not has_whole_rows:
+            _join_kernel[(num_rows, triton.cdiv(context_BX.size(1), 512))](
+                *plan, *parts, context_BX, num_programs, K=in_bundle, HEADS=num_groups * num_queries, D=head_dim,
+                BLOCK_Z=min(16, max(2, triton.next_power_of_2(2 * num_programs // num_rows))), BLOCK=512, **early,
+            )  # fmt: skip
+        return context_BX
+
+    return page_B, attend
 
 
-@triton.jit
-def _turned(start, d, inside, cos, sin, TURNED: tl.constexpr):
-    """RoPE of channels `d` at `start`: each is rotated with its partner, TURNED / 2 channels away."""
-    x = tl.load(start + d, mask=inside, other=0.0).to(tl.float32)
-    if TURNED > 0:
-        half: tl.constexpr = TURNED // 2
-        partner = tl.where(d < half, d + half, tl.where(d < TURNED, d - half, d))
-        x = x * cos + tl.load(start + partner, mask=inside, other=0.0).to(tl.float32) * sin
-    return x
+@triton.jit(do_not_specialize=["num_pages"])
+def _plan_kernel(
+    positions, table, num_pages, pages, bounds, costs, bundles, S: tl.constexpr, WINDOW: tl.constexpr, K: tl.constexpr,
+    BLOCK_B: tl.constexpr, BLOCK_N: tl.constexpr, BLOCK_T: tl.constexpr,
+):  # fmt: skip
+    """A row's bundle, filled up with -1; the bounds of its spans and its place in the bundle; the spans' costs."""
+    row, b, n, k = tl.program_id(0), tl.arange(0, BLOCK_B), tl.arange(0, BLOCK_N), tl.arange(0, 16)
+    position, own = tl.load(positions + row).to(tl.int32), table + row * num_pages
+    may_share = b < tl.num_programs(0) if WINDOW is None else b == row
+    is_alike = tl.load(table + b * num_pages, may_share, -1) == tl.load(own)
+    rank, own_rank = tl.cumsum(is_alike.to(tl.int32)) - 1, tl.sum((is_alike & (b < row)).to(tl.int32))
+    is_member = is_alike[None, :] & (rank[None, :] == own_rank // K * K + k[:, None]) & (k < K)[:, None]
+    bundle = tl.max(tl.where(is_member, b[None, :], -1), axis=1)
+    member = tl.where(bundle < 0, row, bundle)[:, None]
+    is_full = n[None, :] < tl.load(positions + member) // S
+    is_same = tl.load(table + member * num_pages + n, is_full, -1) == tl.load(own + n, n < num_pages, 0)
+    shared = tl.where(tl.min(member) < tl.max(member), tl.min(tl.where(is_same, num_pages, n[None, :])) * S, 0)
+    first = shared if WINDOW is None else tl.maximum(position - WINDOW, 0)
+    tl.store(pages + row, tl.load(own + position // S))
+    tl.store(bundles + row * K + k, bundle, k < K)
+    tl.store(bounds + row * 4, 0)
+    tl.store(bounds + row * 4 + 1, first)
+    tl.store(bounds + row * 4 + 2, position + 1)
+    tl.store(bounds + row * 4 + 3, own_rank % K)
+    tl.store(costs + row * 2, tl.where((own_rank % K == 0) & (shared > 0), shared // BLOCK_T + _OVERHEAD, 0))
+    tl.store(costs + row * 2 + 1, position // BLOCK_T + 1 - first // BLOCK_T + _OVERHEAD)
 
 
-@triton.jit
-def _splits(position, most, shortest, BLOCK_T: tl.constexpr, WINDOW: tl.constexpr):
-    """A row's first position that is attended to; where its first split begins, their length, and their number."""
-    first = 0
-    if WINDOW is not None:
-        first = tl.maximum(position - WINDOW, 0)
-    start = first // BLOCK_T * BLOCK_T  # so that a block lies within a page
-    length = tl.maximum(position - start, 1)
-    per_split = tl.cdiv(length, tl.minimum(tl.cdiv(length, shortest), most) * BLOCK_T) * BLOCK_T
-    return first, start, per_split, tl.cdiv(length, per_split)
-
-
-@triton.jit(do_not_specialize=["pages_per_row"])
-def _row_attention_kernel(
-    qkv, keys, values, table, positions, cos_table, sin_table, context, partial, partial_sums, pages_per_row, shortest,
-    scale_log2, S: tl.constexpr,
-    Q: tl.constexpr, BLOCK_Q: tl.constexpr, D: tl.constexpr, BLOCK_D: tl.constexpr, TURNED: tl.constexpr,
-    BLOCK_T: tl.constexpr, WINDOW: tl.constexpr, SOFTCAP: tl.constexpr, STAGES: tl.constexpr,
-    LOWEST: tl.constexpr, POSITIONS_AHEAD: tl.constexpr, EARLY: tl.constexpr,
+@triton.jit(do_not_specialize=["num_pages", "num_rows"])
+def _parts_kernel(
+    heads, keys, values, table, num_pages, num_rows, bounds, costs, ends, bundles, parts, log_totals, S: tl.constexpr,
+    Q: tl.constexpr, K: tl.constexpr, BLOCK_Q: tl.constexpr, BLOCK_B: tl.constexpr, BLOCK_T: tl.constexpr,
+    D: tl.constexpr, BLOCK_D: tl.constexpr, SCALE: tl.constexpr, SOFTCAP: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
-    row, group, split = tl.program_id(0), tl.program_id(1), tl.program_id(2)
-    num_groups = tl.num_programs(1)
-    element: tl.constexpr = keys.dtype.element_ty
-    position = tl.load(positions + row).to(tl.int32)
-    first, start, per_split, num_splits = _splits(position, tl.num_programs(2), shortest, BLOCK_T, WINDOW)
-    if split >= num_splits:
-        return
-    start += split * per_split
-    end = tl.minimum(start + per_split, position)
-    table += row * pages_per_row
-    at = tl.minimum(start + tl.arange(0, POSITIONS_AHEAD), position)
-    soon = _place(tl.load(table + at // S), at, group, num_groups, S, D)
-    fetch_into_cache(keys + soon, D * element.primitive_bitwidth // 8, EARLY)
-    fetch_into_cache(values + soon, D * element.primitive_bitwidth // 8, EARLY)
-    d = tl.arange(0, BLOCK_D)
-    inside = d < D
-    cos, sin = d.to(tl.float32), d.to(tl.float32)
-    if TURNED > 0:
-        cos = tl.load(cos_table + position * TURNED + d, mask=d < TURNED, other=1.0).to(tl.float32)
-        sin = tl.load(sin_table + position * TURNED + d, mask=d < TURNED, other=0.0).to(tl.float32)
-    wait_for_previous(EARLY)
-
-    group_start = qkv + (row * num_groups + group) * (Q + 2) * D
-    q = tl.arange(0, BLOCK_Q)
-    is_head = q < Q
-    both = is_head[:, None] & inside[None, :]
-    query = _turned(group_start + q[:, None] * D, d[None, :], both, cos[None, :], sin[None, :], TURNED).to(element)
-    key = _turned(group_start + Q * D, d, inside, cos, sin, TURNED).to(element)
-    value = tl.load(group_start + (Q + 1) * D + d, mask=inside, other=0.0)
-
-    # the first split attends to the new token's own key and value, and caches them
-    is_first = split == 0
-    of_own = _capped(tl.sum(query.to(tl.float32) * key.to(tl.float32)[None, :], axis=1) * scale_log2, SOFTCAP)
-    highest = tl.where(is_first, of_own, LOWEST)
-    total = tl.where(is_first, 1.0, 0.0) + tl.zeros([BLOCK_Q], tl.float32)
-    mixed = tl.where(is_first, value.to(tl.float32), 0.0)[None, :] + tl.zeros([BLOCK_Q, BLOCK_D], tl.float32)
-    offset = tl.arange(0, BLOCK_T)[:, None] * D + d[None, :]
-    # loads run ahead; they would not if an iteration loaded the page it needs
-    page = tl.load(table + tl.minimum(start, end) // S)
-    for t in tl.range(start, end, BLOCK_T, num_stages=STAGES):
-        place = t + tl.arange(0, BLOCK_T)
-        block = _place(page, t, group, num_groups, S, D)
-        is_filled = (place >= first) & (place < end)
-        mask = _is_read(is_filled, d, D, BLOCK_D)
-        k = tl.load(keys + block + offset, mask=mask, other=0.0)
-        v = tl.load(values + block + offset, mask=mask, other=0.0)
-        score = _capped(tl.dot(query, tl.trans(k), input_precision="ieee") * scale_log2, SOFTCAP)
-        score = tl.where(is_filled[None, :], score, -float("inf"))
-        new_highest = tl.maximum(highest, tl.max(score, axis=1))
-        fade = tl.exp2(highest - new_highest)
-        weight = tl.exp2(score - new_highest[:, None])
-        total = total * fade + tl.sum(weight, axis=1)
-        mixed = mixed * fade[:, None] + tl.dot(weight.to(query.dtype), v, input_precision="ieee")
-        highest = new_highest
-        page = tl.load(table + tl.minimum(t + BLOCK_T, end) // S)
-    # last, as the compiler cannot know that no load reads what is stored here, and would not move loads across
-    if is_first:
-        own = _place(tl.load(table + position // S), position, group, num_groups, S, D) + d
-        tl.store(keys + own, key, mask=inside)
-        tl.store(values + own, value, mask=inside)
-    head = (row * num_groups + group) * Q + q
-    if num_splits == 1:
-        tl.store(context + head[:, None] * D + d[None, :], (mixed / total[:, None]).to(element), mask=both)
-    else:
-        part = head * tl.num_programs(2) + split
-        tl.store(partial + part[:, None] * D + d[None, :], mixed, mask=both)
-        tl.store(partial_sums + part * 2, highest, mask=is_head)
-        tl.store(partial_sums + part * 2 + 1, total, mask=is_head)
+    group, num_groups, program = tl.program_id(0), tl.num_programs(0), tl.program_id(1)
+    q, d, s = tl.arange(0, BLOCK_Q), tl.arange(0, BLOCK_D)[None, :], tl.arange(0, 2 * BLOCK_B)
+    cost = tl.load(ends + 2 * num_rows - 1)
+    share = tl.cdiv(cost, tl.num_programs(1))
+    done, last = program * share, tl.minimum((program + 1) * share, cost)
+    if log_totals is None:  # a whole row, whose one part is its context
+        done, last = tl.load(ends + 2 * program), tl.load(ends + 2 * program + 1)
+    while done < last:
+        span = 2 * program + 1
+        if log_totals is not None:
+            span = tl.sum((tl.load(ends + s, s < 2 * num_rows, cost) <= done).to(tl.int32))
+        row, is_own, behind = span // 2, span % 2, tl.load(ends + span)
+        first, end = tl.load(bounds + row * 4 + is_own), tl.load(bounds + row * 4 + is_own + 1)
+        start = (first // BLOCK_T + done - behind + tl.load(costs + span)) * BLOCK_T  # a block lies within a page
+        end, pages = tl.minimum(end, start + (last - done) * BLOCK_T), table + row * num_pages
+        member = tl.where(is_own == 1, tl.where(q < Q, row, -1), tl.load(bundles + row * K + q // Q, q < K * Q, -1))
+        done, inside = behind, (member >= 0)[:, None] & (d < D)
+        if start < end:
+            page = tl.load(pages + start // S)
+            soon = ((page.to(tl.int64) * num_groups + group) * S + start % S + tl.arange(0, 16)) * D
+            fetch_into_cache(keys + soon, D * keys.dtype.element_ty.primitive_bitwidth // 8, EARLY)
+            fetch_into_cache(values + soon, D * keys.dtype.element_ty.primitive_bitwidth // 8, EARLY)
+            wait_for_previous(EARLY)
+            query = tl.load(heads + ((member * num_groups + group) * (Q + 2) + q % Q)[:, None] * D + d, inside, 0.0)
+            highest, total = tl.full([BLOCK_Q], LOWEST, tl.float32), tl.zeros([BLOCK_Q], tl.float32)
+            mixed, offset = tl.zeros([BLOCK_Q, BLOCK_D], tl.float32), tl.arange(0, BLOCK_T)[:, None] * D + d
+            for t in range(start, end, BLOCK_T):
+                position, block = t + tl.arange(0, BLOCK_T), ((page.to(tl.int64) * num_groups + group) * S + t % S) * D
+                is_seen = (position >= first) & (position < end)
+                is_read = is_seen[:, None] if D == BLOCK_D else is_seen[:, None] & (d < D)
+                key = tl.load(keys + block + offset, is_read, 0.0)
+                value = tl.load(values + block + offset, is_read, 0.0)
+                score = tl.where(is_seen[None, :], scores_and_slopes(query, key, SCALE, SOFTCAP)[0], -float("inf"))
+                highest, total, mixed = add_block(highest, total, mixed, score, value)
+                # loads run ahead; they would not if an iteration loaded the page it needs
+                page = tl.load(pages + tl.minimum(t + BLOCK_T, end - 1) // S)
+            part = ((row if log_totals is None else (program + span) * K + q // Q) * num_groups + group) * Q + q % Q
+            tl.store(parts + part[:, None] * D + d, mixed / total[:, None], inside)
+            if log_totals is not None:
+                tl.store(log_totals + part, highest + tl.log2(total), member >= 0)
 
 
 @triton.jit
-def _place(page, position, group, num_groups, S: tl.constexpr, D: tl.constexpr):
-    """Where a row's keys and values at `position` begin in the cache, given the page that has them."""
-    return ((page.to(tl.int64) * num_groups + group) * S + position % S) * D
-
-
-@triton.jit
-def _is_read(is_filled, d, D: tl.constexpr, BLOCK_D: tl.constexpr):
-    """Mask of positions and channels to load; cheaper per position alone, where D is a whole block."""
-    mask = is_filled[:, None]
-    if D < BLOCK_D:
-        mask = mask & (d < D)[None, :]
-    return mask
-
-
-@triton.jit
-def _capped(score_log2, SOFTCAP: tl.constexpr):
-    """Scores, in units of log 2, with the soft cap c tanh(x / c); Triton has no tanh for all devices."""
-    if SOFTCAP is not None:
-        cap: tl.constexpr = SOFTCAP * 1.4426950408889634
-        score_log2 = cap * (2 * tl.sigmoid(2 * score_log2 / cap) - 1)
-    return score_log2
-
-
-@triton.jit
-def _join_splits_kernel(
-    partial, partial_sums, context, positions, most, shortest, D: tl.constexpr, BLOCK_D: tl.constexpr,
-    BLOCK_T: tl.constexpr, BLOCK_Z: tl.constexpr, WINDOW: tl.constexpr, EARLY: tl.constexpr,
+def _join_kernel(
+    bounds, costs, ends, bundles, parts, log_totals, context, num_programs, K: tl.constexpr,
+    HEADS: tl.constexpr, D: tl.constexpr, BLOCK_Z: tl.constexpr, BLOCK: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
-    head, z, d = tl.program_id(0) * tl.num_programs(1) + tl.program_id(1), tl.arange(0, BLOCK_Z), tl.arange(0, BLOCK_D)
-    _, _, _, num_splits = _splits(tl.load(positions + tl.program_id(0)).to(tl.int32), most, shortest, BLOCK_T, WINDOW)
+    row, column = tl.program_id(0), tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
+    share = tl.cdiv(tl.load(ends + 2 * tl.num_programs(0) - 1), num_programs)
+    own, num_own = _parts_of(2 * row + 1, costs, ends, share)
+    shared, num_shared = _parts_of(2 * tl.load(bundles + row * K), costs, ends, share)
+    rank = tl.load(bounds + row * 4 + 3)
+    highest, total = tl.full([BLOCK], LOWEST, tl.float32), tl.zeros([BLOCK], tl.float32)
+    mixed = tl.zeros([BLOCK], tl.float32)
     wait_for_previous(EARLY)
-    if num_splits > 1:
-        part, is_used = head * most + z, z < num_splits
-        highest = tl.load(partial_sums + part * 2, mask=is_used, other=-float("inf"))
-        total = tl.load(partial_sums + part * 2 + 1, mask=is_used, other=0.0)
-        mixed = tl.load(partial + part[:, None] * D + d[None, :], mask=is_used[:, None] & (d < D)[None, :], other=0.0)
-        weight = tl.exp2(highest - tl.max(highest, axis=0))
-        joined = tl.sum(mixed * weight[:, None], axis=0) / tl.sum(total * weight, axis=0)
-        tl.store(context + head * D + d, joined.to(context.dtype.element_ty), mask=d < D)
-
-
-def rope_and_cache_(
-    qkv_MX: torch.Tensor,
-    position_M: torch.Tensor,
-    page_U: torch.Tensor,
-    offset_U: torch.Tensor,
-    angles: tuple[torch.Tensor, torch.Tensor] | None,
-    query_MND: torch.Tensor,
-    key_MGD: torch.Tensor,
-    keys_PGSD: torch.Tensor,
-    values_PGSD: torch.Tensor,
-) -> None:
-    """Apply RoPE to queries and keys of packed prompts, for attention, and write keys and values to the cache.
-
-    Args:
-        position_M: int64, for RoPE.
-        page_U, offset_U: int64, places in the cache of the first U <= M tokens; the others are skipped.
-        query_MND, key_MGD: outputs for attention, which reads the values from `qkv_MX`.
-    """
-    num_groups, head_dim = key_MGD.size(1), key_MGD.size(2)
-    cos_TD, sin_TD = angles if angles is not None else (qkv_MX, qkv_MX)
-    _rope_and_cache_kernel[(page_U.numel(), num_groups)](
-        qkv_MX, position_M, page_U, offset_U, cos_TD, sin_TD, query_MND, key_MGD, keys_PGSD, values_PGSD,
-        keys_PGSD.size(2),
-        Q=query_MND.size(1) // num_groups, D=head_dim, BLOCK_D=triton.next_power_of_2(head_dim),
-        TURNED=0 if angles is None else cos_TD.size(1), num_warps=1,
-    )  # fmt: skip
+    for start in range(0, num_own + num_shared, BLOCK_Z):
+        # columns first: both loads then get the same layout, in which a thread has all parts of its columns
+        c, z = column[:, None], start + tl.arange(0, BLOCK_Z)[None, :]
+        part = tl.where(z < num_own, (own + z) * K, (shared + z - num_own) * K + rank) * HEADS
+        inside = (z < num_own + num_shared) & (c < HEADS * D)
+        log_total = tl.load(log_totals + part + c // D, inside, -float("inf"))
+        of_part = tl.load(parts + part * D + c, inside, 0.0)
+        new_highest = tl.maximum(highest, tl.max(log_total, axis=1))
+        fade, weight, highest = tl.exp2(highest - new_highest), tl.exp2(log_total - new_highest[:, None]), new_highest
+        total, mixed = total * fade + tl.sum(weight, axis=1), mixed * fade + tl.sum(of_part * weight, axis=1)
+    tl.store(context + row * HEADS * D + column, mixed / total, column < HEADS * D)
 
 
 @triton.jit
-def _rope_and_cache_kernel(
-    qkv, positions, pages, offsets, cos_table, sin_table, query, key, keys, values, page_size,
-    Q: tl.constexpr, D: tl.constexpr, BLOCK_D: tl.constexpr, TURNED: tl.constexpr,
-):  # fmt: skip
-    token, group, num_groups = tl.program_id(0).to(tl.int64), tl.program_id(1), tl.num_programs(1)
-    position, page, offset = tl.load(positions + token), tl.load(pages + token), tl.load(offsets + token)
-    d = tl.arange(0, BLOCK_D)
-    inside = d < D
-    cos, sin = d.to(tl.float32), d.to(tl.float32)
-    if TURNED > 0:
-        cos = tl.load(cos_table + position * TURNED + d, mask=d < TURNED, other=1.0).to(tl.float32)
-        sin = tl.load(sin_table + position * TURNED + d, mask=d < TURNED, other=0.0).to(tl.float32)
-    place = token * num_groups + group
-    start = qkv + place * (Q + 2) * D
-    for head in tl.static_range(Q):
-        turned = _turned(start + head * D, d, inside, cos, sin, TURNED).to(query.dtype.element_ty)
-        tl.store(query + (place * Q + head) * D + d, turned, mask=inside)
-    turned = _turned(start + Q * D, d, inside, cos, sin, TURNED).to(key.dtype.element_ty)
-    unturned = tl.load(start + (Q + 1) * D + d, mask=inside, other=0.0)
-    cached = ((page * num_groups + group) * page_size + offset) * D + d
-    tl.store(key + place * D + d, turned, mask=inside)
-    tl.store(keys + cached, turned, mask=inside)
-    tl.store(values + cached, unturned, mask=inside)
+def _parts_of(span, costs, ends, share):
+    """A span's first part, and their number."""
+    cost, behind = tl.load(costs + span), tl.load(ends + span)
+    program = (behind - cost) // share
+    return program + span, tl.where(cost > 0, (behind - _OVERHEAD - 1) // share + 1 - program, 0)

@@ -11,23 +11,25 @@ import triton.language as tl
 
 from nemo_aligner.layers.activation import Activation
 from nemo_aligner.layers.kernels.launch import early_launch, let_next_begin, wait_for_previous
+from nemo_aligner.layers.ops import Branch
 from nemo_aligner.layers.weights import NormWeights
 
 # ---- norms
 
 
 def add_norm(
-    hidden_TH: torch.Tensor, delta_TH: torch.Tensor | None, bias_H: torch.Tensor | None, norm: NormWeights | None
+    hidden_TH: torch.Tensor, branch: Branch | None, norm: NormWeights | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    if delta_TH is None and norm is None:
+    """All norms of a model are of one kind."""
+    if branch is None and norm is None:
         return hidden_TH, hidden_TH
-    num_tokens, size = hidden_TH.shape
-    summed_TH = hidden_TH if delta_TH is None else torch.empty_like(hidden_TH)
+    (num_tokens, size), (delta, bias_H, joining_norm, scale) = hidden_TH.shape, branch or (None, None, None, None)
+    summed_TH = hidden_TH if branch is None else torch.empty_like(hidden_TH)
     normed_TH = summed_TH if norm is None else torch.empty_like(hidden_TH)
-    norm = norm or NormWeights(None, None, 0.0, True, False)
+    parameters = (getattr(each, name, None) for each in (joining_norm, norm) for name in ("weight", "bias"))
     _add_norm_kernel[(num_tokens,)](
-        hidden_TH, delta_TH, bias_H, norm.weight, norm.bias, summed_TH, normed_TH, size, norm.eps,
-        Z=0 if delta_TH is None else delta_TH.numel() // hidden_TH.numel(), **_norm_options(norm, size),
+        hidden_TH, delta, bias_H, *parameters, summed_TH, normed_TH, size, SCALE=1.0 if scale is None else scale,
+        Z=0 if delta is None else delta.numel() // hidden_TH.numel(), **_norm_options(norm or joining_norm, size),
         **early_launch(hidden_TH.device),
     )  # fmt: skip
     return summed_TH, normed_TH
@@ -46,26 +48,22 @@ def norm_gradient(
     """The gradient of `x_TH` overwrites `grad_TH`."""
     num_tokens, size = x_TH.shape
     parts = of_scale_ZH, of_shift_ZH, of_residual_ZH, of_input_ZH
-    num_programs, stride = _programs(num_tokens, *parts)
+    num_programs, stride = programs_for_sums(num_tokens, *parts)
     normed_TH = torch.empty_like(x_TH)
     _norm_gradient_kernel[(num_programs,)](
         x_TH, grad_TH, residual_grad_TH, norm.weight, norm.bias, normed_TH, *parts, num_tokens, size, stride,
-        norm.eps, STAGES=2, **_norm_options(norm, size),
+        STAGES=2, **_norm_options(norm, size),
     )  # fmt: skip
     return normed_TH, grad_TH
 
 
-def _norm_options(norm: NormWeights, size: int) -> dict[str, int | bool]:
+def _norm_options(norm: NormWeights | None, size: int) -> dict[str, object]:
     block = triton.next_power_of_2(size)
-    return {
-        "IS_RMS": norm.is_rms,
-        "ZERO_CENTERED": norm.zero_centered,
-        "BLOCK": block,
-        "num_warps": min(16, max(1, block // 256)),
-    }
+    kind = {"eps": norm and norm.eps, "IS_RMS": norm and norm.is_rms, "ZERO_CENTERED": norm and norm.zero_centered}
+    return {**kind, "BLOCK": block, "num_warps": min(16, max(1, block // 256))}
 
 
-def _programs(num_tokens: int, *parts_ZC: torch.Tensor | None) -> tuple[int, int]:
+def programs_for_sums(num_tokens: int, *parts_ZC: torch.Tensor | None) -> tuple[int, int]:
     """Number of programs that share the tokens, and the stride between their partial sums."""
     for part_ZC in parts_ZC:
         if part_ZC is not None:
@@ -95,7 +93,7 @@ def _scale_and_shift(weight, bias, column, inside, ZERO_CENTERED: tl.constexpr):
 
 @triton.jit
 def _add_norm_kernel(
-    hidden, delta, delta_bias, weight, bias, summed, normed, size, eps,
+    hidden, delta, delta_bias, own_weight, own_bias, weight, bias, summed, normed, size, eps, SCALE: tl.constexpr,
     Z: tl.constexpr, IS_RMS: tl.constexpr, ZERO_CENTERED: tl.constexpr, BLOCK: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
@@ -105,13 +103,18 @@ def _add_norm_kernel(
     row = tl.zeros([BLOCK], tl.float32)
     if weight is not None:
         scale, shift = _scale_and_shift(weight, bias, column, inside, ZERO_CENTERED)
+    if own_weight is not None:
+        own_scale, own_shift = _scale_and_shift(own_weight, own_bias, column, inside, ZERO_CENTERED)
     if delta_bias is not None:
         row += tl.load(delta_bias + column, mask=inside, other=0.0).to(tl.float32)
     wait_for_previous(EARLY)
+    stream = tl.load(hidden + at, mask=inside, other=0.0)
     for part in tl.static_range(Z):
         of_part = delta + part * tl.num_programs(0).to(tl.int64) * size
         row += tl.load(of_part + at, mask=inside, other=0.0).to(tl.float32)
-    row = (row + tl.load(hidden + at, mask=inside, other=0.0).to(tl.float32)).to(hidden.dtype.element_ty)
+    if own_weight is not None:
+        row = _unit(row.to(stream.dtype).to(tl.float32), inside, size, eps, IS_RMS)[0] * own_scale + own_shift
+    row = (row * SCALE + stream.to(tl.float32)).to(stream.dtype)
     if Z > 0:
         tl.store(summed + at, row, mask=inside)
     if weight is not None:
@@ -170,15 +173,17 @@ def activated(inner_TE: torch.Tensor, activation: Activation) -> torch.Tensor:
         return NotImplemented
     num_tokens, size = len(inner_TE), inner_TE.size(1) // (1 + activation.is_gated)
     activated_TF = inner_TE.new_empty(num_tokens, size)
-    _activation_kernel[(num_tokens, triton.cdiv(size, 1024))](
-        inner_TE, activated_TF, size, NAME=activation.name, IS_GATED=activation.is_gated, BLOCK=1024
+    _activation_kernel[(num_tokens, triton.cdiv(size, 2048))](
+        inner_TE, activated_TF, size, activation.name, activation.is_gated, **early_launch(inner_TE.device)
     )
     return activated_TF
 
 
 @triton.jit
-def _activation_kernel(inner, activated, size, NAME: tl.constexpr, IS_GATED: tl.constexpr, BLOCK: tl.constexpr):
-    row, column = tl.program_id(0).to(tl.int64), tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
+def _activation_kernel(inner, activated, size, NAME: tl.constexpr, IS_GATED: tl.constexpr, EARLY: tl.constexpr):
+    let_next_begin(EARLY)
+    wait_for_previous(EARLY)
+    row, column = tl.program_id(0).to(tl.int64), tl.program_id(1) * 2048 + tl.arange(0, 2048)
     at_gate, inside = inner + row * size * (2 if IS_GATED else 1) + column, column < size
     value, _ = value_and_slope(tl.load(at_gate, mask=inside, other=0.0).to(tl.float32), NAME)
     if IS_GATED:
@@ -193,7 +198,7 @@ def activation_gradient(
     if activation.name is None:
         return NotImplemented
     num_tokens, size = grad_TF.shape
-    num_programs, stride = _programs(num_tokens, of_inner_ZE)
+    num_programs, stride = programs_for_sums(num_tokens, of_inner_ZE)
     grad_TE, activated_TF = grad_TF, grad_TF
     if activation.is_gated:
         grad_TE = torch.empty_like(inner_TE)
@@ -255,24 +260,3 @@ def _activation_gradient_kernel(
         tl.store(out, gate_sum, mask=inside)
         if IS_GATED:
             tl.store(out + size, up_sum, mask=inside)
-
-
-# ---- sums
-
-
-def add_up(parts_ZC: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """Sum over the parts, [C]."""
-    num_parts, size = parts_ZC.shape
-    sums_C = parts_ZC.new_empty(size, dtype=dtype)
-    _add_up_kernel[(triton.cdiv(size, 64),)](parts_ZC, sums_C, num_parts, size, BLOCK_Z=64, BLOCK_C=64)
-    return sums_C
-
-
-@triton.jit
-def _add_up_kernel(parts, sums, num_parts, size, BLOCK_Z: tl.constexpr, BLOCK_C: tl.constexpr):
-    column = tl.program_id(0) * BLOCK_C + tl.arange(0, BLOCK_C)
-    total = tl.zeros([BLOCK_Z, BLOCK_C], tl.float32)
-    for first in range(0, num_parts, BLOCK_Z):
-        z = first + tl.arange(0, BLOCK_Z)[:, None]
-        total += tl.load(parts + z * size + column, mask=(z < num_parts) & (column < size), other=0.0)
-    tl.store(sums + column, tl.sum(total, axis=0).to(sums.dtype.element_ty), mask=column < size)

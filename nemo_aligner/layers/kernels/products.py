@@ -61,7 +61,7 @@ def _product(
     # the best of those tried on an H200, with the shapes of Llamas of 1.3 and 8 billion parameters
     tile = Tile(max(16, triton.next_power_of_2(num_tokens)), outputs=64, inputs=128, stages=5)
     if num_tokens <= 16 and not is_gated:  # two such programs would fit one SM, and leave others idle
-        tile = tile._replace(inputs=256, stages=4)
+        tile = tile._replace(stages=8) if weight_OI.numel() < 2**24 else tile._replace(inputs=256, stages=4)
     num_tiles, num_sms = triton.cdiv(size_out, tile.outputs), launch.num_multiprocessors(x_MI.device)
     ends_with_few = num_tiles > num_sms and 0 < num_tiles % num_sms < 0.6 * num_sms  # which cannot keep the memory busy
     is_aligned = size_in % 16 == 0 and weight_OI.data_ptr() % 16 == 0 and weight_OI.is_contiguous()

@@ -1,0 +1,97 @@
+"""From the QKV projection to what attention reads: norms of queries and keys, RoPE (arXiv:2104.09864), the KV cache.
+
+The norms are of each head, as in Qwen3, or of all heads of a token together, as in OLMo 2.
+
+Legend: T tokens, G key/value groups, X heads of a group (its queries, its key, its value), D channels per head, A pairs
+of them that are rotated, P pages of S positions, Z partial sums of C columns.
+"""
+
+import functools
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch
+
+from nemo_aligner.layers.all_heads_norm import AllHeadsNorm, normalize_all_heads
+from nemo_aligner.layers.attend import level
+from nemo_aligner.layers.config import AttentionOptions
+from nemo_aligner.layers.dispatch import with_kernel
+from nemo_aligner.layers.norm import normalize
+from nemo_aligner.layers.ops import put_column_sums_, with_gradient
+from nemo_aligner.layers.weights import Layer
+
+_QUERIES, _KEYS = slice(None, -2), slice(-2, -1)
+
+
+class CachePlaces(NamedTuple):
+    """A layer's cache; and of each token its page there and its position in its row, int64."""
+
+    keys_PGSD: torch.Tensor
+    values_PGSD: torch.Tensor
+    page_T: torch.Tensor
+    position_T: torch.Tensor
+
+
+def angles_of_layer(table: torch.Tensor | None, options: AttentionOptions, num_channels: int) -> torch.Tensor | None:
+    """A layer's angles [..., A] of 2 A channels, from those of all kinds of layers side by side; None without RoPE."""
+    if table is None or options.angles is None:
+        return None
+    return table.split(-(-num_channels // 2), dim=-1)[options.angles]
+
+
+def cos_and_sin(angles_TA: torch.Tensor) -> torch.Tensor:
+    """[T, 2, A]."""
+    return torch.stack([angles_TA.cos(), angles_TA.sin()], dim=1)
+
+
+@with_kernel
+def prepare_heads(
+    qkv_TGXD: torch.Tensor, layer: Layer, rope_T2A: torch.Tensor | None, cache: CachePlaces | None = None
+) -> torch.Tensor:
+    """The heads [T, G, X, D] for attention; without norms, in place. Channel i is rotated with channel i + A."""
+    if layer.query_norm and layer.key_norm:
+        norms = (_QUERIES, layer.query_norm), (_KEYS, layer.key_norm)
+        normed = (_normalize(norm, qkv_TGXD[:, :, part], norm.weight, norm.bias) for part, norm in norms)
+        return prepare_heads(torch.cat([*normed, qkv_TGXD[:, :, -1:]], dim=2), _without_norms(layer), rope_T2A, cache)
+    if rope_T2A is not None:
+        cos, sin = rope_T2A[:, :, None, None].unbind(1)
+        first, second = qkv_TGXD[:, :, :-1, : 2 * cos.size(3)].chunk(2, dim=-1)
+        first[:], second[:] = first * cos - second * sin, second * cos + first * sin
+    if layer.attention.level is not None:
+        qkv_TGXD[:, :, _QUERIES] = level(qkv_TGXD[:, :, _QUERIES], layer.attention)
+    if cache is not None:
+        at = cache.page_T, slice(None), cache.position_T % cache.keys_PGSD.size(2)
+        cache.keys_PGSD[at], cache.values_PGSD[at] = qkv_TGXD[:, :, -2], qkv_TGXD[:, :, -1]
+    return qkv_TGXD
+
+
+@with_kernel
+def heads_gradient_(
+    grad_TGXD: torch.Tensor, qkv_TGXD: torch.Tensor, layer: Layer, rope_T2A: torch.Tensor | None,
+    of_bias_ZC: torch.Tensor | None, *of_norms_ZC: torch.Tensor | None,
+) -> None:  # fmt: skip
+    """Backward of `prepare_heads`, in place. Sums for `ColumnSums`: the projection's bias, each norm's scale, shift."""
+    if layer.query_norm is None:
+        inverse_T2A = None if rope_T2A is None else torch.stack([rope_T2A[:, 0], -rope_T2A[:, 1]], dim=1)
+        prepare_heads(grad_TGXD, layer, inverse_T2A)
+    else:
+        heads_gradient_(grad_TGXD, qkv_TGXD, _without_norms(layer), rope_T2A, *[None] * 5)
+    for part, norm, sums in ((_QUERIES, layer.query_norm, of_norms_ZC[:2]), (_KEYS, layer.key_norm, of_norms_ZC[2:])):
+        if norm is not None:
+            inputs = qkv_TGXD[:, :, part], norm.weight, norm.bias
+            _, gradient = with_gradient(functools.partial(_normalize, norm), *inputs)
+            grad_TGXD[:, :, part], *of_parameters = gradient(grad_TGXD[:, :, part])
+            for sums_ZC, of_parameter_C in zip(sums, of_parameters, strict=True):
+                put_column_sums_(sums_ZC, of_parameter_C)
+    put_column_sums_(of_bias_ZC, grad_TGXD)
+
+
+def _without_norms(layer: Layer) -> Layer:
+    """The kernels lack some norms, but can do the rest."""
+    return replace(layer, query_norm=None, key_norm=None)
+
+
+def _normalize(norm, heads_TGXD: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
+    if isinstance(norm, AllHeadsNorm):
+        return normalize_all_heads(heads_TGXD.flatten(1, 2), weight, norm).view_as(heads_TGXD)
+    return normalize(heads_TGXD, weight, bias, norm)

@@ -1,0 +1,114 @@
+"""The kernels of attention against its definition in float64. They also run in Triton's interpreter, in float16.
+
+Legend: B rows, G key/value groups, Q query heads per group, T positions, D channels per head.
+"""
+
+import random
+
+import pytest
+import torch
+
+from nemo_aligner.generation.lane import PAGE_SIZE
+from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
+from nemo_aligner.layers.packed_attention import PackedSequences
+from tests.gpu.test_kernels import BOUND, DEVICE, DTYPES, HALF, assert_close
+
+decoding = pytest.importorskip("nemo_aligner.layers.kernels.decode_attention")
+packed = pytest.importorskip("nemo_aligner.layers.kernels.packed_attention")
+
+RUNS_INTERPRETED = True
+OPTIONS = pytest.mark.parametrize(
+    "options",
+    [ALL_BEFORE, AttentionOptions(scale=0.2, window=70), AttentionOptions(scale=0.2, softcap=1.5)],
+    ids=["all", "window", "softcap"],
+)
+
+
+def attention(query_SGQD, key_TGD, value_TGD, options):
+    """Of the last S of T positions, [S, G * Q, D]."""
+    scores = torch.einsum("sgqd,tgd->gqst", query_SGQD, key_TGD) * (options.scale or key_TGD.size(2) ** -0.5)
+    if options.softcap:
+        scores = options.softcap * (scores / options.softcap).tanh()
+    distance = torch.arange(len(key_TGD))[-len(query_SGQD) :, None] - torch.arange(len(key_TGD))
+    weights = scores.masked_fill((distance < 0) | (distance > (options.window or 10**9)), -torch.inf).softmax(-1)
+    return torch.einsum("gqst,tgd->sgqd", weights, value_TGD).flatten(1, 2)
+
+
+def rows_with_common_pages(B: int, T: int) -> tuple[list[int], torch.Tensor]:
+    """Positions and pages. Most rows begin with some full pages of an earlier one; page 0 is nobody's."""
+    rng, num_pages = random.Random(B), -(-T // PAGE_SIZE)
+    positions = [T - 1, T // PAGE_SIZE * PAGE_SIZE - PAGE_SIZE, 0, *(rng.randrange(T) for _ in range(B))][:B]
+    table = 1 + torch.tensor(rng.sample(range(B * num_pages), B * num_pages)).view(B, -1)
+    for row in range(1, B):
+        other = rng.randrange(row)
+        num_shared = min(positions[row] // PAGE_SIZE, positions[other] // PAGE_SIZE, rng.randint(1, num_pages))
+        table[row, :num_shared], table[row, positions[row] // PAGE_SIZE + 1 :] = table[other, :num_shared], 0
+    return positions, table
+
+
+@DTYPES
+@OPTIONS
+@pytest.mark.parametrize(
+    ("B", "G", "Q", "D", "T", "num_sms"),
+    [
+        (70, 2, 1, 128, 384, 4),  # a program has many rows
+        (33, 8, 2, 64, 200, 132),  # or one, if they are many and short
+        (33, 8, 2, 64, 200, 4),
+        (3, 2, 1, 64, 2000, 132),  # and a row many programs
+        (19, 3, 3, 64, 512, 9),  # SmolLM2's heads
+        (12, 1, 4, 128, 4096, 132),
+        (2, 2, 4, 256, 300, 132),
+        (4, 2, 2, 80, 300, 1),  # channels are not a power of two
+        (2, 1, 24, 32, 192, 132),  # no room for the queries of another row
+        (1, 8, 8, 128, 192, 1),
+    ],
+)
+def test_a_new_token_attends_to_its_row_and_reads_no_more(normal, monkeypatch, dtype, options, B, G, Q, D, T, num_sms):
+    monkeypatch.setattr(decoding.launch, "num_multiprocessors", lambda device: num_sms)
+    positions, table = rows_with_common_pages(B, T)
+    heads, cached = normal(B, G, Q + 2, D, dtype=dtype), normal(2, table.numel() + 1, PAGE_SIZE, G, D, dtype=dtype)
+    only_needed, given_rows = torch.full_like(cached, torch.nan), []
+    for row, position in enumerate(positions):
+        seen = torch.arange(max(0, position - (options.window or T)), position + 1)
+        at = slice(None), table[row, seen // PAGE_SIZE], seen % PAGE_SIZE
+        only_needed[at] = cached[at]
+        given_rows.append((heads[row, None, :, :Q], *cached[at]))
+    exact, in_float32 = (
+        torch.cat([attention(*(x.to(precision) for x in row), options) for row in given_rows]).flatten(1)
+        for precision in (torch.float64, torch.float32)
+    )
+    given = torch.tensor(positions, device=DEVICE), table.int().to(DEVICE)
+    keys, values = only_needed.transpose(2, 3).contiguous().to(DEVICE)
+    pages, attend = decoding.plan_attention(*given, keys, Q, options.window)
+    context = attend(heads.to(DEVICE), keys, values, options)
+    assert pages.tolist() == [table[row, position // PAGE_SIZE] for row, position in enumerate(positions)]
+    # with large scores, torch's own result in float32 is as far off as the bound
+    assert (context.cpu() - exact).norm() <= BOUND[dtype] * exact.norm() + (in_float32 - exact).norm()
+
+
+@OPTIONS
+@pytest.mark.parametrize(("G", "Q", "D"), [(2, 1, 128), (2, 3, 64), (1, 2, 80), (1, 2, 256), (2, 2, 8)])
+@pytest.mark.parametrize("kibibytes", [None, 99], ids=["this GPU", "little shared memory"])
+def test_sequences_attend_to_themselves_and_to_their_prompt(normal, monkeypatch, options, G, Q, D, kibibytes):
+    if kibibytes:
+        monkeypatch.setattr(packed.launch, "shared_memory", lambda device: kibibytes * 1024)
+    lengths, starts = [300, 9, 131, 1, 128, 64], [0, 140, 140, 0, 0, 64]
+    heads, grad = normal(sum(lengths), G, Q + 2, D, dtype=HALF), normal(sum(lengths), G * Q, D, dtype=HALF)
+    exact, contexts = heads.double().requires_grad_(), []
+    for own, start in zip(exact.split(lengths), starts, strict=True):
+        if start == 0:
+            whole = own
+        contexts.append(attention(own[:, :, :Q], *torch.cat([whole[:start], own])[:, :, Q:].unbind(2), options))
+    torch.cat(contexts).backward(grad.double())
+
+    sequences = PackedSequences.of(lengths, starts).to(torch.device(DEVICE))
+    context, gradient = packed.attention_of_heads(heads.to(DEVICE), sequences, options)
+    (found,) = gradient(grad.to(DEVICE))
+    assert_close(context.cpu(), torch.cat(contexts), HALF)
+    for part in (slice(Q), Q, Q + 1):
+        assert_close(found.cpu()[:, :, part], exact.grad[:, :, part], HALF)
+
+    leaf = heads.to(DEVICE).requires_grad_()  # with autograd, and to the bit
+    again = packed.packed_attention(leaf[:, :, :Q].flatten(1, 2), *leaf[:, :, Q:].unbind(2), sequences, 0.0, options)
+    again.backward(grad.to(DEVICE))
+    assert torch.equal(again, context) and torch.equal(leaf.grad, found)

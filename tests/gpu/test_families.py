@@ -1,0 +1,29 @@
+"""Families with operations of their own, through the kernels in float32, against transformers on the CPU."""
+
+import pytest
+import torch
+
+from nemo_aligner.generation.lane import PAGE_SIZE
+from nemo_aligner.rollout import Prompt
+from tests.unit import test_families
+
+RUNS_INTERPRETED = True
+
+
+@pytest.mark.usefixtures("own_layers", "by_kernels")
+@pytest.mark.parametrize("name", ["gemma2", "gemma3", "phi4_mini", "olmo2", "granite", "smollm3", "qwen3_moe"])
+def test_responses_to_shared_prompts_and_gradients(tmp_path, record_property, name):
+    _, reference, actor = converted = test_families.convert_tiny(name, tmp_path)
+    actor._sampling_params["use_greedy"], actor._length_params["max_length"] = False, 6
+    actor._rollout_generator._started_engine().lanes[0]._page_size = PAGE_SIZE  # in the interpreter, too
+    prompts = [Prompt(torch.arange(1, 1 + length), index=length) for length in (PAGE_SIZE + 9, PAGE_SIZE - 2)]
+    actor.prepare_for_inference()
+    rollouts = [rollout for batch in actor.roll_out([prompts], 3) for rollout in batch]
+    actor.finish_inference()
+    errors = []
+    for rollout in rollouts:
+        logits = reference(rollout.tokens[None]).logits[0, len(rollout.prompt.tokens) - 1 : -1]
+        errors.append(abs(rollout.logprob - logits.log_softmax(1).gather(1, rollout.response[:, None]).sum().item()))
+    record_property("log-probability", max(errors))
+    assert len(errors) == 6 and all(error <= 1e-4 for error in errors)
+    test_families.test_loss_and_every_gradient_equal_those_of_transformers(converted)
