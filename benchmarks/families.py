@@ -95,15 +95,16 @@ def main() -> None:
     llama = build("llama")
     llama.trainer.strategy.setup_environment()  # starts torch.distributed
     print(hardware())
-    print(f"{'family':14}{'generation':>12}{'training':>12}   times a Llama's duration")
+    print(f"{'family':14}{'generation':>20}{'training':>20}   times a Llama's duration: median (least-most)")
     for model_type in args.only:
         actor, factors = build(model_type), []
         for phase in (generate, train):
             for each in (llama, actor) * 2:  # compiles kernels, then captures graphs
                 phase(each)
             turns = [(seconds(phase, llama), seconds(phase, actor)) for _ in range(NUM_TURNS)]
-            factors.append(statistics.median(ours / theirs for theirs, ours in turns))
-        print(f"{model_type:14}{factors[0]:>12.2f}{factors[1]:>12.2f}", flush=True)
+            ratios = [ours / theirs for theirs, ours in turns]
+            factors.append(f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})")
+        print(f"{model_type:14}{factors[0]:>20}{factors[1]:>20}", flush=True)
 
 
 if __name__ == "__main__":

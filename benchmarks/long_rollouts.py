@@ -11,7 +11,7 @@ There are 64 prompts of 100 to 500 tokens with eight answers each, of log-normal
 longest. The limit is that of the memory: each step, for as many as the longest answer has tokens, reads the weights and
 all keys and values of rows that have not ended once, at the bandwidth of a large copy, measured here. Before each phase
 a short one warms up, in which all numbers of rows occur that a step is captured for. Of a mixture, only the experts
-count that rows choose.
+count that rows choose. A prompt counts for each of its rows, although the engine reads it once for several of them.
 """
 
 import argparse
