@@ -10,6 +10,7 @@ import triton.language as tl
 
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.rows import DeviceRows
+from nemo_aligner.layers.kernels.softmax import LOWEST
 
 
 def advance_(sampled_B: torch.Tensor, rows: DeviceRows) -> None:
@@ -76,7 +77,7 @@ def note_logprobs_(logits_BV: torch.Tensor, sampled_B: torch.Tensor, rows: Devic
 
 @triton.jit
 def _logprob_kernel(logits, stride, num_tokens, drawn, position, prompt_length, logprobs, length, BLOCK: tl.constexpr):
-    row, highest, total = tl.program_id(0).to(tl.int64), -1e30, 0.0
+    row, highest, total = tl.program_id(0).to(tl.int64), tl.full([], LOWEST, tl.float32), 0.0
     for first in range(0, num_tokens, BLOCK):
         index = first + tl.arange(0, BLOCK)
         x = tl.load(logits + row * stride + index, mask=index < num_tokens, other=-float("inf")).to(tl.float32)

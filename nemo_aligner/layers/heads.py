@@ -71,11 +71,8 @@ def heads_gradient_(
     of_bias_ZC: torch.Tensor | None, *of_norms_ZC: torch.Tensor | None,
 ) -> None:  # fmt: skip
     """Backward of `prepare_heads`, in place. Sums for `ColumnSums`: the projection's bias, each norm's scale, shift."""
-    if layer.query_norm is None:
-        inverse_T2A = None if rope_T2A is None else torch.stack([rope_T2A[:, 0], -rope_T2A[:, 1]], dim=1)
-        prepare_heads(grad_TGXD, layer, inverse_T2A)
-    else:
-        heads_gradient_(grad_TGXD, qkv_TGXD, _without_norms(layer), rope_T2A, *[None] * 5)
+    inverse_T2A = None if rope_T2A is None else torch.stack([rope_T2A[:, 0], -rope_T2A[:, 1]], dim=1)
+    prepare_heads(grad_TGXD, _without_norms(layer), inverse_T2A)
     for part, norm, sums in ((_QUERIES, layer.query_norm, of_norms_ZC[:2]), (_KEYS, layer.key_norm, of_norms_ZC[2:])):
         if norm is not None:
             inputs = qkv_TGXD[:, :, part], norm.weight, norm.bias

@@ -214,8 +214,7 @@ def test_a_layer(kind, tiny_hf, tiny_nemo, tmp_path, monkeypatch):
         of_joining_norm = ["norm_gradient"] * (kind == "norms_on_both_sides")
         of_mlp = [*of_joining_norm, *["activation_gradient"] * (kind != "experts"), "norm_gradient"]
         forward = ["add_norm"] * 3
-        of_heads = ["heads_gradient_"] * (1 + (not getattr(layer.self_attention.q_layernorm, "is_rms", True)))
-        assert called == forward + of_mlp + [*of_joining_norm, *of_heads, "norm_gradient"]
+        assert called == forward + of_mlp + [*of_joining_norm, "heads_gradient_", "norm_gradient"]
 
 
 @pytest.mark.skipif(INTERPRETED, reason="the interpreter has one program after the other")
