@@ -9,6 +9,7 @@ import torch
 from nemo_aligner.compat.torch.captured_collectives import before_shutdown
 from nemo_aligner.device import free_gpu_memory
 from nemo_aligner.log import warn_once
+from nemo_aligner.tensors import round_up
 
 _ROOM_TO_CAPTURE = 2 * 2**30  # bytes: a few copies of the logits of 512 rows
 _all: weakref.WeakSet["StepGraphs"] = weakref.WeakSet()
@@ -85,4 +86,6 @@ def graph_size(num_rows: int, max_length: int) -> int:
     positions to attend to, and GEMMs with few rows take as long as reading the weights. Long responses repay more.
     """
     step = 16 if max_length > 2048 else 64
-    return 1 << (num_rows - 1).bit_length() if num_rows <= 64 else -(-num_rows // step) * step
+    if 384 < num_rows <= 448:  # cuBLAS 13 takes up to 1.7 times as long for 400, 416 and 448 rows on an H200
+        return 432 if num_rows <= 432 else 448 + step
+    return 1 << (num_rows - 1).bit_length() if num_rows <= step else round_up(num_rows, step)

@@ -4,7 +4,7 @@ Legend: R KV cache slots, B rows decoded in a step, T positions per row, L maxim
 steps between two snapshots.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -256,18 +256,17 @@ class Snapshot:
                 each.record_stream(copies)
         self._event = copies.record_event()
 
-    def new_tokens(self) -> list[tuple[Row, list[int], list[float], bool]]:
+    def new_tokens(self) -> Iterator[tuple[Row, list[int], tuple[float, ...], bool]]:
         """Each row that has new tokens or has become invalid.
 
         With it the tokens, their log-probabilities, and whether the row is invalid after them.
         """
         if self._event is not None:
             self._event.synchronize()
-        found = []
-        states, logprobs_of_rows = (each.tolist() for each in self._on_host)
+        # By columns: hundreds of lists at once set off garbage collections, and the GPU idles during a full one.
+        states, logprobs_of_rows = (zip(*each.T.tolist(), strict=True) for each in self._on_host)
         for row, (position, is_invalid, *recent), logprobs in zip(self.rows, states, logprobs_of_rows, strict=True):
             num_new = position + 1 - len(row.prompt) - len(row.generated)
             if (num_new > 0 or is_invalid) and not row.is_finished:
                 first = len(recent) - num_new
-                found.append((row, recent[first:], logprobs[first:], bool(is_invalid)))
-        return found
+                yield row, recent[first:], logprobs[first:], bool(is_invalid)

@@ -206,8 +206,7 @@ class Schedule:
 
     def make_room(self, num_steps: int) -> bool:
         """Give the rows in flight the pages of their next `num_steps` tokens, if there are enough; otherwise False."""
-        growing = [(row, self._num_missing(row, num_steps)) for row in self.in_flight]
-        growing = [(row, number) for row, number in growing if number > 0]
+        growing = [(row, number) for row in self.in_flight if (number := self._num_missing(row, num_steps)) > 0]
         if sum(number for _, number in growing) > self.pages.num_free:
             return False
         for row, number in growing:

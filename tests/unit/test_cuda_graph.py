@@ -98,9 +98,11 @@ def test_the_pool_of_graphs_is_in_use_as_long_as_they_are_there(events):
 
 def test_few_sizes_cover_all_numbers_of_rows():
     assert [graph_size(n, 256) for n in (1, 2, 3, 4, 9, 64, 65, 256, 257)] == [1, 2, 4, 4, 16, 64, 128, 256, 320]
-    assert [graph_size(n, 8192) for n in (33, 65, 257)] == [64, 80, 272]
+    assert [graph_size(n, 8192) for n in (33, 65, 257)] == [48, 80, 272]
     assert len({graph_size(n, 256) for n in range(1, 257)}) <= 10
-    assert all(n <= graph_size(n, 256) < 2 * n for n in range(1, 257))
+    for max_length in (256, 8192):
+        sizes = {n: graph_size(n, max_length) for n in range(1, 600)}
+        assert all(n <= size < 2 * n and size not in (400, 416, 448) for n, size in sizes.items())
 
 
 def test_graphs_go_before_the_process_groups_whose_collectives_they_may_have_captured(events):
