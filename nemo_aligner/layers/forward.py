@@ -92,7 +92,7 @@ def through_layer(
 
 def vocabulary_logits(weights: Weights, hidden_MH: torch.Tensor) -> torch.Tensor:
     """Logits over the whole vocabulary, [M, V], on every tensor-parallel rank."""
-    logits_MV = gather_from_tensor_model_parallel_region(linear(hidden_MH, weights.output))
+    logits_MV = gather_from_tensor_model_parallel_region(product(hidden_MH, weights.output, None, None))
     return softcapped(logits_MV, weights.logit_softcap)
 
 

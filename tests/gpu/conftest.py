@@ -46,6 +46,18 @@ def by_kernels(monkeypatch):
         monkeypatch.setattr("nemo_aligner.layers.dispatch.has_kernels", lambda x: True)
 
 
+@pytest.fixture(params=[False, True], ids=["any GPU", "Hopper"])
+def for_hopper(request, monkeypatch) -> bool:
+    """For operations that have a second kernel in `kernels/hopper`."""
+    from nemo_aligner.layers.kernels import hopper
+
+    if not request.param:
+        monkeypatch.setattr(hopper, "can_run", lambda device: False)
+    elif INTERPRETED or not hopper.can_run(torch.device("cuda")):
+        pytest.skip("needs an H100 or H200, and a Triton with Gluon")
+    return request.param
+
+
 @pytest.fixture
 def normal() -> Callable[..., torch.Tensor]:
     """`normal(*shape, dtype=...)`: random numbers on the CPU."""

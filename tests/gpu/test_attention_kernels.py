@@ -61,9 +61,15 @@ def rows_with_common_pages(B: int, T: int) -> tuple[list[int], torch.Tensor]:
         (4, 2, 2, 80, 300, 1),  # channels are not a power of two
         (2, 1, 24, 32, 192, 132),  # no room for the queries of another row
         (1, 8, 8, 128, 192, 1),
+        (40, 4, 7, 128, 700, 132),  # Qwen2.5's
+        (5, 1, 24, 128, 64, 132),  # some programs have no position
     ],
 )
-def test_a_new_token_attends_to_its_row_and_reads_no_more(normal, monkeypatch, dtype, options, B, G, Q, D, T, num_sms):
+def test_a_new_token_attends_to_its_row_and_reads_no_more(
+    normal, monkeypatch, for_hopper, dtype, options, B, G, Q, D, T, num_sms
+):
+    if for_hopper and (dtype, D) != (HALF, 128):
+        pytest.skip("the same kernel")
     monkeypatch.setattr(decoding.launch, "num_multiprocessors", lambda device: num_sms)
     positions, table = rows_with_common_pages(B, T)
     heads, cached = normal(B, G, Q + 2, D, dtype=dtype), normal(2, table.numel() + 1, PAGE_SIZE, G, D, dtype=dtype)
@@ -71,6 +77,9 @@ def test_a_new_token_attends_to_its_row_and_reads_no_more(normal, monkeypatch, d
     for row, position in enumerate(positions):
         seen = torch.arange(max(0, position - (options.window or T)), position + 1)
         at = slice(None), table[row, seen // PAGE_SIZE], seen % PAGE_SIZE
+        if for_hopper:  # it reads the first page of a window from its beginning
+            before = slice(None), table[row, seen[0] // PAGE_SIZE], slice(seen[0] % PAGE_SIZE)
+            only_needed[before] = cached[before]
         only_needed[at] = cached[at]
         given_rows.append((heads[row, None, :, :Q], *cached[at]))
     exact, in_float32 = (

@@ -14,7 +14,7 @@ from nemo_aligner.generation.lane import Lane
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.run.setup import init_peft
 from tests.distributed.test_lora import LORA
-from tests.tiny import load_actor, save_gpt2_like
+from tests.tiny import convert_on_cpu, load_actor, prompts_of, save_gpt2_like, save_tiny_llama
 from tests.unit.test_engine import batch_of, bytes_per_page, ids_with, ragged_prompts, responses_of
 from tests.unit.test_fused_layer import MODELS
 
@@ -88,6 +88,31 @@ def test_other_layers_decode_in_graphs_what_their_modules_do(tiny_hf, tmp_path, 
     found = responses_of(actor.infer(batch))
     actor._rollout_generator = RolloutGenerator(actor, GenerationSettings("nemo"))
     assert found == responses_of(actor.infer(batch)) and replays
+
+
+@pytest.mark.usefixtures("own_layers", "for_hopper")
+def test_long_rows_with_heads_of_real_size_are_as_exact_in_bf16_as_in_transformers(tmp_path, replays, record_property):
+    sizes = {"hidden_size": 1024, "intermediate_size": 2048, "num_attention_heads": 8, "num_key_value_heads": 2}
+    save_tiny_llama(tmp_path / "hf", num_hidden_layers=2, max_position_embeddings=1024, initializer_range=0.04, **sizes)
+    convert_on_cpu(tmp_path / "hf", tmp_path / "model.nemo")
+    rs = {"length_params.max_length": 70, "sampling_params.use_greedy": False}
+    actor = load_actor(tmp_path / "model.nemo", rs=rs, precision="bf16", megatron_amp_O2=True)
+    generator = torch.Generator().manual_seed(0)
+    prompts = [torch.randint(3, 200, (size,), generator=generator).tolist() for size in (2, 64, 65, 130, 250, 600)]
+    actor.prepare_for_inference()
+    rollouts = [rollout for batch in actor.roll_out([prompts_of(prompts)], 12) for rollout in batch]
+
+    @torch.no_grad()
+    def logprobs(dtype):
+        model = AutoModelForCausalLM.from_pretrained(tmp_path / "hf", torch_dtype=dtype).cuda()
+        for rollout in rollouts:
+            logits = model(rollout.tokens[None].cuda()).logits[0, len(rollout.prompt.tokens) - 1 : -1].float().cpu()
+            yield logits.log_softmax(1).gather(1, rollout.response[:, None]).sum()
+
+    exact, rounded = (torch.tensor(list(logprobs(dtype))) for dtype in (torch.float32, torch.bfloat16))
+    ratio = (torch.tensor([rollout.logprob for rollout in rollouts]) - exact).norm() / (rounded - exact).norm()
+    record_property("error over that of transformers", ratio.item())
+    assert len(rollouts) == 72 and ratio <= 1.5 and replays
 
 
 def test_a_cache_that_memory_limits_may_change_its_size_between_phases(actor, tiny_hf, monkeypatch):

@@ -74,6 +74,7 @@ def test_residual_and_norm(normal, dtype, size, is_rms, zero_centered):
 @pytest.mark.parametrize(
     ("rows", "size_in", "size_out"), [(64, 2048, 2048), (3, 8192, 1024), (64, 512, 96), (9, 1168, 70)]
 )
+@pytest.mark.usefixtures("for_hopper")
 def test_products_in_parts_are_summed_with_the_residual(normal, rows, size_in, size_out):
     dtype = HALF
     x, weight = normal(rows, size_in, dtype=dtype), normal(size_out, size_in, dtype=dtype) / size_in**0.5
@@ -91,6 +92,7 @@ def test_products_in_parts_are_summed_with_the_residual(normal, rows, size_in, s
 
 @pytest.mark.parametrize(("rows", "size_in", "size_out"), [(64, 2048, 6144), (3, 128, 64), (17, 640, 192), (5, 80, 70)])
 @pytest.mark.parametrize("with_bias", [True, False])
+@pytest.mark.usefixtures("for_hopper")
 def test_products_have_their_bias(normal, rows, size_in, size_out, with_bias):
     x, weight = normal(rows, size_in, dtype=HALF), normal(size_out, size_in, dtype=HALF) / size_in**0.5
     bias = normal(size_out, dtype=HALF)
@@ -115,8 +117,33 @@ def test_kernels_are_launched_early_where_gpu_and_triton_can(monkeypatch, name, 
     assert options == ({"EARLY": True, "launch_pdl": True} if is_early else {"EARLY": False})
 
 
+@pytest.mark.skipif(INTERPRETED, reason="too large")
+@pytest.mark.parametrize("rows", [1, 13, 32, 48, 64, 75, 96, 128, 144, 176, 240, 272, 320, 400, 448, 512])
+@pytest.mark.parametrize(("hidden", "inner"), [(4096, 14336), (3584, 18944), (2048, 5504), (1168, 4304)])
+def test_products_of_real_sizes_wait_for_each_other_in_a_graph(normal, rows, hidden, inner):
+    x, swiglu = normal(rows, hidden, dtype=HALF), Activation("silu", F.silu, True)
+    shapes = (hidden, hidden), (2 * inner, hidden), (hidden, inner)
+    weights, bias = [normal(*shape, dtype=HALF) / shape[1] ** 0.5 for shape in shapes], normal(2 * inner, dtype=HALF)
+
+    def products():
+        first = product(x, weights[0], None, None)
+        second = product(first, weights[1], bias, swiglu)
+        return first, second, product_in_parts(second, weights[2])
+
+    products()
+    with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+        first, second, parts = products()
+    for _ in range(3):
+        x.copy_(normal(*x.shape, dtype=HALF))
+        graph.replay()
+        exact = [each.float() @ weight.float().T for each, weight in zip((x, first, second), weights, strict=True)]
+        assert_close(first, exact[0], HALF)
+        assert_close(second, activate((exact[1] + bias).to(HALF).float(), swiglu), HALF)
+        assert_close(parts.view(-1, rows, hidden).sum(0), exact[2], HALF)
+
+
 def test_many_rows_and_odd_sizes_are_left_to_cublas(normal, by_kernels):
-    for rows, size_in, size_out in ((257, 512, 64), (4, 500, 64)):
+    for rows, size_in, size_out in ((513, 512, 64), (4, 500, 64)):
         x, weight = normal(rows, size_in, dtype=HALF), normal(size_out, size_in, dtype=HALF)
         assert torch.equal(product_in_parts(x, weight), F.linear(x, weight))
         assert torch.equal(product(x, weight, None, None), F.linear(x, weight))
@@ -171,6 +198,7 @@ def test_activation(normal, dtype, is_gated, name):
 @pytest.mark.parametrize("with_bias", [True, False])
 @pytest.mark.parametrize("is_gated", [True, False])
 @pytest.mark.parametrize("name", ["silu", "gelu", "gelu_tanh"])
+@pytest.mark.usefixtures("for_hopper")
 def test_products_are_activated(normal, by_kernels, rows, size_in, size, with_bias, is_gated, name):
     dtype = HALF
     function = {"silu": F.silu, "gelu": F.gelu, "gelu_tanh": lambda x: F.gelu(x, approximate="tanh")}[name]

@@ -3,7 +3,8 @@
 A row has two spans of positions: the first pages, which it shares with a bundle of other rows and which are read once
 for all their queries, and the rest. All spans are laid end to end and cut into equal shares, one for each program
 (as in arXiv:2405.10480), so that these end together, whatever the rows' lengths; only the device knows them. A program
-leaves a part for each span that it touches, and a row's parts are joined in a fixed order.
+leaves a part for each span that it touches, and a row's parts are joined in a fixed order. `hopper/` has another
+kernel for the parts.
 
 Legend: B rows, K of them in a bundle, G key/value groups of Q queries, X = Q + 2, D channels per head, P pages of S
 positions, N pages of a row, Z parts.
@@ -16,15 +17,16 @@ import triton
 import triton.language as tl
 
 from nemo_aligner.layers.config import AttentionOptions
-from nemo_aligner.layers.kernels import launch
+from nemo_aligner.layers.kernels import hopper, launch
 from nemo_aligner.layers.kernels.launch import early_launch, fetch_into_cache, let_next_begin, wait_for_previous
 from nemo_aligner.layers.kernels.softmax import LOWEST, add_block, score_options, scores_and_slopes
 
 if TYPE_CHECKING:
     from nemo_aligner.layers.decode_attention import Planned
 
-# What beginning a span costs, in blocks of positions. Without it, the program with the idle rows ends last.
-_OVERHEAD = tl.constexpr(1)
+# What a row costs at least, in blocks of positions: else the program with the idle rows ends last. So a part may have
+# no position; its sum is then given as 1, at the LOWEST score.
+_LEAST_COST = tl.constexpr(2)
 
 
 def plan_attention(
@@ -38,6 +40,9 @@ def plan_attention(
     block_t, num_warps = (32, 1) if num_programs > at_once else (64, 2)
     if keys_PGSD.itemsize > 2 or head_dim > 128:
         block_t, num_warps = 32, 4 if keys_PGSD.itemsize > 2 else 2
+    suits_hopper = (keys_PGSD.itemsize, page_size, head_dim) == (2, 64, 128) and num_queries <= 32
+    if by_hopper := suits_hopper and not has_whole_rows and hopper.can_run(table_BN.device):
+        num_programs, in_bundle = max(1, at_once // 2), min(8, 32 // num_queries)
     sizes = {"S": page_size, "K": in_bundle, "BLOCK_T": block_t, "BLOCK_B": max(512, triton.next_power_of_2(num_rows))}
     page_B, early = torch.empty_like(position_B), early_launch(table_BN.device)
     bounds_B4, costs_B2, bundle_BK = (table_BN.new_empty(num_rows, size) for size in (4, 2, in_bundle))
@@ -48,19 +53,27 @@ def plan_attention(
     )  # fmt: skip
     plan = bounds_B4, costs_B2, costs_B2.flatten().cumsum(0, dtype=torch.int32), bundle_BK
 
+    def fill(heads_BGXD: torch.Tensor, cached: tuple, parts: list, options: AttentionOptions) -> None:
+        _parts_kernel[(num_groups, num_programs)](
+            heads_BGXD, *cached, table_BN, num_pages, num_rows, *plan, *parts, Q=num_queries,
+            BLOCK_Q=max(16, triton.next_power_of_2(num_queries)), num_warps=num_warps, num_stages=2,
+            WHOLE_ROWS=has_whole_rows, **score_options(heads_BGXD, options), **sizes, **early,
+        )  # fmt: skip
+
+    if by_hopper:
+        from nemo_aligner.layers.kernels.hopper.decode_attention import plan_parts
+
+        fill = plan_parts(table_BN, plan, num_programs, page_size)
+
     def attend(
         heads_BGXD: torch.Tensor, keys_PGSD: torch.Tensor, values_PGSD: torch.Tensor, options: AttentionOptions
     ) -> torch.Tensor:
         context_BX = heads_BGXD.new_empty(num_rows, num_groups * num_queries * head_dim)
         parts: list[torch.Tensor | None] = [context_BX, None]
-        if not has_whole_rows:  # with the logarithms of their softmax's sums
-            shape = num_programs + 2 * num_rows, in_bundle, num_groups * num_queries
+        if not has_whole_rows:  # those of a bundle, then a row's own; with the logarithms of their softmax's sums
+            shape = num_programs + num_rows, in_bundle + 1, num_groups * num_queries
             parts = [heads_BGXD.new_empty(*shape, size, dtype=torch.float32) for size in (head_dim, 1)]
-        _parts_kernel[(num_groups, num_programs)](
-            heads_BGXD, keys_PGSD, values_PGSD, table_BN, num_pages, num_rows, *plan, *parts, Q=num_queries,
-            BLOCK_Q=max(16, triton.next_power_of_2(num_queries)), num_warps=num_warps, num_stages=2,
-            **score_options(heads_BGXD, options), **sizes, **early,
-        )  # fmt: skip
+        fill(heads_BGXD, (keys_PGSD, values_PGSD), parts, options)
         if not has_whole_rows:
             _join_kernel[(num_rows, triton.cdiv(context_BX.size(1), 512))](
                 *plan, *parts, context_BX, num_programs, K=in_bundle, HEADS=num_groups * num_queries, D=head_dim,
@@ -95,15 +108,16 @@ def _plan_kernel(
     tl.store(bounds + row * 4 + 1, first)
     tl.store(bounds + row * 4 + 2, position + 1)
     tl.store(bounds + row * 4 + 3, own_rank % K)
-    tl.store(costs + row * 2, tl.where((own_rank % K == 0) & (shared > 0), shared // BLOCK_T + _OVERHEAD, 0))
-    tl.store(costs + row * 2 + 1, position // BLOCK_T + 1 - first // BLOCK_T + _OVERHEAD)
+    tl.store(costs + row * 2, tl.where(own_rank % K == 0, shared // BLOCK_T, 0))
+    tl.store(costs + row * 2 + 1, tl.maximum(position // BLOCK_T + 1 - first // BLOCK_T, _LEAST_COST))
 
 
 @triton.jit(do_not_specialize=["num_pages", "num_rows"])
 def _parts_kernel(
     heads, keys, values, table, num_pages, num_rows, bounds, costs, ends, bundles, parts, log_totals, S: tl.constexpr,
     Q: tl.constexpr, K: tl.constexpr, BLOCK_Q: tl.constexpr, BLOCK_B: tl.constexpr, BLOCK_T: tl.constexpr,
-    D: tl.constexpr, BLOCK_D: tl.constexpr, SCALE: tl.constexpr, SOFTCAP: tl.constexpr, EARLY: tl.constexpr,
+    D: tl.constexpr, BLOCK_D: tl.constexpr, SCALE: tl.constexpr, SOFTCAP: tl.constexpr, WHOLE_ROWS: tl.constexpr,
+    EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
     group, num_groups, program = tl.program_id(0), tl.num_programs(0), tl.program_id(1)
@@ -111,11 +125,11 @@ def _parts_kernel(
     cost = tl.load(ends + 2 * num_rows - 1)
     share = tl.cdiv(cost, tl.num_programs(1))
     done, last = program * share, tl.minimum((program + 1) * share, cost)
-    if log_totals is None:  # a whole row, whose one part is its context
+    if WHOLE_ROWS:  # a row's one part is its context
         done, last = tl.load(ends + 2 * program), tl.load(ends + 2 * program + 1)
     while done < last:
         span = 2 * program + 1
-        if log_totals is not None:
+        if not WHOLE_ROWS:
             span = tl.sum((tl.load(ends + s, s < 2 * num_rows, cost) <= done).to(tl.int32))
         row, is_own, behind = span // 2, span % 2, tl.load(ends + span)
         first, end = tl.load(bounds + row * 4 + is_own), tl.load(bounds + row * 4 + is_own + 1)
@@ -123,29 +137,29 @@ def _parts_kernel(
         end, pages = tl.minimum(end, start + (last - done) * BLOCK_T), table + row * num_pages
         member = tl.where(is_own == 1, tl.where(q < Q, row, -1), tl.load(bundles + row * K + q // Q, q < K * Q, -1))
         done, inside = behind, (member >= 0)[:, None] & (d < D)
-        if start < end:
-            page = tl.load(pages + start // S)
-            soon = ((page.to(tl.int64) * num_groups + group) * S + start % S + tl.arange(0, 16)) * D
-            fetch_into_cache(keys + soon, D * keys.dtype.element_ty.primitive_bitwidth // 8, EARLY)
-            fetch_into_cache(values + soon, D * keys.dtype.element_ty.primitive_bitwidth // 8, EARLY)
-            wait_for_previous(EARLY)
-            query = tl.load(heads + ((member * num_groups + group) * (Q + 2) + q % Q)[:, None] * D + d, inside, 0.0)
-            highest, total = tl.full([BLOCK_Q], LOWEST, tl.float32), tl.zeros([BLOCK_Q], tl.float32)
-            mixed, offset = tl.zeros([BLOCK_Q, BLOCK_D], tl.float32), tl.arange(0, BLOCK_T)[:, None] * D + d
-            for t in range(start, end, BLOCK_T):
-                position, block = t + tl.arange(0, BLOCK_T), ((page.to(tl.int64) * num_groups + group) * S + t % S) * D
-                is_seen = (position >= first) & (position < end)
-                is_read = is_seen[:, None] if D == BLOCK_D else is_seen[:, None] & (d < D)
-                key = tl.load(keys + block + offset, is_read, 0.0)
-                value = tl.load(values + block + offset, is_read, 0.0)
-                score = tl.where(is_seen[None, :], scores_and_slopes(query, key, SCALE, SOFTCAP)[0], -float("inf"))
-                highest, total, mixed = add_block(highest, total, mixed, score, value)
-                # loads run ahead; they would not if an iteration loaded the page it needs
-                page = tl.load(pages + tl.minimum(t + BLOCK_T, end - 1) // S)
-            part = ((row if log_totals is None else (program + span) * K + q // Q) * num_groups + group) * Q + q % Q
-            tl.store(parts + part[:, None] * D + d, mixed / total[:, None], inside)
-            if log_totals is not None:
-                tl.store(log_totals + part, highest + tl.log2(total), member >= 0)
+        page = tl.load(pages + tl.minimum(start, end - 1) // S)
+        soon = ((page.to(tl.int64) * num_groups + group) * S + start % S + tl.arange(0, 16)) * D
+        fetch_into_cache(keys + soon, D * keys.dtype.element_ty.primitive_bitwidth // 8, EARLY)
+        fetch_into_cache(values + soon, D * keys.dtype.element_ty.primitive_bitwidth // 8, EARLY)
+        wait_for_previous(EARLY)
+        query = tl.load(heads + ((member * num_groups + group) * (Q + 2) + q % Q)[:, None] * D + d, inside, 0.0)
+        highest, total = tl.full([BLOCK_Q], LOWEST, tl.float32), tl.zeros([BLOCK_Q], tl.float32)
+        mixed, offset = tl.zeros([BLOCK_Q, BLOCK_D], tl.float32), tl.arange(0, BLOCK_T)[:, None] * D + d
+        for t in range(start, end, BLOCK_T):
+            position, block = t + tl.arange(0, BLOCK_T), ((page.to(tl.int64) * num_groups + group) * S + t % S) * D
+            is_seen = (position >= first) & (position < end)
+            is_read = is_seen[:, None] if D == BLOCK_D else is_seen[:, None] & (d < D)
+            key = tl.load(keys + block + offset, is_read, 0.0)
+            value = tl.load(values + block + offset, is_read, 0.0)
+            score = tl.where(is_seen[None, :], scores_and_slopes(query, key, SCALE, SOFTCAP)[0], -float("inf"))
+            highest, total, mixed = add_block(highest, total, mixed, score, value)
+            # loads run ahead; they would not if an iteration loaded the page it needs
+            page = tl.load(pages + tl.minimum(t + BLOCK_T, end - 1) // S)
+        part = row if WHOLE_ROWS else (program + row) * (K + 1) + is_own * K + q // Q
+        part, total = (part * num_groups + group) * Q + q % Q, total + (highest == LOWEST)
+        tl.store(parts + part[:, None] * D + d, mixed / total[:, None], inside)
+        if not WHOLE_ROWS:
+            tl.store(log_totals + part, highest + tl.log2(total), member >= 0)
 
 
 @triton.jit
@@ -165,7 +179,7 @@ def _join_kernel(
     for start in range(0, num_own + num_shared, BLOCK_Z):
         # columns first: both loads then get the same layout, in which a thread has all parts of its columns
         c, z = column[:, None], start + tl.arange(0, BLOCK_Z)[None, :]
-        part = tl.where(z < num_own, (own + z) * K, (shared + z - num_own) * K + rank) * HEADS
+        part = tl.where(z < num_own, (own + z) * (K + 1) + K, (shared + z - num_own) * (K + 1) + rank) * HEADS
         inside = (z < num_own + num_shared) & (c < HEADS * D)
         log_total = tl.load(log_totals + part + c // D, inside, -float("inf"))
         of_part = tl.load(parts + part * D + c, inside, 0.0)
@@ -180,4 +194,4 @@ def _parts_of(span, costs, ends, share):
     """A span's first part, and their number."""
     cost, behind = tl.load(costs + span), tl.load(ends + span)
     program = (behind - cost) // share
-    return program + span, tl.where(cost > 0, (behind - _OVERHEAD - 1) // share + 1 - program, 0)
+    return program + span // 2, tl.where(cost > 0, (behind - 1) // share + 1 - program, 0)

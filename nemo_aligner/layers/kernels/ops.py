@@ -29,8 +29,8 @@ def add_norm(
     parameters = (getattr(each, name, None) for each in (joining_norm, norm) for name in ("weight", "bias"))
     _add_norm_kernel[(num_tokens,)](
         hidden_TH, delta, bias_H, *parameters, summed_TH, normed_TH, size, SCALE=1.0 if scale is None else scale,
-        Z=0 if delta is None else delta.numel() // hidden_TH.numel(), **_norm_options(norm or joining_norm, size),
-        **early_launch(hidden_TH.device),
+        Z=0 if delta is None else delta.numel() // hidden_TH.numel(), **early_launch(hidden_TH.device),
+        **_norm_options(norm or joining_norm, size, most_warps=8),
     )  # fmt: skip
     return summed_TH, normed_TH
 
@@ -52,15 +52,15 @@ def norm_gradient(
     normed_TH = torch.empty_like(x_TH)
     _norm_gradient_kernel[(num_programs,)](
         x_TH, grad_TH, residual_grad_TH, norm.weight, norm.bias, normed_TH, *parts, num_tokens, size, stride,
-        STAGES=2, **_norm_options(norm, size),
+        STAGES=2, **_norm_options(norm, size, most_warps=16),
     )  # fmt: skip
     return normed_TH, grad_TH
 
 
-def _norm_options(norm: NormWeights | None, size: int) -> dict[str, object]:
+def _norm_options(norm: NormWeights | None, size: int, most_warps: int) -> dict[str, object]:
     block = triton.next_power_of_2(size)
     kind = {"eps": norm and norm.eps, "IS_RMS": norm and norm.is_rms, "ZERO_CENTERED": norm and norm.zero_centered}
-    return {**kind, "BLOCK": block, "num_warps": min(16, max(1, block // 256))}
+    return {**kind, "BLOCK": block, "num_warps": min(most_warps, max(1, block // 256))}
 
 
 def programs_for_sums(num_tokens: int, *parts_ZC: torch.Tensor | None) -> tuple[int, int]:
@@ -225,6 +225,22 @@ def value_and_slope(x, NAME: tl.constexpr):
         share = tl.sigmoid(1.5957691216057308 * x * (1.0 + 0.044715 * x * x))
         slope = share + x * share * (1.0 - share) * 1.5957691216057308 * (1.0 + 0.134145 * x * x)
     return x * share, slope
+
+
+@triton.jit
+def activated_outputs(
+    gate, up, bias, o, size_out, TOKENS: tl.constexpr, ELEMENT: tl.constexpr, NAME: tl.constexpr, IS_GATED: tl.constexpr
+):
+    """A product's outputs `o` with their bias, float32; activated, if there is a NAME. TOKENS is their axis."""
+    if bias is not None:
+        gate += tl.load(bias + o, mask=o < size_out).to(tl.float32).expand_dims(TOKENS)
+        if IS_GATED:
+            up += tl.load(bias + size_out + o, mask=o < size_out).to(tl.float32).expand_dims(TOKENS)
+    if NAME is not None:  # rounded first, as it is in training
+        gate, _ = value_and_slope(gate.to(ELEMENT).to(tl.float32), NAME)
+    if IS_GATED:
+        gate *= up.to(ELEMENT).to(tl.float32)
+    return gate
 
 
 @triton.jit(do_not_specialize=["num_tokens"])

@@ -1,5 +1,7 @@
 """`layers.products` as a Triton kernel for few tokens, which take as long as reading the weight. cuBLAS has the others.
 
+This one runs on any GPU; `hopper/products.py` takes its place where it can.
+
 Legend: M tokens, I inputs, O outputs, Z partial sums.
 """
 
@@ -10,9 +12,9 @@ import triton
 import triton.language as tl
 
 from nemo_aligner.layers.activation import Activation
-from nemo_aligner.layers.kernels import launch
+from nemo_aligner.layers.kernels import hopper, launch
 from nemo_aligner.layers.kernels.launch import early_launch, fetch_into_cache, let_next_begin, wait_for_previous
-from nemo_aligner.layers.kernels.ops import value_and_slope
+from nemo_aligner.layers.kernels.ops import activated_outputs
 
 # Bytes of each row of the weight that are prefetched into the L2 cache before the previous kernel has ended.
 _BYTES_AHEAD = 512
@@ -56,6 +58,14 @@ def _product(
     activation: Activation | None,
     may_split: bool,
 ) -> torch.Tensor:
+    is_aligned = all(x.is_contiguous() and x.size(1) % 16 == x.data_ptr() % 16 == 0 for x in (x_MI, weight_OI))
+    is_half = x_MI.itemsize == 2 and x_MI.dtype == weight_OI.dtype
+    if not (is_half and is_aligned) or (activation and not activation.name):
+        return NotImplemented
+    if hopper.can_run(x_MI.device):
+        from nemo_aligner.layers.kernels.hopper import products
+
+        return products.product(x_MI, weight_OI, bias_O, activation, may_split)
     is_gated = activation is not None and activation.is_gated
     (num_tokens, size_in), size_out = x_MI.shape, len(weight_OI) // (1 + is_gated)
     # the best of those tried on an H200, with the shapes of Llamas of 1.3 and 8 billion parameters
@@ -64,15 +74,14 @@ def _product(
         tile = tile._replace(stages=8) if weight_OI.numel() < 2**24 else tile._replace(inputs=256, stages=4)
     num_tiles, num_sms = triton.cdiv(size_out, tile.outputs), launch.num_multiprocessors(x_MI.device)
     ends_with_few = num_tiles > num_sms and 0 < num_tiles % num_sms < 0.6 * num_sms  # which cannot keep the memory busy
-    is_aligned = size_in % 16 == 0 and weight_OI.data_ptr() % 16 == 0 and weight_OI.is_contiguous()
-    if num_tokens > 64 or ends_with_few or x_MI.itemsize != 2 or not is_aligned or (activation and not activation.name):
+    if num_tokens > 64 or ends_with_few or size_out >= 32_000:  # not tried with vocabularies
         return NotImplemented
     num_parts = max(1, min(4, num_sms // num_tiles)) if may_split else 1
     per_part = triton.cdiv(size_in, num_parts * tile.inputs) * tile.inputs
     num_parts = triton.cdiv(size_in, per_part)
     y_ZMO = x_MI.new_empty(num_parts, num_tokens, size_out, dtype=torch.float32 if may_split else None)
     _product_kernel[(num_tiles, num_parts)](
-        x_MI.contiguous(), weight_OI, bias_O, y_ZMO, num_tokens, size_out, size_in, per_part,
+        x_MI, weight_OI, bias_O, y_ZMO, num_tokens, size_out, size_in, per_part,
         BYTES_AHEAD=min(_BYTES_AHEAD, 2 * size_in), **tile.options(x_MI, activation),
     )  # fmt: skip
     return y_ZMO if may_split else y_ZMO[0]
@@ -105,7 +114,6 @@ def tile_product(
     IS_GATED: tl.constexpr,
 ):  # fmt: skip
     """Outputs `o` of the tokens whose inputs begin at `rows`, float32; activated, if there is a NAME."""
-    element: tl.constexpr = weight.dtype.element_ty
     SWAP: tl.constexpr = rows.shape[0] < 64  # Hopper's products take 64 rows: then these are of the weight
     gate = tl.zeros([rows.shape[0], o.shape[0]], tl.float32)
     if SWAP:
@@ -121,15 +129,7 @@ def tile_product(
             up = _dot(x, tl.load(at + size_out * stride_out, mask=inside, other=0.0), up, SWAP)
     if SWAP:
         gate, up = tl.trans(gate), tl.trans(up)
-    if bias is not None:
-        gate += tl.load(bias + o, mask=o < size_out).to(tl.float32)[None, :]
-        if IS_GATED:
-            up += tl.load(bias + size_out + o, mask=o < size_out).to(tl.float32)[None, :]
-    if NAME is not None:  # rounded first, as it is in training
-        gate, _ = value_and_slope(gate.to(element).to(tl.float32), NAME)
-    if IS_GATED:
-        gate *= up.to(element).to(tl.float32)
-    return gate
+    return activated_outputs(gate, up, bias, o, size_out, 0, weight.dtype.element_ty, NAME, IS_GATED)
 
 
 @triton.jit
