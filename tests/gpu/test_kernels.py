@@ -143,7 +143,7 @@ def test_products_of_real_sizes_wait_for_each_other_in_a_graph(normal, rows, hid
 
 
 def test_many_rows_and_odd_sizes_are_left_to_cublas(normal, by_kernels):
-    for rows, size_in, size_out in ((513, 512, 64), (4, 500, 64)):
+    for rows, size_in, size_out in ((257, 512, 64), (4, 500, 64)):
         x, weight = normal(rows, size_in, dtype=HALF), normal(size_out, size_in, dtype=HALF)
         assert torch.equal(product_in_parts(x, weight), F.linear(x, weight))
         assert torch.equal(product(x, weight, None, None), F.linear(x, weight))

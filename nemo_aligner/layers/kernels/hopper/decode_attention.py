@@ -75,7 +75,7 @@ def _parts_kernel(
     program, cost, ahead = gl.program_id(1), gl.load(ends + 2 * num_rows - 1), ()
     entries = lists + program * longest * _ENTRY
     for step in gl.static_range(_STAGES):
-        ahead += (_page_and_end(entries, step),)
+        ahead += (_page_and_end(entries, step),)  # type: ignore[assignment]
     key_ring = gl.allocate_shared_memory(keys.dtype, [_STAGES, 1, S, keys.block_shape[2]], keys.layout)
     value_ring = gl.allocate_shared_memory(keys.dtype, key_ring.shape, keys.layout)
     cache, share = (keys, values, key_ring, value_ring, stage_barriers(_STAGES)), gl.cdiv(cost, gl.num_programs(1))

@@ -91,11 +91,11 @@ def _product_kernel(
     o, first = gl.program_id(0) * TILE_O, gl.program_id(1) * num_steps
     pieces, halves, sums = (_operand(x, gl.to_tensor(0), STAGES),), (), ()
     if rest_of_x is not None:
-        pieces += (_operand(rest_of_x, gl.to_tensor(x.block_shape[0]), STAGES),)
+        pieces += (_operand(rest_of_x, gl.to_tensor(x.block_shape[0]), STAGES),)  # type: ignore[assignment]
     for half in gl.static_range(HALVES):
-        halves += (_operand(weight, o + half * size_out, STAGES),)
+        halves += (_operand(weight, o + half * size_out, STAGES),)  # type: ignore[assignment]
     for k in gl.static_range(len(pieces) * HALVES):
-        sums += (accumulator(TILE_O, pieces[k // HALVES][0].shape[1]),)
+        sums += (accumulator(TILE_O, pieces[k // HALVES][0].shape[1]),)  # type: ignore[assignment]
     ready = stage_barriers(STAGES)
     for step in range(gl.minimum(STAGES, num_steps)):
         mbarrier.expect(ready.index(step), STAGE_BYTES)
@@ -107,7 +107,8 @@ def _product_kernel(
     for step in range(gl.maximum(num_steps, 1)):  # in a loop that might be empty, ptxas waits for each instruction
         stage, begun, later = filled_stage(ready, step), (), step + STAGES - LAG
         for k in gl.static_range(len(sums)):
-            left, right = halves[k % HALVES][0].index(stage), pieces[k // HALVES][0].index(stage).permute((1, 0))
+            left = halves[k % HALVES][0].index(stage)  # type: ignore[var-annotated]
+            right = pieces[k // HALVES][0].index(stage).permute((1, 0))
             begun += (warpgroup_mma(left, right, sums[k], is_async=True),)
         sums, is_wanted = _wait_for_sums(begun, LAG), (step >= LAG) & (later < num_steps)
         mbarrier.expect(ready.index(later % STAGES), STAGE_BYTES, is_wanted)
