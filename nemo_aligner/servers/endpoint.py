@@ -9,7 +9,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
 
@@ -137,7 +137,9 @@ class _Requests:
 
     def answer_next(self, answer: Callable[[list[Tensors]], list[Answer]]) -> None:
         """Wait for a request, and answer it with those that arrive soon after it."""
-        self._answering = [self._queue.get()]
+        while not self._answering:
+            with suppress(Empty):  # a signal ends no wait if it comes just before it, or to another thread
+                self._answering = [self._queue.get(timeout=0.5)]
         last = self._answering[0].since + self._max_delay_s
         while sum(each.num_rows for each in self._answering) < self._enough_rows:
             try:

@@ -1,5 +1,6 @@
 """Requests to the reward server: admitted, checked, padded, stripped; its configuration; and small helpers."""
 
+import signal
 import socket
 import threading
 
@@ -13,7 +14,7 @@ from nemo_aligner.distributed.agreement import FutureResult
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.rewards.settings import ModelServerSettings
 from nemo_aligner.servers.constants import ServerSignal
-from nemo_aligner.servers.endpoint import check_port_is_free
+from nemo_aligner.servers.endpoint import check_port_is_free, serve
 from nemo_aligner.servers.requests import (
     answer_separately,
     calculate_inference_batch_padding_multiple,
@@ -23,6 +24,7 @@ from nemo_aligner.servers.requests import (
 )
 from nemo_aligner.servers.settings import EndpointSettings
 from nemo_aligner.utils.server_utils import decode_bytes_ndarray, pad_input
+from tests.ports import free_port
 
 
 def request(tokens, lengths):
@@ -233,6 +235,23 @@ def test_one_line():
 def test_future_result_is_abstract():
     with pytest.raises(TypeError):
         FutureResult()
+
+
+def test_an_idle_server_stops_for_a_signal_that_another_thread_has_got(monkeypatch):
+    has_stopped, in_time = threading.Event(), []
+
+    def stop():
+        signal.raise_signal(signal.SIGTERM)
+        in_time.append(has_stopped.wait(20))
+        if not in_time[0]:
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+
+    soon = threading.Timer(0.2, stop)
+    monkeypatch.setattr("nemo_aligner.servers.endpoint.note", lambda text: "serving" in text and soon.start())
+    serve(list, [], [], model_name="idle", address="127.0.0.1", port=free_port(), max_queue_delay_microseconds=0)
+    has_stopped.set()
+    soon.join()
+    assert in_time == [True]
 
 
 def test_server_signals():
