@@ -132,5 +132,5 @@ def _mixture(experts: Experts, x_MH: torch.Tensor, trains: bool) -> tuple[torch.
         return with_gradient(lambda x, *matrices: mixture(x, experts.with_matrices(*matrices)), x_MH, *experts.matrices)
     mixed_MH = mixture_in_parts(x_MH, experts)
     if parallel_state.get_tensor_model_parallel_world_size() > 1:
-        mixed_MH = reduce_from_tensor_model_parallel_region(mixed_MH.view(-1, *x_MH.shape).sum(0))
+        mixed_MH = reduce_from_tensor_model_parallel_region(Branch(mixed_MH).with_bias(mixed_MH.dtype))
     return mixed_MH, None

@@ -174,9 +174,6 @@ class LaneAhead(WatchedLane):
         super().__init__(*args)
         self._snapshots_behind = 1
 
-    def _max_context(self):
-        return self._cache.capacity
-
 
 def rollouts_with_slots_for(actor, max_rows: int) -> dict:
     """Rollouts where rows wait for slots, few prompts are prefilled at once, and the host lags behind."""

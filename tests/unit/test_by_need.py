@@ -63,7 +63,6 @@ def test_and_with_hardly_any_memory_and_a_host_that_lags_behind(actor, prompts, 
 
     def begin_with_small_pages(self, *args):
         self._page_size, self._steps_a_turn, self._snapshots_behind = 4, 2, 1
-        self._max_context = lambda: self._cache.capacity
         begin(self, *args)
 
     monkeypatch.setattr(

@@ -327,7 +327,6 @@ def test_no_token_depends_on_who_shares_the_pages_or_has_to_wait(generating, mon
         self._page_size = 4
         if is_ahead:
             self._steps_a_turn, self._snapshots_behind = 2, 1
-            self._max_context = lambda: self._cache.capacity
         begin(self, *args)
 
     monkeypatch.setattr(Schedule, "postpone", lambda self, waiting: waited.append(1) or postpone(self, waiting))
