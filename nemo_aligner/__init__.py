@@ -2,6 +2,7 @@
 
 from wrapt import when_imported
 
+from nemo_aligner.compat.imports import install_hook
 from nemo_aligner.moved import keep_old_places
 from nemo_aligner.package_info import (  # noqa: F401
     __contact_emails__,
@@ -17,6 +18,7 @@ from nemo_aligner.package_info import (  # noqa: F401
     __version__,
 )
 
+install_hook()
 keep_old_places()
 
 
