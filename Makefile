@@ -94,6 +94,7 @@ lint: $(INSTALLED)
 released: $(INSTALLED)
 	@mkdir -p tests/released/$(VERSION)
 	$(BIN)/python -m tests.released.table > tests/released/$(VERSION)/public.json
+	$(BIN)/python -m tests.released.behaviour > tests/released/$(VERSION)/behaviour.json
 	$(BIN)/python tests/released/runs.py tests/released/$(VERSION)
 
 # Resolve all versions again, in a separate environment.

@@ -5,7 +5,7 @@
 does so with the checkout that it stands in, or with that in `--checkout`, when its main becomes a release. The folder
 gets `runs.tar.xz`: the example scripts and configurations as they are, a tiny model, prompts, a folder for each case of
 `CASES` as the run was left, in `went_on/` what the same version itself went on to do with it, and in `exported/` the
-trained model in Hugging Face's format.
+trained model in Hugging Face's format. `commands.json` has the arguments of the runs that `megatron-rs train` made.
 """
 
 import argparse
@@ -51,6 +51,12 @@ CASES = {
     "validation_pending": ([ONE], 5),
     "finished": ([ONE], None),
 }
+# Runs of `megatron-rs train`, which chooses most settings itself. They stop after two steps and resume for two more.
+COMMAND = [
+    "train", "tiny.nemo", "--prompts", "train.jsonl", "--reward", "rewards.py:length",
+    "model.rs.length_params.max_length=8",
+]  # fmt: skip
+COMMANDS = {"command": COMMAND, "command_lora": [*COMMAND, "model.peft.peft_scheme=lora"]}
 # `length` counts its calls, and stops the run as SLURM would; later versions call it in a process of its own.
 REWARDS = """
 import os
@@ -92,6 +98,7 @@ def make(checkout: Path, target: Path) -> None:
                 _start([*words, f"exp_manager.explicit_log_dir={went_on}"], checkout, folder)
                 for checkpoint in (folder / went_on).glob("checkpoints/*/"):
                     shutil.rmtree(checkpoint)
+        _run_commands(checkout, folder)
         trained = "finished/checkpoints/megatron_gpt_rs_actor.nemo"
         _start([checkout / EXPORT, "--input", trained, "--output", "exported"], checkout, folder)
         for log in (log for pattern in LOGS for log in folder.rglob(pattern)):
@@ -100,6 +107,19 @@ def make(checkout: Path, target: Path) -> None:
         with tarfile.open(target / "runs.tar.xz", "w:xz") as archive:
             archive.add(folder, ".", filter=_plain)
         print(f"{target / 'runs.tar.xz'}: {(target / 'runs.tar.xz').stat().st_size / 2**20:.2f} MiB")
+
+
+def _run_commands(checkout: Path, folder: Path) -> None:
+    (folder / "commands.json").write_text(json.dumps(COMMANDS, indent=1))
+    for case, arguments in COMMANDS.items():
+        print(f"{case} ...", flush=True)
+        words = [Path(sys.executable).with_name("megatron-rs"), *arguments]
+        _start([*words, "--run", case, "trainer.rs.max_steps=2"], checkout, folder)
+        went_on = Path("went_on", case)
+        shutil.copytree(folder / case, folder / went_on)
+        shutil.copy(folder / f"{case}.yaml", folder / went_on.parent)
+        _start([*words, "--run", went_on, "trainer.rs.max_steps=4"], checkout, folder)
+        shutil.rmtree(folder / went_on / "checkpoints")
 
 
 def _write_inputs(folder: Path) -> None:

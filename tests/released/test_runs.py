@@ -3,6 +3,7 @@
 import json
 import runpy
 import shutil
+import sys
 import tarfile
 from pathlib import Path
 
@@ -69,6 +70,20 @@ def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, case):
     assert all(line.count(" (was ") == line.count("restore_from_path=") == 1 for line in warnings), warnings
     before, after = tags(stored / "before" / case), tags(ours)
     assert before <= after, before - after
+
+
+@pytest.mark.parametrize("case", ["command", "command_lora"])
+def test_a_run_of_the_train_command_resumes_with_the_same_results(stored, zygote, case):
+    if not (stored / "commands.json").exists():
+        pytest.skip("no run of the command was stored with this release")
+    arguments = [*json.loads((stored / "commands.json").read_text())[case], "--run", case, "trainer.rs.max_steps=4"]
+    log = stored / f"{case}.log"
+    zygote.start(arguments, log, Path(sys.executable).with_name("megatron-rs"))
+    assert zygote.wait() == 0, log.read_text()[-3000:]
+    ours, theirs = stored / case, stored / "went_on" / case
+    for found, expected in zip(rollouts(ours, "train"), rollouts(theirs, "train"), strict=True):
+        assert {key: found[key] for key in expected} == expected
+    assert losses(ours) == pytest.approx(losses(theirs), rel=1e-4) and len(losses(ours)) == 4
 
 
 def tags(folder: Path) -> set[str]:

@@ -1,0 +1,27 @@
+"""Prompt forms, HTTP routes and token ids of released versions; see `behaviour.py`."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.hurtable_server import HurtableServer
+from tests.released.behaviour import read_prompt, request, tokenize
+
+
+@pytest.fixture(params=sorted(Path(__file__).parent.glob("*/behaviour.json")), ids=lambda path: path.parent.name)
+def recorded(request):
+    return json.loads(request.param.read_text())
+
+
+def test_prompts_are_read_the_same(recorded, tmp_path):
+    assert {line: read_prompt(line, tmp_path) for line in recorded["prompts"]} == recorded["prompts"]
+
+
+def test_routes_give_the_same_responses(recorded, tmp_path):
+    with HurtableServer(tmp_path / "log") as server:
+        assert {route: request(route, server.port) for route in recorded["routes"]} == recorded["routes"]
+
+
+def test_published_tokenizers_give_the_same_ids(recorded, smollm2):
+    assert {name: tokenize(name) for name in recorded["tokenizers"]} == recorded["tokenizers"]
