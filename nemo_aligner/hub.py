@@ -22,6 +22,13 @@ def check_is_fetched(file: Path) -> None:
             )
 
 
+def transfer_errors() -> tuple[type[Exception], ...]:
+    """`OSError` and the base error of huggingface_hub's HTTP client, which is httpx or httpx2 by version."""
+    from huggingface_hub.errors import HfHubHTTPError
+
+    return (OSError, *HfHubHTTPError.__bases__)
+
+
 @contextlib.contextmanager
 def fetching(name: str, revision: str | None, kind: str) -> Iterator[None]:
     """Context manager: an error while a "model" or a "data set" is fetched becomes one line that says what to do.
@@ -43,8 +50,8 @@ def fetching(name: str, revision: str | None, kind: str) -> Iterator[None]:
         problem = f"has no branch, tag or commit {revision} on {hub}"
     except errors.RepositoryNotFoundError:
         problem = f"is neither a path here nor a {kind} on {hub}; if it is private, {log_in}"
-    except OSError as error:  # those of requests, too
-        if error.errno is not None:
+    except transfer_errors() as error:
+        if isinstance(error, OSError) and error.errno is not None:
             problem = f"cannot be stored in {constants.HF_HUB_CACHE} ({error.strerror}); set HF_HOME to another folder"
         else:
             reason = "HF_HUB_OFFLINE is set" if constants.HF_HUB_OFFLINE else f"{hub} does not give it ({_why(error)})"
@@ -52,7 +59,7 @@ def fetching(name: str, revision: str | None, kind: str) -> Iterator[None]:
     raise ConfigError(f"{name} {problem}")
 
 
-def _why(error: OSError) -> str:
+def _why(error: Exception) -> str:
     cause = error.__cause__ or error
     answer = getattr(cause, "response", None)
-    return type(cause).__name__ if answer is None else f"{answer.status_code} {answer.reason}"
+    return type(cause).__name__ if answer is None else f"{answer.status_code} {answer.reason_phrase}"

@@ -26,7 +26,8 @@ def save_gguf(hf_folder: Path, path: Path, tensors: dict[str, np.ndarray] | None
         "block_count": cfg.num_hidden_layers, "feed_forward_length": cfg.intermediate_size,
         "attention.head_count": cfg.num_attention_heads, "attention.head_count_kv": cfg.num_key_value_heads,
         "attention.key_length": head_dim, "attention.value_length": head_dim, "rope.dimension_count": head_dim,
-        "attention.layer_norm_rms_epsilon": cfg.rms_norm_eps, "rope.freq_base": float(cfg.rope_theta),
+        "attention.layer_norm_rms_epsilon": cfg.rms_norm_eps,
+        "rope.freq_base": float(cfg.rope_parameters["rope_theta"]),
     }  # fmt: skip
     values = {f"{architecture}.{key}": value for key, value in values.items()}
     added = tokenizer.get_added_vocab()

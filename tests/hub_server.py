@@ -11,7 +11,7 @@ from pathlib import Path
 from threading import Thread
 from urllib.parse import unquote
 
-from huggingface_hub import constants, file_download
+from huggingface_hub import constants
 
 Repositories = Mapping[str, Mapping[str, Mapping[str, bytes]]]  # name -> branch -> file -> content
 
@@ -32,7 +32,10 @@ def serving(repositories: Repositories, cache: Path, monkeypatch, gated: str = "
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
-            path = unquote(self.path).removeprefix("/")
+            path = unquote(self.path).removeprefix("/").partition("?")[0]
+            if tree := re.fullmatch(r"api/(?:models/)?(.+)/tree/(\w+)", path):
+                self.list_tree(*tree.groups())
+                return
             if path.startswith("api/"):
                 path, _, branch = path.removeprefix("api/").removeprefix("models/").partition("/revision/")
                 self.list_files(path, branch or "main")
@@ -47,6 +50,14 @@ def serving(repositories: Repositories, cache: Path, monkeypatch, gated: str = "
             self.answer(200, {"ETag": f'"{etag}"', "X-Repo-Commit": revision}, content)
 
         do_HEAD = do_GET
+
+        def list_tree(self, name: str, revision: str) -> None:
+            files = next(files for branch, files in repositories[name].items() if commit(branch) == revision)
+            entries = [
+                {"type": "file", "path": file, "size": len(content), "oid": hashlib.sha256(content).hexdigest()}
+                for file, content in files.items()
+            ]
+            self.answer(200, {}, json.dumps(entries).encode())
 
         def list_files(self, name: str, revision: str) -> None:
             branches = repositories.get(name)
@@ -75,7 +86,7 @@ def serving(repositories: Repositories, cache: Path, monkeypatch, gated: str = "
     Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     url = f"http://127.0.0.1:{server.server_port}"
     monkeypatch.setattr(constants, "ENDPOINT", url)
-    monkeypatch.setattr(file_download, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
+    monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(cache))
     try:
         yield fetched
@@ -87,10 +98,6 @@ def serving(repositories: Repositories, cache: Path, monkeypatch, gated: str = "
 @contextlib.contextmanager
 def offline(monkeypatch) -> Iterator[None]:
     """Context manager in which `huggingface_hub` is told not to ask any hub."""
-    from huggingface_hub import utils
-
     with monkeypatch.context() as changed:
         changed.setattr(constants, "HF_HUB_OFFLINE", True)
-        utils.reset_sessions()
         yield
-    utils.reset_sessions()

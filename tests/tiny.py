@@ -1,11 +1,13 @@
 """A tiny Llama model with its own tokenizer, and the actor restored from it."""
 
+import copy
 import subprocess
 import sys
 from pathlib import Path
 
 import torch
 from omegaconf import OmegaConf, open_dict
+from safetensors.torch import load_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
@@ -40,13 +42,19 @@ def save_tiny_llama(
     """
     save_tokenizer(folder)
     torch.manual_seed(seed)
-    model = model_class(config_class(**{**sizes_for(config_class), **config}))
+    model = model_class(config_class(**{**sizes_for(config_class), **copy.deepcopy(config)}))
     with torch.no_grad():
         for name, parameter in model.named_parameters():
             if name.endswith(("bias", "q_norm.weight", "k_norm.weight")) or not parameter.any():
                 parameter.add_(0.3 * torch.randn_like(parameter))
     model.save_pretrained(folder)
     return folder
+
+
+def as_torch_file(folder: Path) -> None:
+    """Replace the safetensors file by a pytorch_model.bin, which transformers 5 does not write."""
+    torch.save(load_file(folder / "model.safetensors"), folder / "pytorch_model.bin")
+    (folder / "model.safetensors").unlink()
 
 
 def convert_on_cpu(folder: Path, path: Path) -> Path:

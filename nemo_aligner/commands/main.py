@@ -1,6 +1,7 @@
 """What `megatron-rs` takes. A command imports what it needs when it runs, so help and mistakes answer at once."""
 
 import re
+import subprocess
 from pathlib import Path
 from typing import Annotated
 
@@ -12,6 +13,15 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
 )
+
+
+@app.callback()
+def _check_installation(context: typer.Context) -> None:
+    from nemo_aligner.compat.megatron.install import MISSING, is_installed
+
+    if context.invoked_subcommand != "install-megatron" and not is_installed():
+        typer.echo(f"error: {MISSING}", err=True)
+        raise typer.Exit(2)
 
 
 def _check_sources(sources: list[str] | None) -> list[str] | None:
@@ -300,6 +310,19 @@ def doctor(model: Annotated[str | None, typer.Argument(help=MODEL)] = None) -> N
 
     for line in report() if path is None else report_on_model(path):
         typer.echo(line)
+
+
+@app.command()
+def install_megatron() -> None:
+    """Install megatron-core 0.9.0 if it is missing. Needed once on Python 3.12 or later, and on aarch64."""
+    from nemo_aligner.compat.megatron.install import VERSION, install, is_installed
+
+    try:
+        if not is_installed():
+            install()
+    except subprocess.CalledProcessError as error:
+        raise typer.Exit(error.returncode) from None
+    typer.echo(f"megatron-core {VERSION} is installed")
 
 
 def _fetch(model: str, needs_weights: bool = True) -> Path:

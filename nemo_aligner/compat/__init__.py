@@ -24,13 +24,23 @@ def apply() -> None:
         gradient_fusion,
         mcore_optimizer,
     )
-    from nemo_aligner.compat.nemo import adapters, log_noise, no_apex, resume, token_ids, virtual_stages, warm_up
+    from nemo_aligner.compat.nemo import (
+        adapters,
+        lightning_version,
+        log_noise,
+        no_apex,
+        resume,
+        token_ids,
+        virtual_stages,
+        warm_up,
+    )
     from nemo_aligner.compat.torch import numpy_version, torch_version
+    from nemo_aligner.compat.transformers import tokenizers
 
     no_apex.apply()
     for each in (
         torch_version, gradient_fusion, numpy_version, adapters, checkpoint_writer, resume, adam_step, virtual_stages,
-        mcore_optimizer, communicators, log_noise, token_ids, warm_up,
+        mcore_optimizer, communicators, log_noise, token_ids, warm_up, lightning_version, tokenizers,
     ):  # fmt: skip
         each.apply()
     cpu.follow_trainers()

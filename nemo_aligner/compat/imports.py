@@ -3,25 +3,44 @@
 The workarounds apply only while one of their modules is being imported, so other libraries do not see them.
 """
 
+import builtins
 import contextlib
+import functools
 import sys
-from collections.abc import Iterator, Sequence
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
+from typing import Any, NoReturn
+
+_PREFIXES = ("nemo.", "megatron.")
+# NeMo imports these for translation, retrieval and other models that we never build.
+UNUSED_PACKAGES = (
+    "braceexpand", "faiss", "h5py", "ijson", "jieba", "matplotlib", "opencc", "pangu", "rouge_score", "sacrebleu",
+    "webdataset",
+)  # fmt: skip
+# Names that NeMo imports, and that transformers 5, Lightning 2.6 and pangu 5 have removed.
+REMOVED_NAMES = {
+    "transformers": "TRANSFORMERS_CACHE",
+    "transformers.models.bert.tokenization_bert": "BasicTokenizer",
+    "pytorch_lightning.loggers": "NeptuneLogger",
+    "pangu": "spacing",
+}
 
 
 def install_hook() -> None:
     """Apply the workarounds to all later imports of NeMo and megatron-core."""
     # After the finders that delegate to the remaining ones, such as that of wrapt's post-import hooks.
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder())
+    sys.meta_path.append(_MissingMegatron())
 
 
 class _Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if not fullname.startswith(("nemo.", "megatron.")):
+        if not fullname.startswith(_PREFIXES):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
@@ -29,10 +48,25 @@ class _Finder(MetaPathFinder):
         return spec
 
 
+class _MissingMegatron(MetaPathFinder):
+    """The last finder: if it is asked for megatron-core, no other has found it."""
+
+    def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
+        if fullname == "megatron":
+            from nemo_aligner.compat.megatron.install import MISSING
+
+            warnings.warn(MISSING, stacklevel=2)  # NeMo would swallow an ImportError
+
+
 class _Loader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
-        with _torchscript_decorator():
-            super().exec_module(module)
+        with _torchscript_decorator(), _placeholders():
+            if module.__name__ == "megatron.core.datasets.retro.external_libs":  # it bypasses import statements
+                vars(module).update(
+                    {name: __import__(name, vars(module)) for name in ("faiss", "h5py", "transformers")}
+                )
+            else:
+                super().exec_module(module)
 
 
 @contextlib.contextmanager
@@ -51,3 +85,62 @@ def _torchscript_decorator() -> Iterator[None]:
         yield
     finally:
         del torch.jit.script
+
+
+@contextlib.contextmanager
+def _placeholders() -> Iterator[None]:
+    """Make NeMo's import statements return placeholders for `UNUSED_PACKAGES` and `REMOVED_NAMES` that are missing.
+
+    Entries in `sys.modules` would make other libraries believe that the packages are installed. Removal: with a NeMo
+    that imports its models lazily and supports transformers 5 and Lightning 2.6.
+    """
+    original = builtins.__import__
+    if getattr(original, "func", None) is not _import:
+        builtins.__import__ = functools.partial(_import, original)
+    try:
+        yield
+    finally:
+        builtins.__import__ = original
+
+
+def _import(
+    original: Callable[..., ModuleType],
+    name: str,
+    globals: Mapping[str, Any] | None = None,
+    locals: Mapping[str, Any] | None = None,
+    fromlist: Sequence[str] | None = (),
+    level: int = 0,
+) -> Any:
+    is_for_nemo = str((globals or {}).get("__name__")).startswith(_PREFIXES)
+    try:
+        module = original(name, globals, locals, fromlist, level)
+    except ModuleNotFoundError as error:
+        if is_for_nemo and error.name in UNUSED_PACKAGES and error.name == name.partition(".")[0]:
+            return _Placeholder(error.name, (), {"problem": f"{error.name}; run: pip install {error.name}"})
+        raise
+    if is_for_nemo and fromlist and REMOVED_NAMES.get(name) in fromlist:
+        return SimpleNamespace(**{each: _attribute(module, each) for each in fromlist})
+    return module
+
+
+def _attribute(module: ModuleType, name: str) -> Any:
+    if name == "TRANSFORMERS_CACHE":  # NeMo derives a path from it on import
+        from huggingface_hub.constants import HF_HUB_CACHE
+
+        return HF_HUB_CACHE
+    problem = f"{module.__name__}.{name}, which the installed version has removed"
+    return getattr(module, name, _Placeholder(name, (), {"problem": problem}))
+
+
+class _Placeholder(type):
+    """Stands for a module, class or function in annotations and `isinstance` checks, and raises when it is called."""
+
+    problem: str
+
+    def __getattr__(cls, name: str) -> "_Placeholder":
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return cls
+
+    def __call__(cls, *args: object, **kwargs: object) -> NoReturn:
+        raise ImportError(f"this part of NeMo needs {cls.problem}")

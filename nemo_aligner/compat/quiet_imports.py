@@ -4,6 +4,7 @@ They concern deprecated names and packages that `compat` replaces, which a user 
 own settings are kept.
 """
 
+import logging
 import os
 import warnings
 
@@ -13,5 +14,7 @@ for category in (DeprecationWarning, FutureWarning):
     warnings.filterwarnings("ignore", category=category, module=r"(torch|megatron|nemo|pytorch_lightning|hydra)\.")
 warnings.filterwarnings("ignore", category=UserWarning, module=r"(megatron|hydra)\.")
 warnings.filterwarnings("ignore", message="IProgress not found")  # tqdm's, in a notebook without ipywidgets
+# NeMo imports CLIPImageProcessor for its vision models.
+logging.getLogger("transformers.utils.import_utils").addFilter(lambda record: "CLIPImage" not in record.getMessage())
 with warnings.catch_warnings(record=True):  # torch warns of this name, used by megatron-core, despite filters
     import torch.distributed._sharded_tensor  # noqa: F401

@@ -37,6 +37,9 @@ GPT_2_KEYS = {
     "tie_word_embeddings": "share_embeddings_and_output_weights",
 }
 
+# Keys of config.json that every archive carries for the export; see `Family.kept`.
+KEPT = ("attention_dropout", "max_position_embeddings", "bos_token_id", "eos_token_id", "pad_token_id")
+
 # What all families have in common: the value, and NeMo's where an archive lacks the key.
 COMMON = {
     "mcore_gpt": (True, False),
@@ -103,7 +106,7 @@ class Family:
         return [table[self.model_type] for table in tables if self.model_type in table]
 
     def settings(self, hf: Mapping) -> dict:
-        """What describes the model in NeMo's terms, given its config.json as transformers completes it."""
+        """What describes the model in NeMo's terms, given the `flat_values` of its config."""
         attention_bias, mlp_bias = (key in self.options and hf[key] for key in ("attention_bias", "mlp_bias"))
         has_biases = attention_bias or mlp_bias
         window = hf["sliding_window"] if "sliding_window" in self.options else None

@@ -10,9 +10,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
-from transformers import AutoTokenizer, PreTrainedTokenizerFast
+from transformers import PreTrainedTokenizerFast
 from transformers.convert_slow_tokenizer import import_protobuf
 
+from nemo_aligner.compat.transformers.tokenizers import from_pretrained
 from nemo_aligner.models.nlp.gpt.folder_tokenizer import LLAMA_3_WORDS, MISTRAL_WORDS
 
 _PREFIX = "tokenizer.ggml."
@@ -127,4 +128,4 @@ def _sentence_piece(values: Mapping) -> PreTrainedTokenizerFast:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "tokenizer.model").write_bytes(proto.SerializeToString())
         Path(folder, "tokenizer_config.json").write_text(json.dumps(config), encoding="utf-8")
-        return AutoTokenizer.from_pretrained(folder, use_fast=True)
+        return from_pretrained(folder)

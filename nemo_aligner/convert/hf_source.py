@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 from transformers import PreTrainedTokenizerFast
 
+from nemo_aligner.convert.fused_experts import unfused
 from nemo_aligner.convert.gguf_metadata import config_of
 from nemo_aligner.convert.gguf_tokenizer import tokenizer_of
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
@@ -49,9 +50,16 @@ class HFFolder:
         self._stored_as = {name: name for name in self._file_of}
         if text_config(raw) is not raw:
             self._stored_as = _names_of_text_model(self._file_of)
+            if raw.get("tie_word_embeddings") and "lm_head.weight" not in self._stored_as:
+                self.config.hf.tie_word_embeddings = True
             num_left = len(self._file_of) - len(self._stored_as)
             log.warning(f"{path}: converting its language model; {num_left} tensors for images are left out")
         self._check_is_not_quantized()
+        self._places = {
+            part: (stored, index)
+            for name, stored in self._stored_as.items()
+            for part, index in unfused(name, self._shape(stored) if name.endswith("_proj") else (), self.config.family)
+        }
         # A model that was saved without its head has shorter names.
         first, _, _ = hf_names(EMBEDDING, self.config.family.tensors)[0].partition(".")
         self._prefix = "" if any(name.startswith(f"{first}.") for name in self._stored_as) else f"{first}."
@@ -59,7 +67,9 @@ class HFFolder:
     def _check_is_not_quantized(self) -> None:
         """Not all programs that quantize a model say so in its config."""
         found = next(filter(_OF_QUANTIZED.search, self._stored_as.values()), None)
-        others = (name for name, dtype in self._dtypes() if name.endswith(".weight") and dtype not in _TRAINABLE)
+        others = (
+            name for name, dtype in self._dtypes() if name.endswith((".weight", "_proj")) and dtype not in _TRAINABLE
+        )
         found = found or next(others, None)
         if found is not None:
             raise ValueError(f"{self.path}: it has the tensor {found!r}: {QUANTIZED}")
@@ -72,6 +82,13 @@ class HFFolder:
                 with _opened_safetensors(self.path / file) as weights:
                     yield from ((name, weights.get_slice(name).get_dtype()) for name in names)
 
+    def _shape(self, stored: str) -> tuple[int, ...]:
+        file = self.path / self._file_of[stored]
+        if file.suffix == ".safetensors":
+            with _opened_safetensors(file) as weights:
+                return tuple(weights.get_slice(stored).get_shape())
+        return _load_torch_file(file)[stored].shape
+
     def tokenizer(self) -> PreTrainedTokenizerFast:
         return folder_tokenizer(self.path)
 
@@ -81,14 +98,14 @@ class HFFolder:
         Raises:
             ValueError: if the folder has no such tensor, or its file is incomplete.
         """
-        stored = self._stored_as.get(name.removeprefix(self._prefix))
+        stored, index = self._places.get(name.removeprefix(self._prefix), (None, ()))
         if stored is None:
             raise ValueError(f"{self.path}: the checkpoint has no tensor {name!r}")
         file = self.path / self._file_of[stored]
         if file.suffix == ".safetensors":
             with _opened_safetensors(file) as weights:
-                return weights.get_tensor(stored)
-        return _load_torch_file(file)[stored]
+                return weights.get_slice(stored)[index] if index else weights.get_tensor(stored)
+        return _load_torch_file(file)[stored][index]
 
     def precision(self) -> str:
         """What holds its tensors exactly, if nothing more: "bf16" or "32"."""
@@ -98,7 +115,7 @@ class HFFolder:
     def tensors_beside(self, names: set[str]) -> list[str]:
         """Tensors of the folder that are not in `names`, except tables that follow from the config."""
         names = {name.removeprefix(self._prefix) for name in names}
-        left = [name for name in set(self._stored_as) - names if not _TABLES.search(name)]
+        left = [name for name in set(self._places) - names if not _TABLES.search(name)]
         return sorted(self._prefix + name for name in left)
 
 
@@ -245,6 +262,9 @@ def _weight_index(path: Path) -> dict[str, str]:
         if content is not None:
             if not isinstance(content.get("weight_map"), dict):
                 raise ValueError(f"{path / index}: no weight_map in it; copy the file again")
+            for file in content["weight_map"].values():
+                if not isinstance(file, str) or Path(file).is_absolute() or ".." in Path(file).parts:
+                    raise ValueError(f"{path / index}: weight_map names {file!r}; it may only name files in {path}")
             return content["weight_map"]
     raise ValueError(f"{path}: no weights in it (model.safetensors, pytorch_model.bin or an index of either)")
 

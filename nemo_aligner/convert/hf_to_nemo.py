@@ -16,6 +16,8 @@ from pytorch_lightning import Trainer
 from pytorch_lightning.plugins.environments import LightningEnvironment
 from transformers import PreTrainedTokenizerFast
 
+from nemo_aligner.convert.config_values import flat_values
+from nemo_aligner.convert.families import KEPT
 from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source
 from nemo_aligner.convert.name_map import (
     EMBEDDING,
@@ -187,15 +189,8 @@ def padded_vocab_size(vocab_size: int, num_groups: int) -> int:
 
 def kept_settings(source: SourceConfig) -> dict:
     """What exporting needs to know of a Hugging Face config, because training has its own values of it or none."""
-    kept = (
-        "attention_dropout",
-        "model_type",
-        "max_position_embeddings",
-        "bos_token_id",
-        "eos_token_id",
-        "pad_token_id",
-    )
-    return {key: getattr(source.hf, key) for key in (*kept, *source.family.kept) if hasattr(source.hf, key)}
+    values = flat_values(source.hf)
+    return {key: values[key] for key in ("model_type", *KEPT, *source.family.kept) if key in values}
 
 
 def _head_config(source: SourceConfig) -> dict:

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from nemo_aligner.errors import ConfigError, one_line
-from nemo_aligner.hub import fetching
+from nemo_aligner.hub import fetching, transfer_errors
 
 # What a model has beside its weights. Repositories also keep other formats, logs and pictures.
 _SETTINGS = re.compile(
@@ -74,7 +74,7 @@ def _fetched(name: str, revision: str | None, needs_weights: bool) -> Path:
             info = HfApi().model_info(name, revision=revision, timeout=constants.HF_HUB_ETAG_TIMEOUT)
         except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError):
             raise
-        except OSError as no_answer:
+        except transfer_errors() as no_answer:
             try:
                 folder = Path(download(local_files_only=True))
             except errors.LocalEntryNotFoundError:

@@ -4,7 +4,10 @@ import json
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import fields
 from pathlib import Path
+from types import NoneType
+from typing import get_args
 
 import torch
 from omegaconf import DictConfig, OmegaConf
@@ -12,7 +15,6 @@ from transformers import (
     CONFIG_MAPPING,
     AutoModelForCausalLM,
     AutoModelForSequenceClassification,
-    AutoTokenizer,
     GenerationConfig,
     PretrainedConfig,
     PreTrainedTokenizerFast,
@@ -20,7 +22,10 @@ from transformers import (
 
 from nemo_aligner.checkpoint.archive import opened
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
-from nemo_aligner.convert.families import COMMON, FAMILIES, Family
+from nemo_aligner.compat.transformers.configs import build_config
+from nemo_aligner.convert.config_values import ROPE_KEYS, flat_values
+from nemo_aligner.convert.families import COMMON, FAMILIES, KEPT, Family
+from nemo_aligner.convert.fused_experts import unfused
 from nemo_aligner.convert.hf_source import folder_tokenizer
 from nemo_aligner.convert.hf_to_nemo import PRECISIONS, check_tokenizer
 from nemo_aligner.convert.merge_lora import lora_updates
@@ -79,18 +84,22 @@ def export(
         config.dtype = PRECISIONS[precision]
         generation_config = OmegaConf.to_container(cfg.get("hf_generation_config") or OmegaConf.create())
         if tokenizer.pad_token is None:
-            pad_token = _choose_pad_token(tokenizer, config, generation_config)
+            tokenizer.pad_token = _choose_pad_token(tokenizer, config, generation_config)
             # Padded on the left, because a response continues the right end of its row.
-            tokenizer = AutoTokenizer.from_pretrained(folder, pad_token=pad_token, padding_side="left")
-        tokenizer.save_pretrained(folder)
-        _write_config(config, folder)
+            tokenizer.padding_side = tokenizer.init_kwargs["padding_side"] = "left"
+        try:
+            tokenizer.save_pretrained(folder)
+        except ValueError as error:  # the name of a chat template is a path
+            raise ConfigError(f"{archive_path}: {error}; give another --tokenizer") from error
+        fix_tokenizer_files(folder)
+        _write_config(config, family, folder)
         if generation_config:
             content = json.dumps(generation_config, indent=2)
             Path(folder, "generation_config.json").write_text(f"{content}\n", encoding="utf-8")
         elif not _is_reward_model(cfg):
             GenerationConfig.from_model_config(config).save_pretrained(folder)
         stored = StoredTensors(archive.folder, cfg.num_layers, archive.where)
-        write_sharded(folder, _expected(config), config.dtype, _tensors(stored, config, family, updates))
+        write_sharded(folder, _expected(config, family), config.dtype, _tensors(stored, config, family, updates))
         folder.replace(output_path)
 
 
@@ -132,7 +141,7 @@ def matching_family(cfg: DictConfig, path: Path) -> Family:
     candidates = [FAMILIES[known_as]] if known_as in FAMILIES else list(FAMILIES.values())
     closest = None
     for family in candidates:
-        found = {**ADDED_SETTINGS, **family.settings(_completed(family, settings, kept).to_dict())}
+        found = {**ADDED_SETTINGS, **family.settings(flat_values(_completed(family, settings, kept)))}
         differing = [(key, value, found.get(key)) for key, value in settings.items() if found.get(key) != value]
         if not differing:
             return family
@@ -188,12 +197,12 @@ def _completed(family: Family, settings: Mapping, kept: Mapping, **more) -> Pret
     `kept` has those that the archive carries for the family, see `Family.kept`.
     """
     known = {**family.hf_settings(settings), **{key: kept[key] for key in family.kept if key in kept}}
-    kind = CONFIG_MAPPING[family.model_type]
-    known = {key: value for key, value in known.items() if value is not None or hasattr(kind(), key)}
+    optional = {field.name for field in fields(CONFIG_MAPPING[family.model_type]) if NoneType in get_args(field.type)}
+    known = {key: value for key, value in known.items() if value is not None or key in optional}
     head_dim = {"head_dim": known.pop("head_dim")}
-    config = kind(**{**more, **known})
-    fits = family.settings(config.to_dict())["kv_channels"] == settings["kv_channels"]
-    return config if fits else kind(**{**more, **known, **head_dim})
+    config = build_config(family.model_type, {**more, **known})
+    fits = family.settings(flat_values(config))["kv_channels"] == settings["kv_channels"]
+    return config if fits else build_config(family.model_type, {**more, **known, **head_dim})
 
 
 def hf_config(cfg: DictConfig, family: Family, tokenizer: PreTrainedTokenizerFast) -> PretrainedConfig:
@@ -210,8 +219,7 @@ def hf_config(cfg: DictConfig, family: Family, tokenizer: PreTrainedTokenizerFas
         **OmegaConf.to_container(cfg.get("hf_config") or OmegaConf.create()),
     }
     known = CONFIG_MAPPING[family.model_type]()
-    more = {key: value for key, value in kept.items() if key not in family.kept and hasattr(known, key)}
-    more.pop("model_type", None)
+    more = {key: value for key, value in kept.items() if key in KEPT and hasattr(known, key)}
     if _is_reward_model(cfg):
         more["num_labels"] = OmegaConf.select(cfg, "regression.num_attributes") or 1
     more["architectures"] = [family.architectures[_is_reward_model(cfg)]]
@@ -219,20 +227,27 @@ def hf_config(cfg: DictConfig, family: Family, tokenizer: PreTrainedTokenizerFas
     return _completed(family, _settings(cfg), kept, **more)
 
 
-def _write_config(config: PretrainedConfig, folder: Path) -> None:
+def _write_config(config: PretrainedConfig, family: Family, folder: Path) -> None:
     config.save_pretrained(folder)
     file = folder / "config.json"
     content = json.loads(file.read_text(encoding="utf-8"))
     content["torch_dtype"] = content["dtype"]  # its name before transformers 4.56, and in programs made for that
+    # Programs that do not know the keys of transformers 5 would silently use their defaults for RoPE and experts.
+    values, read = flat_values(config), {*family.common_keys, *family.keys, *family.options}
+    content |= {key: values[key] for key in (*ROPE_KEYS, "num_experts") if key in read}
     file.write_text(json.dumps(content, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
-def _expected(config: PretrainedConfig) -> dict[str, torch.Size]:
+def _expected(config: PretrainedConfig, family: Family) -> dict[str, torch.Size]:
     """Name -> shape of every tensor that transformers' own model has, tied ones once."""
     is_reward_model = config.architectures[0].endswith("ForSequenceClassification")
     with torch.device("meta"):
         model = (AutoModelForSequenceClassification if is_reward_model else AutoModelForCausalLM).from_config(config)
-    shapes = {name: tensor.shape for name, tensor in model.state_dict().items()}
+    shapes = {
+        part: tensor[index].shape
+        for name, tensor in model.state_dict().items()
+        for part, index in unfused(name, tensor.shape, family)
+    }
     if config.tie_word_embeddings:
         shapes.pop("lm_head.weight", None)
     return shapes
@@ -281,7 +296,7 @@ def _write_tokenizer(source: Path, cfg: DictConfig, folder: Path) -> PreTrainedT
     except ValueError as error:
         raise ConfigError(f"--tokenizer: {error}") from error
     pack_tokenizer(tokenizer, folder, unusable)
-    return AutoTokenizer.from_pretrained(folder)
+    return PreTrainedTokenizerFast.from_pretrained(folder)
 
 
 def _copy_tokenizer(archive_folder: Path, cfg: DictConfig, folder: Path, path: Path) -> PreTrainedTokenizerFast:
@@ -296,7 +311,7 @@ def _copy_tokenizer(archive_folder: Path, cfg: DictConfig, folder: Path, path: P
     for key, file_name in FILES.items():
         shutil.copy(archive_folder / files[key].removeprefix("nemo:"), folder / file_name)
     fix_tokenizer_files(folder)  # of archives by earlier versions of this library
-    return AutoTokenizer.from_pretrained(folder)
+    return PreTrainedTokenizerFast.from_pretrained(folder)
 
 
 def _choose_pad_token(tokenizer: PreTrainedTokenizerFast, hf_config: PretrainedConfig, generation_config: dict) -> str:

@@ -3,8 +3,11 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from huggingface_hub.errors import StrictDataclassError
 from transformers import CONFIG_MAPPING, GenerationConfig, PretrainedConfig
 
+from nemo_aligner.compat.transformers.configs import build_config
+from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import FAMILIES, KEYS, Family
 from nemo_aligner.convert.name_map import num_heads_and_groups
 from nemo_aligner.errors import one_line
@@ -26,17 +29,15 @@ _HARMLESS = {
     "initializer_range", "is_decoder", "is_llama_config", "keys_to_ignore_at_inference", "label2id",
     "max_sequence_length", "model_max_length", "prefix", "pretraining_tp", "problem_type", "return_dict",
     "sep_token_id", "task_specific_params", "tokenizer_class", "torch_dtype", "torchscript", "transformers.js_config",
-    "use_flash_attn", *GenerationConfig().to_dict(),
+    "use_flash_attn", "return_legacy_cache", "tf_legacy_loss", "use_bfloat16", *GenerationConfig().to_dict(),
 }  # fmt: skip
 # Keys that transformers' classes do not know, and the values with which other programs compute the same as these.
 _NEUTRAL = {
     "attention_bias": False, "full_attn_mod": 1, "interpolate_factor": 1, "lm_head_bias": False, "mlp_bias": False,
     "partial_rotary_factor": 1.0, "rope_interleaved": False, "shared_expert_intermediate_size": 0, "use_mrope": False,
+    "add_cross_attention": False, "tie_encoder_decoder": False,
 }  # fmt: skip
 
-_RENAMED = {"num_local_experts": "num_experts"}
-# Families that scale RoPE in layers without a window alone.
-_UNSCALED_IN_WINDOWS = ("olmo3",)
 _OF_QUANTIZED = ("quantization_config", "compression_config", "quantization")
 QUANTIZED = (
     "the weights are quantized, and training needs them as they were: take the model that this one was made from, or "
@@ -69,7 +70,7 @@ _ROPE_PARAMETERS = {
 
 @dataclass(frozen=True)
 class SourceConfig:
-    """A model that this library can represent; `hf` is its config as transformers 4 completes it."""
+    """A model that this library can represent; `hf` is its config as transformers completes it."""
 
     family: Family
     hf: PretrainedConfig
@@ -77,7 +78,7 @@ class SourceConfig:
 
     def settings(self) -> dict:
         """What describes the model in NeMo's terms."""
-        return self.family.settings(self.hf.to_dict())
+        return self.family.settings(flat_values(self.hf))
 
 
 class _Refused(Exception):
@@ -123,42 +124,24 @@ def _read(raw: Mapping) -> SourceConfig:
     for key in _OF_QUANTIZED:
         if raw.get(key):
             raise _Refused(key, QUANTIZED, raw[key].get("quant_method", "...") if isinstance(raw[key], dict) else "...")
-    raw = _as_before_transformers_5(raw, family)
     _check_keys(raw, family)
+    _check_sizes(raw, family)
     hf = _completed(raw, family)
     _check_values(hf, family)
+    _check_rope(hf, family, raw)
     is_reward_model = architecture.lower() != supported[0].lower()
-    if is_reward_model and (hf.to_dict().get("rope_scaling") or {}).get("type") == "longrope":
+    if is_reward_model and (flat_values(hf).get("rope_scaling") or {}).get("type") == "longrope":
         raise _Refused("rope_scaling", "a reward model has texts of all lengths, for which longrope's factors differ")
     return SourceConfig(family, hf, is_reward_model)
-
-
-def _as_before_transformers_5(raw: Mapping, family: Family) -> Mapping:
-    """Version 5 renamed keys, and moved into `rope_parameters` what the classes of version 4 expect elsewhere."""
-    for newer, older in _RENAMED.items():
-        if newer in raw and older in family.keys:
-            raw = {older: raw[newer], **{key: value for key, value in raw.items() if key != newer}}
-    parameters, moved = dict(raw.get("rope_parameters") or {}), {}
-    if parameters.keys() & {"sliding_attention", "full_attention"}:
-        of_windows = parameters.get("sliding_attention") or parameters["full_attention"]
-        parameters = dict(parameters.get("full_attention") or of_windows)
-        theta = moved["rope_theta"] = parameters.get("rope_theta")
-        if "rope_local_base_freq" in family.keys:
-            moved["rope_local_base_freq"] = of_windows.get("rope_theta")
-        elif of_windows not in (parameters, {"rope_type": "default", "rope_theta": theta}):
-            raise _Refused("rope_parameters", f"{family.model_type} models have one base for all layers")
-        elif of_windows != parameters and family.model_type not in _UNSCALED_IN_WINDOWS:
-            raise _Refused("rope_parameters", f"{family.model_type} models scale the positions of all layers alike")
-    for key in ("partial_rotary_factor", "original_max_position_embeddings"):
-        if key in parameters and key in (*family.options, *family.kept):
-            moved[key] = parameters.pop(key)
-    return {**raw, "rope_parameters": parameters, **moved} if moved else raw
 
 
 def _check_keys(raw: Mapping, family: Family) -> None:
     own = {"qkv_bias": family.always.get("qkv_bias", False), "use_qk_norm": family.always.get("qk_layernorm", False)}
     defaults = {**_NEUTRAL, **own, **CONFIG_MAPPING[family.model_type]().to_dict()}
     known = {*_USED, *_HARMLESS, *family.options, *family.common_keys, *family.keys, *family.kept}
+    for names in CONFIG_MAPPING[family.model_type].attribute_map.items():
+        if family.keys.keys() & names:
+            known.update(names)
     for key, value in raw.items():
         is_unset = value is None or value in ([], {}) or (key in defaults and value == defaults[key])
         if not (key in known or key.startswith("unsloth_") or is_unset):
@@ -169,13 +152,12 @@ def _check_keys(raw: Mapping, family: Family) -> None:
 
 
 def _completed(raw: Mapping, family: Family) -> PretrainedConfig:
-    theta, scaling = _rope(raw, family)
-    rope = {"rope_theta": theta, "rope_scaling": scaling} if "rope_theta" in family.common_keys else {}
-    values = {key: value for key, value in raw.items() if key not in ("rope_parameters", "quantization_config")}
+    unset = [key for key in ("quantization_config", "rope_theta") if not raw.get(key)]
     try:
-        hf = CONFIG_MAPPING[family.model_type].from_dict({**values, **rope})
-    except (KeyError, TypeError, ValueError) as error:
-        raise _Refused("model_type", one_line(f"transformers cannot read the file ({error})")) from error
+        hf = build_config(family.model_type, {key: value for key, value in raw.items() if key not in unset})
+    except (ArithmeticError, AttributeError, KeyError, TypeError, ValueError, StrictDataclassError) as error:
+        key = _rope_key(raw) if "rope_" in str(error) else "model_type"
+        raise _Refused(key, one_line(f"transformers cannot read the file ({error})")) from error
     layer_types = set(getattr(hf, "layer_types", None) or ())
     if len(layer_types) > 1 and "layer_types" not in family.kept:
         raise _Refused("layer_types", "all layers must attend alike", sorted(layer_types))
@@ -186,12 +168,15 @@ def _completed(raw: Mapping, family: Family) -> PretrainedConfig:
     return hf
 
 
-def _check_values(hf: PretrainedConfig, family: Family) -> None:
+def _check_sizes(raw: Mapping, family: Family) -> None:
     sizes = ("num_hidden_layers", "hidden_size", "intermediate_size", "num_attention_heads", "num_key_value_heads")
     for key in (*sizes, "head_dim", "vocab_size", "max_position_embeddings"):
-        value = getattr(hf, key, 1)  # a GPT-2 lacks some
-        if (type(value) is not int or value < 1) and (key != "head_dim" or value is not None):
-            raise _Refused(key, "it must be a positive number", value)
+        key = CONFIG_MAPPING[family.model_type].attribute_map.get(key, key)
+        if raw.get(key) is not None and (type(raw[key]) is not int or raw[key] < 1):
+            raise _Refused(key, "it must be a positive number")
+
+
+def _check_values(hf: PretrainedConfig, family: Family) -> None:
     num_heads, num_groups = num_heads_and_groups(hf)
     if num_heads % num_groups:
         raise _Refused("num_key_value_heads", f"it must divide num_attention_heads, {num_heads}")
@@ -200,35 +185,33 @@ def _check_values(hf: PretrainedConfig, family: Family) -> None:
         raise _Refused(family.activation_key, f"only {', '.join(family.activations)} are supported", activation)
 
 
-def _rope(raw: Mapping, family: Family) -> tuple[float, dict | None]:
-    """The base of the angles and their scaling, as transformers 4 stores them; 5 keeps both in `rope_parameters`."""
-    key = "rope_parameters" if raw.get("rope_parameters") else "rope_scaling"
-    parameters = {name: value for name, value in (raw.get(key) or {}).items() if value is not None}
-    default = getattr(CONFIG_MAPPING[family.model_type](), "rope_theta", 10000.0)
-    theta = parameters.pop("rope_theta", None) or raw.get("rope_theta") or default
-    older_name = parameters.pop("type", "default")
-    kind = parameters.pop("rope_type", older_name)
-    kind = "longrope" if kind == "su" else kind  # its name in early Phi-3s
+def _rope_key(raw: Mapping) -> str:
+    return "rope_scaling" if raw.get("rope_scaling") else "rope_parameters"
+
+
+def _check_rope(hf: PretrainedConfig, family: Family, raw: Mapping) -> None:
+    if "rope_theta" not in family.common_keys:
+        return
+    key = _rope_key(raw)
+    values, windows = flat_values(hf), hf.rope_parameters.get("sliding_attention")
+    if windows and ("sliding_attention" not in type(hf)().rope_parameters or windows["rope_type"] != "default"):
+        raise _Refused(key, f"{family.model_type} models do not support these parameters for sliding_attention")
+    if windows and "rope_local_base_freq" not in family.keys and windows["rope_theta"] != values["rope_theta"]:
+        raise _Refused(key, f"{family.model_type} models have one base for all layers")
+    if values["partial_rotary_factor"] != 1 and "partial_rotary_factor" not in family.options:
+        raise _Refused(key, f"{family.model_type} models have no partial_rotary_factor")
+    parameters = dict(values["rope_scaling"] or {})
+    kind = parameters.pop("rope_type", parameters.pop("type", "default"))
     supported = [name for name in _ROPE_PARAMETERS if (name == "longrope") <= ("rope_scaling" in family.kept)]
     if kind not in supported:
         raise _Refused(key, f"of RoPE's kinds of scaling, {', '.join(supported)} are supported")
-    if parameters.get("partial_rotary_factor") == 1:
-        del parameters["partial_rotary_factor"]
-    if kind == "yarn" and "attn_factor" in parameters:
-        ignored = parameters.pop("attn_factor")
-        log.warning(
-            f"config.json: {key}.attn_factor is {ignored}, which transformers ignores, and so does this conversion; "
-            "programs that use it, such as vLLM, scale attention otherwise"
-        )
     needed, optional = _ROPE_PARAMETERS[kind]
     missing = [name for name in needed if name not in parameters]
     unknown = [name for name in parameters if name not in (*needed, *optional)]
     if missing or unknown:
         raise _Refused(key, f"{kind} scaling lacks {missing[0]}" if missing else f"{kind} scaling has no {unknown[0]}")
-    if kind == "default":
-        return theta, None
-    if kind == "longrope":  # Phi-3's class wants just these
-        return theta, {"type": kind, **parameters}
-    if kind == "yarn":  # by default, that of the model, which may be trained on other lengths here
-        parameters.setdefault("original_max_position_embeddings", raw.get("max_position_embeddings"))
-    return theta, {"rope_type": kind, **parameters}
+    if ignored := hf.rope_parameters.get("attn_factor"):
+        log.warning(
+            f"config.json: {key}.attn_factor is {ignored}, which transformers ignores, and so does this conversion; "
+            "programs that use it, such as vLLM, scale attention otherwise"
+        )

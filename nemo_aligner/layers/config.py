@@ -190,11 +190,13 @@ def rotary_frequencies_of(
 
 @functools.cache
 def _frequencies(base: float, num_channels: int, scaling: tuple, longest: int | None) -> tuple[torch.Tensor, float]:
-    from transformers import PretrainedConfig
+    from transformers import PreTrainedConfig
     from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
     scaling = dict(scaling)
+    if scaling["rope_type"] == "default":  # transformers has no shared function for it
+        scaling = {"rope_type": "linear", "factor": 1.0}
     sizes = {"head_dim": num_channels, "hidden_size": num_channels, "num_attention_heads": 1}
-    length = scaling.get("original_max_position_embeddings")  # longrope expects it outside
-    hf_config = PretrainedConfig(**sizes, max_position_embeddings=length, rope_theta=base, rope_scaling=scaling)
-    return ROPE_INIT_FUNCTIONS[scaling["rope_type"]](hf_config, torch.device("cpu"), seq_len=longest)
+    hf_config = PreTrainedConfig(**sizes, max_position_embeddings=scaling.get("original_max_position_embeddings"))
+    hf_config.rope_parameters = {**scaling, "rope_theta": base}
+    return ROPE_INIT_FUNCTIONS[scaling["rope_type"]](hf_config, device=torch.device("cpu"), seq_len=longest)

@@ -1,12 +1,12 @@
-"""Start a server in a process of its own and talk to it with PyTriton's client, as scripts of NeMo-Aligner do."""
+"""Start a server in a process of its own and talk to it with tritonclient, on which PyTriton's client is built."""
 
 import time
 from collections.abc import Callable
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import numpy as np
-from pytriton.client import ModelClient
-from pytriton.client.exceptions import PyTritonClientError
+from tritonclient.http import InferenceServerClient, InferInput
+from tritonclient.utils import np_to_triton_dtype
 
 from tests.distributed.launch import start_fork
 from tests.ports import free_port
@@ -14,8 +14,18 @@ from tests.ports import free_port
 MODEL = "reward_model"
 
 
-def client(port: int, wait_s: float = 60) -> ModelClient:
-    return ModelClient(f"http://127.0.0.1:{port}", MODEL, init_timeout_s=wait_s, inference_timeout_s=60)
+class Client(InferenceServerClient):
+    def infer_batch(self, **tensors: np.ndarray) -> dict[str, np.ndarray]:
+        inputs = [
+            InferInput(name, value.shape, np_to_triton_dtype(value.dtype)).set_data_from_numpy(value)
+            for name, value in tensors.items()
+        ]
+        result = self.infer(MODEL, inputs)
+        return {output["name"]: result.as_numpy(output["name"]) for output in result.get_response()["outputs"]}
+
+
+def client(port: int) -> Client:
+    return Client(f"127.0.0.1:{port}")
 
 
 @contextmanager
@@ -33,14 +43,14 @@ def server_process(serve, *args):
         process.kill()
 
 
-def wait_until_ready(asker: ModelClient, is_alive: Callable[[], bool], wait_s: float = 600) -> None:
+def wait_until_ready(asker: Client, is_alive: Callable[[], bool], wait_s: float = 600) -> None:
     give_up = time.monotonic() + wait_s
     while True:
-        try:
-            return asker.wait_for_model(1)
-        except (PyTritonClientError, OSError):
-            assert is_alive() and time.monotonic() < give_up, "the server did not come up"
-            time.sleep(0.2)
+        with suppress(OSError):
+            if asker.is_model_ready(MODEL):
+                return
+        assert is_alive() and time.monotonic() < give_up, "the server did not come up"
+        time.sleep(0.2)
 
 
 def tokens_request(*rows) -> dict[str, np.ndarray]:

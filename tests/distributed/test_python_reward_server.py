@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 from omegaconf import OmegaConf
-from pytriton.client.exceptions import PyTritonClientInferenceServerError
+from tritonclient.utils import InferenceServerException
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
@@ -226,19 +226,18 @@ def script(functions, tiny_nemo):
 def test_the_script_serves_the_wire_format(script, rollouts):
     request = rollouts(("one", " two DONE"), ("one", " three")) | {"finished": flags(True, False)}
     with client(script) as asker:
-        declared = {spec.name: (spec.shape, spec.dtype) for spec in asker.model_config.inputs}
+        declared = {spec["name"]: (spec["dims"], spec["data_type"]) for spec in asker.get_model_config(MODEL)["input"]}
         assert declared == {
-            "sentences": ((-1,), np.bytes_), "tokens": ((-1,), np.int64), "sequence_lengths": ((-1,), np.int64),
-            "prompt_lengths": ((1,), np.int64), "finished": ((1,), np.bool_), "records": ((1,), np.bytes_),
+            "sentences": ([-1], "TYPE_STRING"), "tokens": ([-1], "TYPE_INT64"), "finished": ([1], "TYPE_BOOL"),
+            "sequence_lengths": ([-1], "TYPE_INT64"), "prompt_lengths": ([1], "TYPE_INT64"),
+            "records": ([1], "TYPE_STRING"),
         }  # fmt: skip
         answer = asker.infer_batch(**request, records=records({"answer": " two "}, {"answer": " three"}))
         assert rewards_of(answer) == [1, 0]
-        with pytest.raises(PyTritonClientInferenceServerError, match="takes records, which this request lacks"):
+        with pytest.raises(InferenceServerException, match="takes records, which this request lacks"):
             asker.infer_batch(**request)
-        failure = (
-            r"Message: the reward function raised KeyError: 'answer' \(.*\) for row 1 of 2, prompt 'one', record .*1}"
-        )
-        with pytest.raises(PyTritonClientInferenceServerError, match=failure):
+        failure = r"\] the reward function raised KeyError: 'answer' \(.*\) for row 1 of 2, prompt 'one', record .*1}"
+        with pytest.raises(InferenceServerException, match=failure):
             asker.infer_batch(**request, records=records({"answer": " two "}, {"question": 1}))
         assert rewards_of(asker.infer_batch(**request, records=records(*[{"answer": 0}] * 2))) == [0, 0]
 
@@ -262,7 +261,7 @@ def test_a_server_that_is_stopped_says_so_to_those_who_wait(number):
         waiting = threads.submit(ask_slowly, port, 1000.0)
         time.sleep(0.5)
         os.kill(process.pid, number)
-        with pytest.raises(PyTritonClientInferenceServerError, match="the server has stopped"):
+        with pytest.raises(InferenceServerException, match="the server has stopped"):
             waiting.result(40)
         process.join(40)
         assert process.exitcode == 0

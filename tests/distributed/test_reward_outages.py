@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
 from nemo_aligner.servers import http_communicator
-from tests.hurtable_server import TRITON, DroppingProxy, HurtableServer, skip_if_triton_cannot_run
+from tests.hurtable_server import DroppingProxy, HurtableServer
 from tests.ports import free_port
 
 
@@ -93,17 +93,6 @@ def test_bad_answers_end_the_run_after_a_few_attempts(connect, tmp_path, monkeyp
     assert message.startswith(start + "(tokens int64 [2, 3], sequence_lengths int64 [2, 1]) in ")
     assert message.endswith(f"s; last: {answer}")
     assert len(retries) == 2 and answer in retries[0] and "attempt 1 failed, next one in" in retries[0]
-
-
-def test_the_original_server(connect, tmp_path, monkeypatch):
-    """Existing reward servers are NeMo-Aligner's, which run on PyTriton."""
-    skip_if_triton_cannot_run()
-    monkeypatch.setattr(http_communicator, "MAX_BAD_ANSWERS", 1)
-    with HurtableServer(tmp_path / "log", TRITON) as server:
-        client = connect(server.port)
-        assert client.infer_rm(rollouts(1)).result().tolist() == expected(1)
-        with pytest.raises(RewardError, match=r"last: the server's error 500, RuntimeError: out of order$"):
-            client.infer_rm(rollouts(66)).result()
 
 
 def test_a_server_that_hangs_is_given_up_at_the_deadline(connect, tmp_path):

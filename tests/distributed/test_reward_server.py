@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 from megatron.core import parallel_state
-from pytriton.client.exceptions import PyTritonClientInferenceServerError
+from tritonclient.utils import InferenceServerException
 
 from nemo_aligner.rewards.model_server import RewardModelServer
 from nemo_aligner.servers.constants import ServerSignal
@@ -135,8 +135,8 @@ def ask(port, **inputs):
     with client(port) as asker:
         try:
             return asker.infer_batch(**inputs)["rewards"].tolist()
-        except PyTritonClientInferenceServerError as error:
-            return str(error).partition("Message: ")[2]
+        except InferenceServerException as error:
+            return error.message()
 
 
 def test_one_bad_request_of_a_merged_batch_leaves_the_others_alone(sums):

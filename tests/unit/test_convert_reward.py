@@ -25,7 +25,7 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import (
 )
 from nemo_aligner.models.nlp.gpt.reward_model_classes import REWARD_MODEL_CLASS_DICT, RewardModelType
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
-from tests.tiny import save_tiny_llama
+from tests.tiny import as_torch_file, save_tiny_llama
 
 SERVER_CONFIG = Path(__file__).parents[2] / "configs/inference_rm.yaml"
 PAD = 0
@@ -69,12 +69,6 @@ def shard(folder):
     LlamaForSequenceClassification.from_pretrained(folder).save_pretrained(folder, max_shard_size="100kB")
     (folder / "model.safetensors").unlink()
     assert len(list(folder.glob("model-*.safetensors"))) > 2
-
-
-def as_torch_file(folder):
-    LlamaForSequenceClassification.from_pretrained(folder).save_pretrained(folder, safe_serialization=False)
-    (folder / "model.safetensors").unlink()
-    assert (folder / "pytorch_model.bin").is_file()
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,8 @@ def settings(folder):
     """config.json without the path that transformers records when it loads a model, and without older names."""
     config = json.loads((folder / "config.json").read_text())
     assert config.pop("torch_dtype", config["dtype"]) == config["dtype"]
-    config.pop("_name_or_path", None)
+    for key in ("_name_or_path", "rope_theta", "rope_scaling"):
+        config.pop(key, None)
     return config
 
 

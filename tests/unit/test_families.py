@@ -23,8 +23,10 @@ from transformers import (
     Mistral3ForConditionalGeneration,
     Phi3Config,
 )
+from transformers.core_model_loading import revert_weight_conversion
 from transformers.models.phi3.modeling_phi3 import Phi3RotaryEmbedding
 
+from nemo_aligner.convert.config_values import ROPE_KEYS, flat_values
 from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.name_map import has_queries, hf_names, num_heads_and_groups, pack, turned
@@ -208,6 +210,7 @@ def test_loss_and_every_gradient_equal_those_of_transformers(converted):
     expected_loss = -(logprobs_BS * mask_BS).sum() / mask_BS.sum()
     expected_loss.backward()
     gradients = {name: parameter.grad for name, parameter in reference.named_parameters()}
+    gradients = revert_weight_conversion(reference, gradients)  # splits fused experts
 
     actor.prepare_for_training()
     for parameter in actor.parameters():
@@ -237,7 +240,8 @@ def test_the_round_trip_is_bit_equal(converted, tmp_path):
         before, after = (load_file(path / "model.safetensors") for path in (folder / "hf", tmp_path / source.stem))
         assert before.keys() == after.keys() and all(torch.equal(before[name], after[name]) for name in before)
         configs = [json.loads((path / "config.json").read_text()) for path in (folder / "hf", tmp_path / source.stem)]
-        assert configs[1] == {**configs[0], "torch_dtype": configs[0]["dtype"]}
+        older_keys = {key: configs[1][key] for key in configs[1].keys() & {*ROPE_KEYS, "num_experts"}}
+        assert configs[1] == {**older_keys, **configs[0], "torch_dtype": configs[0]["dtype"]}
 
 
 IMAGES = {
@@ -292,7 +296,7 @@ def test_angles_of_phis_are_those_of_the_longest_sequence(length):
         rope_scaling={"type": "longrope", **factors},
     )  # fmt: skip
     cos, sin = Phi3RotaryEmbedding(hf_config)(torch.zeros(1), torch.arange(length)[None])
-    settings = FAMILIES["phi3"].settings(hf_config.to_dict())
+    settings = FAMILIES["phi3"].settings(flat_values(hf_config))
     config = GPTConfig(
         num_layers=1, hidden_size=128, num_attention_heads=2, kv_channels=64, rotary_percentage=0.75,
         rope_scaling=settings["rope_scaling"],
@@ -333,7 +337,7 @@ def test_rotary_tables_equal_those_of_transformers(scaling, sizes, length):
     from megatron.core.models.common.embeddings.rotary_pos_embedding import RotaryEmbedding
     from transformers.models.llama.modeling_llama import LlamaRotaryEmbedding
 
-    hf_config = LlamaConfig(hidden_size=256, num_attention_heads=2, rope_scaling=scaling, **sizes)
+    hf_config = LlamaConfig(hidden_size=256, num_attention_heads=2, rope_scaling=scaling and {**scaling}, **sizes)
     positions = torch.arange(length)[None]
     cos, sin = LlamaRotaryEmbedding(hf_config)(torch.zeros(1), positions)
     config = GPTConfig(

@@ -147,7 +147,7 @@ def test_llama_3_s_scaling_is_found_in_its_frequencies(tmp_path):
     folder = save_tiny_llama(tmp_path / "hf", num_hidden_layers=1, rope_theta=5e5, head_dim=64)
     config = LlamaConfig.from_pretrained(folder)
     plain = LlamaRotaryEmbedding(config).inv_freq
-    config.rope_scaling = LLAMA_3_2
+    config.rope_parameters |= LLAMA_3_2
     factors = (plain / LlamaRotaryEmbedding(config).inv_freq).numpy().astype(np.float32)
     file = save_gguf(folder, tmp_path / "a.gguf", tensors={"rope_freqs.weight": factors})
     assert open_source(file).config.settings()["rope_scaling"] == LLAMA_3_2
@@ -178,7 +178,10 @@ def test_scaling_in_the_metadata(tiny_hf, tmp_path, metadata, scaling):
     ("metadata", "message"),
     [
         ({"llama.expert_count": 8}, r"llama\.expert_count is 8: this library does not know it, and it may change"),
-        ({"llama.rope.scaling.type": "longrope"}, "rope_scaling is .*longrope.*: of RoPE's kinds of scaling"),
+        (
+            {"llama.rope.scaling.type": "dynamic", "llama.rope.scaling.factor": 2.0},
+            "rope_scaling is .*dynamic.*: of RoPE's kinds of scaling",
+        ),
         ({"llama.rope.dimension_count": 8}, r"llama\.rope\.dimension_count must equal the channels of a head, 16"),
         ({"llama.rope.freq_base": 5e5, "llama.context_length": 131072}, "a Llama 3.1 made before llama.cpp knew"),
         ({"split.count": 2}, "one of 2 parts; merge them"),

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import sentencepiece
+import transformers
 from transformers import AutoTokenizer
 
 from nemo_aligner.convert.hf_source import folder_tokenizer
@@ -14,26 +15,9 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from tests.gguf_files import CONTROL, NORMAL, save_gguf
 from tests.tiny import save_tiny_llama
 from tests.unit.test_gguf import CORPUS, TEXTS
-from tests.unit.test_transformers5 import PACKAGES, in_newer_transformers, needs_it
 
 TURNS = ["[INST] Hi there [/INST] Hello</s>", "<s>[INST] Hi[/INST]Hello</s>[INST]x", "a</s>  b", "hello"]
 SIZE = 900
-
-IDS = """
-import json, sys
-from transformers import AutoTokenizer
-print(json.dumps(["ids", AutoTokenizer.from_pretrained(sys.argv[1])(json.loads(sys.argv[2])).input_ids]))
-"""
-
-SAVE = """
-import json, sys, transformers
-from pathlib import Path
-source, texts = Path(sys.argv[1]), json.loads(sys.argv[2])
-for kind in sys.argv[3:]:
-    tokenizer = getattr(transformers, kind).from_pretrained(source)
-    tokenizer.save_pretrained(source.parent / kind)
-    print(json.dumps([kind, [tokenizer(text).input_ids for text in texts]]))
-"""
 
 
 def save_model(folder: Path, **config) -> Path:
@@ -74,6 +58,12 @@ def in_gguf(folder: Path, kind_of_unknown: int) -> dict:
     return {f"tokenizer.ggml.{key}": value for key, value in values.items()}
 
 
+def reference(folder: Path):
+    """transformers' tokenizer. Version 5 lacks the legacy mode, which is compared with SentencePiece below."""
+    is_legacy = json.loads((folder / "tokenizer_config.json").read_text())["legacy"]
+    return folder_tokenizer(folder) if is_legacy else AutoTokenizer.from_pretrained(folder)
+
+
 def ids_of(tokenizer, texts=(*TEXTS, *TURNS, *CORPUS)) -> list[list[int]]:
     return [tokenizer(text).input_ids for text in texts]
 
@@ -85,24 +75,28 @@ def ids_of(tokenizer, texts=(*TEXTS, *TURNS, *CORPUS)) -> list[list[int]]:
 )
 def test_from_a_folder_and_back(tmp_path, config):
     folder = save_model(tmp_path / "hf", **config)
-    original = ids_of(AutoTokenizer.from_pretrained(folder))
+    original = ids_of(reference(folder))
     convert(folder, tmp_path / "model.nemo")
     assert ids_of(load_tokenizer(tmp_path / "model.nemo").tokenizer) == original
     export(tmp_path / "model.nemo", tmp_path / "exported")
     assert ids_of(AutoTokenizer.from_pretrained(tmp_path / "exported")) == original
-    if PACKAGES.is_dir():
-        found = in_newer_transformers(IDS, tmp_path / "exported", json.dumps(TURNS))
-        assert found["ids"] == ids_of(AutoTokenizer.from_pretrained(folder), TURNS)
 
 
-@needs_it
+def test_legacy_tokens_are_those_of_sentencepiece(tmp_path):
+    folder = save_model(tmp_path / "hf", legacy=True)
+    encode = sentencepiece.SentencePieceProcessor(str(folder / "tokenizer.model")).encode
+    tokenizer, texts = folder_tokenizer(folder), [" leading", "  two", *CORPUS]
+    assert ids_of(tokenizer, texts) == [[1, *encode(text)] for text in texts]
+    assert ids_of(tokenizer, ["a</s> b</s>c"]) == [[1, *encode("a"), 2, *encode(" b"), 2, *encode("c")]]
+
+
 @pytest.mark.parametrize("legacy", [True, False], ids=["llama-2", "mistral-0.3"])
-def test_what_a_newer_transformers_saves_is_read(tmp_path, legacy):
-    folder, texts = save_model(tmp_path / "hf", legacy=legacy), [*TEXTS, *TURNS, *CORPUS]
-    kinds = ["AutoTokenizer", "LlamaTokenizer", "GemmaTokenizer", "PreTrainedTokenizerFast"]
-    for kind, ids in in_newer_transformers(SAVE, folder, json.dumps(texts), *kinds).items():
-        assert not (tmp_path / kind / "tokenizer.model").exists()
-        assert ids_of(folder_tokenizer(tmp_path / kind), texts) == ids, kind
+def test_what_transformers_5_saves_is_read(tmp_path, legacy):
+    folder = save_model(tmp_path / "hf", legacy=legacy)
+    for kind in ["AutoTokenizer", "LlamaTokenizer", "GemmaTokenizer", "PreTrainedTokenizerFast"]:
+        tokenizer = getattr(transformers, kind).from_pretrained(folder)
+        tokenizer.save_pretrained(tmp_path / kind)
+        assert ids_of(folder_tokenizer(tmp_path / kind)) == ids_of(tokenizer), kind
 
 
 @pytest.mark.parametrize("legacy", [True, False], ids=["llama-2", "mistral-0.3"])
@@ -111,7 +105,7 @@ def test_from_a_gguf_file(tmp_path, legacy, kind_of_unknown):
     folder = save_model(tmp_path / "hf", legacy=legacy)
     file = save_gguf(folder, tmp_path / "model.gguf", **in_gguf(folder, kind_of_unknown))
     convert(file, tmp_path / "model.nemo")
-    original = AutoTokenizer.from_pretrained(folder)
+    original = reference(folder)
     assert ids_of(load_tokenizer(tmp_path / "model.nemo").tokenizer) == ids_of(original)
 
 
@@ -125,7 +119,7 @@ def test_a_gguf_file_without_scores_is_refused(tmp_path):
 
 def test_special_tokens_beyond_the_embeddings_are_left_out(tmp_path):
     folder = save_model(tmp_path / "hf", legacy=True)
-    original = AutoTokenizer.from_pretrained(folder)
+    original = reference(folder)
     (folder / "added_tokens.json").write_text(json.dumps({"<pad>": SIZE}))
     content = json.loads((folder / "tokenizer_config.json").read_text())
     del content["added_tokens_decoder"]

@@ -1,4 +1,4 @@
-"""Imports `nemo_aligner` before NeMo or megatron-core, which cannot be imported without its `compat/imports.py`.
+"""Installs the hook of `compat/imports.py` for programs that import NeMo or megatron-core before `nemo_aligner`.
 
 This file is installed next to `nemo_aligner.pth`, which makes every Python process of the environment import it. It
 therefore imports nothing until one of the two libraries is requested. Removal: with `compat/imports.py`.
@@ -8,9 +8,27 @@ import sys
 
 
 class _Trigger:
+    has_fired = False
+
     def find_spec(self, fullname: str, path: object, target: object = None) -> None:
-        if fullname in ("nemo", "megatron"):
-            import nemo_aligner  # noqa: F401
+        if fullname in ("nemo", "megatron") and not self.has_fired and "nemo_aligner" not in sys.modules:
+            self.has_fired = True
+            _install_hook()
+
+
+def _install_hook() -> None:
+    """Load the file by its path: importing the package would patch NeMo in programs that never asked for that."""
+    from importlib.util import find_spec, module_from_spec, spec_from_file_location
+    from pathlib import Path
+
+    package = find_spec("nemo_aligner")
+    if package is None or package.origin is None:  # the checkout of an editable install has moved
+        return
+    spec = spec_from_file_location("_nemo_aligner_imports", Path(package.origin).parent / "compat" / "imports.py")
+    assert spec is not None and spec.loader is not None
+    module = module_from_spec(spec)
+    spec.loader.exec_module(module)
+    module.install_hook()
 
 
 sys.meta_path.insert(0, _Trigger())

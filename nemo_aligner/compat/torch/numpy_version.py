@@ -1,4 +1,4 @@
-"""megatron-core 0.9.0 with numpy 2, which a GPU host may have although this library's pins exclude it.
+"""megatron-core 0.9.0 with numpy 2.
 
 Removal: with a megatron-core that does not call `numpy.product`.
 """

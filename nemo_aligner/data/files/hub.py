@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.hub import fetching
+from nemo_aligner.hub import fetching, transfer_errors
 
 _NAME = re.compile(r"(?P<name>[\w.-]+/[\w.-]+)(@(?P<revision>[^:]+))?(:(?P<parts>[^:/]+(:[^:/]+)?))?")
 _CONVERTED = "refs/convert/parquet"  # where the hub keeps each public data set as <configuration>/<split>/0000.parquet
@@ -79,7 +79,7 @@ def _files(name: str, place: str) -> tuple[list[str], bool]:
         return [file.rfilename for file in info.siblings], False
     except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError):
         raise
-    except OSError:
+    except transfer_errors():
         folder = Path(snapshot_download(name, repo_type="dataset", revision=place, local_files_only=True))
         return [path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()], True
 

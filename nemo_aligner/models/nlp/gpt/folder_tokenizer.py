@@ -4,8 +4,9 @@ import json
 from pathlib import Path
 
 from tokenizers import Regex, pre_tokenizers
-from transformers import AutoTokenizer, PreTrainedTokenizerFast
+from transformers import PreTrainedTokenizerFast
 
+from nemo_aligner.compat.transformers.tokenizers import from_pretrained
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt import tekken
 
@@ -45,15 +46,10 @@ def read_tokenizer(folder: str | Path) -> PreTrainedTokenizerFast:
 
 
 def _read_with_transformers(folder: Path) -> PreTrainedTokenizerFast:
-    config = _read_json(folder / "tokenizer_config.json")
-    special = {}
-    if isinstance(config.get("extra_special_tokens"), list):  # transformers 4 has a dictionary of that name
-        special = {"extra_special_tokens": {}, "additional_special_tokens": config["extra_special_tokens"]}
-    # transformers 5 may name a class that 4 does not know; all that it needs is in tokenizer.json
-    is_newer = "backend" in config or special
-    kind = PreTrainedTokenizerFast if is_newer and (folder / "tokenizer.json").is_file() else AutoTokenizer
+    if not any((folder / name).is_file() for name in _FILES):  # transformers would return an empty tokenizer
+        raise ValueError(f"it has none of {', '.join(_FILES)}")
     try:
-        return kind.from_pretrained(folder, **special)
+        return from_pretrained(folder)
     except (AttributeError, ImportError, OSError, TypeError) as error:  # what a file that is missing leads to
         raise ValueError(f"{folder}: {error}") from error
 

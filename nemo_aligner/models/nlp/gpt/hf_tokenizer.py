@@ -20,6 +20,7 @@ from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
 
 # config key -> the file name that transformers expects
 FILES = {"tokenizer_json": "tokenizer.json", "tokenizer_config_json": "tokenizer_config.json"}
+_DROPPED_KEYS = ("add_prefix_space", "auto_map")  # they would replace what tokenizer.json describes
 MEMBER = "nemo:"  # prefix in a config for the name of a file in its own archive
 
 
@@ -42,12 +43,13 @@ def fix_tokenizer_files(folder: str | Path, unusable: Collection[str] = ()) -> N
     file, config_file = Path(folder, FILES["tokenizer_json"]), Path(folder, FILES["tokenizer_config_json"])
     content, config = (json.loads(path.read_text(encoding="utf-8")) for path in (file, config_file))
     content["added_tokens"] = [token for token in content["added_tokens"] if token["content"] not in unusable]
-    of_id = config.get("added_tokens_decoder", {})
-    config["added_tokens_decoder"] = {key: token for key, token in of_id.items() if token["content"] not in unusable}
+    config["added_tokens_decoder"] = {str(token.pop("id")): token for token in map(dict, content["added_tokens"])}
     for token in (*content["added_tokens"], *config["added_tokens_decoder"].values()):
         token["normalized"] = token["normalized"] and not token["special"]
-    config = {key: _without(unusable, value) for key, value in config.items() if key != "add_prefix_space"}
-    config["tokenizer_class"] = PreTrainedTokenizerFast.__name__
+    config = {key: _without(unusable, value) for key, value in config.items() if key not in _DROPPED_KEYS}
+    config["tokenizer_class"] = "PreTrainedTokenizerFast"
+    if isinstance(config.get("extra_special_tokens"), list):  # transformers 4 expects a dictionary there
+        config["additional_special_tokens"] = config.pop("extra_special_tokens")
     for path, value in ((file, content), (config_file, config)):
         path.write_text(json.dumps(value, ensure_ascii=False, indent=2) + "\n", encoding="utf-8")
     Path(folder, "special_tokens_map.json").unlink(missing_ok=True)  # it repeats the config

@@ -1,0 +1,23 @@
+"""Lightning 2.6 passes `weights_only` to `load_checkpoint`, which NeMo 2.0.0's strategy does not accept.
+
+Removal: with a NeMo that supports Lightning 2.6.
+"""
+
+import functools
+from pathlib import Path
+from typing import Any
+
+
+def apply() -> None:
+    """Accept the argument and ignore it, which leaves torch's default, `weights_only=True`."""
+    from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy
+
+    original = NLPDDPStrategy.load_checkpoint
+    if hasattr(original, "__wrapped__"):
+        return
+
+    @functools.wraps(original)
+    def load_checkpoint(self: Any, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
+        return original(self, checkpoint_path)
+
+    NLPDDPStrategy.load_checkpoint = load_checkpoint
