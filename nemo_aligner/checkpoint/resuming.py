@@ -6,17 +6,21 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import torch
+from megatron.core.dist_checkpointing.core import CheckpointingException
 from nemo.utils.get_rank import is_global_rank_zero
 from torch.distributed.checkpoint.api import CheckpointException
 
 from nemo_aligner.checkpoint.background_save import PARTIAL, complete_in, is_complete, settle
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.model_part import OPTIMIZER
+from nemo_aligner.checkpoint.weights import read_distributed, reason_of
 from nemo_aligner.compat.nemo.resume import read_common_state
-from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.errors import ConfigError
 
 # Errors raised while reading a checkpoint that do not mean the checkpoint is damaged.
 NOT_DAMAGE = (ConfigError, MemoryError, torch.OutOfMemoryError, torch.distributed.DistError)
+# After `check_files` has passed, these come from a bug or an incompatible library.
+INTERNAL_ERRORS = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
 
 
 def extract_value_from_ckpt(key: str, ckpt_path: str) -> int:
@@ -41,14 +45,52 @@ def damage_named(ckpt_path: str | Path) -> Iterator[None]:
     try:
         yield
     except (Exception, CheckpointException) as error:  # CheckpointException, a BaseException, holds all ranks' errors
-        first = next(iter(error.failures.values()))[0] if isinstance(error, CheckpointException) else error
+        first = _first_failure(error)
         if isinstance(first, NOT_DAMAGE) or not isinstance(first, Exception):
             raise first from error
-        raise ConfigError(
-            f"the checkpoint {ckpt_path} could not be restored ({one_line(f'{type(first).__name__}: {first}')}): it is "
-            "damaged, or of another model, precision or optimizer; move it away to go on from an older one, if there "
-            "is one, or give another exp_manager.explicit_log_dir"
-        ) from error
+        raise _not_restored(ckpt_path, first, "damaged or unsafe") from error
+
+
+def check_files(ckpt_path: str | Path) -> None:
+    """Verify that a distributed checkpoint is complete, and that loading it runs no code and reads no other files.
+
+    Raises:
+        ConfigError: naming the checkpoint and the reason.
+    """
+    try:
+        read_distributed(Path(ckpt_path))
+    except ConfigError as error:
+        raise _not_restored(ckpt_path, error.__cause__ or error, "damaged or unsafe") from error
+
+
+@contextlib.contextmanager
+def restoring(ckpt_path: str | Path) -> Iterator[None]:
+    """Check a checkpoint's files, then blame it only for what the checkpoint loaders report within the context.
+
+    Raises:
+        ConfigError: if it is damaged or unsafe, or does not match the model and the optimizer.
+    """
+    if Path(ckpt_path).is_dir():  # torch loads a single file with its own allow-list
+        check_files(ckpt_path)
+    try:
+        yield
+    except (CheckpointException, CheckpointingException) as error:
+        first = _first_failure(error)
+        if isinstance(first, (*NOT_DAMAGE, *INTERNAL_ERRORS)) or not isinstance(first, Exception):
+            raise first from error
+        raise _not_restored(ckpt_path, first, "damaged, or of another model, precision or optimizer") from error
+
+
+def _first_failure(error: BaseException) -> BaseException:
+    return next(iter(error.failures.values()))[0] if isinstance(error, CheckpointException) else error
+
+
+def _not_restored(ckpt_path: str | Path, cause: BaseException, verdict: str) -> ConfigError:
+    return ConfigError(
+        f"the checkpoint {ckpt_path} could not be restored ({type(cause).__name__}: {reason_of(cause)}): it is "
+        f"{verdict}; move it away to go on from an older one, if there is one, or give another "
+        "exp_manager.explicit_log_dir"
+    )
 
 
 def read_counters(ckpt_path: str | Path) -> dict[str, int]:

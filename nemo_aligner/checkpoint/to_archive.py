@@ -16,7 +16,7 @@ from omegaconf import DictConfig, OmegaConf
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, leaves, opened
 from nemo_aligner.checkpoint.background_save import LAST_FILE
 from nemo_aligner.checkpoint.model_part import METADATA, read_model_metadata
-from nemo_aligner.checkpoint.resuming import damage_named, read_counters
+from nemo_aligner.checkpoint.resuming import check_files, damage_named, read_counters
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.checkpoint.weights import FILE, FOLDER
 from nemo_aligner.compat.megatron.checkpoint_writer import is_of_model
@@ -47,6 +47,7 @@ def write_archive(checkpoint: Path, archive: Path, like: str | Path) -> None:
         OSError: if the archive cannot be written.
     """
     config = _config_of(checkpoint)
+    check_files(checkpoint)
     OmegaConf.update(config, _STEP, read_counters(checkpoint)["step"], force_add=True)
     names = _take_artifacts(config, like)
     with opened(like, only=names) as other, tempfile.TemporaryDirectory(dir=archive.parent, prefix=".") as folder:

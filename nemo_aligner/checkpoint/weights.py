@@ -46,46 +46,47 @@ def read_weights(folder: Path) -> Weights:
     if (folder / FOLDER).exists() == bool(files) or len({file.parent == folder for file in files}) > 1:
         raise ConfigError(f"it must hold {FOLDER}, or {FILE}, or {FILE} of each rank; remove what is not to be used")
     if not files:
-        return _read_distributed(folder / FOLDER)
+        return read_distributed(folder / FOLDER)
     contents = [_load(file, file.relative_to(folder).as_posix()) for file in files]
     state = contents[0] if files[0].parent == folder else {}
     return Weights(None, {name: tuple(value.shape) for name, value in state.items() if isinstance(value, torch.Tensor)})
 
 
-def _read_distributed(folder: Path) -> Weights:
-    with _reading(f"{FOLDER}/metadata.json"):
+def read_distributed(folder: Path) -> Weights:
+    """Like `read_weights`, for the folder of a distributed checkpoint."""
+    with _reading(f"{folder.name}/metadata.json"):
         verify_checkpoint_and_load_strategy(str(folder))
         kind = maybe_load_config(str(folder)).sharded_backend
-    _load(folder / "common.pt", f"{FOLDER}/common.pt")
+    _load(folder / "common.pt", f"{folder.name}/common.pt")
     if (folder / "modelopt_state").exists():
-        raise ConfigError(f"{FOLDER}/modelopt_state: weights quantized by modelopt are not supported")
+        raise ConfigError(f"{folder.name}/modelopt_state: weights quantized by modelopt are not supported")
     return Weights(kind, _read_zarr(folder) if kind == "zarr" else _read_torch_dist(folder))
 
 
 def _read_torch_dist(folder: Path) -> dict[str, tuple[int, ...]]:
     shapes, sizes = {}, {file.name: file.stat().st_size for file in folder.iterdir()}
-    with _reading(f"{FOLDER}/.metadata"):
+    with _reading(f"{folder.name}/.metadata"):
         metadata = read_pickle((folder / ".metadata").read_bytes())
         for name, entry in metadata.state_dict_metadata.items():
             shapes[name] = entry.size if type(entry).__name__ == "TensorStorageMetadata" else ()
             if shapes[name] and sum(math.prod(part.sizes) for part in entry.chunks) != math.prod(shapes[name]):
                 raise ValueError(f"the parts of {name} do not make up its shape {shapes[name]}")
         for index, place in metadata.storage_data.items():
-            with _reading(f"{FOLDER}/{place.relative_path}"):
+            with _reading(f"{folder.name}/{place.relative_path}"):
                 is_encoded = getattr(place, "transform_descriptors", None)  # torch would read something else than we do
                 if is_encoded or place.offset + place.length > sizes.get(place.relative_path, -1):
                     raise ValueError(f"it does not hold all of {index.fqn}")
                 if not shapes.get(index.fqn):
                     with (folder / place.relative_path).open("rb") as file:
                         file.seek(place.offset)
-                        _load(io.BytesIO(file.read(place.length)), f"{FOLDER}/{place.relative_path}, {index.fqn}")
+                        _load(io.BytesIO(file.read(place.length)), f"{folder.name}/{place.relative_path}, {index.fqn}")
     return shapes
 
 
 def _read_zarr(folder: Path) -> dict[str, tuple[int, ...]]:
     shapes = {}
     for array_folder in sorted(file.parent for file in folder.glob("*/.zarray")):
-        with _reading(f"{FOLDER}/{array_folder.name}"):
+        with _reading(f"{folder.name}/{array_folder.name}"):
             array = open_ts_array(array_folder)  # knows no codec that runs code
             chunks = zip(array.shape, array.chunk_layout.read_chunk.shape, strict=True)
             size = array.dtype.numpy_dtype.itemsize * math.prod(-(-length // part) * part for length, part in chunks)
@@ -94,7 +95,7 @@ def _read_zarr(folder: Path) -> dict[str, tuple[int, ...]]:
             shapes[array_folder.name] = tuple(array.shape)
     for file in sorted(folder.glob("*/*.pt")):
         name = f"{file.parent.name}/{file.stem}"
-        _load(file, f"{FOLDER}/{name}.pt")
+        _load(file, f"{folder.name}/{name}.pt")
         shapes[name] = ()
     return shapes
 

@@ -16,6 +16,7 @@ from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, PRETRAINED, UNTRAC
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.log import log
 from nemo_aligner.run.command_line import CONFIGS
+from nemo_aligner.run.stored_code import check_stored_setting
 from nemo_aligner.settings import leaves
 
 # The length of a schedule follows from that of the run.
@@ -56,6 +57,7 @@ def continue_settings(cfg: DictConfig, given: Sequence[str] | None = None) -> li
             not f"{key}.".startswith(sections)
             and _value(as_it_was if _is_interpolation(cfg, key) else cfg, key) != value
         ):
+            check_stored_setting(key, value, checkpoint)
             _set(cfg, key, value)
             changed.append(key)
     if changed:

@@ -25,7 +25,7 @@ from nemo_aligner.algorithms.run_settings import (
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.checkpoint.background_save import BackgroundSave
 from nemo_aligner.checkpoint.in_flight import COUNTERS
-from nemo_aligner.checkpoint.resuming import damage_named, read_run_state
+from nemo_aligner.checkpoint.resuming import read_run_state, restoring
 from nemo_aligner.checkpoint.saving import custom_save_ckpt_func, write_missing_archive
 from nemo_aligner.compat.megatron import adam_step
 from nemo_aligner.errors import BadAnswer, NoAnswer, RewardError
@@ -176,7 +176,7 @@ def init_using_ptl(ptl_trainer: Trainer, ptl_model, train_dataloader, train_ds) 
         adam_step.restore_on_load(optimizer)
     call._call_callback_hooks(ptl_trainer, "on_fit_start")
     call._call_lightning_module_hook(ptl_trainer, "on_fit_start")
-    named = contextlib.nullcontext() if ptl_trainer.ckpt_path is None else damage_named(ptl_trainer.ckpt_path)
+    named = contextlib.nullcontext() if ptl_trainer.ckpt_path is None else restoring(ptl_trainer.ckpt_path)
     with _keeping_optimizer_settings(ptl_trainer), named:
         ptl_trainer._checkpoint_connector._restore_modules_and_callbacks(ptl_trainer.ckpt_path)
         ptl_trainer._checkpoint_connector.restore_training_state()
