@@ -1,6 +1,11 @@
 """The device of this process: its GPU, or the CPU if the trainer asks for it or there is no GPU."""
 
 import functools
+import importlib.util
+import os
+import shutil
+import sysconfig
+from pathlib import Path
 
 import torch
 
@@ -37,3 +42,22 @@ def gpu_memory(index: int) -> int:
 def free_gpu_memory(index: int) -> int:
     """Bytes of a GPU that torch may take beside those that it holds."""
     return min(torch.cuda.mem_get_info(index)[0], gpu_memory(index) - torch.cuda.memory_reserved(index))
+
+
+def lacks_bf16() -> bool:
+    """Whether a visible GPU is older than Ampere, and so can only emulate bf16."""
+    return any(torch.cuda.get_device_capability(index)[0] < 8 for index in range(torch.cuda.device_count()))
+
+
+@functools.cache
+def triton_problem() -> str | None:
+    """Why Triton kernels cannot run on this machine, with the fix; None if they can."""
+    if getattr(importlib.util.find_spec("triton"), "origin", None) is None:
+        return "Triton is not installed (it comes with torch's CUDA build)"
+    if lacks_bf16():
+        return "Triton needs a GPU of compute capability 8.0 or higher"
+    if not any(map(shutil.which, [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"])):
+        return "Triton needs a C compiler (install gcc, or set CC)"
+    if not Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").is_file():
+        return "Triton needs Python's headers (install python3-dev)"
+    return None

@@ -16,6 +16,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.commands.train_settings import for_machine, for_memory, take
 from nemo_aligner.convert.hf_source import source_config
+from nemo_aligner.device import lacks_bf16, triton_problem
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.optim.host_buffer import host_memory
@@ -30,7 +31,6 @@ from nemo_aligner.run.pretrained import is_archive
 OPTIONAL = {
     APEX: "no optimizers of Apex; take mcore_distributed_optim or adamw as model.optim.name",
     "transformer_engine": "no FP8; this library's own layers take the place of its",
-    "triton": "no fused kernels; torch's operations take their place, more slowly on a GPU",
 }
 
 
@@ -46,6 +46,10 @@ def report() -> Iterator[str]:
     for index in range(torch.cuda.device_count()):
         gpu = torch.cuda.get_device_properties(index)
         yield _line(f"GPU {index}", f"{gpu.name}, {gpu.total_memory / 2**30:.0f} GB")
+    if lacks_bf16():
+        yield _line("bf16", "not supported by this GPU: trains in float32, which needs more memory and time")
+    slower = "a GPU uses plain torch operations without CUDA graphs, which is much slower"
+    yield _line("triton", "installed" if triton_problem() is None else f"{triton_problem()}: {slower}")
     for name, cost in OPTIONAL.items():
         yield _line("apex" if name == APEX else name, "installed" if has_package(name) else f"missing: {cost}")
     lack = sandbox.missing()

@@ -14,12 +14,13 @@ from nemo_aligner.data.nlp.held_out import digests_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.device import lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import Source, find_named
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.memory import RECOMPUTED, fits_streamed, memory_of_run, memory_there, on_host, tokens_at_a_time
-from nemo_aligner.run.policy import ON_A_CPU, context_of
+from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
 _PER_PROMPT = 8  # responses
@@ -95,6 +96,8 @@ def for_machine(stored: DictConfig) -> Choices:
         yield from ON_A_CPU.items()
     else:
         yield "model.rs.generation.max_rows_in_flight", _PER_STEP_AND_REPLICA["gpu"] * _PER_PROMPT
+    if lacks_bf16():
+        yield from IN_FLOAT32.items()
     yield "trainer.num_nodes", 1
     yield "trainer.devices", max(1, num_gpus)
     yield "model.optim.name", _optimizer(num_gpus)
@@ -212,7 +215,7 @@ def for_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
 
     if cfg.trainer.accelerator != "gpu":
         return
-    if lacks_room() and on_host(memory_of_run(stored, cfg), cfg):
+    if lacks_room() and cfg.model.megatron_amp_O2 and on_host(memory_of_run(stored, cfg), cfg):
         yield "model.rs.training.stream_adam_states", True
         if fits_streamed(stored, cfg):  # Apex's needs all of its state on the GPU to start and to save
             yield "model.optim.name", "mcore_distributed_optim"

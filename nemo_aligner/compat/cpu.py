@@ -14,6 +14,7 @@ import sys
 import torch
 
 from nemo_aligner import device
+from nemo_aligner.compat.megatron import no_triton
 from nemo_aligner.compat.torch import cpu_linear
 
 
@@ -66,6 +67,8 @@ def follow_trainers() -> None:
                 "this process computes on the CPU already, and Megatron supports one kind of device per process: build "
                 "the model whose trainer has a GPU in a process of its own"
             )
+        else:
+            no_triton.fall_back_to_eager()
 
     MegatronBaseModel.set_trainer = set_trainer_and_device
 

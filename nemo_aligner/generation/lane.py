@@ -25,6 +25,7 @@ from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import KVCache, bytes_per_position, min_over_ranks, usable_memory
 from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, Snapshot, advance_
 from nemo_aligner.generation.schedule import MAX_PROMPTS_PER_PREFILL, Copy, Prefill, Schedule, SharedPrompt
+from nemo_aligner.layers.dispatch import has_kernels
 from nemo_aligner.layers.forward import forward, vocabulary_logits
 from nemo_aligner.layers.heads import cos_and_sin
 from nemo_aligner.layers.weights import Weights, find_weights_of_chunks
@@ -80,7 +81,8 @@ class Lane:
         self._chunks, self._max_rows, self._num_lanes = chunks, max_rows, num_lanes
         self._is_alone = is_alone = num_lanes == 1
         self._device = next(chunks[0].parameters()).device
-        self._on_gpu = self._device.type == "cuda"
+        # Without kernels a GPU decodes like a CPU: torch's attention reads lengths on the host, which no graph can.
+        self._on_gpu = has_kernels(next(chunks[0].parameters()))
         # How far the host runs ahead: steps per turn, and snapshots not yet read. On a CPU the host is the device.
         self._steps_a_turn, self._snapshots_behind = (2 if is_alone else 1, 1) if self._on_gpu else (1, 0)
         self._prefill_step, self._page_size = (PREFILL_STEP, PAGE_SIZE) if self._on_gpu else (1, None)

@@ -7,13 +7,15 @@ from typing import Any, TypeVar, cast
 
 import torch
 
+from nemo_aligner.device import triton_problem
+
 Operation = TypeVar("Operation", bound=Callable)
 
 _module = functools.cache(importlib.import_module)  # when it is needed: Triton is installed only where there is a GPU
 
 
 def has_kernels(x: torch.Tensor) -> bool:
-    return x.is_cuda
+    return x.is_cuda and triton_problem() is None
 
 
 def with_kernel(in_torch: Operation, module: str = "") -> Operation:

@@ -10,7 +10,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 from omegaconf import DictConfig
 
-from nemo_aligner.device import current_device
+from nemo_aligner.device import current_device, lacks_bf16
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
 from nemo_aligner.run.command_line import configuration
@@ -19,7 +19,8 @@ from nemo_aligner.run.pretrained import as_archive, drop_weights, locate
 from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.setup import create_trainer, drop_distributed_optimizer_keys, init_distributed, init_peft
 
-ON_A_CPU = {"trainer.accelerator": "cpu", "trainer.precision": 32, "model.megatron_amp_O2": False}
+IN_FLOAT32 = {"trainer.precision": 32, "model.megatron_amp_O2": False}
+ON_A_CPU = {"trainer.accelerator": "cpu", **IN_FLOAT32}
 
 
 def load_policy(path: str | Path, *overrides: str) -> MegatronGPTRSModel:
@@ -40,6 +41,8 @@ def load_policy(path: str | Path, *overrides: str) -> MegatronGPTRSModel:
     machine = {"trainer.num_nodes": 1, "trainer.devices": 1, "model.optim.name": "adamw"}
     if current_device().type == "cpu":
         machine |= ON_A_CPU
+    elif lacks_bf16():
+        machine |= IN_FLOAT32
     _configuration(machine, overrides)  # a mistake in it is said before a conversion, which takes long
     path = locate(path)
     with contextlib.ExitStack() as stack:

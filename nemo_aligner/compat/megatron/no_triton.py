@@ -1,0 +1,16 @@
+"""megatron-core compiles its activations and its loss with `torch.compile`, which on a GPU needs a working Triton.
+
+Removal: with a megatron-core whose `jit_fuser` can be disabled.
+"""
+
+import torch
+
+from nemo_aligner.device import triton_problem
+from nemo_aligner.log import warn_once
+
+
+def fall_back_to_eager() -> None:
+    """For a process that is about to build a model on a GPU."""
+    if triton_problem() is not None:
+        warn_once(f"{triton_problem()}; using plain torch operations without CUDA graphs, which is much slower")
+        torch.compiler.set_stance("force_eager")
