@@ -76,7 +76,7 @@ def _fetched(name: str, revision: str | None, needs_weights: bool) -> Path:
             raise
         except transfer_errors() as no_answer:
             try:
-                folder = Path(download(local_files_only=True))
+                folder = Path(download(local_files_only=True, allow_patterns=[]))
             except errors.LocalEntryNotFoundError:
                 raise no_answer from None
             if needs_weights and not _has_weights(folder):

@@ -4,10 +4,7 @@ import json
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import fields
 from pathlib import Path
-from types import NoneType
-from typing import get_args
 
 import torch
 from omegaconf import DictConfig, OmegaConf
@@ -197,8 +194,8 @@ def _completed(family: Family, settings: Mapping, kept: Mapping, **more) -> Pret
     `kept` has those that the archive carries for the family, see `Family.kept`.
     """
     known = {**family.hf_settings(settings), **{key: kept[key] for key in family.kept if key in kept}}
-    optional = {field.name for field in fields(CONFIG_MAPPING[family.model_type]) if NoneType in get_args(field.type)}
-    known = {key: value for key, value in known.items() if value is not None or key in optional}
+    defaults = CONFIG_MAPPING[family.model_type]()
+    known = {key: value for key, value in known.items() if value is not None or hasattr(defaults, key)}
     head_dim = {"head_dim": known.pop("head_dim")}
     config = build_config(family.model_type, {**more, **known})
     fits = family.settings(flat_values(config))["kv_channels"] == settings["kv_channels"]

@@ -11,6 +11,7 @@ from megatron.core import parallel_state
 from nemo.collections.nlp.parts.megatron_trainer_builder import MegatronTrainerBuilder
 from nemo.utils.callbacks import NeMoModelCheckpoint
 from omegaconf import DictConfig, OmegaConf, open_dict
+from pytorch_lightning.callbacks import ModelSummary, RichModelSummary
 from pytorch_lightning.trainer import call
 from pytorch_lightning.trainer.states import TrainerFn
 from pytorch_lightning.trainer.trainer import Trainer
@@ -92,6 +93,8 @@ def create_trainer(cfg: DictConfig, pop_trainer_key: str) -> Trainer:
     tracked = {f"trainer.{key}": OmegaConf.select(cfg.trainer, key) for key in TRACKED_TRAINER_KEYS}
     with temp_pop_from_config(cfg.trainer, pop_trainer_key):
         trainer = MegatronTrainerBuilder(cfg).create_trainer()
+    # Lightning's Rich summary prints to the terminal; the plain one goes to the log.
+    trainer.callbacks = [ModelSummary() if isinstance(each, RichModelSummary) else each for each in trainer.callbacks]
     trainer.tracked_settings = tracked  # which checkpoints store with those of the model
     return trainer
 

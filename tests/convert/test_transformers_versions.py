@@ -72,3 +72,9 @@ def test_tokenizer_json_wins_over_a_borrowed_class(kind, tmp_path):
     text = "the lazy dog's cafe\u0301\n\n 12"
     expected = Tokenizer.from_file(str(tmp_path / "tokenizer.json")).encode(text).ids
     assert folder_tokenizer(tmp_path)(text).input_ids == expected
+
+
+def test_loosely_typed_values_of_transformers_4_are_accepted():
+    loose = {"use_sliding_window": None, "max_window_layers": None, "use_cache": 1, "initializer_range": 1}
+    settings = read_config({**RECORDED["qwen2"]["config"], **loose}, "config.json").settings()
+    assert settings == {**RECORDED["qwen2"]["settings"], "init_method_std": 1.0}

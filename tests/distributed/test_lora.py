@@ -382,10 +382,11 @@ def test_adapters_of_experts_are_those_of_transformers_with_merged_weights_also_
     (one,), two = (run_ranks(run_layout, size, *paths, str(tmp_path), size, size, 1) for size in (1, 2))
 
     export_adapters(adapters, tmp_path / "peft")
-    theirs, of_peft = AutoModelForCausalLM.from_pretrained(base), load_file(tmp_path / "peft/adapter_model.safetensors")
-    for name, module in theirs.named_modules(prefix="base_model.model"):
-        if name.endswith("_proj"):
-            module.weight.data += 2 * of_peft[f"{name}.lora_B.weight"] @ of_peft[f"{name}.lora_A.weight"]
+    weights, of_peft = load_file(base / "model.safetensors"), load_file(tmp_path / "peft/adapter_model.safetensors")
+    for name in (name.removesuffix(".weight") for name in weights if name.endswith("_proj.weight")):
+        lora_A, lora_B = (of_peft[f"base_model.model.{name}.lora_{part}.weight"] for part in "AB")
+        weights[f"{name}.weight"] = weights[f"{name}.weight"] + 2 * lora_B @ lora_A
+    theirs = Qwen3MoeForCausalLM.from_pretrained(None, config=Qwen3MoeConfig.from_pretrained(base), state_dict=weights)
     export(nemo, tmp_path / "merged", lora_path=adapters)
     torch.testing.assert_close(
         AutoModelForCausalLM.from_pretrained(tmp_path / "merged").state_dict(), theirs.state_dict()

@@ -17,6 +17,7 @@ from dataclasses import is_dataclass
 from pathlib import Path
 from typing import Annotated, TextIO
 
+import numpy as np
 from omegaconf import OmegaConf
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
@@ -162,12 +163,13 @@ def _scripts() -> dict[str, dict[str, list]]:
 
 
 def _tensors() -> dict[str, list[str]]:
-    """What the servers take and answer."""
+    """What the servers take and answer, with the dtype names of NumPy 1."""
     from nemo_aligner.rewards import function_server, model_server
 
     return {
         f"{server.__name__.rpartition('.')[2]} {kind}": [
-            f"{tensor.name} {tensor.shape} {tensor.dtype.__name__}" for tensor in getattr(server, kind)
+            f"{tensor.name} {tensor.shape} {'bool_' if tensor.dtype is np.bool_ else tensor.dtype.__name__}"
+            for tensor in getattr(server, kind)
         ]
         for server in (function_server, model_server)
         for kind in ("INPUTS", "OUTPUTS")

@@ -2,14 +2,26 @@
 
 import copy
 from collections.abc import Mapping
-from typing import Any
+from dataclasses import fields
+from types import NoneType
+from typing import Any, get_args
 
 from transformers import CONFIG_MAPPING, PreTrainedConfig
 
 
 def build_config(model_type: str, values: Mapping[str, Any]) -> PreTrainedConfig:
     """The config class of `model_type`, called with `values`, which are not modified."""
-    config = CONFIG_MAPPING[model_type](**copy.deepcopy(values))
+    kind, values = CONFIG_MAPPING[model_type], copy.deepcopy(dict(values))
+    # transformers 5 checks types strictly, where 4 took 1 for 1.0 and null for false or for an unused value.
+    for field in fields(kind):
+        value, types = values.get(field.name, ...), get_args(field.type) or (field.type,)
+        if field.type is bool and value in (None, 0, 1):
+            values[field.name] = bool(value)
+        elif value is None and NoneType not in types:
+            del values[field.name]
+        elif type(value) is int and float in types and int not in types:
+            values[field.name] = float(value)
+    config = kind(**values)
     # Olmo3Config applies rope_theta to the full-attention layers only. Removal: when that is fixed (not in 5.27).
     if model_type == "olmo3" and "rope_theta" in values and not values.get("rope_parameters"):
         config.rope_parameters["sliding_attention"]["rope_theta"] = values["rope_theta"]

@@ -80,7 +80,9 @@ def _files(name: str, place: str) -> tuple[list[str], bool]:
     except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError):
         raise
     except transfer_errors():
-        folder = Path(snapshot_download(name, repo_type="dataset", revision=place, local_files_only=True))
+        folder = Path(
+            snapshot_download(name, repo_type="dataset", revision=place, local_files_only=True, allow_patterns=[])
+        )
         return [path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()], True
 
 
