@@ -213,6 +213,9 @@ model: # what is not listed here comes from the checkpoint's own config
       # train on as many random responses instead, a control: what still improves, the reward did not teach; not with
       # max_rollouts_per_prompt
       at_random: false
+      # raft: train on the best or the correct responses; maxrl, reinforce_rej: also penalize wrong responses, which
+      # needs accept.at_least and top_n_rollouts of 2 or more
+      method: raft
 
     sampling_params: # how each token is drawn
       use_greedy: false # take the most probable token; only repetition_penalty still matters

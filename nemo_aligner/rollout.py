@@ -72,6 +72,7 @@ class Rollout:
         turns: where the model's own tokens begin and end in the response, behind each other; only these are trained on.
             None: all are its own.
         episode: if the model had tools; the response then is all that follows its opening.
+        weight: factor of its tokens in the loss; a negative one makes the response less likely.
     """
 
     prompt: Prompt
@@ -85,6 +86,7 @@ class Rollout:
     logprob: float = math.nan
     turns: Sequence[tuple[int, int]] | None = None
     episode: Episode | None = None
+    weight: float = 1.0
 
     @property
     def before(self) -> torch.Tensor:
@@ -116,11 +118,16 @@ class Rollout:
         is_whole = self.is_end and not self.is_empty
         return is_whole and not self.prompt.is_stand_in and (self.reward is None or self.is_judged)
 
+    @property
+    def is_in_loss(self) -> bool:
+        """A truncated or empty response is never imitated, but it can be penalized."""
+        return self.is_fit or self.weight < 0
+
     def loss_mask(self) -> torch.Tensor:
         """float32 [L - 1]: 1 where the prediction of the next token is trained on, as the model has sampled it."""
         mask, first = torch.zeros(len(self.tokens) - 1), len(self.before) - 1
         for start, end in self.own_parts:
-            mask[first + start : first + end] = self.is_fit
+            mask[first + start : first + end] = self.is_in_loss
         return mask
 
 
@@ -130,7 +137,7 @@ class RolloutBatch(Mapping[str, torch.Tensor]):
     int64: `response_tokens` [B, S] (prompt, response and padding), `prompt_tokens` [B, P], `response_lengths` [B] (with
     the prompt), `prompt_lengths` [B], `prompt_index` [B]. bool [B]: `is_end`, `is_fit`, `is_padding`. float32: `mask`
     [B, S - 1] (see `Rollout.loss_mask`) and, once they are scored, `rewards` [B] and its parts as `reward_<name>`.
-    `records` is a list of B dicts.
+    `weights`, float32 [B], is present if any differs from 1. `records` is a list of B dicts.
 
     Args:
         pad_id: the token behind rows.
@@ -156,14 +163,14 @@ class RolloutBatch(Mapping[str, torch.Tensor]):
         starts, ends = (columns[name].flatten().tolist() for name in ("prompt_lengths", "response_lengths"))
         index, records = columns.get("prompt_index", range(size)), columns.get("records", [{}] * size)
         is_padding, is_end, rewards = column("is_padding", False), column("is_end", True), column("rewards", None)
-        is_fit = column("is_fit", True)
+        is_fit, weights = column("is_fit", True), column("weights", 1.0)
         parts = {name.removeprefix(PART_PREFIX): column(name, None) for name in columns if name.startswith(PART_PREFIX)}
         rollouts = []
         for row, (start, end) in enumerate(zip(starts, ends, strict=True)):
             prompt = Prompt(tokens[row, :start], int(index[row]), records[row], is_padding=is_padding[row])
             of_row = {name: part[row] for name, part in parts.items()}
             response, is_empty = tokens[row, start:end], not is_fit[row]
-            rollouts.append(Rollout(prompt, response, is_end[row], is_empty, rewards[row], of_row))
+            rollouts.append(Rollout(prompt, response, is_end[row], is_empty, rewards[row], of_row, weight=weights[row]))
         return cls(rollouts, pad_id=0, width=tokens.size(1))
 
     def __getitem__(self, name: str) -> torch.Tensor:
@@ -194,8 +201,28 @@ class RolloutBatch(Mapping[str, torch.Tensor]):
             "mask": batch_pad_to_fixed_len([rollout.loss_mask() for rollout in rollouts], self.width - 1, 0.0),
             "records": [prompt.record for prompt in prompts],
         }
+        if (weights := sequence_weights(self)) is not None:
+            columns["weights"] = weights
         if all(rollout.reward is not None for rollout in rollouts):
             columns["rewards"] = torch.tensor([rollout.reward for rollout in rollouts])
             for name in rollouts[0].parts if rollouts else ():
                 columns[f"{PART_PREFIX}{name}"] = torch.tensor([rollout.parts[name] for rollout in rollouts])
         return columns
+
+
+def sequence_weights(batch: Mapping[str, torch.Tensor]) -> torch.Tensor | None:
+    """The loss weight of each row, float32 [B] on the CPU; None for an unweighted batch.
+
+    Raises:
+        ValueError: if `weights` is not one finite number per row, or `mask` has a negative value.
+    """
+    if isinstance(batch, RolloutBatch):
+        weights = torch.tensor([each.weight for each in batch.rollouts], dtype=torch.float32)
+        return weights if (weights != 1).any() else None
+    if (batch["mask"] < 0).any():
+        raise ValueError("the batch's mask has negative values; pass signed weights as batch['weights'], one per row")
+    if "weights" not in batch:
+        return None
+    if batch["weights"].shape != batch["mask"].shape[:1] or not batch["weights"].isfinite().all():
+        raise ValueError(f"the batch's weights must be {len(batch['mask'])} finite numbers, one per row")
+    return batch["weights"].float().cpu()

@@ -23,6 +23,10 @@ OTHER_POLICY = (
     "responses were sampled with other probabilities than they have in training; unless the model has dropout, that is "
     "a fault: set model.rs.generation.backend=nemo and report it (said once; see train_optim/decoding_gap)"
 )
+TRUNCATED = (
+    "the length limit truncated more than a quarter of a step's responses, and truncated responses are never accepted; "
+    "raise model.rs.length_params.max_length (said once; see train_rollouts/fraction_finished)"
+)
 _LARGEST_GAP = 0.25  # nats per token, far more than rounding in bf16
 
 
@@ -72,6 +76,8 @@ class HealthWatch:
             warn_once(NOTHING_SOLVED)
         elif are_equal and metrics.get("pass@1") != 1:
             warn_once(ALL_EQUAL)
+        if metrics["fraction_finished"] < 0.75:
+            warn_once(TRUNCATED)
         self._first = self._first or (step, metrics)
         began, first = self._first
         gain, error = (metrics["global_rewards"] - first["global_rewards"]), first["global_rewards_stderr"]

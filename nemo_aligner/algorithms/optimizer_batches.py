@@ -17,11 +17,18 @@ def gather_rollouts(rollouts: Sequence[Rollout]) -> list[Rollout]:
     group = parallel_state.get_data_parallel_group()
     if group.size() == 1:
         return list(rollouts)
-    own = [(each.before.numpy(), each.response.numpy(), each.is_fit, each.logprob, each.turns) for each in rollouts]
+    own = [
+        (
+            each.before.numpy(),
+            each.response.numpy(),
+            {"is_end": each.is_fit, "logprob": each.logprob, "turns": each.turns, "weight": each.weight},
+        )
+        for each in rollouts
+    ]
     of_replicas = [None] * group.size()
     torch.distributed.all_gather_object(of_replicas, own, group=group)
     return [
-        Rollout(Prompt(torch.from_numpy(row[0])), torch.from_numpy(row[1]), is_end=row[2], logprob=row[3], turns=row[4])
+        Rollout(Prompt(torch.from_numpy(row[0])), torch.from_numpy(row[1]), **row[2])
         for rows in zip_longest(*of_replicas)
         for row in rows
         if row is not None
@@ -43,7 +50,7 @@ def optimizer_batches(own: RolloutBatch, num_steps: int, global_batch_size: int,
     for start, end in pairwise(bounds):
         of_step = rollouts[start:end]
         if in_packs and group.size() > 1:
-            lengths = [len(each.tokens) if each.is_fit else 0 for each in of_step]
+            lengths = [len(each.tokens) if each.is_in_loss else 0 for each in of_step]
             share = [of_step[row] for row in deal_to_packs(lengths, group.size())[group.rank()]]
         else:
             share = of_step[group.rank() :: group.size()]
@@ -59,7 +66,7 @@ def mean_logprob(batch) -> float:
 
     Collective over the data-parallel group; `batch` as for `count_trained_rows`.
     """
-    trained = [each for each in batch.rollouts if each.is_fit] if isinstance(batch, RolloutBatch) else []
+    trained = [each for each in batch.rollouts if each.is_in_loss] if isinstance(batch, RolloutBatch) else []
     group = parallel_state.get_data_parallel_group()
     num_tokens = over_ranks("SUM", sum(each.num_sampled for each in trained), group)
     logprob = over_ranks("SUM", math.fsum(each.logprob for each in trained), group)
@@ -73,7 +80,7 @@ def count_trained_rows(batch) -> int:
         batch: this replica's part of a global batch, as `get_loss_and_metrics` takes it.
     """
     if isinstance(batch, RolloutBatch):
-        count = sum(rollout.is_fit for rollout in batch.rollouts)
+        count = sum(rollout.is_in_loss for rollout in batch.rollouts)
     else:
         count = (batch["mask"] != 0).any(dim=1).sum()
     return over_ranks("SUM", int(count), parallel_state.get_data_parallel_group())

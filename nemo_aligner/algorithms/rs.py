@@ -227,7 +227,8 @@ class RSTrainer(Position):
         # of an answer of the data's own there is no second one to choose from
         selection = replace(self.selection, settings=SelectionSettings()) if self._split == "sft" else self.selection
         try:
-            kept = selection.choose(scored, self.step, is_by_need)
+            chosen = selection.choose(scored, self.step, is_by_need)
+            kept = [rollout for rollout in chosen if rollout.weight > 0]  # logs offer these as examples to imitate
         finally:
             self.rollout_log.write(self._split, self.step, scored, kept)
         table = rollout_table(rollouts, kept, self.acceptance)
@@ -245,7 +246,7 @@ class RSTrainer(Position):
             self.health.look(self.step, metrics, table.reward)
         metrics["consumed_samples"] = self.consumed_samples
         self.report.log_rollouts(self._split, self.step, metrics, (kept or rollouts)[0])
-        return kept
+        return chosen
 
     @traced("training")
     @timed("train_time")
@@ -274,7 +275,7 @@ class RSTrainer(Position):
             metrics = {**metrics, "lr": lr, "optim_step": self.rs_optimization_step}
             # the weights were still those that sampled the rollouts, and the loss is the mean over tokens
             if len(trained_rows) == 1 and RSSettings.view(self.model.cfg.rs).loss_normalization != "micro_batch":
-                metrics |= gap_metrics(loss, mean_logprob(batch))
+                metrics |= gap_metrics(metrics.get("nll", loss), mean_logprob(batch))
             if (self._loop.gradient_clip_val or 0) > 0:
                 metrics["grad_norm"] = grad_norm
             metrics.update(max_over_ranks({"train_step_time": time.monotonic() - start}))
@@ -390,7 +391,9 @@ class RSTrainer(Position):
             rank, num_ranks = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
             kept = gather_rollouts(kept)[rank::num_ranks]
         rows = self._training_rows(kept)
-        return {name: rows[name] for name in ("response_tokens", "mask", "prompt_tokens")}, {}
+        return {
+            name: rows[name] for name in ("response_tokens", "mask", "prompt_tokens", "weights") if name in rows
+        }, {}
 
     # Parts of a step
 

@@ -7,6 +7,7 @@ from itertools import groupby, islice
 
 import numpy as np
 
+from nemo_aligner.algorithms.advantages import weigh_group
 from nemo_aligner.algorithms.settings import AcceptSettings, SelectionSettings
 from nemo_aligner.rollout import Rollout
 
@@ -60,6 +61,10 @@ class Selection:
         if is_by_need:
             groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
             return [rollout for _, same in groups for rollout in self.accept_first(list(same))]
+        if self.settings.method != "raft":
+            groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
+            how = self.acceptance.passes, self.settings.method, self.num_select
+            return [rollout for _, same in groups for rollout in weigh_group(list(same), *how)]
         candidates = without_solved_prompts(rollouts, self.acceptance) if self.settings.skip_always_solved else rollouts
         if self.settings.distinct:  # of equal responses, the one that ranks best stands for all
             ranked = without_repetitions(select_rollouts(candidates, max(1, len(candidates)), self.acceptance))

@@ -106,6 +106,11 @@ class SelectionSettings(Section):
         description="train on as many random responses instead, a control: what still improves, the reward did not "
         "teach; not with max_rollouts_per_prompt",
     )
+    method: Literal["raft", "maxrl", "reinforce_rej"] = Field(
+        "raft",
+        description="raft: train on the best or the correct responses; maxrl, reinforce_rej: also penalize wrong "
+        "responses, which needs accept.at_least and top_n_rollouts of 2 or more",
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -195,7 +200,12 @@ class RSSettings(OpenSection):
         is_greedy = self.sampling_params.use_greedy
         by_need = f"max_rollouts_per_prompt={most}"
         one_of = f"one of {', '.join(names)}" if names else "null, as there is a single reward"
+        signed = f"selection.method={selection.method}", selection.method != "raft"
         check_needs(
+            (*signed, "accept.at_least: the reward of a correct response", accepts),
+            (*signed, "top_n_rollouts of 2 or more, for a correct and a wrong response", self.top_n_rollouts > 1),
+            (*signed, "max_rollouts_per_prompt=null, as adaptive sampling biases the pass rate", most is None),
+            (*signed, "selection.distinct=False and at_random=False", not (selection.distinct or selection.at_random)),
             (
                 "reward.target",
                 self.reward.target,

@@ -27,7 +27,7 @@ class Pack:
         sequences: boundaries of the rows.
         loss_positions_R: int64, the indices in the pack that predict a loss token.
         targets_R: int64, those loss tokens.
-        weights_R: float32, their mask entries.
+        weights_R: float32, their mask entries times their rows' weights.
     """
 
     tokens_1T: torch.Tensor
@@ -63,7 +63,7 @@ def pack_batch(
     """Assign the rows of a batch to packs and concatenate each pack's rows.
 
     Args:
-        rows: B of them, from `rows_of`; a token with a positive weight is a loss token.
+        rows: B of them, from `rows_of`; a token with a nonzero weight is a loss token.
         num_packs: divides B, if `in_order`.
         max_tokens: if given, use as few packs as possible with at most this many tokens each, but at most `num_packs`.
         in_order: pack i gets the rows from i * B / num_packs on; otherwise packs are of about the same length.
@@ -136,7 +136,7 @@ def _join(rows: list[tuple[torch.Tensor, torch.Tensor, int, int]], width: int) -
     starts = [start for _, _, start, _ in rows] + [0] * (num_behind > 0)
     weights_T = torch.cat([mask[start:end] for _, mask, start, end in rows] + [torch.zeros(num_behind)]).float()
     targets_T = torch.cat([tokens[start + 1 : end + 1] for tokens, _, start, end in rows] + behind)
-    (loss_positions_R,) = (weights_T > 0).nonzero(as_tuple=True)
+    (loss_positions_R,) = weights_T.nonzero(as_tuple=True)
     return Pack(
         tokens_1T=torch.cat([tokens[start:end] for tokens, _, start, end in rows] + behind).unsqueeze(0),
         position_ids_1T=torch.cat([torch.arange(start, end) for _, _, start, end in rows] + behind).unsqueeze(0),

@@ -61,7 +61,7 @@ from nemo_aligner.optim.gradients import (
 )
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.settings import kind_of
-from nemo_aligner.rollout import Prompt, RolloutBatch
+from nemo_aligner.rollout import Prompt, RolloutBatch, sequence_weights
 
 
 class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenerativeInterface):
@@ -209,13 +209,16 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
                 on the CPU. The rows are split in order into `get_num_microbatches()` micro-batches of
                 `cfg.micro_batch_size`. With packing, unless there are pipeline stages or the loss is per micro-batch,
                 each replica uses as few as its tokens need, with at most `_max_tokens_of_a_pack` tokens each; a
-                `RolloutBatch` may then have any number of rows.
+                `RolloutBatch` may then have any number of rows. Optional `weights`, float [rows] of either sign,
+                multiply the rows' terms of the loss; the denominator remains the sum of the mask.
 
         Returns:
             The loss over the global batch and {"loss": the same}, equal on all ranks. Gradients are left accumulated.
+            With weights there is also "nll", the unweighted loss, to which rows of weight 0 add nothing.
 
         Raises:
-            ValueError: if the rows do not make up that many micro-batches.
+            ValueError: if the rows do not make up that many micro-batches, the mask has a negative value, or the
+                weights are malformed or combined with `rs.loss_normalization=micro_batch`.
         """
         num_microbatches, rows, is_packing = get_num_microbatches(), rows_of(batch), self._is_packing()
         may_differ = is_packing and isinstance(batch, RolloutBatch)
@@ -225,15 +228,25 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
                 f"model.micro_batch_size={self.cfg.micro_batch_size}"
             )
         set_sync_funcs(self, forward_only)
-        num_loss_tokens = _global_token_count(rows)
+        num_loss_tokens, weights = _global_token_count(rows), sequence_weights(batch)
+        is_weighted = over_ranks("MAX", int(weights is not None), parallel_state.get_data_parallel_group())
+        if is_weighted and self._is_loss_per_micro_batch():
+            raise ValueError("a batch with weights needs model.rs.loss_normalization=global_batch")
         if is_packing:
             width = batch.width if isinstance(batch, RolloutBatch) else batch["response_tokens"].size(1)
+            if weights is not None:
+                rows = [(tokens, mask * weight) for (tokens, mask), weight in zip(rows, weights, strict=True)]
             microbatches = self._packs(rows, width, num_microbatches)
             step = self._packed_forward_output_and_loss_func(num_loss_tokens, len(microbatches))
             width, micro_batch_size = microbatches[0].tokens_1T.size(1), 1
         else:
-            parts = zip(*(batch[key].chunk(num_microbatches) for key in ("response_tokens", "mask")), strict=True)
-            of_batch = {"num_loss_tokens": num_loss_tokens, "num_microbatches": num_microbatches}
+            masks = batch["mask"] if weights is None else batch["mask"].cpu() * weights[:, None]
+            parts = zip(batch["response_tokens"].chunk(num_microbatches), masks.chunk(num_microbatches), strict=True)
+            of_batch = {
+                "num_loss_tokens": num_loss_tokens,
+                "num_microbatches": num_microbatches,
+                "is_weighted": is_weighted,
+            }
             microbatches = [{"response_tokens": tokens, "mask": mask, **of_batch} for tokens, mask in parts]
             step = self.get_actor_forward_output_and_loss_func()
             width, micro_batch_size = batch["response_tokens"].size(1), self.cfg.micro_batch_size
@@ -249,13 +262,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
                 seq_length=width,
                 micro_batch_size=micro_batch_size,
             )
-        loss = torch.zeros((), dtype=torch.float32, device=current_device())
-        if losses:
-            loss = torch.stack([part["loss"].reshape(()) for part in losses]).mean()
-        loss = _mean_over_replicas(loss)
-        torch.distributed.broadcast(loss, torch.distributed.get_world_size() - 1)
-        loss = loss.item()
-        return loss, {"loss": loss}
+        metrics = {name: _global_mean(losses, name) for name in (("loss", "nll") if is_weighted else ("loss",))}
+        return metrics["loss"], metrics
 
     def _is_packing(self) -> bool:
         """Whether to train on packs instead of padded rows; logs once if packing is configured but unsupported."""
@@ -336,7 +344,10 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             def loss_func(logprobs_R: torch.Tensor):
                 total = (logprobs_R * pack.weights_R).sum()
                 loss = self._normalized_loss(total, pack.weights_R, num_loss_tokens, num_microbatches)
-                return loss, {"loss": loss.detach().clone()}
+                nll = self._normalized_loss(
+                    logprobs_R.detach().sum(), pack.weights_R, num_loss_tokens, num_microbatches
+                )
+                return loss, {"loss": loss.detach().clone(), "nll": nll}
 
             return output, loss_func
 
@@ -358,23 +369,24 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
                 output = output.to(self.model_parallel_config.pipeline_dtype)
 
             def loss_func(logits: torch.Tensor):
-                loss = self._loss(
+                loss, nll = self._loss(
                     logits, batch, microbatch.get("num_loss_tokens"), microbatch.get("num_microbatches", 1)
                 )
-                return loss, {"loss": _mean_over_replicas(loss.detach().clone())}
+                metrics = {"loss": _mean_over_replicas(loss.detach().clone())}
+                return loss, {**metrics, "nll": nll} if microbatch.get("is_weighted") else metrics
 
             return output, loss_func
 
         return forward_output_and_loss_func
 
-    def _loss(self, logits, batch, num_loss_tokens, num_microbatches) -> torch.Tensor:
-        """Negative masked mean of the response tokens' log-probabilities, as an fp32 scalar."""
+    def _loss(self, logits, batch, num_loss_tokens, num_microbatches) -> list[torch.Tensor]:
+        """Negative masked mean of the response tokens' log-probabilities, weighted and unweighted; fp32 scalars."""
         logits = without_padding(logits, self.cfg.get("unpadded_vocab_size"))
         logprobs = from_parallel_logits_to_logprobs(logits, batch["response_tokens"], higher_stability=True).float()
         mask = batch["mask"].float()
         # where, not a product alone: an infinite log-probability outside the mask must not matter
-        total = torch.where(mask > 0, logprobs * mask, 0.0).sum()
-        return self._normalized_loss(total, mask, num_loss_tokens, num_microbatches)
+        totals = (torch.where(mask != 0, terms, 0.0).sum() for terms in (logprobs * mask, logprobs.detach()))
+        return [self._normalized_loss(total, mask, num_loss_tokens, num_microbatches) for total in totals]
 
     def _normalized_loss(self, total, mask, num_loss_tokens, num_microbatches) -> torch.Tensor:
         """The loss of a micro-batch, given the sum `total` of its masked log-probabilities.
@@ -658,6 +670,17 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def _offloads(self) -> bool:
         return self.to_offload_adam_states and self.with_distributed_adam and self._optimizer is not None
+
+
+def _global_mean(losses: list[dict[str, torch.Tensor]], name: str) -> float:
+    """Mean of the last stage's values over micro-batches and replicas; NaN if a subclass's loss does not report it."""
+    mean = torch.zeros((), dtype=torch.float32, device=current_device())
+    if losses:
+        missing = mean + torch.nan
+        mean = torch.stack([part.get(name, missing).reshape(()) for part in losses]).mean()
+    mean = _mean_over_replicas(mean)
+    torch.distributed.broadcast(mean, torch.distributed.get_world_size() - 1)
+    return mean.item()
 
 
 def _mean_over_replicas(value: torch.Tensor) -> torch.Tensor:

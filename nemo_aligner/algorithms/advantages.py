@@ -1,0 +1,39 @@
+"""Selection methods that also train on wrong responses, with a signed loss weight for each response."""
+
+from collections.abc import Callable, Sequence
+
+from nemo_aligner.rollout import Rollout
+
+# From a prompt's pass rate, the weights of a correct and of a wrong response.
+ADVANTAGES: dict[str, Callable[[float], tuple[float, float]]] = {
+    "maxrl": lambda rate: ((1 - rate) / rate, -1.0),  # arXiv:2602.02710
+    "reinforce_rej": lambda rate: (1.0, -1.0),  # arXiv:2504.11343
+}
+
+
+def weigh_group(
+    group: Sequence[Rollout], passes: Callable[[Rollout], bool], method: str, num_select: int
+) -> list[Rollout]:
+    """Choose at most `num_select` of one prompt's rollouts and set their `weight`.
+
+    Truncated and empty responses count as wrong, and unscored ones are ignored. A prompt whose responses are all
+    correct or all wrong is skipped. If not all fit, correct and wrong responses get half of the places each, as far as
+    there are enough. Their weights are scaled up to stand for those left out, which preserves the expected gradient.
+
+    Args:
+        group: in sampling order, so that the first ones are a random subset.
+        method: a key of `ADVANTAGES`.
+        num_select: at least 2.
+    """
+    scored = [each for each in group if each.is_judged and not each.prompt.is_stand_in]
+    correct = [each for each in scored if each.is_fit and passes(each)]
+    wrong = [each for each in scored if each not in correct]
+    if not correct or not wrong:
+        return []
+    kept_correct = correct[: max(num_select // 2, num_select - len(wrong))]
+    kept_wrong = wrong[: num_select - len(kept_correct)]
+    advantages = ADVANTAGES[method](len(correct) / len(scored))
+    for kept, sampled, advantage in zip((kept_correct, kept_wrong), (correct, wrong), advantages, strict=True):
+        for rollout in kept:
+            rollout.weight = advantage * len(sampled) / len(kept)
+    return kept_correct + kept_wrong
