@@ -13,7 +13,15 @@ from omegaconf import DictConfig, OmegaConf
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
 from nemo_aligner.commands.output import check_output, hand_over, trained_model
-from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate, is_given, refitted_batches, take
+from nemo_aligner.commands.train_settings import (
+    Data,
+    choices,
+    fit_learning_rate,
+    for_spare_memory,
+    is_given,
+    refitted_batches,
+    take,
+)
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config
@@ -55,9 +63,12 @@ def train(
     if earlier is not None and not is_split:
         for key in ("held_out", "splits_string"):  # what was held out stays so
             cfg.model.data[key] = earlier.model.data.get(key)
-    take(choices(load_checkpoint_model_config(str(archive)), data, cfg, given), cfg, given)
+    stored = load_checkpoint_model_config(str(archive))
+    take(choices(stored, data, cfg, given), cfg, given)
     if continue_settings(cfg, [*given, *_KIND_OF_RUN]):
         take(refitted_batches(cfg), cfg, given)
+    if earlier is None or not earlier.model.rs.offload_adam_states:  # a run that offloaded keeps doing so
+        take(for_spare_memory(stored, cfg), cfg, given)
     checkpoint = newest_complete_checkpoint(folder / "checkpoints", settles=False)
     state = {} if checkpoint is None else read_run_state(checkpoint)
     if not is_given("model.optim.lr", given):

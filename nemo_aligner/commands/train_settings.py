@@ -27,6 +27,7 @@ _PER_PROMPT = 8  # responses
 _STEPS = 20
 _MOST_HELD_OUT = 128
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
+_PACK_SIZES = (4096, 8192, 16384)  # tokens
 _GRADERS = "nemo_aligner.rewards.graders."
 
 Choices = Iterable[tuple[str, object]]  # keys of the configuration with their values
@@ -54,6 +55,7 @@ def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str
         given: keys that the user has set, in `cfg`.
     """
     yield from for_machine(stored)
+    yield from _for_lora(stored, cfg.model.peft)
     if data.validation:
         _warn_of_trained_prompts(data, cfg)
     if cfg.model.data.data_impl == "rollouts":
@@ -107,6 +109,13 @@ def for_machine(stored: DictConfig) -> Choices:
     yield "model.rs.length_params.max_length", min(256, context["model.encoder_seq_length"] // 2)
 
 
+def _for_lora(stored: DictConfig, peft: DictConfig) -> Choices:
+    """Restored adapters keep the targets of the configuration, which they have to match."""
+    if peft.peft_scheme == "lora" and peft.restore_from_path is None:
+        yield "model.peft.lora_tuning.target_modules", ["all"]
+        yield "model.optim.lr", float(f"{10 * _learning_rate(stored):.0e}")
+
+
 def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
     is_split = cfg.model.data.held_out is not None or cfg.model.data.splits_string is not None
     if data.validation:
@@ -122,6 +131,8 @@ def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
     num_trained, num_held_out = count_split_prompts(cfg.model.data, cfg.model.seed)
     yield from _for_validation(num_held_out, cfg)
     yield "model.rs.num_rollouts_per_prompt", _PER_PROMPT
+    if cfg.model.rs.selection.method != "raft":
+        yield "model.rs.top_n_rollouts", min(_PER_PROMPT, cfg.model.rs.num_rollouts_per_prompt)
     yield from _for_steps(num_trained, cfg)
     yield "model.rs.sft_steps", data.sft_epochs * (num_trained // cfg.model.rs.num_rollout_samples)
     yield "trainer.rs.max_steps", _STEPS
@@ -201,6 +212,7 @@ def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
     if grader is not None and grader.reward_if_right is not None:
         yield "model.rs.accept.at_least", grader.reward_if_right
         wants_else = rs.accept.at_least is None or rs.selection.at_random or rs.selection.skip_always_solved
+        wants_else |= rs.selection.method != "raft"
         can = rs.generation.backend == "engine" and not rs.sampling_params.use_greedy
         if can and not wants_else and "model.rs.num_rollouts_per_prompt" not in given:
             yield "model.rs.max_rollouts_per_prompt", 32 * rs.top_n_rollouts
@@ -215,12 +227,29 @@ def for_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
 
     if cfg.trainer.accelerator != "gpu":
         return
-    if lacks_room() and cfg.model.megatron_amp_O2 and on_host(memory_of_run(stored, cfg), cfg):
+    if lacks_room() and "bf16" in str(cfg.trainer.precision) and on_host(memory_of_run(stored, cfg), cfg):
         yield "model.rs.training.stream_adam_states", True
         if fits_streamed(stored, cfg):  # Apex's needs all of its state on the GPU to start and to save
             yield "model.optim.name", "mcore_distributed_optim"
     if lacks_room() and "activations_checkpoint_granularity" not in cfg.model:
         yield from RECOMPUTED.items()
+
+
+def for_spare_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
+    """Where training takes at most half of a GPU even so, skip offloading and train on large packs.
+
+    The other half is left to the KV cache. With short packs, a small model waits for its kernel launches.
+    """
+    rs = cfg.model.rs
+    if cfg.trainer.accelerator != "gpu" or rs.training.stream_adam_states:
+        return
+    needed, least = memory_of_run(stored, cfg), tokens_at_a_time(cfg)
+    fitting = [size for size in (least, *_PACK_SIZES) if 2 * needed.in_training(size, False) <= memory_there(cfg)]
+    if least in fitting:
+        yield "model.rs.offload_adam_states", False
+        can_resize = cfg.model.pipeline_model_parallel_size == 1 and rs.loss_normalization == "global_batch"
+        if can_resize and rs.training.packing and max(fitting) > least:
+            yield "model.rs.training.max_tokens_per_pack", max(fitting)
 
 
 def _num_replicas(cfg: DictConfig) -> int:

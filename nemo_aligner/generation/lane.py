@@ -177,6 +177,7 @@ class Lane:
 
     def _make_cache(self, num_slots: int, num_stored: int, longest: int, share: float) -> KVCache:
         """For rows in flight and prompts whose rows wait, of up to `longest` tokens; as before if that fits."""
+        longest = round_up(longest, self._prefill_step)  # each change of the capacity captures all CUDA graphs again
         decoding, capacity = self._decoding, round_up(longest + self._decoding.max_length, CAPACITY_STEP)
         page_size = self._page_size or capacity
         pages_per_row = capacity // page_size
