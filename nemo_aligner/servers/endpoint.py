@@ -17,6 +17,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log, note
 from nemo_aligner.servers.http_server import HttpServer, Refused, Tensors
 from nemo_aligner.servers.settings import LOOPBACK, MAX_REQUEST_TOKENS  # noqa: F401
+from nemo_aligner.servers.statistics import Statistics
 from nemo_aligner.servers.value_rules import check_inference_config  # noqa: F401  existing scripts import it here
 from nemo_aligner.servers.wire import TensorSpec
 
@@ -72,7 +73,7 @@ def serve(
         ):
             note(f"serving {model_name!r} at http://{address}:{port}")
             while True:
-                requests.answer_next(answer)
+                requests.answer_next(answer, server.statistics)
     except KeyboardInterrupt:
         note(f"{model_name!r} at http://{address}:{port} has stopped")
 
@@ -135,7 +136,7 @@ class _Requests:
             raise answer
         return answer
 
-    def answer_next(self, answer: Callable[[list[Tensors]], list[Answer]]) -> None:
+    def answer_next(self, answer: Callable[[list[Tensors]], list[Answer]], statistics: Statistics) -> None:
         """Wait for a request, and answer it with those that arrive soon after it."""
         while not self._answering:
             with suppress(Empty):  # a signal ends no wait if it comes just before it, or to another thread
@@ -154,7 +155,10 @@ class _Requests:
         except Exception as error:
             log.warning("requests could not be answered", exc_info=True)
             answers = [error] * len(self._answering)
+        statistics.count_batch()
         for waiting, of_waiting in zip(self._answering, answers, strict=True):
+            succeeded = not isinstance(of_waiting, Exception)
+            statistics.count_request(waiting.num_rows, time.monotonic() - waiting.since, succeeded)
             waiting.answer.set_result(of_waiting)
         self._answering = []
 

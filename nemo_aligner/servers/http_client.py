@@ -34,12 +34,15 @@ class ModelConnection:
         self._connection = http.client.HTTPConnection(ip, port, timeout=min(timeout_s, READY_TIMEOUT_S))
 
     def __enter__(self) -> "ModelConnection":
+        self._connect()
+        return self
+
+    def _connect(self) -> None:
         try:
             self._connection.connect()
         except TimeoutError as error:
             raise ConnectionError("nobody answers there") from error
         self._connection.sock.settimeout(self._timeout_s)
-        return self
 
     def __exit__(self, *error: object) -> None:
         self._connection.close()
@@ -71,6 +74,8 @@ class ModelConnection:
         self, method: str, route: str, body: bytes | None = None, headers: Mapping[str, str] = {}
     ) -> tuple[bytes, bytes]:
         """The JSON of the answer, and what stands behind it."""
+        if self._connection.sock is None:  # closed by the server; http.client would reconnect with the short timeout
+            self._connect()
         self._connection.request(method, self._route + route, body, dict(headers))
         response = self._connection.getresponse()
         content = response.read()

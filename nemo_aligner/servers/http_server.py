@@ -17,6 +17,7 @@ import numpy as np
 
 from nemo_aligner.errors import RewardError, one_line
 from nemo_aligner.package_info import __version__
+from nemo_aligner.servers.statistics import Statistics
 from nemo_aligner.servers.wire import HEADER_SIZE, TensorSpec, as_json, pack, unpack
 
 MAX_BODY_BYTES = 128 * 2**20
@@ -64,6 +65,7 @@ class HttpServer(ThreadingTCPServer):
         }
         is_ready: dict = {}
         self.model_name = name
+        self.statistics = Statistics(name)
         self.answers = {
             "": {"name": "nemo_aligner", "version": __version__, "extensions": ["binary_tensor_data"]},
             "/health/live": is_ready,
@@ -145,6 +147,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _get(self) -> tuple[dict, bytes]:
         answer = self.server.answers.get(self._route())
+        if self._route() == f"/models/{self.server.model_name}/stats":
+            answer = self.server.statistics.as_json()
         if answer is None:
             raise Refused(404, f"there is nothing here; the model is {self.server.model_name}")
         self._read_body()
