@@ -1,6 +1,8 @@
 """Tables in text: CSV, also with semicolons, tabs or bars. All cells stay the text that the user wrote."""
 
-from itertools import islice
+import re
+from collections.abc import Iterator
+from itertools import chain, islice
 
 import numpy as np
 import pyarrow as pa
@@ -8,9 +10,12 @@ import pyarrow as pa
 from nemo_aligner.data.files.csv_rows import Row, find_dialect, read_rows
 from nemo_aligner.data.files.tables import MemoryBlocks, TableRecords
 from nemo_aligner.data.files.unpacking import Content, decoded
-from nemo_aligner.log import note
+from nemo_aligner.log import log, note
 
 _ROWS_PER_BATCH = 10_000
+_MMLU_HEADER = ["question", "A", "B", "C", "D", "answer"]
+_TOTALS = re.compile(r"(?:(?:grand )?totals?|sum|summe|gesamt|gesamtergebnis):?", re.IGNORECASE)
+_AMOUNT = re.compile(r"[\W\d]+|=.*")
 
 
 def read_csv(content: Content, delimiter: str | None) -> TableRecords:
@@ -22,6 +27,11 @@ def read_csv(content: Content, delimiter: str | None) -> TableRecords:
     line, header = next(rows, (0, []))
     if any(not cells[0].lower().startswith("sep=") for cells in above):
         note(f"{content.path}: line {line} has the names of the columns; what stands above it is left out")
+    if _is_mmlu_row(header):
+        note(f"{content.path}: no header; reading the columns as MMLU's: {', '.join(_MMLU_HEADER)}")
+        rows, header = chain([(line, header)], rows), _MMLU_HEADER
+    if len(header) > 1:
+        rows = _without_totals(rows, content.path)
     numbers, batches = [], []
     while part := list(islice(rows, _ROWS_PER_BATCH)):
         numbers += [number for number, _ in part]
@@ -30,6 +40,27 @@ def read_csv(content: Content, delimiter: str | None) -> TableRecords:
     named = _named_columns(header, batches)
     batches = [pa.record_batch([batch[column] for column in named.values()], names=list(named)) for batch in batches]
     return TableRecords(MemoryBlocks(content, batches), np.asarray(numbers, np.int64))
+
+
+def _is_mmlu_row(cells: list[str]) -> bool:
+    """Whether a first row is a question with four choices and a letter, and not a header that ends with A to D."""
+    is_header = any(cell.strip().lower() in ("question", "answer") for cell in cells[:2]) or cells[2:] == [*"ABCD"]
+    return len(cells) == len(_MMLU_HEADER) and cells[-1] in [*"ABCD"] and not is_header
+
+
+def _without_totals(rows: Iterator[Row], path: str) -> Iterator[Row]:
+    """Skip a last row that has only a label such as "Total" and numbers, with a warning."""
+    last = next(rows, None)
+    if last is None:
+        return
+    for row in rows:
+        yield last
+        last = row
+    label, *others = filter(None, map(str.strip, last[1]))
+    if _TOTALS.fullmatch(label) and all(map(_AMOUNT.fullmatch, others)):
+        log.warning(f"{path}, line {last[0]}: skipping the totals row {label!r}; if it is a record, move it up")
+    else:
+        yield last
 
 
 def _fitted(row: Row, width: int, line_of_header: int) -> list[str]:
@@ -46,7 +77,7 @@ def _fitted(row: Row, width: int, line_of_header: int) -> list[str]:
 def _named_columns(header: list[str], batches: list[list[pa.Array]]) -> dict[str, int]:
     """The number of each column by its name. One without a name is left out if it is empty, or else numbered."""
     named: dict[str, int] = {}
-    for column, name in enumerate(map(str.strip, header)):
+    for column, name in enumerate(cell.replace("\u00a0", " ").strip() for cell in header):
         is_empty = (not name or name in named) and not any(any(batch[column].to_pylist()) for batch in batches)
         if is_empty:
             continue

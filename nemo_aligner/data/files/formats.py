@@ -12,6 +12,8 @@ def open_records(path: str, encoding: str | None, delimiter: str | None):
     """The records of a file: `JsonLines` or `TableRecords`. Raises ValueError with the problem and its fix."""
     content = unpack(path)
     head = content.head()
+    if head.startswith(b"version https://git-lfs."):
+        raise ValueError("this is a Git LFS pointer, not the data; run `git lfs pull` in its repository")
     if head.startswith((*_ARROW, _PARQUET)):
         return _open_table(content, head)
     content = in_utf8(content, encoding)

@@ -5,6 +5,8 @@ import functools
 import json
 import re
 
+from nemo_aligner.log import log
+
 _ROLES = {
     "user": ("user", "human", "prompter", "person", "customer", "question", "instruction", "input", "usr", "q"),
     "assistant": (
@@ -20,6 +22,7 @@ _TEXT_PARTS = {"text", "input_text", "output_text", None}
 # Texts of whole chats: what stands before each message, with its role.
 _TURNS = (re.compile(r"(?:^|\n\n)(Human|Assistant):[ \t]?"), re.compile(r"###[ \t]*(Human|Assistant):[ \t]?"))
 _MESSAGE_IN_JSON = re.compile(r"""["'](role|from)["']\s*:""")
+_CONTENT_IN_JSON = re.compile(r"""["'](content|value|text)["']\s*:""")
 _AS_MESSAGE = 'write {"role": "user", "content": "..."}'
 
 
@@ -32,12 +35,31 @@ def role_of(name: str) -> str | None:
 
 def is_chat(value) -> bool:
     """Whether it is one, in any form but that of a single question."""
-    return bool(value) and isinstance(_opened(value), list)
+    messages = _opened(value) if value else None
+    return isinstance(messages, list) and any(isinstance(message, (dict, list, tuple)) for message in messages)
+
+
+def is_valid_chat(value: object) -> bool:
+    """Whether `as_chat` can read it, too. Other lists and objects may be data for the reward."""
+    try:
+        return isinstance(value, (list, dict, str)) and is_chat(value) and bool(as_chat(value))
+    except ValueError:
+        return False
 
 
 def is_chat_in_json(value) -> bool:
     """Whether it is the text of one, as `json.dumps` or pandas writes it."""
-    return isinstance(value, str) and value.lstrip()[:1] in ("[", "{") and bool(_MESSAGE_IN_JSON.search(value))
+    if not isinstance(value, str) or value.lstrip()[:1] not in ("[", "{"):
+        return False
+    return bool(_MESSAGE_IN_JSON.search(value) and _CONTENT_IN_JSON.search(value)) and not _has_text_after_json(value)
+
+
+def _has_text_after_json(text: str) -> bool:
+    """Such a text is a prompt that quotes a document."""
+    try:
+        return json.JSONDecoder().raw_decode(text.strip())[1] < len(text.strip())
+    except ValueError:
+        return False
 
 
 def as_chat(value: list | dict | str) -> list[dict]:
@@ -117,11 +139,19 @@ def _message(message) -> dict:
         content = ""
     if not isinstance(name, str) or not isinstance(content, str):
         raise ValueError(f"{message!r:.80} is no chat message; {_AS_MESSAGE}")
-    if role is None:
-        raise ValueError(f"a chat message has the role {name!r:.40}; call it user, assistant, system or tool")
+    role = role or _custom_role(name)
     if found.get("tool_calls"):
         found["tool_calls"] = [_call(call) for call in found["tool_calls"]]
     return {**found, "role": role, "content": content}
+
+
+@functools.lru_cache(maxsize=1024)  # warns once for each role
+def _custom_role(name: str) -> str:
+    log.warning(
+        f"a chat message has the role {name!r:.40}; unless the chat template defines it, call it user, assistant, "
+        "system or tool"
+    )
+    return name
 
 
 def _joined(parts: list[dict]) -> str:

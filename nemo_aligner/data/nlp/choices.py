@@ -1,11 +1,12 @@
 """Questions with answers to choose from, as MMLU, ARC and others have them."""
 
 import re
+from itertools import takewhile
 
 from nemo_aligner.data.nlp.columns import parsed
 
 _COLUMNS = ("choices", "options", "endings")
-_COLUMN = re.compile(r"[A-J]|(?i:(?:op|opt|option|choice|ending)[ _]?(?:[a-j]|\d))")  # of one option
+_COLUMN = re.compile(r"[A-Z]|(?i:(?:op|opt|option|choice|ending)[ _]?(?:[a-j]|\d\d?))")  # of one option
 _AS_WRITTEN = ("answerkey", "answer", "correct", "correct_option")  # a number there counts as the columns' names do
 _RIGHT = (
     "answerkey",
@@ -37,12 +38,15 @@ def options_of(record: dict) -> tuple[dict[str, str], tuple[str, ...]]:
     column = next((key for name in _COLUMNS for key in record if key.lower() == name), None)
     if column is None:
         columns = tuple(key for key in record if _COLUMN.fullmatch(key) and isinstance(record[key], (str, int, float)))
+        letters = "".join(takewhile(record.__contains__, _LETTERS))  # a lone "Q" or "N" is no option
+        columns = tuple(key for key in columns if len(key) > 1 or key <= "J" or key in letters)
         fewest = 3 if "A" in columns else 2  # A and B may be anything
         return (_labelled([str(record[key]) for key in columns]), columns) if len(columns) >= fewest else ({}, ())
     options = parsed(record[column])
+    if isinstance(options, list) and options and all(isinstance(each, dict) and "text" in each for each in options):
+        options = {key: [each[key] for each in options if key in each] for key in ("text", "label")}
     if isinstance(options, dict) and isinstance(options.get("text"), list):
-        labels = options.get("label") or _LETTERS
-        return {str(label): str(text) for label, text in zip(labels, options["text"], strict=False)}, (column,)
+        return _labelled(list(map(str, options["text"])), options.get("label")), (column,)
     if isinstance(options, dict) and all(isinstance(text, str) for text in options.values()):
         return options, (column,)
     if isinstance(options, list) and options and all(isinstance(text, (str, int, float)) for text in options):
@@ -55,10 +59,16 @@ def options_of(record: dict) -> tuple[dict[str, str], tuple[str, ...]]:
 
 def with_options(question: str, options: dict[str, str]) -> str:
     """The question, and a line for each option behind it unless it has them already."""
-    if all(re.search(rf"\b{re.escape(label)}\s?[).:]", question) for label in options):
+    if all(_is_listed(label, text, question) for label, text in options.items()):
         return question
     are_labelled = all(re.match(rf"\(?{re.escape(label)}\s?[).:]", text) for label, text in options.items())
     return "\n".join([question, *(text if are_labelled else f"{label}. {text}" for label, text in options.items())])
+
+
+def _is_listed(label: str, text: str, question: str) -> bool:
+    marker = rf"\b{re.escape(label)}\s?[).:]"
+    text = re.sub(rf"^\(?{marker}", "", text).strip()
+    return text in question and re.search(rf"{marker}\W*{re.escape(text)}", question) is not None
 
 
 def right_option(record: dict, options: dict[str, str], columns: tuple[str, ...]) -> tuple[str, str] | None:
@@ -85,8 +95,13 @@ def right_option(record: dict, options: dict[str, str], columns: tuple[str, ...]
     return None
 
 
-def _labelled(texts: list[str]) -> dict[str, str]:
-    return dict(zip(_LETTERS, texts, strict=False))
+def _labelled(texts: list[str], labels: list | None = None) -> dict[str, str]:
+    """Label the options with letters, or with numbers from 1 if there are more options than letters."""
+    default = _LETTERS if len(texts) <= len(_LETTERS) else range(1, len(texts) + 1)
+    options = dict(zip(map(str, labels or default), texts, strict=False))
+    if len(options) < len(texts):
+        raise ValueError(f"{len(texts)} options have the labels {labels!r:.60}; give each option a label of its own")
+    return options
 
 
 def label_of(right, options: dict[str, str], first: int = 0) -> str | None:

@@ -1,7 +1,9 @@
 """Finds what `model.data.columns` names in a record: a key, a nested one, or several joined by a template."""
 
 import json
+import re
 from collections.abc import Iterator, Mapping
+from difflib import get_close_matches
 from itertools import islice
 from string import Formatter
 
@@ -72,10 +74,21 @@ def longest_text(record: dict) -> str | None:
     return max(texts, key=texts.__getitem__, default=None)
 
 
+def likely_column(record: dict, key: str) -> str:
+    """The column that most likely holds what a reward calls `key`; for messages."""
+    prompt = str(record.get("text") or find(record, "messages.-1.content"))
+    unused = [name for name, value in _named(record) if name not in ("text", "messages") and value != prompt]
+    names = [name.removesuffix(".0") for name in unused if not re.search(r"(?i)(?:^|[_.])(?:id|idx|index)$", name)]
+    similar = [name for name in names if key[:4] in name.lower()] or get_close_matches(key, names)
+    return (similar or names[::-1] or ["COLUMN"])[0]
+
+
 def _named(record: dict) -> Iterator[tuple[str, object]]:
     for key, value in record.items():
         if isinstance(value, dict) and value:
             yield from ((f"{key}.{inner}", of) for inner, of in value.items())
+        elif isinstance(value, list) and value and isinstance(value[0], str):
+            yield f"{key}.0", value[0]
         else:
             yield key, value
 

@@ -4,21 +4,21 @@ import functools
 import re
 from dataclasses import dataclass
 
-from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_chat_in_json
+from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_chat_in_json, is_valid_chat
 from nemo_aligner.data.nlp.choices import options_of, right_option, with_options
-from nemo_aligner.data.nlp.columns import MISSING, find, longest_text, names_in
+from nemo_aligner.data.nlp.columns import MISSING, find, longest_text, names_in, parsed
 
 CHATS = ("prompt", "messages", "conversations", "conversation", "chat", "dialogue", "chosen")
 _QUESTIONS = (
     "question", "instruction", "definition", "problem", "query", "question_stem", "question_text", "question_content",
-    "prompt", "input", "inputs", "ctx",
+    "prompt", "input", "inputs", "ctx", "turns.0",
 )  # fmt: skip
 # What a question is about stands before it; what an instruction is applied to, behind it.
 _BEFORE = ("context", "passage", "article", "body", "premise", "story")
 _BEHIND = ("input", "inputs", "context")
 _ANSWERS = (
     "answer", "final_answer", "expected_answer", "correct_answer", "correct answer", "ground_truth",
-    "reward_model.ground_truth", "answers", "answers_spans.spans", "best_answer",
+    "reward_model.ground_truth", "answers", "answers_spans.spans", "best_answer", "best answer",
 )  # fmt: skip
 RESPONSES = ("response", "completion", "output")
 _SOLUTIONS = ("solution", "generated_solution", "canonical_solution", "target", "targets", "chosen")
@@ -70,15 +70,27 @@ def read_form(record: dict) -> Reading:
         chat = "text"
     if chat is not None:
         return _of_chat(known, chat)
+    known = _with_nested_question(known)
     question = _column(known, _QUESTIONS)
     is_replaced = question and (known.get("text") == "" or _is_answered(known.get("text"), known, question))
     if "text" in known and not is_replaced:
         return as_it_is(record)
-    if question is None or not isinstance(known[question], str):
+    if question is None or not isinstance(known.get(question), str):
+        for damaged in filter(is_chat, map(known.get, CHATS)):
+            as_chat(damaged)  # raises the more specific error
         raise ValueError(lack_of_prompt(record))
     if question == "prompt" and isinstance(known.get("completion"), str):  # TRL's, of texts that are continued
         return Reading(known["prompt"], ("prompt",), *_first(known, ("completion",)), known["completion"])
     return _of_question(known, question)
+
+
+def _with_nested_question(known: dict) -> dict:
+    """Flatten ARC's `question`, which has a stem and the choices, and take the first of MT-Bench's `turns`."""
+    if isinstance(stem := find(known, "question.stem"), str):
+        return {**known, **parsed(known["question"]), "question": stem}
+    if isinstance(turn := find(known, "turns.0"), str):
+        return {**known, "turns.0": turn}
+    return known
 
 
 def as_it_is(record: dict) -> Reading:
@@ -89,7 +101,11 @@ def as_it_is(record: dict) -> Reading:
 
 def is_prompt(key: str, value) -> bool:
     """Whether `value` is a chat that is to be answered, and not just the answer to another column."""
-    return key == "messages" or (is_chat(value) and (key != "chosen" or len(as_chat(value)) > 1))
+    return key == "messages" or (is_valid_chat(value) and (key != "chosen" or _has_question(as_chat(value))))
+
+
+def _has_question(chat: list[dict]) -> bool:
+    return len(chat) > 1 or chat[0]["role"] == "user"
 
 
 def lack_of_prompt(record: dict) -> str:
@@ -99,7 +115,8 @@ def lack_of_prompt(record: dict) -> str:
     example = longest_text(record) or (names[0] if names else "question")
     return (
         f"no prompt among the keys {names}; name the one that has a question or a chat with model.data.columns, such "
-        f"as {{messages: {example}}}; join several with {{messages: '{{{example}}} ...'}}; name whole prompts, which "
+        f"as {{messages: {example}}} (--columns '{{messages: {example}}}'); "
+        f"join several with {{messages: '{{{example}}} ...'}}; name whole prompts, which "
         "need no chat template, with {text: ...}"
     )
 
@@ -116,7 +133,7 @@ def _of_chat(known: dict, key: str) -> Reading:
     if answer is MISSING and last is not MISSING:
         answer, column = last, "the last message"
     if answer is MISSING:
-        answer, column = _first(known, RESPONSES + _SOLUTIONS)
+        answer, column = _first({**known, key: None}, RESPONSES + _SOLUTIONS)
     return Reading(messages, (key,), answer, column, last)
 
 
@@ -169,7 +186,7 @@ def _first(known: dict, names: tuple[str, ...]) -> tuple[object, str]:
         value = find(known, column)
         is_rejected = name == "completion" and known.get("label") is False
         if value is not MISSING and value is not None and not is_rejected:
-            is_message = name in RESPONSES + _SOLUTIONS and is_chat(value)
+            is_message = name in RESPONSES + _SOLUTIONS and is_valid_chat(value)
             return as_chat(value)[-1]["content"] if is_message else value, column
     return MISSING, ""
 
@@ -195,7 +212,7 @@ def _without_end(reading: Reading) -> Reading:
 def _is_answered(text, known: dict, question: str) -> bool:
     """Whether `text` is the question and its answer, rendered for training on both."""
     answer, _ = _first(known, RESPONSES + _SOLUTIONS + _ANSWERS)
-    if not (isinstance(text, str) and isinstance(answer, str) and isinstance(known[question], str)):
+    if not (isinstance(text, str) and isinstance(answer, str) and isinstance(known.get(question), str)):
         return False
     text, answer = _TEXT_ENDS.sub("", text), answer.strip()
     before = text.removesuffix(answer)

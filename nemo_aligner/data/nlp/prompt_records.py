@@ -98,6 +98,7 @@ def read(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     _check_texts("text" if isinstance(prompt, str) else "messages", texts)
     others = {key: record[key] for key in record if not _is_prompt(key, record[key], reading)}
     others |= of_answer  # a reward may ask for it by its own name, too
+    others |= _tests_of(record)
     if isinstance(prompt, str):
         return {"text": prompt, **_with_answer(others, reading)}, reading
     if not prompt[-1]["content"].strip() and prompt[-1]["role"] == "user":
@@ -140,6 +141,12 @@ def _is_prompt(key: str, value, reading: Reading) -> bool:
     if key not in CHATS:
         return key == "text"
     return (key in reading.columns and not isinstance(value, str)) or (value is not None and is_prompt(key, value))
+
+
+def _tests_of(record: dict) -> dict:
+    """HumanEval's and MBPP's unit tests under the name that the code grader takes."""
+    tests = record.get("test_list") or (record.get("entry_point") and record.get("test"))
+    return {"tests": tests} if tests and record.get("tests") is None else {}
 
 
 def _with_answer(record: dict, reading: Reading) -> dict:

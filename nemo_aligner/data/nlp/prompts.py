@@ -78,8 +78,8 @@ class PromptFile:
         return self._records.place(row)
 
 
-def first_records(path: str, count: int, form: RecordForm) -> Iterator[tuple[str, dict]]:
-    """Up to `count` records from the beginning of a prompt file, each with its place, for messages."""
+def first_records(path: str, count: int | None, form: RecordForm) -> Iterator[tuple[str, dict]]:
+    """Up to `count` records (None: all) from the beginning of a prompt file, each with its place, for messages."""
     records = RecordFile(path, form.encoding, form.delimiter)
     for row, record in enumerate(islice(records, count)):
         yield records.place(row), _prompt(record, records, row, form)
