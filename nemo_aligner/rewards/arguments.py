@@ -8,9 +8,10 @@ import asyncio
 import dis
 import functools
 import inspect
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from inspect import Parameter
 
+from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function
@@ -234,7 +235,8 @@ class RewardFunction:
             elif name not in keys:
                 return (
                     f"the reward function takes {name!r}, which the prompt's keys {list(keys)} lack; correct the name, "
-                    f"add the key, set {self._section}.kwargs.{name}, or give the parameter a default value"
+                    f"add the key, set {self._section}.kwargs.{name}, or give the parameter a default value; "
+                    f"to use another column, pass for example --columns '{{{name}: {likely_column(record, name)}}}'"
                 )
         if self._check_record is not None:
             try:
@@ -280,7 +282,7 @@ class RewardFunction:
 
 def check_records(
     functions: Mapping[str, RewardFunction],
-    records: Sequence[tuple[str, dict]],
+    records: Iterable[tuple[str, dict]],
     has_others: bool = False,
     given: Collection[str] = OF_A_RUN,
 ) -> None:

@@ -17,7 +17,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.python_reward import PythonRewardModel
 from nemo_aligner.rewards.settings import RemoteSettings
 from nemo_aligner.rewards.sources import ONLY, RewardSource, reward_sources
-from nemo_aligner.rewards.trial import Begun, Tokenize, take_tried, try_for_run
+from nemo_aligner.rewards.trial import Begun, Tokenize, check_references, take_tried, try_for_run
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 # An unreachable server is reported after this long, whether or not the run keeps waiting for it.
 PROBE_S = 5.0
-# Of each file; a prompt without a key that the reward function needs stops the run when it is scored.
+# Of each file, for a user's function: a later prompt without a key that it needs stops the run when it is scored.
 NUM_CHECKED_RECORDS = 1000
 
 
@@ -86,6 +86,7 @@ def _check_functions(
     records = list(first_scored_records(data, NUM_CHECKED_RECORDS))
 
     functions = try_for_run(sources, records, tokenize, begun)
+    check_references(functions, first_scored_records(data, None), len(sources))
     hidden = {}
     for (where, record), (name, function) in product(records, functions.items()):
         for key in function.signature.hidden_keys(record):

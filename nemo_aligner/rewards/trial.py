@@ -5,7 +5,7 @@ nor NeMo.
 """
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.log import log
@@ -55,6 +55,19 @@ def try_for_run(
     functions = _named(sources, _OF_THE_RUN)
     _try(functions, records, len(sources), tokenize, begun)
     return functions
+
+
+def check_references(
+    functions: dict[str, FunctionProcess], records: Iterable[tuple[str, dict]], num_rewards: int
+) -> None:
+    """Have the built-in graders check the reference answer of every record. Reads nothing if there is no grader.
+
+    Raises:
+        ConfigError: one line with the grader, the place and the fix.
+    """
+    graders = {name: process.signature for name, process in functions.items() if process.signature.is_grader}
+    if graders:
+        check_records(graders, records, has_others=len(graders) < num_rewards)
 
 
 def take_tried(source: RewardSource) -> FunctionProcess:
