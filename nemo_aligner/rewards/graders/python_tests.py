@@ -1,6 +1,5 @@
 """Rewards Python code that passes its unit tests, without trusting it: see `sandbox.py`."""
 
-import ast
 import asyncio
 import contextlib
 import json
@@ -8,19 +7,19 @@ import logging
 import re
 import socket
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import joblib
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.rewards.graders import sandbox
+from nemo_aligner.rewards.graders import code_tasks, sandbox
 from nemo_aligner.rewards.graders.answers import Reply, replies
+from nemo_aligner.rewards.graders.code_tasks import DEFINITIONS, FUTURE_IMPORT, defined_names, statements
 from nemo_aligner.rewards.graders.fences import code_blocks
 from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.graders.sandbox import Launcher
 
-_DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom, ast.Assign)
-_FUTURE = re.compile(r"^from __future__ import .*$", re.MULTILINE)  # which has to be at the very beginning
 _DEFINITION = re.compile(r"^\s*(?:async +def|def|class)\s", re.MULTILINE)
 # Results come from JSON, which has no tuples, and some data sets put them into a list.
 _CALLS = """
@@ -32,6 +31,11 @@ def check(candidate):
 """
 _LONGEST_OUTPUT = 10 * 2**20
 _BUSY = 10  # times the processor time may pass until it is had
+
+
+class _Launchers(NamedTuple):
+    solution: Launcher
+    tests: Launcher
 
 
 @dataclass(frozen=True)
@@ -75,72 +79,80 @@ class PassesTests(Grader):
     async def __call__(
         self, responses, tests, entry_point=None, prompts=None, records=None, finished=None
     ) -> list[float | None]:
-        places = asyncio.Semaphore(self.num_processes or joblib.cpu_count())
         given = replies(responses, prompts, records, [False] * len(responses) if finished is None else finished)
         names = [None] * len(responses) if entry_point is None else entry_point
+        jobs = enumerate(zip(given, tests, names, strict=True))
+        rewards: list[float | None] = [None] * len(responses)
 
-        async def passes(reply, own_tests, name) -> float | None:
-            async with places:
-                return await self._passes(reply, *_read_tests(own_tests, name))
+        async def work() -> None:
+            launchers = _Launchers(Launcher(self.sandbox == "none"), Launcher(self.sandbox == "none"))
+            with contextlib.closing(launchers.solution), contextlib.closing(launchers.tests):
+                for row, (reply, own_tests, name) in jobs:
+                    rewards[row] = await self._passes(launchers, reply, *_read_tests(own_tests, name))
 
-        return await asyncio.gather(*map(passes, given, tests, names))
+        await asyncio.gather(*(work() for _ in range(self.num_processes or joblib.cpu_count())))
+        return rewards
 
-    async def _passes(self, reply: Reply, tests: str | list, entry_point: str | None) -> float | None:
+    async def _passes(
+        self, launchers: _Launchers, reply: Reply, tests: str | list, entry_point: str | None
+    ) -> float | None:
+        stub = code_tasks.prompt_code(reply.question, entry_point)
         code = _code(reply, is_program=isinstance(tests, list))
+        whole = code_tasks.continued(stub, code or "")
+        if entry_point not in defined_names(code or ""):
+            whole = whole or code_tasks.continued(stub, reply.said)  # it may close a code block of the prompt
+        code = whole or (code and code_tasks.with_helpers(code, stub, entry_point))
         if code is None:
             return 0.0
         if isinstance(tests, str):
-            outcome, num_runs = self._passes_source(code, tests, entry_point), 1
+            if "test_list" in reply.record:
+                code = code_tasks.with_expected_name(code, tests, reply.question)
+            tests = code_tasks.with_helpers(code_tasks.with_setup(tests, reply.record), stub, entry_point)
+            outcome, num_runs = self._passes_source(launchers, code, tests, entry_point), 1
         else:
-            outcome, num_runs = self._prints_all(code, tests), len(tests)
+            outcome, num_runs = self._prints_all(launchers.solution, code, tests), len(tests)
         try:
             return await asyncio.wait_for(outcome, _BUSY * self.timeout_s + num_runs)
         except asyncio.TimeoutError:
             return 0.0
 
-    async def _prints_all(self, code: str, tests: list[tuple[str, str]]) -> float:
+    async def _prints_all(self, launcher: Launcher, code: str, tests: list[tuple[str, str]]) -> float:
         for given, expected in tests:
-            output = await self._output(code, given)
+            output = await self._output(launcher, code, given)
             if output is None or _lines(output) != _lines(expected):
                 return 0.0
         return 1.0
 
-    async def _passes_source(self, code: str, source: str, entry_point: str | None) -> float | None:
+    async def _passes_source(
+        self, launchers: _Launchers, code: str, source: str, entry_point: str | None
+    ) -> float | None:
         theirs, ours = socket.socketpair()
+        limits = self.timeout_s, self.memory_mb
+        solution_job = json.dumps({"code": code}).encode()
+        tests_job = json.dumps({"source": source, "entry_point": entry_point}).encode()
         with theirs, ours:
-            solution = self._running("solution", theirs.fileno(), pass_fds=(theirs.fileno(),))
-            tests = self._running("tests", ours.fileno(), pass_fds=(ours.fileno(),), may_wait=True)
-            async with solution as solution_process, tests as tests_process:
+            solution = launchers.solution.running("solution", limits, solution_job, pass_fds=[theirs.fileno()])
+            tests = launchers.tests.running("tests", limits, tests_job, pass_fds=[ours.fileno()], may_wait=True)
+            async with solution, tests as verdict:
                 theirs.close(), ours.close()
-                _give(solution_process, json.dumps({"code": code}))
-                _give(tests_process, json.dumps({"source": source, "entry_point": entry_point}))
-                outcome = await tests_process.stdout.read()
+                outcome = await verdict.read()
         outcome = outcome.decode()
         if outcome.startswith("unusable"):
             logging.getLogger(__name__).warning("tests are %s: %.200r", outcome, source)
             return None
         return float(outcome == "passed")
 
-    async def _output(self, code: str, given: str) -> str | None:
+    async def _output(self, launcher: Launcher, code: str, given: str) -> str | None:
         """What the code prints; None if it ends with an error, or prints without end."""
         code = code.encode(errors="replace")
-        async with self._running("program", len(code)) as process:
-            _give(process, code + given.encode())
+        arguments = len(code), self.timeout_s, self.memory_mb
+        async with launcher.running("program", arguments, code + given.encode()) as stdout:
             output = b""
-            while part := await process.stdout.read(2**16):
+            while part := await stdout.read(2**16):
                 output += part
                 if len(output) > _LONGEST_OUTPUT:
                     return None
-            return output.decode(errors="replace") if await process.wait() == 0 else None
-
-    def _running(self, program: str, argument: int, **settings):
-        arguments = (argument, self.timeout_s, self.memory_mb)
-        return sandbox.running(f"remote_solution:{program}", arguments, is_open=self.sandbox == "none", **settings)
-
-
-def _give(process: asyncio.subprocess.Process, job: str | bytes) -> None:
-    process.stdin.write(job if isinstance(job, bytes) else job.encode())
-    process.stdin.close()
+            return output.decode(errors="replace") if await launcher.succeeded() else None
 
 
 def _code(reply: Reply, is_program: bool) -> str | None:
@@ -156,24 +168,13 @@ def _code(reply: Reply, is_program: bool) -> str | None:
     definitions = [] if is_program else [code for code in codes if _DEFINITION.search(code)]
     *others, answer = definitions or codes
     for code in reversed(others):
-        if _only_defines(code) and _defined_names(code).isdisjoint(_defined_names(answer)):
-            answer = "\n".join([code, _FUTURE.sub("", answer)])
+        if _only_defines(code) and defined_names(code).isdisjoint(defined_names(answer)):
+            answer = "\n".join([code, FUTURE_IMPORT.sub("", answer)])
     return answer
 
 
 def _only_defines(code: str) -> bool:
-    return all(isinstance(statement, _DEFINITIONS) for statement in _statements(code))
-
-
-def _defined_names(code: str) -> set[str]:
-    return {statement.name for statement in _statements(code) if hasattr(statement, "name")}
-
-
-def _statements(code: str) -> list[ast.stmt]:
-    try:
-        return ast.parse(code).body
-    except (SyntaxError, ValueError, MemoryError, RecursionError):
-        return []
+    return all(isinstance(statement, DEFINITIONS) for statement in statements(code))
 
 
 def _read_tests(tests, entry_point: str | None) -> tuple[str | list[tuple[str, str]], str | None]:

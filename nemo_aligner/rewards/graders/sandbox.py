@@ -4,14 +4,16 @@ import asyncio
 import contextlib
 import ctypes.util
 import functools
+import json
 import os
 import shutil
-import signal
+import socket
 import subprocess
 import sys
 import sysconfig
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 import landlockpy
 import psutil
@@ -60,51 +62,103 @@ def _libraries() -> dict[str, str | None]:
     return {name: ctypes.util.find_library(name) for name in ("c", "seccomp")}
 
 
-@contextlib.asynccontextmanager
-async def running(
-    program: str, arguments: Sequence, *, is_open: bool = False, may_wait: bool = False, pass_fds: Sequence[int] = ()
-) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Start a program of the folder `sandboxed` in a process that has neither this one's environment nor its memory.
+class Launcher:
+    """Runs programs of `sandboxed/remote_solution.py`, one at a time and each in a new process.
 
-    The program calls `confine` before it runs what nobody has read. The process is ended when this context ends, or if
-    it only waits.
+    They are forks of a server that has neither this process's environment nor its memory, and call `confine` before
+    they run untrusted code.
 
     Args:
-        program: `module:function`.
-        arguments: of the function, as plain values; the last of `confine` is added.
         is_open: whether to do without a sandbox.
-        may_wait: whether it may do nothing for any length of time.
-        pass_fds: files that it shall have beside its standard input and output.
     """
-    process = await asyncio.create_subprocess_exec(
-        *_command(program, arguments, is_open), env={"OPENBLAS_NUM_THREADS": "1"}, cwd="/",
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, pass_fds=pass_fds,
-    )  # fmt: skip
-    watch = None if may_wait else asyncio.create_task(_end_when_idle(process))
-    try:
-        yield process
-    finally:
-        if watch is not None:
-            watch.cancel()
-        _end(process)
-        await process.wait()
+
+    def __init__(self, is_open: bool):
+        self._is_open = is_open
+        self._server: subprocess.Popen | None = None
+        self._exit: bytes | None = None
+
+    @contextlib.asynccontextmanager
+    async def running(
+        self, program: str, arguments: Sequence, stdin: bytes, *, may_wait: bool = False, pass_fds: Sequence[int] = ()
+    ) -> AsyncIterator[asyncio.StreamReader]:
+        """Start a program and yield its standard output. It is killed when the context ends, or if it only waits.
+
+        Args:
+            arguments: plain values, which the program gets after `pass_fds`; the last of `confine` is added.
+            may_wait: whether it may do nothing for any length of time.
+        """
+        loop, output = asyncio.get_running_loop(), asyncio.StreamReader()
+        if self._server is None:
+            self._start()
+        async with contextlib.AsyncExitStack() as stack:
+            (their_input, our_input), (our_output, their_output) = _pipe(stack), _pipe(stack)
+            with their_input, their_output:
+                files = [their_input.fileno(), their_output.fileno(), *pass_fds]
+                socket.send_fds(self._control, [json.dumps([program, arguments]).encode()], files)
+            self._exit = None
+            stack.callback(self._discard_unless_reusable)
+            if await loop.sock_recv(self._control, 16) != b"started":
+                raise RuntimeError("the code sandbox could not start a process; check the memory and process limits")
+            writer, _ = await loop.connect_write_pipe(asyncio.Protocol, our_input)
+            stack.callback(lambda: writer.abort() if writer.get_write_buffer_size() else None)
+            writer.write(stdin)
+            writer.close()
+            reader, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(output), our_output)
+            stack.callback(reader.close)
+            if not may_wait:
+                stack.callback(asyncio.create_task(self._kill_when_idle()).cancel)
+            yield output
+            if self._exit is None:
+                self._kill()
+                await self.succeeded()
+
+    async def succeeded(self) -> bool:
+        """Wait for the program to end; whether its exit status is 0."""
+        self._exit = await asyncio.get_running_loop().sock_recv(self._control, 16)
+        return self._exit == b"succeeded"
+
+    def close(self) -> None:
+        if self._server is not None:
+            self._kill()
+            self._server.kill()
+            self._server.wait()
+            self._control.close()
+            self._server = None
+
+    def _start(self) -> None:
+        self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._control.setblocking(False)
+        with theirs:
+            self._server = subprocess.Popen(
+                _command("fork_server:serve", (), self._is_open), env={"OPENBLAS_NUM_THREADS": "1"}, cwd="/",
+                stdin=theirs.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+            )  # fmt: skip
+
+    def _discard_unless_reusable(self) -> None:
+        """With bubblewrap, each program gets namespaces of its own, and therefore a new server."""
+        if not self._exit or not (self._is_open or _has_landlock()):
+            self.close()
+
+    def _descendants(self) -> list[psutil.Process]:
+        return psutil.Process(self._server.pid).children(recursive=True) if self._server else []
+
+    def _kill(self) -> None:
+        for process in self._descendants():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+
+    async def _kill_when_idle(self) -> None:
+        used_before = -1.0
+        with contextlib.suppress(psutil.Error):
+            while (used := _processor_time(self._descendants())) > used_before:
+                used_before = used
+                await asyncio.sleep(_IDLE_SECONDS)
+            self._kill()
 
 
-async def _end_when_idle(process: asyncio.subprocess.Process) -> None:
-    used_before = -1.0
-    with contextlib.suppress(psutil.Error, ProcessLookupError):
-        own = psutil.Process(process.pid)
-        while (used := _processor_time([own, *own.children(recursive=True)])) > used_before:
-            used_before = used
-            await asyncio.sleep(_IDLE_SECONDS)
-        _end(process)
-
-
-def _end(process: asyncio.subprocess.Process) -> None:
-    """Unlike `process.kill`, this leaves the exit status to asyncio, which else warns that it is lost."""
-    if process.returncode is None:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(process.pid, signal.SIGKILL)
+def _pipe(stack: contextlib.AsyncExitStack) -> tuple[BinaryIO, BinaryIO]:
+    read, write = os.pipe()
+    return stack.enter_context(os.fdopen(read, "rb", 0)), stack.enter_context(os.fdopen(write, "wb", 0))
 
 
 def _processor_time(processes: list[psutil.Process]) -> float:

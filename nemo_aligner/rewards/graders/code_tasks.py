@@ -1,0 +1,73 @@
+"""Completes a solution and its tests with the code that HumanEval and MBPP keep in the prompt or in other columns."""
+
+import ast
+import builtins
+import re
+from collections.abc import Mapping
+from itertools import takewhile
+
+from nemo_aligner.data.nlp.columns import parsed
+from nemo_aligner.rewards.graders.fences import code_blocks
+
+FUTURE_IMPORT = re.compile(r"^from __future__ import .*$", re.MULTILINE)  # only valid at the start of a module
+DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom, ast.Assign)
+_INDENTED = re.compile(r"[\r\n]*[ \t]+\S")
+_TOP_LEVEL = re.compile(r"^(?=[^\s#])", re.MULTILINE)
+
+
+def statements(code: str) -> list[ast.stmt]:
+    """The top-level statements; none if the code does not parse."""
+    try:
+        return ast.parse(code).body
+    except (SyntaxError, ValueError, MemoryError, RecursionError):
+        return []
+
+
+def defined_names(code: str) -> set[str]:
+    return {statement.name for statement in statements(code) if hasattr(statement, "name")}
+
+
+def prompt_code(question: str, entry_point: str | None) -> str:
+    """The prompt, or its code block, that begins to define the entry point; empty if there is none."""
+    candidates = [question, *(block.code for block in code_blocks(question, is_finished=True)[0])]
+    return next((code for code in reversed(candidates) if entry_point in defined_names(code)), "")
+
+
+def continued(stub: str, response: str) -> str | None:
+    """The prompt's function with the response as its body; None if the response is no such continuation."""
+    if not stub or not _INDENTED.match(response):
+        return None
+    stub = stub.rstrip() + "\n"
+    # A base model goes on after the function, with calls or with text that is cut off.
+    found = statements(stub + response) or statements(stub + _TOP_LEVEL.split(response, maxsplit=1)[0])
+    own = [each for each in found if each.lineno > stub.count("\n")]
+    kept = found[: len(found) - len(own)] + list(takewhile(lambda each: isinstance(each, DEFINITIONS), own))
+    return "\n".join((stub + response).split("\n")[: kept[-1].end_lineno]) if kept else None
+
+
+def with_helpers(code: str, stub: str, entry_point: str | None) -> str:
+    """Prepend the prompt's imports and helpers. Tests get their own copy, which a solution cannot redefine."""
+    helpers = []
+    for each in statements(stub):
+        if isinstance(each, ast.FunctionDef) and each.name == entry_point:
+            helpers += [ast.unparse(line) for line in each.body if isinstance(line, (ast.Import, ast.ImportFrom))]
+        elif isinstance(each, DEFINITIONS):
+            helpers.append(ast.unparse(each))
+    return "\n".join([*helpers, FUTURE_IMPORT.sub("", code)]) if helpers else code
+
+
+def with_setup(tests: str, record: Mapping) -> str:
+    """Prepend MBPP's `test_imports` and `test_setup_code`."""
+    imports = parsed(record.get("test_imports")) or []
+    lines = [imports] if isinstance(imports, str) else imports
+    return "\n".join([*lines, record.get("test_setup_code") or "", tests])
+
+
+def with_expected_name(code: str, tests: str, question: str) -> str:
+    """Give the last function the name that the tests call, if the prompt does not tell that name, as in MBPP."""
+    calls = (node.func for each in statements(tests) for node in ast.walk(each) if isinstance(node, ast.Call))
+    missing = {call.id for call in calls if isinstance(call, ast.Name)} - {*dir(builtins), *defined_names(code)}
+    functions = [each.name for each in statements(code) if isinstance(each, ast.FunctionDef)]
+    if len(missing) != 1 or not functions or re.search(rf"\b{min(missing)}[(`]", question):
+        return code
+    return f"{code}\nglobals().setdefault({min(missing)!r}, {functions[-1]})"

@@ -1,0 +1,49 @@
+"""Tasks in the forms of HumanEval and MBPP, and the isolation of forked solutions."""
+
+import asyncio
+
+import psutil
+
+from nemo_aligner.data.nlp.prompt_records import with_prompt
+from nemo_aligner.rewards.graders.python_tests import PassesTests
+
+STUB = 'import math\n\ndef twice(x):\n    return 2 * x\n\ndef half(x):\n    """Round down."""\n'
+BODY = "    return math.floor(x / 2)\n"
+HUMANEVAL = {"prompt": STUB, "entry_point": "half", "test": "def check(f):\n    assert f(twice(4)) == 4"}
+
+
+def rewards(record, *responses):
+    record, rows = with_prompt(record), len(responses)
+    columns = [record["tests"]] * rows, [record.get("entry_point")] * rows
+    return asyncio.run(PassesTests(num_processes=1)(responses, *columns, records=[record] * rows))
+
+
+def test_continuations_and_imports():
+    responses = BODY, BODY + "\nprint(half(", BODY + "\nassert half(1)", f"```python\ndef half(x):\n{BODY}```"
+    assert rewards(HUMANEVAL, *responses, "    return 0") == [1, 1, 1, 1, 0]
+
+
+def test_solution_cannot_replace_helper_of_tests():
+    assert rewards(HUMANEVAL, "def twice(x): return x\ndef half(x): return x") == [0]
+
+
+def test_mbpp():
+    record = {"text": "Halve a number.", "test_setup_code": "n = 8", "test_list": ["assert half(n) == 4"]}
+    responses = "def half(x): return x / 2", "def halve(x): return x / 2", "def halve(x): return x"
+    assert rewards(record, *responses) == [1, 1, 0]
+    assert rewards({**record, "text": "Write half(x)."}, *responses) == [1, 0, 0]
+
+
+def test_forks_share_no_state_or_sockets():
+    solution = """
+import os, stat, sys
+def look():
+    sys.runs, sockets = getattr(sys, "runs", 0) + 1, 0
+    for file in range(64):
+        try: sockets += stat.S_ISSOCK(os.fstat(file).st_mode)
+        except OSError: pass
+    return sys.runs, sockets
+"""
+    before = set(psutil.Process().children(recursive=True))
+    assert rewards({"text": "Look.", "tests": "assert look() == (1, 1)"}, solution, solution) == [1, 1]
+    assert set(psutil.Process().children(recursive=True)) <= before
