@@ -4,6 +4,7 @@ import itertools
 import re
 import unicodedata
 from collections.abc import Mapping
+from statistics import fmean
 from typing import Literal
 
 from pydantic import Field, NonNegativeInt
@@ -11,6 +12,7 @@ from pydantic.dataclasses import dataclass
 
 from nemo_aligner.rewards.graders.answers import Reply, repeats_question, replies
 from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.graders.ifeval import count_words, instruction_checks
 
 _BULLET = re.compile(r"^[ \t]*(?:[-*•]|\d+[.)])[ \t]+\S", re.MULTILINE)
 
@@ -22,13 +24,17 @@ _LOOK_ALIKE = str.maketrans(
 _WITH_LATIN = re.compile(r"[\w@$]*[a-z][\w@$]*")
 _SPELT = re.compile(r"\b\w(?:[-._* ]\w){2,}\b")
 _LEAST_NEW_PAIRS = 0.7  # of the pairs of words in a text, unless it only repeats words
+_LEAST_NEW_PAIRS_IF_VARIED = 0.25  # songs and tables repeat much
+_VARIED = 30  # different pairs of words
+_INFLECTION = r"(?:s|es|d|ed|ing|ly|ness)?"
 
 
 @dataclass(frozen=True)
 class Constraints(Grader):
     """The share of constraints that a response keeps to: 1 if all, 0 if none, or if there is no response.
 
-    They are settings for all prompts, or of one prompt, under its key `constraints`, with the same names.
+    They are settings for all prompts, or of one prompt, under its key `constraints`, with the same names. A prompt may
+    also have IFEval's `instruction_id_list` and `kwargs`.
     """
 
     min_words: NonNegativeInt | None = None
@@ -49,24 +55,33 @@ class Constraints(Grader):
 
     def check_record(self, record: Mapping) -> None:
         """Raise a ValueError if a prompt's constraints are none."""
-        self._with(record.get("constraints"))
+        self._with(record.get("constraints"), bool(instruction_checks(record)))
 
-    def _with(self, own: Mapping | None) -> "Constraints":
+    def _with(self, own: Mapping | None, has_instructions: bool) -> "Constraints":
         given = {name: value for name, value in vars(self).items() if value is not None}
         constraints = Constraints.of({**given, **(own or {})}, "constraints")
-        if constraints == Constraints():
-            raise ValueError("there are no constraints: set one in kwargs, or give the prompt the key 'constraints'")
+        if constraints == Constraints() and not has_instructions:
+            raise ValueError(
+                "there are no constraints: set one in kwargs, or give the prompt the key 'constraints', for example "
+                "with --columns '{constraints: COLUMN}'"
+            )
         return constraints
 
     def _share_kept(self, reply: Reply, own: Mapping | None) -> float:
-        constraints = self._with(own)
+        checks = instruction_checks(reply.record)
+        constraints = self._with(own, bool(checks))
         said = _INVISIBLE.sub("", unicodedata.normalize("NFC", reply.said)).strip()
         is_response = not repeats_question(said, reply.question) and not _only_repeats(said)
-        return constraints.share_kept(said if is_response else "")
+        if not said or not is_response:
+            return 0.0
+        return fmean([*constraints._verdicts(said), *(bool(check(said)) for check in checks)])
 
     def share_kept(self, text: str) -> float:
         """The share of these constraints that `text` keeps to."""
-        words, lower = len(text.split()), text.lower()
+        return fmean(self._verdicts(text)) if text else 0.0
+
+    def _verdicts(self, text: str) -> list[bool]:
+        words, lower = count_words(text), text.lower()
         bare = text.strip("*_`")  # without emphasis
         kept = {
             "min_words": lambda least: words >= least,
@@ -77,18 +92,19 @@ class Constraints(Grader):
                 len([part for part in re.split(r"\n[ \t]*\n", text) if part.strip()]) == number
             ),
             "bullets": lambda number: len(_BULLET.findall(text)) == number,
-            "contains": lambda phrases: all(_occurs(phrase, lower) for phrase in phrases),
+            "contains": lambda phrases: all(_occurs(phrase, lower, _INFLECTION) for phrase in phrases),
             "lacks": lambda phrases: not any(_occurs(phrase, lower + "\n" + _undisguised(lower)) for phrase in phrases),
             "begins_with": lambda beginning: text.startswith(beginning) or bare.startswith(beginning),
-            "ends_with": lambda end: text.endswith(end) or bare.endswith(end),
+            "ends_with": lambda end: lower.endswith(end.lower()) or bare.lower().endswith(end.lower()),
             "case": lambda case: text == (text.lower() if case == "lower" else text.upper()),
         }
-        held = [kept[name](limit) for name, limit in vars(self).items() if limit is not None]
-        return sum(held) / len(held) if text else 0.0
+        return [kept[name](limit) for name, limit in vars(self).items() if limit is not None]
 
 
-def _occurs(phrase: str, text: str) -> bool:
-    return re.search(rf"(?<!\w){re.escape(phrase.lower())}(?!\w)", text) is not None
+def _occurs(phrase: str, text: str, suffix: str = "") -> bool:
+    """Words count as whole words; punctuation counts anywhere."""
+    start, end = (r"\b" if re.match(r"\w", edge) else "" for edge in (phrase[:1], phrase[-1:]))
+    return re.search(start + re.escape(phrase.lower()) + suffix + end, text) is not None
 
 
 def _undisguised(text: str) -> str:
@@ -99,4 +115,6 @@ def _undisguised(text: str) -> str:
 
 def _only_repeats(text: str) -> bool:
     words = text.lower().split()
-    return len(words) > 3 and len(set(itertools.pairwise(words))) < _LEAST_NEW_PAIRS * (len(words) - 1)
+    different = len(set(itertools.pairwise(words)))
+    least = _LEAST_NEW_PAIRS_IF_VARIED if different >= _VARIED else _LEAST_NEW_PAIRS
+    return len(words) > 3 and different < least * (len(words) - 1)
