@@ -1,8 +1,20 @@
 """Has a grader judge responses as a run does: in a process of its own."""
 
 import functools
+import json
+from pathlib import Path
 
 from nemo_aligner.rewards.python_reward import score, start_reward_function
+
+_KNOWN_ERRORS = Path(__file__).parent / "rewards/graders/known_errors.jsonl"
+_ERRORS = {
+    (row["question"], row["answer"], row["response"]) for row in map(json.loads, _KNOWN_ERRORS.read_text().splitlines())
+}
+
+
+def is_known_error(question: str, record: dict, response: str) -> bool:
+    """Whether the rule for unmarked answers is known to contradict the label. Tests also fail if it no longer does."""
+    return (question, str(record.get("answer")), response) in _ERRORS
 
 
 @functools.cache

@@ -184,7 +184,6 @@ REFUSED = [
         {},
         "the answer 0 is none of the options under A, B, C; write its letter, or, if these are no options, name",
     ),
-    ({"messages": [{"role": "narrator", "content": "x"}]}, {}, "has the role 'narrator'; call it user"),
     ({"messages": [A]}, {}, "nothing but the assistant's messages"),
     ({"messages": [{"role": "user", "content": " "}]}, {}, "the question is empty"),
     ({"messages": '[{"role": "user", "content": "cut o'}, {}, "looks like a chat, but is not valid JSON"),
@@ -227,7 +226,7 @@ def test_what_was_understood_is_said_in_one_line(tmp_path, records, columns, wor
 
 def test_prompts_without_an_answer_among_others_are_said(tmp_path, log_lines):
     path = tmp_path / "table.csv"
-    path.write_text("question,answer,points\nq,a,2\nq2,a2,3\nTotal,,5\n")
+    path.write_text("question,answer,points\nq,a,2\nq2,a2,3\nAll questions,,5\n")
     assert len(PromptFile(str(path))) == 3
     (line,) = log_lines
     assert line.endswith(

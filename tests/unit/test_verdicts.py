@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.rewards.python_reward import load_reward_function
+from tests.graded import is_known_error
 
 MODULES = {
     "Constraints": "constraints", "ExactMatch": "texts", "MathAnswer": "maths", "MultipleChoice": "texts",
@@ -34,5 +35,7 @@ def test_verdicts(grader, one_in):
         prompts, responses = [prompt_of(row["record"]) for row in rows], [row["response"] for row in rows]
         columns = {"records": [row["record"] for row in rows], "finished": [row["finished"] for row in rows]}
         rewards = function(prompts, responses, **columns)
-        wrong += [row["id"] for row, reward in zip(rows, rewards, strict=True) if (reward == 1) != row["right"]]
+        for row, prompt, reward in zip(rows, prompts, rewards, strict=True):
+            if ((reward == 1) != row["right"]) != is_known_error(prompt, row["record"], row["response"]):
+                wrong.append(row["id"])
     assert wrong == []

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from itertools import repeat
 from typing import NamedTuple
 
-from nemo_aligner.rewards.graders.sentences import first_sentence, with_plain_punctuation
-from nemo_aligner.rewards.graders.statements import IF, RESERVATION, is_undecided
+from nemo_aligner.rewards.graders.prose import CORRECTION, HEDGE, first_sentence, with_plain_punctuation
 
 _THOUGHTS = re.compile(r"<(/?)(?:think|thinking|thought|reasoning|reflection)>|\[(/?)THINK\]")
 _BRACES = re.compile(r"\\(?:boxed|fbox)\s?\{|(?<!\\)[{}]")
-_AFTER_HASHES = re.compile(r"^[ \t]*####(?!#)(.+)", re.MULTILINE)  # as in GSM8K
+# GSM8K's marker. With words in it and more text after it, the line is a Markdown heading.
+_AFTER_HASHES = re.compile(r"^[ \t]*####(?!#)(.+(?=\s*\Z)|[^\w\n]*\d[^A-Za-z\n]*$)", re.MULTILINE)
 _FONT = re.compile(r"\\(?:text|textbf|textit|mathrm|mathbf)\s?\{([^{}]*)\}")
 
 # "The answer to this question is", "Final answer:", "Die richtige Antwort lautet", or "Answer" as a heading
@@ -23,7 +23,9 @@ _IS = r"\b(?:is|are|be|ist|lautet|es|est|è|é|är)\b(?! not\b)|[:=\n是为选�
 _ANSWER_IS = rf"(?:{_NOUN})(?:, \w+,)?[^.,:=\n是为选は]{{0,80}}?(?:{_IS})"
 _IN_WORDS = re.compile(rf"{_ANSWER_IS}(?:\W*(?:(?:so|the|my|final|correct) )*{_ANSWER_IS})*", re.IGNORECASE)
 _CHOICE_IN_WORDS = re.compile(r"\b(?:option|choice|letter)(?: is\b(?! not\b)|[ \t]*:)", re.IGNORECASE)
-_IN_CONDITION = re.compile(rf"(?:^|[.,;:!?\n]){IF.pattern}[^.,;:!?\n]*$", re.IGNORECASE)  # "If the answer is 4, ..."
+_IN_CONDITION = re.compile(
+    r"(?:^|[.,;:!?\n])\W*(?:if|unless)\b[^.,;:!?\n]*$", re.IGNORECASE
+)  # "If the answer is 4, ..."
 _LONGEST_CONDITION = 80  # characters
 _LONGEST_LINE = 1000  # characters of a statement
 _END = 100_000  # characters of a response in which statements in words are looked for
@@ -31,14 +33,8 @@ _END = 100_000  # characters of a response in which statements in words are look
 _CORRECTS = re.compile(
     r"\b(?:wait|no|but|actually|however|correction|sorry|oops|wrong|incorrect|mistake)\b", re.IGNORECASE
 )
-_TAKES_BACK = re.compile(r"\W*(?:wait|hmm|no|sorry|correction|oops|actually|just kidding)\b", re.IGNORECASE)
-_OFFERS_ANOTHER = re.compile(
-    r"(?:^|[.;!?\n])\W*(?:or|if|otherwise|alternatively|maybe|perhaps|possibly)\b", re.IGNORECASE
-)
-_IS_RESERVED = re.compile(
-    rf"(?:[^\w.!?]*\w+){{0,2}}?[^\w.!?]*\b{RESERVATION}|\W*(?-i:Or it|Or maybe|Or perhaps|Unless it)\b", re.IGNORECASE
-)
-_IF = re.compile(r"\W*(?:if|unless)\b", re.IGNORECASE)
+_OFFERS_ANOTHER = re.compile(rf"(?:^|[.;!?\n])\W*(?:{HEDGE.pattern}|if\b)", re.IGNORECASE)
+_BETWEEN_PARTS = re.compile(r"[^\w=]*(?:,|(?:text\W*)?(?:and|or))[^\w=]*(?:[\w{}]+\s*=\s*)?")
 _REASONING = 12  # words between two statements that do not stand side by side
 
 
@@ -110,22 +106,39 @@ def stated_answers(said: str, is_answer: Callable[[str], object] = bool) -> list
         marked = [Statement(found[1], *found.span()) for found in _AFTER_HASHES.finditer(said)][-1:]
     if marked:
         final = [part for each in _final(marked, said) for part in [*_in_words(each.text)][-1:] or [each]]
-        return [*_reservation(said[marked[-1].end :], is_answer), *(plain(part.text) for part in final)]
+        hedges = _reservation(said[marked[-1].end :], is_answer)
+        return [*hedges, *(plain(part.text) for part in final)]
     said = said[-_END:]
     for words in (_IN_WORDS, _CHOICE_IN_WORDS):
         if found := [statement for statement in _in_words(said, words) if is_answer(statement.text)]:
             correction = said[found[-1].end : found[-1].end + _LONGEST_LINE]
-            if _TAKES_BACK.match(correction) and is_answer(correction):
+            if CORRECTION.search(correction[:_LONGEST_CONDITION]) and is_answer(correction):
                 return [correction]
-            return [*_reservation(correction, is_answer), *(statement.text for statement in _final(found, said))]
+            hedges = _reservation(correction, is_answer)
+            return [*hedges, *(statement.text for statement in _final(found, said))]
     return []
+
+
+def solution_answers(solution: str) -> list[str]:
+    """The answer that a reference solution marks: its last box, and boxes that are joined to it by "and" or a comma."""
+    text = with_plain_punctuation(solution)
+    boxes = _boxed(text)
+    if not boxes:
+        return stated_answers(solution)[-1:]
+    parts = [boxes.pop()]
+    while boxes and _BETWEEN_PARTS.fullmatch(text, boxes[-1].end, parts[0].start):
+        parts.insert(0, boxes.pop())
+    return list(dict.fromkeys(plain(part.text) for part in parts))
 
 
 def _reservation(behind: str, is_answer: Callable[[str], object]) -> list[str]:
     """What the text behind a statement leaves open: "unless it is 13", "If that is wrong, it is 13"."""
     sentence = first_sentence(behind[:_LONGEST_LINE].lstrip(" .;").partition("\n")[0])
-    is_reserved = _IS_RESERVED.match(behind[:_LONGEST_LINE]) and is_answer(sentence)
-    return [sentence] if is_reserved or (_IF.match(sentence) and is_undecided(sentence)) else []
+    return (
+        [sentence]
+        if HEDGE.search(" ".join(sentence.split()[:4])) and sentence.count("=") < 2 and is_answer(sentence)
+        else []
+    )
 
 
 def plain(answer: str) -> str:

@@ -1,92 +1,67 @@
 """Which of several choices a text names: "(B)", "B. Paris", "option B, because A is too cold", "Paris"."""
 
 import re
+import string
 from collections.abc import Mapping
 
-from nemo_aligner.rewards.graders.statements import MAYBE, RESERVATION, Names, content_words
+from nemo_aligner.rewards.graders.prose import AND, HEDGE, OR
 
-_LONGEST = 1000  # characters that are read
-_AND_OR = r"(?:or|and|oder|und|o|y|ou|et|e)\b"
-_LETTER = r"(?:[A-HJ-Z](?!\()|I(?=[).:]|\W*$)|\d)"
-_OR = rf"(?:{_AND_OR}|{MAYBE}|(?:also|no)\b)"
-_IS_JUDGED = r"(?!(?:\W+(?:(?:and|or) )?[A-Z]\b)*\W*\s(?:is|are|was|were|would|can|could|does|do|has|have|isn|doesn)\b)"
-# "(b)", "b)" and "B.", but no letter that ends an abbreviation
-_MARKED = re.compile(rf"(?<![\w'.\u00b0-])(?:[(\[]?([A-Za-z\d])[)\]]|({_LETTER})[.:]){_IS_JUDGED}")
-_BARE = re.compile(rf"(?<!\u00b0 )(?<![\w'.\u00b0-])({_LETTER})(?![\w'-]|\.\w)")
-_ARTICLE = rf"\bA(?= (?!(?:is|because|since|as)\b|{_AND_OR})[a-z])"
-_NO_CHOICE = re.compile(
-    rf"{_ARTICLE}|\b(?i:not|neither|nor|(?:all|anything|everything) (?:but|except))\W+(?:option )?[A-Z]\b"
-    r"|\b[A-Z] is (?:wrong|incorrect|false|not)\b"
+# "(b)", "b)", or a capital letter or a number on its own; not the article "A" or the pronoun "I".
+_LABEL = re.compile(
+    r"(?<![\w'.\u00b0-])(?<!\u00b0 )"
+    rf"(?![AI] (?!(?:is|because|since|as|if)\b|{AND}|{OR})[a-z])"
+    r"([A-Z]|\d\d?|[a-z](?=\))|^[a-z](?=\W*$))(?![\w'(-]|\.\w)"
 )
-_FIRST = re.compile(
-    rf"\W*(?:(?i:option|choice|letter|answer|number) )?[(\[]?(?:({_LETTER})(?![\w'-])|([a-z])(?=[).:]|\W*$))[)\].:]*"
-)
-_ANOTHER = re.compile(rf"\W*(?:(?i:{_OR})\W+)+(?:option )?{_LETTER}\b|[\W_]*{_LETTER}\b{_IS_JUDGED}")
-_IN_ANOTHER_CASE = re.compile(
-    rf"(?:[,;]|\band) {_LETTER} (?:(?:my|the|for|in|on|if|when|second)\b|=)"
-)  # C for you, D for me
-_BESIDE = r"(?:as well as|maybe|perhaps|possibly|then again|on the other hand)"
-_RESERVED = re.compile(rf"\b(?i:{RESERVATION}).*?(?<![\w']){_LETTER}(?![\w'])|\b(?i:{_BESIDE}),? {_LETTER}\b")
-_LIST = re.compile(rf"(?:(?:[A-Z]|\d)\b|{_OR}|[\W_])+")
-_ALONE = re.compile(r"\W*(?:(?:[Oo]ption|[Aa]nswer) )?(?:[A-Z]|\d|[a-z](?=\)))\W*")
-_LEADING_ARTICLE = re.compile(r"^(?:an?|the) (?=\w)")
+_ONLY_LABELS = re.compile(rf"(?:\W|\b\w\b|{AND})*")
+_MAX_WORDS = 16
 _OPTION = re.compile(r"^\W*([A-Za-z]|\d)[).:\]]*\s+(\S.*?)\s*$", re.MULTILINE)
 
 
-def choice_names(right: str, options: Mapping[str, str], question: str = "") -> Names:
-    """Whether a text names the choice `right`, by its label or by its text.
+class ChoiceMatcher:
+    """A `Matcher` for choices. A label takes precedence over the text of a choice.
 
     Args:
-        options: the choices' texts by their labels, if they are known. Beside its label, a choice has a letter, "A" for
-            the first one.
+        options: the choices' texts by label, if known. Choices labelled with digits can also be named by letter.
     """
-    labels = {right.upper(), "ABCDEFGHIJKLMNOPQRSTUVWXYZ"[list(options).index(right)] if right in options else right}
-    by_text = {_LEADING_ARTICLE.sub("", _words(text)): label for label, text in options.items() if _words(text)}
-    texts = re.compile(rf"\b(?:{'|'.join(map(re.escape, sorted(by_text, key=len, reverse=True)))})\b")
 
-    remark = re.compile(rf"(?:(?:an? |the |and |or )?(?:{texts.pattern}) )+(?:are|have|\w*[^\Ws]s)\b")
-    asked = content_words(_OPTION.sub("", question))
-    has_letters = bool(options) and not any(map(str.isdecimal, options))  # then numbers are no labels
+    def __init__(self, reference: str, options: Mapping[str, str]):
+        self._reference, self._options = reference, options
+        labels = options or (string.digits if reference.isdecimal() else string.ascii_uppercase)
+        self._labels = dict(zip(string.ascii_uppercase, options, strict=False))
+        self._labels |= {label.upper(): label for label in (*labels, reference)}
+        self._texts = {re.sub(r"^(?:an?|the) ", "", _words(text)): label for label, text in options.items()}
 
-    def names(text: str) -> bool | None:
-        letter = chosen(re.sub(r"\d+", "nn", text) if has_letters else text)
-        if letter is not None:
-            return letter in labels
-        words = _words(text)
-        named = {by_text[found] for found in texts.findall(words)} if by_text else set()
-        is_remark = remark.match(words) and asked.isdisjoint(content_words(texts.sub("", words)))
-        if is_remark and right not in named:
-            return None  # "Mars has only two."
-        return named == {right} if named else None
+    def has_candidate(self, text: str) -> bool:
+        if self._by_label(text):
+            return True
+        # In a calculation or a long sentence, the text of a choice is often a coincidence.
+        return bool(self._by_text(text)) and len(self._without_own_text(text).split()) <= _MAX_WORDS
 
-    return names
+    def lists_several(self, text: str) -> bool:
+        text = self._without_own_text(text)
+        return bool(HEDGE.search(text)) and len(self._by_label(text) | self._by_text(text)) > 1
 
+    def is_correct(self, text: str) -> bool:
+        leading = re.match(r"\W*\w[).:]+\W+(?=\w\w)", text)  # "B. Vitamin C" names B
+        if leading and not re.search(r"\b[A-Z][).:] ", text[leading.end() :]) and not _ONLY_LABELS.fullmatch(text):
+            text = leading[0]
+        return (self._by_label(self._without_own_text(text)) or self._by_text(text)) == {self._reference}
 
-def chosen(text: str) -> str | None:
-    """The choice that `text` names, as a capital letter or a digit; "" if there are several, None if there is none.
+    def _without_own_text(self, text: str) -> str:
+        """The text of a choice may itself contain labels or "or"."""
+        own = self._options.get(self._reference, "").strip(" .")
+        return text.replace(own, "") if " " in own else text
 
-    Others may be named in the reason.
-    """
-    text = _NO_CHOICE.sub("", text[:_LONGEST].strip("\"'` "))
-    first = _FIRST.match(text)
-    if first is None:
-        names = {name.upper() for name in _names(_MARKED, text) | _names(_BARE, text)}
-        return (names.pop() if len(names) == 1 else "") if names else None
-    letter, rest = first[1] or first[2], text[first.end() :]
-    others = {name for name in _names(_MARKED, rest) - {letter} if name.islower() == letter.islower()}
-    is_one_of_several = (
-        others
-        or _ANOTHER.match(rest)
-        or _IN_ANOTHER_CASE.search(rest)
-        or _RESERVED.search(rest)
-        or (re.search(r"\w", rest) and _LIST.fullmatch(rest))
-    )
-    return "" if is_one_of_several else letter.upper()
+    def _by_label(self, text: str) -> set[str]:
+        return {self._labels[label] for label in map(str.upper, _LABEL.findall(text)) if label in self._labels}
 
-
-def is_alone(sentence: str) -> bool:
-    """Whether a sentence is nothing but the label of a choice."""
-    return _ALONE.fullmatch(sentence) is not None
+    def _by_text(self, text: str) -> set[str]:
+        words, found = f" {_words(text)} ", set()
+        for option in sorted(filter(None, self._texts), key=len, reverse=True):
+            if f" {option} " in words:
+                found.add(self._texts[option])
+                words = words.replace(f" {option} ", "  ")
+        return found
 
 
 def listed_options(question: str) -> dict[str, str]:
@@ -97,10 +72,6 @@ def listed_options(question: str) -> dict[str, str]:
             options = {}
         options[label.upper()] = text
     return options
-
-
-def _names(pattern: re.Pattern, text: str) -> set[str]:
-    return {next(filter(None, found.groups())) for found in pattern.finditer(text)}
 
 
 def _words(text: str) -> str:

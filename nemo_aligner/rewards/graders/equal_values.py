@@ -4,13 +4,15 @@ import functools
 import logging
 import re
 import unicodedata
+from dataclasses import replace
 from decimal import Decimal
 from fractions import Fraction
 
 import sympy
-from math_verify import parse, verify
+from math_verify import LatexExtractionConfig, parse, verify
 
 from nemo_aligner.rewards.graders.answers import plain
+from nemo_aligner.rewards.graders.units import split_unit
 
 _LONGEST = 1000  # characters of an answer
 _FRACTION = re.compile(r"/|\d\s*:\s*\d|\\[dtc]?frac|\\binom")
@@ -20,16 +22,10 @@ _CALCULATION = re.compile(  # 5^2, 2x * 3x, 2 + 8
 )
 _NOT_WORKED_OUT = (sympy.Integral, sympy.Derivative, sympy.Limit, sympy.Sum, sympy.Product)
 _PERCENTAGE = re.compile(r"(-?\d+(?:\.\d+)?)(?:\\?[ ,;])*(?:\\?%|percent)")
-_SIGN = re.compile(r"\^?\{?(?:\\circ|°)\}?(?:\s*[CF]\b)?|\\?%|[€£¥¢]")  # of degrees, percent and currencies
-_SHORT_UNIT = (
-    r"(?:[kmcdn\u00b5\u03bcMG]?(?:m|g|s|[Ll]|V|A|W|Wh|J|N|K|Hz|Pa|mol|[\u03a9\u2126])|ft|in|mi|lbs?|oz|min|hr?s?|mph)"
-)
-_UNIT = re.compile(
-    r"(?<=[\d}])(?:\\[ ,;]|~)?\s*"
-    rf"(?:\\(?:text|mathrm)\{{[^{{}}]*\}}|\s[A-Za-z]{{4,}}[A-Za-z ]*|\s{_SHORT_UNIT}(?:/{_SHORT_UNIT})?"
-    r"|[ck]m(?:/h)?|kg)"
-    r"(?:\^\{?[23]\}?)?$"
-)
+_SIGN = re.compile(r"\^?\{?(?:\\circ|°)\}?(?:\s*[CF]\b)?|\\?%|\\\$|[€£¥¢]")  # of degrees, percent and currencies
+_TIME = re.compile(r"0?(\d{1,2}:[0-5]\d)(?:\W*(?:text\W*)?([ap])\.?m\W*)?", re.IGNORECASE)
+_RATIONAL = re.compile(r"(-?)(?:\\[dt]?frac\{(\d+)\}\{([1-9]\d*)\}|(\d+)/([1-9]\d*))")
+_ROUNDING = 1e-4  # relative; math-verify's tolerance is absolute, so it takes all tiny numbers for equal
 _ASSIGNMENT = re.compile(
     r"^[$\s]*[A-Za-z]\s*=(?=(?:[^A-Za-z=]|\\(?:[dt]?frac|sqrt|pi))*$)"
 )  # of a solution such as x = 5
@@ -58,6 +54,10 @@ _PAIR = re.compile(r"(\([^()|]*?)\s*(?:\||\\mid(?![a-z]))\s*([^()|]*\))")  # (2|
 _TIMES_TEN = r"\s*(?:\\times|\\cdot|\*|x)\s*10\s*(?:\^|\*\*)\s*(?:\{\s*([-+]?\d+)\s*\}|\(?([-+]?\d+)\)?)"
 _SCIENTIFIC = re.compile(rf"(?<![\w.^])(\d+(?:\.\d+)?)(?:{_TIMES_TEN}|[eE]([-+]?\d+))(?![\w.])")
 _LARGEST_EXPONENT = 400
+# Units are compared here. math-verify would drop variables that look like one, such as the h of 4x + 2h.
+_EXTRACTION = LatexExtractionConfig(
+    normalization_config=replace(LatexExtractionConfig().normalization_config, units=False)
+)
 
 logging.getLogger("math_verify").setLevel(logging.CRITICAL)  # it logs every answer that it cannot read
 
@@ -72,14 +72,23 @@ def is_right(answer: str, right: str, question: str, tolerance: float = 0.0) -> 
         return any(is_right(side, right, question, tolerance) for side in sides) and all(
             _is_close(side, right) for side in sides
         )
-    pairs = _with_percentages("".join(sides), right)
-    return any(_equals(_value(one), _value(other), question, tolerance) for one, other in pairs)
+    if (time := _TIME.fullmatch(_bare(plain(right)))) and (given := _TIME.fullmatch(_bare(plain(answer)))):
+        return time[1] == given[1] and (not time[2] or not given[2] or time[2].lower() == given[2].lower())
+    if _DECIMAL.fullmatch(right):  # then the m of 18m is no variable
+        sides = [re.sub(r"(?<=\d)(?=[A-Za-z/]+\s*$)", " ", side) for side in sides]
+    for one, other in _with_percentages("".join(sides), right):
+        (value, unit), (reference, reference_unit) = _quantity(one), _quantity(other)
+        if unit and reference_unit and unit != reference_unit:
+            return False
+        if _bare(one) == _bare(other) or _equals(value, reference, question, tolerance):
+            return True
+    return False
 
 
 @functools.lru_cache(maxsize=4096)
 def parse_value(answer: str) -> list | None:
     """What math-verify reads in LaTeX; None if it reads nothing."""
-    return parse(rf"\boxed{{{answer}}}") or None
+    return parse(rf"\boxed{{{answer}}}", [_EXTRACTION]) or None
 
 
 def to_latex(formula: str) -> str:
@@ -111,36 +120,53 @@ def _with_percentages(answer: str, right: str) -> list[tuple[str, str]]:
 
 
 def _is_close(side: str, right: str) -> bool:
-    numbers = [parsed[0] for text in (side, right) if (parsed := parse_value(_value(text)))]
+    numbers = [parsed[0] for text in (side, right) if (parsed := parse_value(_quantity(text)[0]))]
     if len(numbers) < 2 or not all(getattr(number, "is_number", False) for number in numbers):
         return len(numbers) == 2  # a name for the value
     return abs(numbers[0] - numbers[1]) <= _TOLERANCE * abs(numbers[1])
 
 
-def _value(answer: str) -> str:
-    """An answer without units, of which nobody knows whether they are wanted."""
-    return _UNIT.sub("", _SIGN.sub("", plain(to_latex(plain(answer)).strip("$ ").removesuffix(".")))).strip()
+def _quantity(answer: str) -> tuple[str, str | None]:
+    """The value of an answer in LaTeX, and its unit."""
+    latex = _SIGN.sub("", to_latex(plain(answer))).replace("$", "").strip('" ')
+    return split_unit(plain(latex.removesuffix(".")))
 
 
-def _numbers(text: str) -> set[Fraction]:
-    """What a number may stand for: 1,234 and 1.234 have separators of thousands or of decimals."""
-    found = set()
+def _number(text: str) -> Fraction | None:
+    """The value of a decimal number. A single point is a decimal point; a comma before three digits groups them."""
     if _DECIMAL.fullmatch(text):
-        found.add(Fraction(text))
-    if _WITH_COMMA.fullmatch(text):
-        found.add(Fraction(text.replace(",", ".")))
+        return Fraction(text)
     if grouped := _GROUPED.fullmatch(text):
-        found.add(Fraction(text.replace(grouped[1], "").replace(",", ".")))
-    return found
+        return Fraction(text.replace(grouped[1], "").replace(",", "."))
+    return Fraction(text.replace(",", ".")) if _WITH_COMMA.fullmatch(text) else None
+
+
+def _rational(text: str) -> Fraction | None:
+    found = _RATIONAL.fullmatch(text)
+    return Fraction(f"{found[1]}{found[2] or found[4]}/{found[3] or found[5]}") if found else _number(text)
 
 
 def _equals(answer: str, right: str, question: str, tolerance: float) -> bool:
     if _bare(answer) == _bare(right):
         return True
-    if (given := _numbers(answer)) and (wanted := _numbers(right)):
-        return any(abs(one - other) <= tolerance for one in given for other in wanted)
+    if _WITH_COMMA.fullmatch(right) and not _GROUPED.fullmatch(right) and answer.split(",") == right.split(",")[::-1]:
+        return True  # two values in either order
+    # Most answers are rational, and parsing LaTeX takes a hundred times as long as this.
+    if (given := _rational(answer)) is not None and (wanted := _rational(right)) is not None:
+        if not _FRACTION.search(answer + right):
+            return abs(given - wanted) <= Fraction(str(tolerance))
+        if abs(given - wanted) > max(tolerance, _ROUNDING * abs(wanted)):
+            return False
     value, found = parse_value(right), parse_value(answer)
-    if value is None or found is None or not verify(value, found, allow_set_relation_comp=True):
+    if value is None or found is None:
+        return False
+    if all(getattr(each[0], "is_number", False) and each[0].is_finite for each in (value, found)):
+        size, distance = abs(value[0].evalf()), abs(value[0].evalf() - found[0].evalf())
+        if distance.is_Number and size and distance > max(tolerance, _ROUNDING * size):
+            return False
+        if distance.is_Number and 0 < distance <= tolerance and _number(answer) is not None:
+            return True
+    if not verify(value, found, allow_set_relation_comp=True):
         return False
     if not set(_BASE.findall(answer)) <= set(_BASE.findall(right)):
         return False
@@ -174,4 +200,5 @@ def _is_worked_out(answer: str, found, right, question: str) -> bool:
 
 
 def _bare(text: str) -> str:
-    return _LAYOUT.sub("", text)
+    text = re.sub(r"\\[dt]frac", r"\\frac", _LAYOUT.sub("", text))
+    return re.sub(r"([_^])\{(\w)\}(?!\d)", r"\1\2", text)

@@ -1,7 +1,6 @@
 """Rewards mathematical answers that equal the right one."""
 
 import contextlib
-import operator
 import re
 
 from pydantic.dataclasses import dataclass
@@ -11,12 +10,10 @@ from nemo_aligner.rewards.graders.equal_values import is_right, parse_value
 from nemo_aligner.rewards.graders.fences import code_blocks
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
-from nemo_aligner.rewards.graders.phrases import is_alone as is_phrase_alone
-from nemo_aligner.rewards.graders.phrases import phrase_names
+from nemo_aligner.rewards.graders.phrases import PhraseMatcher
+from nemo_aligner.rewards.graders.prose import asserts, concludes
 from nemo_aligner.rewards.graders.right_answers import check_solution, right_solutions
-from nemo_aligner.rewards.graders.sentences import concludes
-from nemo_aligner.rewards.graders.statements import says
-from nemo_aligner.rewards.graders.values import has_words, is_alone, is_words, value_names
+from nemo_aligner.rewards.graders.values import ValueMatcher, has_words, is_words
 
 _AND = re.compile(r"(?<=[\d}$]) and (?=[-$\\\d])")  # between the values of an answer
 _KINDS = (
@@ -58,27 +55,30 @@ class MathAnswer(Grader):
 def _judge(reply: Reply, answer, error) -> float:
     said, question = reply.said, reply.question
     right, tolerance = [_AND.sub(", ", each) for each in right_solutions(answer)], _tolerance(error)
+    matcher: PhraseMatcher | ValueMatcher
     if all(map(is_words, right)):
-        names, stands_alone = phrase_names(right, _as_words, question), is_phrase_alone
+        matcher = PhraseMatcher(right, _as_words, question)
     else:
         right = right if len(right) == 1 or is_right(right[1], right[0], "") else [", ".join(right)]
-        names, stands_alone = value_names(right, question, tolerance), is_alone
+        matcher = ValueMatcher(right, question, said, tolerance)
 
     def states_right(answer: str) -> bool:
-        if has_words(answer):
-            return says(answer, names, question)
-        return any(is_right(answer, each, question, tolerance) for each in right)
+        if answer.replace("$", "") in (each.replace("$", "") for each in right):
+            return True
+        return asserts(answer, matcher, question) if has_words(answer) else matcher.equals(answer)
 
-    stated = stated_answers(said, lambda text: names(text) is not None)
+    def agrees(earlier: str) -> bool:
+        return states_right(earlier) or (not has_words(earlier) and is_right(stated[-1], earlier, question))
+
+    stated = stated_answers(said, matcher.has_candidate)
     if stated:
-        is_same = [not has_words(each) and is_right(stated[-1], each, question) for each in stated]  # 6/36 and 1/6
-        if states_right(stated[-1]) and all(map(operator.or_, is_same, map(states_right, stated))):
+        if states_right(stated[-1]) and all(map(agrees, stated[:-1])):  # 6/36 may precede 1/6
             return 1.0
         return float(len(stated) > 1 and states_right(", ".join(each.rstrip(" .") for each in stated)))
     if not re.search(r"\w", question):
         return 0.0  # nothing is asked, so a value that is not marked is no answer
-    _, text = code_blocks(said)
-    return float(reply.is_finished and concludes(text, names, question, stands_alone))
+    text = code_blocks(said)[1] if "```" in said or "~~~" in said else said
+    return float(reply.is_finished and concludes(text, matcher, question))
 
 
 def _as_words(text: str) -> str:

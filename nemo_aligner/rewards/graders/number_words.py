@@ -21,12 +21,9 @@ _VALUES = {
     **{ten: 10 * (2 + place) for place, ten in enumerate(_TENS)},
     **dict(chain.from_iterable(((word, n) for n, word in enumerate(words.split())) for words in _SMALL)),
 }
-_FEW = 2  # words that are hardly anything but a number
 _WORDS = "|".join(sorted(_VALUES.keys() - _ARTICLES, key=len, reverse=True))
 
 
-def spelled_numbers(text: str, things: str) -> list[str]:
-    """The numbers that end a text or stand before `things`, in digits: 7 in "There are seven days"."""
-    behind = rf"\W*$|\s+{re.escape(things)}" if things else r"\W*$"
-    behind = "" if len(text.split()) <= _FEW else behind
-    return [str(_VALUES[word.lower()]) for word in re.findall(rf"\b({_WORDS})(?={behind})", text, re.IGNORECASE)]
+def spelled_numbers(text: str) -> list[str]:
+    """The numbers in a text, in digits: 7 in "There are seven days"."""
+    return [str(_VALUES[word]) for word in re.findall(rf"\b(?:{_WORDS})\b", text.lower())]

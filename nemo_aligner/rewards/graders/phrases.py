@@ -1,143 +1,134 @@
-"""Whether a text names certain words as its answer: "Paris", "It's Paris", "The Seine flows through Paris"."""
+"""Matches a reference phrase in a sentence: "Paris", "It's Paris", "The Seine flows through Paris"."""
 
 import re
 from collections.abc import Callable, Sequence
 
-from nemo_aligner.rewards.graders.sentences import with_plain_punctuation
-from nemo_aligner.rewards.graders.statements import (
-    BEFORE_COPULA,
-    COMMENT,
-    FUNCTION_WORDS,
-    OR,
-    Names,
-    answering_clause,
-    asked_sentence,
-    content_words,
-    counted_things,
-    is_enumeration,
-)
+from nemo_aligner.rewards.graders import prose
+from nemo_aligner.rewards.graders.prose import AND, CJK, HEDGE, OR, content_words
 
-_FEW = 4  # words that may be an answer without a sentence around them
-_VERB = re.compile(r"\b(?:is|are|was|were|has|have|had|do|does|did|can)\b", re.IGNORECASE)
-_INTRODUCTION = re.compile(
-    r"(?:.*:\s|.*\b(?:is|are|was|were|be|called|named|heißt|by|about|to|of|in|at|on|from)\s|(?:it|that|he|she)'s\s|c'est\s|.*[是は])(?=[^:]+$)",
+_TOKEN = re.compile(rf"{CJK}|(?:(?<!\w)[-.])?\d+(?:[-.,/:]\d+)*\w*|\w+")
+_DROPPED_TOKENS = 3  # that normalization may remove from an answer, such as articles
+_MAX_BARE_WORDS = 3  # of an answer without a sentence around it
+_YES_OR_NO = re.compile(
+    rf"(?:\b(?:yes|true|false|ja|nein|oui|non|sí|no(?! (?!{AND}|{OR}|(?:but|in|if|for|yes)\b)\w))|不?是)\b"
+)
+_OFFER = re.compile(r"\b(?:\w+, )*\w+,? or \w+")
+_REVISION = re.compile(
+    rf"{prose.THEREFORE.pattern}|{prose.CORRECTION.pattern}|if\b.*, (?-i:[A-Z]|it)|(?:it )?{HEDGE.pattern}",
     re.IGNORECASE,
 )
-_NAMES = re.compile(r"(?<![\w'])[A-Z]\w*"), re.compile(r"(?<![\w'])\d\w*")
-_DAY = re.compile(r"\b\d{1,2}(?:st|nd|rd|th)?\.? (?=[A-Z][a-z]+\.? \d{4})|(?<=[a-z]) \d{1,2},(?= \d{4})")
-_CITY = re.compile(r"(?<=\bin )[A-Z][\w ]*, (?=[A-Z][\w ]*\W*$)")  # in Rio de Janeiro, Brazil
-_EMOJI = re.compile("(?<=\\w)\\s*[\u2600-\u27bf\ufe0f\U0001f000-\U0001faff]+\\s*$")
-_ORIGIN = re.compile(
-    r"\b[A-Z]\w*(?:ish|ian|ese|can|ch|man|ean) (?!(?:is|was|has|had|and|or|in)\b)(?=[a-z])"
-)  # the Scottish scientist
-_SHORT_WORD = re.compile(  # an article or a preposition
-    r"(?!(?:and|und|y|et|og|och|no|nor|not|or|ou|of)\b)(?:[^\W\d]{1,3}|your|with|from|\w+ly)", re.IGNORECASE
+
+# Placeholders for the reference answer and for a rival: a word of its type that the question lacks.
+_MATCH, _RIVAL = "\u2713", "\u2717"
+_FILLER = r"(?:(?:(?!(?i:in|on|at|by|is|was) )\w{1,3}|else|also) )?"  # such as an article
+_JOIN = rf"(?:,? ?(?:{AND}|{OR}|と) ?| ?[/|&;] ?|,(?! )| then ){_FILLER}"
+_LEAD = r"\b(?!was\b)(\w{3,}|me|it's)"
+_LIST = re.compile(
+    rf"{_MATCH}{_JOIN}{_RIVAL}|{_RIVAL}{_JOIN}{_MATCH}"  # X or Y
+    rf"|(?<!\bin )(?<!\bof ){_MATCH}, {_FILLER}{_RIVAL}(?:,|\.?$|{_JOIN})"  # X, Y; but not "in Rome, Italy"
+    rf"|^{_FILLER}{_RIVAL}, .*{_MATCH}|(?:,|\bis) {_RIVAL}, {_MATCH}"  # Y, X
+    rf"|{_LEAD} {_MATCH}(?:,| {AND}) .*\b\1 {_RIVAL}|{_LEAD} {_RIVAL}(?:,| {AND}) .*\b\2 {_MATCH}"  # says X, says Y
+    rf"|{_MATCH} (\w+) [^,]*, {_RIVAL} \3\b"  # X in summer, Y in winter
+    rf"|\bone of (?:these|them|our)\b|{_MATCH}, {_RIVAL}, {_RIVAL}"
+    rf"|(?:\bis|:|^)(?=[ {_RIVAL}]*{_MATCH})(?: ?[{_MATCH}{_RIVAL}]){{3,}}\W*$",  # is X Y Z W
+    re.IGNORECASE,
 )
-_FIRST_SHORT_WORD = re.compile(r"^\W*[^\W\d]{1,3} ")  # which has a capital for its place
-_PLACE = re.compile(r"\W*(?:of|among|in|at|on|from|for|au|en|dans|im|bei|unter|entre)\b", re.IGNORECASE)
-_COMPARES = re.compile(r"(?!\W*(?:no|nothing|nobody|none)\b).*\bthan\b", re.IGNORECASE)
-_VERDICT = re.compile(r"\W*(yes|no|true|false|ja|nein|oui|non|sí)\b(?=[,.!:;])", re.IGNORECASE)
-_OFFERED = re.compile(r"(?:\w+, )*\w+,? (?:or|oder|ou|o) \w+")
+# The answer at the start or the end of a sentence that does not take up the question: "It is X", "X, a river".
+_PRESENTS = re.compile(
+    rf"^{_FILLER}{_MATCH}(?:[,;:] | [-\u2013\u2014] [a-z]| did\b| \w+ it\b)|{_MATCH}[^\w{_RIVAL}]*$"
+    rf"|(?::|\b(?:is|was|by|as|in)) {_FILLER}{_MATCH}|^(?i:it|he|she|they|that|this|there|so)\b"
+)
+_CONTRAST = re.compile(rf"\bthan {_FILLER}{_MATCH}|{_MATCH}.*, but .*\b(?:is|was)\b[^{_MATCH}]*{_RIVAL}\W*$")
+_RIVAL_ANSWERS = re.compile(rf"^{_FILLER}{_RIVAL}|\b(?:is|was) {_FILLER}{_RIVAL}\W*$")
 
 
-def phrase_names(right: Sequence[str], form: Callable[[str], str], question: str) -> Names:
-    """Whether a text names one of the right phrases.
+class PhraseMatcher:
+    """A `Matcher` for free text, which is compared after `normalize`."""
 
-    Args:
-        form: in which phrases are compared.
-    """
-    right = list(map(with_plain_punctuation, right))
-    forms = {form(text) for text in right} - {""}
-    own_words = content_words(" ".join(right))
-    offered = content_words(" ".join(_OFFERED.findall(question)))
-    question = asked_sentence(question)
-    things = counted_things(question)
-    asked = content_words(question)
-    articles = set() if form("the x") == form("x") else {"a", "an", "the"}  # which are part of an answer then
-    known = asked - own_words - offered
-    longest_first = "|".join(map(re.escape, sorted(forms, key=len, reverse=True)))
-    occurrence = re.compile(rf"(?<!\w)(?<!\bthe )(?<!\ba )(?<!\ban )(?:{longest_first})(?!\w)")
-    named = "|".join(re.escape(text) for text in right if any(kind.match(text) for kind in _NAMES))
-    spoken = re.compile(rf"(?<!\w)(?:{named})(?!\w)") if named else None
+    def __init__(self, references: Sequence[str], normalize: Callable[[str], str], question: str):
+        self._normalize, self._question, self._given = normalize, question, content_words(question)
+        self._references = {form for text in references for form in self._forms(prose.with_plain_punctuation(text))}
+        self._offered = set(_TOKEN.findall(" ".join(_OFFER.findall(question)))) - prose.STOP_WORDS
+        self._is_common_noun = any(text.islower() for text in references[:2])
+        self._is_yes_or_no = all(_YES_OR_NO.fullmatch(text.lower()) for text in references)
 
-    def is_right(text: str) -> bool:
-        text = _EMOJI.sub("", text)
-        return form(text) in forms or form(text.strip("\"'{} .!,;:").removesuffix("です")) in forms
+    def equals(self, text: str) -> bool:
+        forms = text, text.removesuffix("."), re.sub(r"(?<=\w)[\"'`*} .!,;:]+$|^[\"'`*{ ]+(?=\w)", "", text)
+        return any(self._forms(each) & self._references for each in forms)
 
-    def is_introduction(word: str) -> bool:
-        return _SHORT_WORD.fullmatch(word) is not None and word.lower() not in articles
+    def without_elaboration(self, response: str) -> str:
+        """Drop sentences that only repeat an answer which the first sentence has given."""
+        first, *rest = prose.sentences(response) or [""]
+        if self._is_yes_or_no or not self._find(first):
+            return response
+        return "\n".join([first, *(part for part in rest if _REVISION.match(part) or not self._find(part))])
 
-    def leads_to_it(text: str) -> bool:
-        """Whether a sentence ends with a right phrase that has an article or a preposition before it."""
-        words = answering_clause(text, question).split()
-        ends = [place for place in range(1, len(words)) if is_introduction(words[place - 1])]
-        place = next((place for place in ends if is_right(" ".join(words[place:]))), 0)
-        is_single = not OR.search(text) and not _COMPARES.match(text)
-        return (
-            len(words) > 2 and place > 0 and is_single and not other_names(_FIRST_SHORT_WORD.sub("", text), _NAMES[0])
-        )
+    def has_candidate(self, text: str) -> bool:
+        if self._is_yes_or_no:
+            return bool(_YES_OR_NO.search(text.lower()))
+        is_conclusion = bool(_REVISION.match(text))
+        is_bare = bool(text.strip(" .*`")) and len(text.split()) <= _MAX_BARE_WORDS
+        return is_conclusion or is_bare or self.equals(text) or bool(self._find(text))
 
-    def stands_out(text: str) -> bool:
-        """Whether a text has a right name or number, and no other one, which could be another answer."""
-        found = spoken and spoken.search(text)
-        if not found or OR.search(text) or not occurrence.search(form(text)):
+    def lists_several(self, text: str) -> bool:
+        if self._is_yes_or_no:
+            return len(set(_YES_OR_NO.findall(text.lower()))) > 1
+        if self.equals(text):
             return False
-        return not other_names(text, next(kind for kind in _NAMES if kind.match(found[0])))
-
-    def other_names(text: str, kind: re.Pattern) -> set[str]:
-        return (
-            content_words(" ".join(kind.findall(_DAY.sub("", _ORIGIN.sub("", _CITY.sub("", text))))))
-            - known
-            - own_words
-        )
-
-    def names(text: str) -> bool | None:
-        text = text.strip()
-        if form(text) in form(question) and not is_right(text):
-            return False  # it repeats a part of the question
-        verdict = _VERDICT.match(text)
-        statement = text if _PLACE.match(text) else COMMENT.sub("", text)
-        predicate = statement if "," in statement else BEFORE_COPULA.sub("", statement)  # and fell in 1989
-        introduced = "" if OR.search(text) else _INTRODUCTION.sub("", answering_clause(predicate, question))
-        candidates = [
-            text,
-            COMMENT.sub("", text),
-            introduced,
-            _count(text, things),
-            verdict[1] if verdict else "",
-            _news(text, known, articles),
-        ]
-        if (
-            any(map(is_right, candidates))
-            or stands_out(text)
-            or (leads_to_it(statement) and not is_enumeration(text, question))
-        ):
+        masked = self._masked(text)
+        if any(map(self.equals, self._offered)) and len(self._offered & set(_TOKEN.findall(text))) > 1:
             return True
-        says_something = is_alone(text) or asked & content_words(text) or occurrence.search(form(text))
-        return False if says_something and re.search(r"\w", text) else None
+        return bool(_LIST.search(masked) or (prose.is_tentative(text) and _RIVAL in masked))
 
-    return names
+    def is_correct(self, text: str) -> bool:
+        if self.equals(text):
+            return True
+        if text.strip(" .'\"") in self._question:
+            return False
+        masked = self._masked(text)
+        if _MATCH not in masked or re.fullmatch(rf"(?i:an?|the) {_MATCH}\W*", masked):
+            return False  # an article counts, unless it is normalized away
+        is_related = self._is_yes_or_no or self._given & content_words(text) or _PRESENTS.search(masked)
+        if not is_related and not re.search(CJK, text):
+            return False
+        is_word_list = re.fullmatch(r"[a-z ]+\.?|(?:[A-Z]\w* ?\b)+", text) and prose.STOP_WORDS.isdisjoint(text.split())
+        clause = prose.answering_clause(masked, self._question, re.compile(f"{_MATCH}|{_RIVAL}").search)
+        is_contradicted = _MATCH not in clause and _RIVAL_ANSWERS.search(clause)
+        is_predicate = re.search(rf", (?:is|was) {_FILLER}{_MATCH}", masked)  # after an inserted clause
+        return not (is_word_list or _CONTRAST.search(masked) or (is_contradicted and not is_predicate))
 
+    def _forms(self, text: str) -> set[str]:
+        """If hyphens are ignored, "ice-cream" equals both "icecream" and "ice cream"."""
+        forms = {self._normalize(text)}
+        if "-" in text and self._normalize("x-y") == "xy":
+            forms.add(self._normalize(re.sub(r"(?<=[^\W\d])-", " ", text)))
+        return forms - {""}
 
-def is_alone(sentence: str) -> bool:
-    """Whether a sentence is an answer and hardly anything else."""
-    return len(sentence.split()) <= _FEW and not _VERB.search(sentence)
+    def _masked(self, text: str) -> str:
+        """Replace the reference answer and its rivals: other names for a name, other numbers for a number."""
+        text = re.sub(rf"[\"*()\[\]{{}}{_MATCH}{_RIVAL}]|\B'|'\B", "", text)
+        matches = self._find(text)
+        if not matches:
+            return text
+        word = matches[0].split()[-1]
+        is_name = word[0].isupper() and not (self._is_common_noun and text.startswith(word))
+        rival = r"\b\d+" if word[0].isdigit() else r"\b[A-Z]\w*" if is_name else r"[^\W\d或と]+"
+        is_offered = content_words(matches[0]) <= self._given  # then the question has the rivals, too
+        given = set() if is_offered else self._given
 
+        def mask(found: re.Match[str]) -> str:
+            return _RIVAL if content_words(found[0]) - given and not HEDGE.match(found[0]) else found[0]
 
-def _count(text: str, things: str) -> str:
-    """The only number of what is asked for: "four" in "Four strings"."""
-    counts = set(re.findall(rf"(\w+) (?:{re.escape(things)}|of them\b)", text, re.IGNORECASE)) if things else ()
-    return "".join(counts) if len(counts) == 1 else ""
+        text = re.sub(rf"(?<![A-Za-z])(?:{'|'.join(map(re.escape, matches))})(?![a-z])", _MATCH, text)
+        return re.sub(rival, mask, text).replace(f"{_RIVAL} {_RIVAL}", _RIVAL)
 
-
-def _news(text: str, known: set[str], articles: set[str]) -> str:
-    """What a sentence such as "Mozart was born in 1756" adds to the question."""
-    words = text.split()
-    is_new = [not content_words(word) <= known for word in words]
-    for place, word in enumerate(words[:-1]):
-        is_new[place] |= word.lower() in articles and is_new[place + 1]
-    if not any(is_new) or OR.search(text):
-        return ""
-    if not all(is_new) and len(words) < _FEW and FUNCTION_WORDS.isdisjoint(text.lower().split()):
-        return ""  # a list
-    return " ".join(words[is_new.index(True) : len(words) - is_new[::-1].index(True)])
+    def _find(self, text: str) -> list[str]:
+        """The runs of words that equal a reference answer, longest first."""
+        present = [reference for form in self._forms(text) for reference in self._references if reference in form]
+        if not present:
+            return []
+        tokens = list(_TOKEN.finditer(text))
+        width = max(len(_TOKEN.findall(each)) for each in present) + _DROPPED_TOKENS
+        runs = (text[first.start() : last.end()] for at, first in enumerate(tokens) for last in tokens[at : at + width])
+        found = [run for run in runs if self._forms(run) & self._references and not re.search(r"\W(?:a|an|the)$", run)]
+        return sorted(found, key=len, reverse=True)

@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from nemo_aligner.data.nlp.choices import label_of, options_of
-from nemo_aligner.rewards.graders.answers import question_of, stated_answers
+from nemo_aligner.rewards.graders.answers import question_of, solution_answers
 from nemo_aligner.rewards.graders.choices import listed_options
-from nemo_aligner.rewards.graders.latex_numbers import with_plain_numbers
+from nemo_aligner.rewards.graders.prose import with_plain_punctuation
 
 # Where SQuAD, TriviaQA and DROP have answers within an object.
 _WITHIN = ("text", "value", "aliases", "normalized_aliases", "spans")
@@ -28,8 +28,8 @@ def right_answers(answer) -> list[str]:
     Raises:
         ValueError: if there is none.
     """
-    found = list(dict.fromkeys(_texts(_typed(answer))))
-    if not found or not all(text.strip() for text in found):
+    found = [text for text in dict.fromkeys(_texts(_typed(answer))) if text.strip()]
+    if not found:
         raise ValueError(f"the prompt's answer is empty: {answer!r:.200}")
     return found
 
@@ -61,13 +61,13 @@ def right_solutions(answer) -> list[str]:
     """
     found = []
     for text in right_answers(answer):
-        stated = stated_answers(text)
-        if not stated and len(_WORD.findall(text)) > _MOST_WORDS:
+        stated = solution_answers(text)
+        if not stated and len(_WORD.findall(re.sub(r"\$[^$]*\$|\\(?:begin|end)\{\w+\}", "", text))) > _MOST_WORDS:
             raise ValueError(
                 f"the prompt's answer is a text without a marked result, {text!r:.100}; write that in \\boxed{{}}, "
                 "after ####, or alone"
             )
-        found += (stated or [with_plain_numbers(text)])[-1:]
+        found += stated or [with_plain_punctuation(text)]
     return found
 
 
@@ -99,7 +99,7 @@ def right_choice(answer, record: Mapping, question: str) -> tuple[str, dict[str,
 
 def _typed(value):
     """`value`; or the object, or the list of texts, that it is written as."""
-    if not isinstance(value, str) or not value.lstrip().startswith(("{", "[")):
+    if not isinstance(value, str) or not re.match(r"""\s*[\[{][\s{]*["'\]}]""", value):
         return value
     value = _OF_NUMPY.sub(lambda found: found[1] or ", ", value)
     for read in (json.loads, ast.literal_eval):

@@ -3,19 +3,18 @@
 import re
 import string
 import unicodedata
-from types import ModuleType
 
 import regex
 from pydantic import Field
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.rewards.graders import choices, phrases
 from nemo_aligner.rewards.graders.answers import Reply, plain, repeats_question, replies, stated_answers
+from nemo_aligner.rewards.graders.choices import ChoiceMatcher
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
+from nemo_aligner.rewards.graders.phrases import PhraseMatcher
+from nemo_aligner.rewards.graders.prose import Matcher, asserts, concludes
 from nemo_aligner.rewards.graders.right_answers import check_answer, check_choice, right_answers, right_choice
-from nemo_aligner.rewards.graders.sentences import concludes
-from nemo_aligner.rewards.graders.statements import Names, says
 
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
 # What is within a number, or its sign, stays.
@@ -39,7 +38,8 @@ class ExactMatch(Grader):
         return judge_each(self._judge, list(zip(replies(responses, prompts, records, finished), answer, strict=True)))
 
     def _judge(self, reply: Reply, answer) -> float:
-        return _is_right(reply, phrases.phrase_names(right_answers(answer), self._form, reply.question), phrases)
+        matcher = PhraseMatcher(right_answers(answer), self._form, reply.question)
+        return _is_right(reply, matcher, matcher.without_elaboration(reply.said))
 
     def _form(self, text: str) -> str:
         """See https://arxiv.org/abs/1606.05250, section 6.1, for what is normalized."""
@@ -66,15 +66,15 @@ class MultipleChoice(Grader):
 
 def _judge_choice(reply: Reply, answer) -> float:
     right, options = right_choice(answer, reply.record, reply.question)
-    return _is_right(reply, choices.choice_names(right, options, reply.question), choices)
+    return _is_right(reply, ChoiceMatcher(right, options), reply.said)
 
 
-def _is_right(reply: Reply, names: Names, kind: ModuleType) -> float:
-    """Whether all that a response states, or else its conclusion, names the right answer; `kind` is that of `names`."""
-    stated = stated_answers(reply.said, lambda text: names(text) is not None)
+def _is_right(reply: Reply, matcher: Matcher, unmarked: str) -> float:
+    """Whether every marked answer, or else the conclusion of `unmarked`, is the reference answer."""
+    stated = stated_answers(reply.said, matcher.has_candidate)
     if stated:
-        return float(all(says(each, names, reply.question) for each in stated))
-    return float(reply.is_finished and concludes(reply.said, names, reply.question, kind.is_alone))
+        return float(all(asserts(each, matcher, reply.question) for each in stated))
+    return float(reply.is_finished and concludes(unmarked, matcher, reply.question))
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from nemo_aligner.rewards.graders.equal_values import is_right
 from nemo_aligner.rewards.graders.latex_numbers import with_plain_numbers
 from nemo_aligner.rewards.graders.number_words import spelled_numbers
-from nemo_aligner.rewards.graders.statements import EMPHASIZED, OR, Names, counted_things
+from nemo_aligner.rewards.graders.prose import AND, HEDGE, answering_clause
+from nemo_aligner.rewards.graders.units import unit_symbol
 
 # As in Markdown: what is no formula is dollars.
 _LATEX = re.compile(
@@ -15,7 +16,9 @@ _LATEX = re.compile(
 )
 _TEXT = re.compile(r"\\(?:text|mathrm|textbf|mathbf|textit)\s?\{([^{}]*)\}(?:\^\{?[23]\}?)?")
 _SPACE = re.compile(r"(?<!\\)\\(?:[,;:! ]|q?quad(?![a-z]))")
-_DELIMITER = re.compile(r"(?<=\d),-|\\?[$\u20ac\u00a3\u00a5\u00a2]|\\[()\[\]]|\*\*")
+_DELIMITER = re.compile(
+    r"(?<=\d)/(?!sqrt|log|sin|cos|tan|exp)[a-z]{3,}\b|(?<=\d),-|\\?[$\u20ac\u00a3\u00a5\u00a2]|\\[()\[\]]|\*\*"
+)
 _ENVIRONMENT = re.compile(r"\\(?:begin|end)\{\w+\}")
 _WORD = re.compile(r"(?<![\\A-Za-z])[^\W\d_]{2,}")
 _PERCENT = re.compile(r"(?<=\d) %")
@@ -34,85 +37,86 @@ _IN_A_WORD = re.compile(r"\d+(?:st|nd|rd|th)\b|\d+-[A-Za-z]|[A-Za-z]{2,}-?\d", r
 _ORDINAL = re.compile(r"\b(\d+)(?:st|nd|rd|th)\b")
 
 _NUMBER = r"\d+(?:[.,]\d+)*"
-_SEPARATOR = r"(?:,?\s+(?:and|und|y|et)\s+|[,;]\s+|\s+/\s+|\s+)"
-_ENUMERATION = re.compile(rf"^\W*{_NUMBER}(?:{_SEPARATOR}{_NUMBER})+(?!\S*\w)|{_NUMBER}(?:{_SEPARATOR}{_NUMBER})+\W*$")
+_LIST = re.compile(rf"{_NUMBER}(?:(?:[,;]|,? {AND}|) \$?{_NUMBER})+\W*$|{_NUMBER}( \w+)(?:, {_NUMBER}\1)+")
 _SEVERAL = re.compile(r",(?!\d{3}(?!\d))|\\pm|\bor\b")  # without the commas in numbers
-_OFFER = re.compile(rf"{_NUMBER}(?:/\d+)?(?:(?:,?\s+(?:and|or|und|oder|ou|et|o|y)|,)\s+{_NUMBER}(?:/\d+)?)+")
-_RANGE = re.compile(rf"\b(?:between|from) {_NUMBER} (?:and|to) {_NUMBER}", re.IGNORECASE)
-_ALONE = re.compile(
-    rf"\W*(?:[A-Za-z] = )?\W*{_NUMBER}\W*(?:(?!(?:is|are|was|were|has|have)\b)[^\W\d]+\W*){{0,2}}"
-)  # "x = 7", "36 cows"
-_OR_MORE = re.compile(r"\W*(?:more|less|fewer|so|maybe|perhaps|something)\b", re.IGNORECASE)
-_ASSIGNED = re.compile(r"[A-Za-z]\s*=[^=]*$")
-_CALCULATION = re.compile(r"[^=]*\d[^=]*=")
+_BOUND = re.compile(
+    r"(?:^|\b(?:is|it's) )(?:(?:more|less|fewer|greater) than|at least|at most|almost|between) .*|(?<=er than) \S+$",
+    re.IGNORECASE,
+)
+_RESULT_VERB = re.compile(
+    r"\b(?:equals|gives|giving|makes|leaves|leaving|we get|which (?:is|means)|(?:rounds|up) to)\b"
+)
+_AS_PERCENTAGE = re.compile(r"([\d./]+),? or ([\d.]+%)")
+_PREDICATE = re.compile(rf"(?:(?! is ).)*\d(?:(?! is |, | and ).)* is (\$?{_NUMBER}\D*)")  # 30% of 10 is 3
+_RESULT = re.compile(rf"=[\s\\$*]*({_NUMBER})")
 
 
-def value_names(right: Sequence[str], question: str, tolerance: float = 0.0) -> Names:
-    """Whether a text names a right value, and beside it only numbers that the question has."""
-    given = _neutral_numbers(right, with_plain_numbers(question))
-    things = counted_things(question)
-    is_relation = any("=" in each for each in right)
-    asks_for_several = any(_SEVERAL.search(each) for each in right)
+class ValueMatcher:
+    """A `Matcher` for numbers and formulas."""
 
-    @functools.cache
-    def equals(formula: str) -> bool:
-        return any(is_right(formula, each, question, tolerance) for each in right)
+    def __init__(self, references: Sequence[str], question: str, response: str, tolerance: float):
+        self._references, self._question, self._tolerance = references, question, tolerance
+        last_result = _numbers("".join(_RESULT.findall(response)[-1:]))
+        self._given = _numbers(with_plain_numbers(question)) - last_result
 
-    def is_value(formula: str) -> bool:
-        *_, result = formula.split("=")
-        return equals(result) or (is_relation and equals(formula))
+    def equals(self, formula: str) -> bool:
+        return any(is_right(formula, each, self._question, self._tolerance) for each in self._references)
 
-    def names_all(found: list[str]) -> bool:
-        results = ", ".join(formula.rpartition("=")[2] for formula in found)
-        are_assigned = all("=" in formula for formula in found)  # x = 7, y = 3
-        return equals(", ".join(found)) or equals(results) or (are_assigned and equals(f"({results})"))
+    def has_candidate(self, text: str) -> bool:
+        return bool(_candidates(text))
 
-    def offers_another(text: str) -> bool:
-        behind = text[found.end() :] if (found := OR.search(text)) else ""
-        return bool(formulas(behind) or spelled_numbers(behind, things) or _OR_MORE.match(behind))
+    def lists_several(self, text: str) -> bool:
+        if HEDGE.search(text) and ("=" not in text or re.search("=.* or .*=", text)):
+            return not self._all_correct(_candidates(text))
+        listed = _LIST.search(text)
+        return (
+            listed is not None
+            and not self._all_correct(_candidates(listed[0]))
+            and not self._all_correct(_candidates(text))
+        )
 
-    def names(text: str) -> bool | None:
-        found = formulas(text) or _ORDINAL.findall(text) or spelled_numbers(text, things)
+    def is_correct(self, text: str) -> bool:
+        text = _BOUND.sub("", text)
+        if any(map(_SEVERAL.search, self._references)):
+            return self._all_correct(_candidates(text)) or self._all_correct(self._results(text))
+        found = self._results(text)
+        if len(found) == 2 and (restated := _AS_PERCENTAGE.search(text)) and is_right(restated[2], restated[1], ""):
+            found = found[1:]
+        if len(found) > 1 and not HEDGE.search(text):
+            clause = answering_clause(text, self._question, self.has_candidate)
+            found = self._results(_RESULT_VERB.split(text)[-1] if _RESULT_VERB.search(text) else clause) or found
+        if (predicate := _PREDICATE.fullmatch(text)) and "=" not in text and not HEDGE.search(text):
+            found = self._results(predicate[1])
+        return self._all_correct(found)
+
+    def _results(self, text: str) -> list[str]:
+        """The values from the last calculation on, without those that only repeat the question."""
+        found = _candidates(text)
+        equations = [place for place, formula in enumerate(found) if "=" in formula]
+        calculations = [place for place in equations if re.match(r"=|.*(?<!_)\d.*=", found[place])]
+        found = found[max(calculations, default=min(equations, default=0)) :]
+        return [formula for formula in found if "=" in formula or not _numbers(formula) <= self._given] or found
+
+    def _all_correct(self, found: list[str]) -> bool:
+        """Whether each formula is the reference answer, or all together are its parts."""
+        results = [formula.rpartition("=")[2] for formula in found]
         if not found:
-            return None
-        verdicts = [is_value(formula) for formula in found]
-        if any(verdicts):  # then 40/60 is no other answer than 2/3
-            best = found[verdicts.index(True)].rpartition("=")[2]
-            verdicts = [
-                verdict or is_right(best, formula, "") for verdict, formula in zip(verdicts, found, strict=True)
-            ]
-        if all(verdicts) or (asks_for_several and len(found) > 1 and names_all(found)):
+            return False
+        if len(found) > 1 and any(map(_SEVERAL.search, self._references)):
+            parts = ", ".join(results)
+            are_assigned = all("=" in formula for formula in found)  # x = 7, y = 3
+            return self.equals(", ".join(found)) or self.equals(parts) or (are_assigned and self.equals(f"({parts})"))
+        if any("=" in each for each in self._references) and all(map(self.equals, found)):
             return True
-        if len(found) == 1 and _CALCULATION.match(found[0]) and not is_value(found[0]):
-            *operands, result = _numbers(found[0]) or [""]
-            if len(operands) > 1 and result in given and any(map(equals, operands)):
-                return None  # it checks the answer: 31 + 19 = 50
-        is_calculation = found[-1].startswith("=") or _CALCULATION.match(found[-1])
-        if is_calculation and not OR.search(text):  # its result counts
-            return verdicts[-1]
-        are_alternatives = offers_another(text) or _ENUMERATION.search(_RANGE.sub("", text))
-        solves = verdicts[-1] and _ASSIGNED.match(found[-1])  # 3b = 45 and b = 15
-        is_step = [solves and "=" in formula and not _ASSIGNED.match(formula) for formula in found]
-        others = [
-            formula for formula, *is_no_other in zip(found, verdicts, is_step, strict=True) if not any(is_no_other)
-        ]
-        return any(verdicts) and not are_alternatives and all(given.issuperset(_numbers(other)) for other in others)
-
-    return names
+        correct = next(filter(self.equals, results), None)
+        return correct is not None and all(
+            self.equals(each) or (re.search("/|frac", each) and is_right(correct, each, "")) for each in results
+        )
 
 
-def _neutral_numbers(right: Sequence[str], question: str) -> set[str]:
-    """The numbers of a question that nobody can mean as the answer."""
-    given, wanted = set(_numbers(question)), {number for each in right for number in _numbers(each)}
-    if not wanted <= given:
-        return given
-    offers = (set(_numbers(offer[0])) for offer in _OFFER.finditer(question))
-    return given - next((offer for offer in offers if wanted <= offer), given)
-
-
-def is_alone(sentence: str) -> bool:
-    """Whether a sentence emphasizes a value, or is hardly anything else."""
-    return any(map(_ALONE.fullmatch, [sentence, *EMPHASIZED.findall(sentence)]))
+@functools.lru_cache(maxsize=64)  # each step of the rule asks again
+def _candidates(text: str) -> list[str]:
+    return formulas(text) or _ORDINAL.findall(text) or spelled_numbers(text)
 
 
 def has_words(text: str) -> bool:
@@ -137,7 +141,8 @@ def formulas(text: str) -> list[str]:
         bare = word.rstrip(".,;:!?")
         is_part = _is_part(bare)
         if parts and (not is_part or (bare[0].isdigit() and parts[-1][-1].isdigit())):
-            found.append(" ".join(parts))
+            has_unit = bare != "in" and parts[-1][-1].isdigit() and unit_symbol(bare)
+            found.append(" ".join([*parts, bare] if has_unit else parts))
             parts = []
         if is_part:
             is_within = _num_open([*parts, bare]) > 0
@@ -155,8 +160,8 @@ def _num_open(parts: list[str]) -> int:
     return sum((character in "([{") - (character in ")]}") for part in parts for character in part)
 
 
-def _numbers(formula: str) -> list[str]:
-    return [number.replace(",", ".") for number in re.findall(_NUMBER, formula)]
+def _numbers(formula: str) -> set[str]:
+    return {number.replace(",", "") for number in re.findall(_NUMBER, formula)}
 
 
 def _is_part(word: str) -> bool:
