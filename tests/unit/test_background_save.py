@@ -153,7 +153,7 @@ def test_the_final_archive_holds_the_last_model_or_the_best(run, tmp_path, monke
     assert step_of_archive(archive) == 1 and all(map(torch.equal, run.state(), before))
     written = archive.stat()
     run.callback.write_missing_archive()
-    assert archive.stat() == written
+    assert (archive.stat().st_ino, archive.stat().st_mtime_ns) == (written.st_ino, written.st_mtime_ns)
     run.callback.save_best_model = False  # the same command, now without --best
     run.callback.write_missing_archive()
     assert step_of_archive(archive) is None
@@ -360,7 +360,7 @@ def test_an_archive_from_before_the_last_checkpoint_is_written_again(run, tmp_pa
     written = archive.stat()
     assert written.st_size > 0
     run.callback.write_missing_archive()
-    assert archive.stat() == written
+    assert (archive.stat().st_ino, archive.stat().st_mtime_ns) == (written.st_ino, written.st_mtime_ns)
 
 
 def test_a_disk_that_fills_up_at_the_end_keeps_the_last_checkpoint(run, tmp_path, monkeypatch):
