@@ -1,9 +1,11 @@
-# NVIDIA's PyTorch image includes CUDA, torch, Apex and Transformer Engine, so none of these is compiled here. Its
-# torch (2.7) satisfies pyproject.toml, so pip keeps it.
-FROM nvcr.io/nvidia/pytorch:25.03-py3
+# Untested: this image has not been built. Its commands have run on Python 3.12 outside a container.
+# NVIDIA's PyTorch image includes CUDA, torch, Apex and Transformer Engine. pip keeps its torch, which satisfies
+# pyproject.toml.
+FROM nvcr.io/nvidia/pytorch:26.06-py3
 
 WORKDIR /opt/megatron-rs-aligner
 COPY . .
-RUN pip install --no-cache-dir -e '.[dev]'
+# The image's pip constraints could pin packages that we need in other versions.
+RUN export PIP_CONSTRAINT= && pip install --no-cache-dir -e '.[dev]' && megatron-rs install-megatron
 
 CMD ["python", "-m", "pytest", "-ra", "tests/gpu"]
