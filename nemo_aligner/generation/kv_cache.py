@@ -11,6 +11,7 @@ import psutil
 import torch
 from megatron.core import parallel_state
 
+from nemo_aligner.cgroup import memory_limits
 from nemo_aligner.device import free_gpu_memory
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.generation.cuda_graph import pools_in_use
@@ -81,7 +82,8 @@ def bytes_per_position(num_layers: int, num_groups: int, head_dim: int, dtype: t
 def usable_memory(device: torch.device) -> int:
     """Bytes that KV caches may use now: most of what neither this process nor another one uses."""
     if device.type == "cpu":
-        return int(psutil.virtual_memory().available * USABLE_SHARE)
+        available = min([psutil.virtual_memory().available, *(limit.available for limit in memory_limits())])
+        return int(available * USABLE_SHARE)
     cached = cached_memory(torch.cuda.memory_snapshot(), device.index, pools_in_use())
     return int((free_gpu_memory(device.index) + cached) * USABLE_SHARE)
 

@@ -5,22 +5,20 @@ import mmap
 import weakref
 from collections.abc import Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from pathlib import Path
 
 import psutil
 import torch
 
+from nemo_aligner.cgroup import memory_limits
 from nemo_aligner.device import current_device
 from nemo_aligner.tensors import round_up
 
 ALIGNMENT = 64  # bytes, of tensors in `HostMemory`
-_CONTAINER_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
 def host_memory() -> int:
-    """Bytes of memory that this machine has, or that its container may use."""
-    limits = [Path(file).read_text().strip() for file in _CONTAINER_LIMITS if Path(file).exists()]
-    return min([psutil.virtual_memory().total, *(int(limit) for limit in limits if limit.isdigit())])
+    """Bytes of memory that this machine has, or that its container or job may use."""
+    return min([psutil.virtual_memory().total, *(limit.total for limit in memory_limits())])
 
 
 class HostMemory:
