@@ -5,9 +5,11 @@ import weakref
 from collections.abc import Callable
 
 import torch
+from megatron.core import parallel_state
 
 from nemo_aligner.compat.torch.captured_collectives import before_shutdown
 from nemo_aligner.device import free_gpu_memory
+from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.log import warn_once
 from nemo_aligner.tensors import round_up
 
@@ -31,6 +33,8 @@ class StepGraphs:
     `step` must work on memory at fixed addresses and take nothing from the host. If that memory moves, a new object is
     needed: `reads` identifies the memory that the graphs have captured, and `are_valid_for` compares it. Compiled
     kernels outlive the object: `warm` holds the arguments that have them, and is updated in place.
+
+    Tensor-parallel ranks call `run` together. If a capture fails on one of them, none of them captures again.
     """
 
     def __init__(self, step: Callable[[int, int], None], reads: tuple, warm: set[tuple[int, int]]):
@@ -74,9 +78,17 @@ class StepGraphs:
                 message = f"rollouts: no CUDA graphs, steps are launched one kernel at a time: {error}"
                 warn_once(message)
         torch.cuda.current_stream().wait_stream(stream)
+        self._is_refused = _on_any_rank(self._is_refused)
         if not self._is_refused:
             self._pool = graph.pool()
             self._graphs[size] = graph
+
+
+def _on_any_rank(has_failed: bool) -> bool:
+    """Collective over the tensor-parallel group, whose collectives a step contains; stages capture independently."""
+    if not parallel_state.model_parallel_is_initialized() or parallel_state.get_tensor_model_parallel_world_size() == 1:
+        return has_failed
+    return bool(over_ranks("MAX", int(has_failed), parallel_state.get_tensor_model_parallel_group()))
 
 
 def graph_size(num_rows: int, max_length: int) -> int:

@@ -6,9 +6,11 @@ from typing import ClassVar
 
 import pytest
 import torch
+from megatron.core import parallel_state
 
 from nemo_aligner.generation import cuda_graph
 from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size, pools_in_use
+from tests.distributed.launch import run_ranks
 
 
 class Graph:
@@ -70,6 +72,25 @@ def test_what_cannot_be_captured_is_run_one_kernel_at_a_time_and_said_once(event
     ]  # fmt: skip
     assert sum("no CUDA graphs" in message for message in caplog.messages) == 1
     assert not graphs.are_valid_for(())  # the next phase tries again
+
+
+def capture_on_rank(rank: int) -> tuple[list[str], bool]:
+    parallel_state.initialize_model_parallel(tensor_model_parallel_size=2)
+    torch.cuda.CUDAGraph, cuda_graph.free_gpu_memory = Graph, lambda index: 2**40
+
+    def step(num_rows, chunk):
+        if rank == 1 and Graph.events[-1].endswith("begins"):
+            raise RuntimeError("out of memory")
+        Graph.events.append("step")
+
+    graphs = StepGraphs(step, reads=(), warm={(4, 0), (8, 0)})
+    graphs.run(4, 0), graphs.run(8, 0)
+    return Graph.events, graphs.are_valid_for(())
+
+
+def test_a_failed_capture_on_one_rank_makes_all_ranks_run_eagerly():
+    for events, are_valid in run_ranks(capture_on_rank, 2):
+        assert events[-3:] == ["graph 1 ends", "step", "step"] and not are_valid
 
 
 def test_a_full_gpu_gets_room_for_a_capture(events, monkeypatch):
