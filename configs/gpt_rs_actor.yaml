@@ -82,22 +82,22 @@ remote_rm: # a reward server, used if neither model.rs.reward.target nor model.r
     port: 5555 # that of the server
 
 model: # what is not listed here comes from the checkpoint's own config
-  micro_batch_size: 1 # rows that each replica trains on at a time; rs.training.packing may combine more
-  global_batch_size: 64 # responses of an optimizer step, over all replicas
-  encoder_seq_length: 4096 # the model's context, in tokens
-  max_position_embeddings: ${model.encoder_seq_length} # positions of a model that learns them
-  seed: 1234 # determines the order of prompts and the sampling
-  precision: ${trainer.precision} # must stay so
-  megatron_amp_O2: true # with precision=bf16: keep the model's weights in bf16, and the optimizer's in float32
-  tensor_model_parallel_size: 1 # GPUs that share each layer
-  pipeline_model_parallel_size: 1 # GPUs that have some of the layers each
+  micro_batch_size: 1 # sequences per micro-batch on each replica; rs.training.packing may combine more
+  global_batch_size: 64 # sequences per optimizer step, over all replicas
+  encoder_seq_length: 4096 # context length, in tokens
+  max_position_embeddings: ${model.encoder_seq_length} # size of the learned position table
+  seed: 1234 # random seed for shuffling and sampling
+  precision: ${trainer.precision} # derived from trainer.precision; do not override
+  megatron_amp_O2: true # with precision=bf16: model weights in bf16, master weights in float32
+  tensor_model_parallel_size: 1 # tensor parallelism: GPUs per layer
+  pipeline_model_parallel_size: 1 # pipeline parallelism: number of stages
   virtual_pipeline_model_parallel_size: null # split each pipeline rank's layers into this many chunks
   sequence_parallel: false # with tensor parallelism: split norms and dropout along the sequence
-  mcore_gpt: true # NeMo's own layers are not supported
-  # what to remove from the checkpoint's config before these settings are merged into it
+  mcore_gpt: true # use Megatron-Core layers; NeMo's legacy layers are not supported
+  # keys to remove from the checkpoint's config before these settings are merged into it
   overwrite_base_config: {"data": {"data_prefix": true}}
 
-  data: # the prompts
+  data: # dataset settings
     data_impl: jsonl # or json; mmap for tokenized files; rollouts for responses to learn from, with their rewards
     data_prefix: null # {train: [file], validation: [file], test: [file]}; several files: [weight, file, weight, file]
     held_out: null # if data_prefix is a list of files: how many of its prompts to validate on, a random sample
@@ -117,41 +117,41 @@ model: # what is not listed here comes from the checkpoint's own config
     dataloader_type: single # ignored
     index_mapping_dir: null # ignored
 
-  optim: # the optimizer
+  optim: # optimizer settings
     name: distributed_fused_adam # distributed_fused_adam needs Apex; mcore_distributed_optim and adamw work everywhere
     lr: 9e-07 # learning rate; megatron-rs train chooses one by the model's size
-    weight_decay: 0.1 # of AdamW
-    betas: [0.9, 0.98] # two numbers, of AdamW
-    bucket_cap_mb: 200 # MB of gradients that a distributed optimizer reduces together
+    weight_decay: 0.1 # AdamW weight decay
+    betas: [0.9, 0.98] # AdamW betas
+    bucket_cap_mb: 200 # gradient bucket size of a distributed optimizer, in MB
     overlap_grad_sync: false # reduce gradients during the backward pass
-    contiguous_grad_buffer: true # of Apex's distributed optimizer: gradients in one piece of memory
-    contiguous_param_buffer: true # of the same: gather parameters directly into place
+    contiguous_grad_buffer: true # distributed_fused_adam: keep gradients in one contiguous buffer
+    contiguous_param_buffer: true # distributed_fused_adam: all-gather parameters in place
 
-    sched: # in optimizer steps; by default the rate is constant
-      name: CosineAnnealing # the form of the schedule
-      warmup_steps: 0 # in which the rate rises from 0
-      constant_steps: 0 # how long min_lr is held at the end
-      min_lr: ${..lr} # the rate at the end
+    sched: # learning rate schedule, in optimizer steps; constant by default
+      name: CosineAnnealing # learning rate scheduler
+      warmup_steps: 0 # number of warmup steps
+      constant_steps: 0 # number of final steps at min_lr
+      min_lr: ${..lr} # final learning rate
 
   peft:
-    peft_scheme: none # none: train all weights; lora: train adapters, with any optim.name but distributed_fused_adam
-    restore_from_path: null # start from these adapters: the .nemo that a lora run wrote
+    peft_scheme: none # none: full fine-tuning; lora: LoRA, with any optim.name except distributed_fused_adam
+    restore_from_path: null # initial LoRA weights: the .nemo archive of an earlier LoRA run
 
     restore_from_ckpt:
       checkpoint_dir: null # ignored
       checkpoint_name: null # ignored
 
-    lora_tuning: # the adapters
-      # the layers that get adapters: attention_qkv, attention_dense, mlp_fc1, mlp_fc2, attention, mlp, all
+    lora_tuning: # LoRA settings
+      # layers to apply LoRA to: attention_qkv, attention_dense, mlp_fc1, mlp_fc2, attention, mlp, all
       target_modules: ["attention_qkv"]
-      adapter_dim: 32 # rank of the adapters
+      adapter_dim: 32 # LoRA rank
       alpha: null # adapter outputs are scaled by alpha / adapter_dim; null: alpha = adapter_dim
-      adapter_dropout: 0.0 # share of the adapters' outputs that training leaves out
-      column_init_method: xavier # how the first matrix of an adapter begins
-      row_init_method: zero # how the second one does; zero leaves the model as it is at first
-      layer_selection: null # numbers from 1 on; null: all
+      adapter_dropout: 0.0 # LoRA dropout probability
+      column_init_method: xavier # initialization of the LoRA A matrix
+      row_init_method: zero # initialization of the LoRA B matrix; with zero, training starts from the base model
+      layer_selection: null # layers to adapt, numbered from 1; null: all
       weight_tying: false # NeMo 2.0 cannot build tied adapters
-      position_embedding_strategy: null # it is for tied adapters
+      position_embedding_strategy: null # unsupported; applies to tied adapters
 
   rs: # rejection sampling
     num_rollout_samples: 512 # prompts per RS step
@@ -218,38 +218,40 @@ model: # what is not listed here comes from the checkpoint's own config
       method: raft
 
     sampling_params: # how each token is drawn
-      use_greedy: false # take the most probable token; only repetition_penalty still matters
-      temperature: 1.0 # divides logits; for the most probable token set use_greedy
+      use_greedy: false # greedy decoding; only repetition_penalty still applies
+      temperature: 1.0 # sampling temperature; for greedy decoding set use_greedy
       top_k: 0 # sample from the k most probable tokens; 0: off
-      top_p: 1.0 # from the fewest tokens with this probability; 0 and 1: off
-      repetition_penalty: 1.0 # divides logits of tokens that have occurred; 1.0: off
-      # each ends a response. It is a text or a special token, not a mixture: texts are matched after special tokens are
-      # removed. A response ends with the token that completes one, even if that token goes on, as ">\n" does after
-      # "</answer>". On the command line, too, \n is a new line. The end tokens of the tokenizer and of the model's
-      # generation config always end a response
+      top_p: 1.0 # nucleus sampling threshold; 0 and 1: off
+      repetition_penalty: 1.0 # penalty for repeated tokens; 1.0: off
+      # stop strings. Each is either plain text or one special token, because text is matched after special tokens are
+      # removed. The response includes the whole token that completes a stop string, such as ">\n" for "</answer>". \n
+      # is a newline, also on the command line. The EOS tokens of the tokenizer and of the model's generation config
+      # always end a response
       end_strings: ["<|endoftext|>", "<extra_id_1>"]
       add_BOS: false # ignored
       all_probs: false # ignored
       compute_logprob: false # ignored
 
     val_sampling_params: # for validation alone; null: as in sampling_params
-      use_greedy: null # take the most probable token; only repetition_penalty still matters
-      temperature: null # divides logits; for the most probable token set use_greedy
+      use_greedy: null # greedy decoding; only repetition_penalty still applies
+      temperature: null # sampling temperature; for greedy decoding set use_greedy
       top_k: null # sample from the k most probable tokens; 0: off
-      top_p: null # from the fewest tokens with this probability; 0 and 1: off
-      repetition_penalty: null # divides logits of tokens that have occurred; 1.0: off
+      top_p: null # nucleus sampling threshold; 0 and 1: off
+      repetition_penalty: null # penalty for repeated tokens; 1.0: off
 
     length_params:
       max_length: ${int_div:${model.encoder_seq_length}, 2} # maximum number of tokens per response
-      min_length: 1 # tokens before a response may end; less than max_length
+      min_length: 1 # minimum number of tokens per response; less than max_length
 
     generation:
-      backend: engine # nemo: the slower reference, the model's own modules in Megatron's schedule
-      max_rows_in_flight: 256 # responses decoded at once; fewer if their keys and values do not fit in memory
+      backend: engine # engine: continuous batching; nemo: the slower reference, using Megatron's modules
+      max_rows_in_flight: 256 # maximum number of concurrent sequences; lowered if the KV cache does not fit in memory
 
     training:
-      packing: true # no padding, log-probs of response tokens only; False: the slower reference
-      # null: as many as a padded micro-batch, or twice as many where layers are fused and not recomputed, which takes
-      # about the same memory. Fewer tokens need less memory; more keep a GPU busier
+      packing: true # sequence packing; False: padded batches, the slower reference
+      # token budget of a packed micro-batch. null: the size of a padded micro-batch, or twice that with fused layers
+      # and no activation checkpointing, which takes about the same memory. Lower values need less memory; higher values
+      # improve GPU utilization
       max_tokens_per_pack: null
-      stream_adam_states: false # stream the optimizer's state through the GPU in its step; less memory, slower
+      # keep the optimizer state on the host and stream it through the GPU; less memory, slower
+      stream_adam_states: false

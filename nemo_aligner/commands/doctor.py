@@ -10,7 +10,6 @@ from pathlib import Path
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
-import psutil
 import torch
 from omegaconf import DictConfig, OmegaConf
 
@@ -29,8 +28,8 @@ from nemo_aligner.run.pretrained import is_archive
 
 # Packages that may be missing, and what that costs.
 OPTIONAL = {
-    APEX: "no optimizers of Apex; take mcore_distributed_optim or adamw as model.optim.name",
-    "transformer_engine": "no FP8; this library's own layers take the place of its",
+    APEX: "Apex optimizers are unavailable; set model.optim.name to mcore_distributed_optim or adamw",
+    "transformer_engine": "FP8 is unavailable; the built-in layers are used",
 }
 
 
@@ -39,21 +38,20 @@ def report() -> Iterator[str]:
     yield _line("Python", platform.python_version())
     for name in ("torch", "nemo-toolkit", "megatron-core", "transformers"):
         yield _line(name, importlib.metadata.version(name))
-    memory = psutil.virtual_memory().total / 2**30
-    yield _line("machine", f"{len(os.sched_getaffinity(0))} CPU cores, {memory:.0f} GB of memory")
+    yield _line("machine", f"{len(os.sched_getaffinity(0))} CPU cores, {host_memory() / GIB:.0f} GiB of memory")
     if torch.cuda.device_count() == 0:
-        yield _line("GPU", "none: trains small models on the CPU, in float32")
+        yield _line("GPU", "none: training runs on the CPU in float32, which suits small models only")
     for index in range(torch.cuda.device_count()):
         gpu = torch.cuda.get_device_properties(index)
-        yield _line(f"GPU {index}", f"{gpu.name}, {gpu.total_memory / 2**30:.0f} GB")
+        yield _line(f"GPU {index}", f"{gpu.name}, {gpu.total_memory / GIB:.0f} GiB")
     if lacks_bf16():
-        yield _line("bf16", "not supported by this GPU: trains in float32, which needs more memory and time")
-    slower = "a GPU uses plain torch operations without CUDA graphs, which is much slower"
+        yield _line("bf16", "not supported by this GPU: training uses float32, which needs more memory and time")
+    slower = "on a GPU, plain PyTorch operations without CUDA graphs are used, which is much slower"
     yield _line("triton", "installed" if triton_problem() is None else f"{triton_problem()}: {slower}")
     for name, cost in OPTIONAL.items():
         yield _line("apex" if name == APEX else name, "installed" if has_package(name) else f"missing: {cost}")
     lack = sandbox.missing()
-    yield _line("sandbox", "works" if lack is None else f"missing, so the code grader does not start: {lack}")
+    yield _line("sandbox", "works" if lack is None else f"unavailable, so the code grader cannot run: {lack}")
 
 
 @exit_on_config_error()
@@ -61,22 +59,22 @@ def report_on_model(model: Path) -> list[str]:
     """What training the model takes on this machine, with the settings that `megatron-rs train` would choose."""
     config = _config_of(model)
     lines = [_line("model", f"{num_parameters(config) / 1e9:.2f} billion parameters")]
-    for scheme, name in (("none", "all parameters"), ("lora", "adapters")):
+    for scheme, name in (("none", "full fine-tuning"), ("lora", "LoRA")):
         cfg = configuration("gpt_rs_actor", [f"model.peft.peft_scheme={scheme}"])
         take(chain(for_machine(config), for_memory(config, cfg)), cfg)
         needed, there = memory_of_run(config, cfg), memory_there(cfg)
         streams = cfg.trainer.accelerator == "gpu" and kind_of(cfg.model.optim.name).is_distributed
         num_tokens = (there - needed.in_training(0, streams)) // needed.per_token // 100 * 100
-        found = f"fit, with texts of up to {min(num_tokens, cfg.model.encoder_seq_length):,} tokens"
+        found = f"fits, with sequences of up to {min(num_tokens, cfg.model.encoder_seq_length):,} tokens"
         if needed.at_least(streams) > there or num_tokens <= 0:
             least = max(needed.at_least(streams), needed.in_training(0, streams))
-            found = f"do not fit: {least / GIB:.0f} GiB of memory are needed, and there are {there / GIB:.0f}"
+            found = f"does not fit: needs {least / GIB:.0f} GiB of memory, {there / GIB:.0f} GiB available"
         elif on_host(needed, cfg) > host_memory():
-            found = f"do not fit: {on_host(needed, cfg) / GIB:.0f} GiB of host memory are needed, and there are "
-            found += f"{host_memory() / GIB:.0f}"
+            found = f"does not fit: needs {on_host(needed, cfg) / GIB:.0f} GiB of host memory, "
+            found += f"{host_memory() / GIB:.0f} GiB available"
         lines.append(_line(name, found))
         if scheme == "none":
-            lines.append(_line("", f"a checkpoint takes {needed.checkpoint / GIB:.1f} GiB on the disk"))
+            lines.append(_line("", f"a checkpoint takes {needed.checkpoint / GIB:.1f} GiB of disk space"))
     return lines
 
 

@@ -13,12 +13,12 @@ from nemo_aligner.settings import Section, without_effect
 class SamplingParams(Section):
     """How each token is drawn. Also `val_sampling_params`, where null is as in `sampling_params`."""
 
-    use_greedy: bool = Field(False, description="take the most probable token; only repetition_penalty still matters")
-    temperature: float = Field(1.0, ge=1e-6, description="divides logits; for the most probable token set use_greedy")
+    use_greedy: bool = Field(False, description="greedy decoding; only repetition_penalty still applies")
+    temperature: float = Field(1.0, ge=1e-6, description="sampling temperature; for greedy decoding set use_greedy")
     top_k: NonNegativeInt = Field(0, description="sample from the k most probable tokens; 0: off")
-    top_p: float = Field(1.0, ge=0, le=1, description="from the fewest tokens with this probability; 0 and 1: off")
+    top_p: float = Field(1.0, ge=0, le=1, description="nucleus sampling threshold; 0 and 1: off")
     # CTRL, arXiv:1909.05858, with the sign rule of common implementations
-    repetition_penalty: float = Field(1.0, gt=0, description="divides logits of tokens that have occurred; 1.0: off")
+    repetition_penalty: float = Field(1.0, gt=0, description="penalty for repeated tokens; 1.0: off")
 
     @property
     def draws_from_all(self) -> bool:
@@ -44,10 +44,10 @@ class SamplingSettings(SamplingParams):
     end_strings: list[Annotated[str, Field(min_length=1)]] = Field(
         kw_only=True,
         examples=[["<|endoftext|>", "<extra_id_1>"]],
-        description="each ends a response. It is a text or a special token, not a mixture: texts are matched after "
-        "special tokens are removed. A response ends with the token that completes one, even if that token goes on, as "
-        r'">\n" does after "</answer>". On the command line, too, \n is a new line. The end tokens of the tokenizer '
-        "and of the model's generation config always end a response",
+        description="stop strings. Each is either plain text or one special token, because text is matched after "
+        "special tokens are removed. The response includes the whole token that completes a stop string, such as "
+        r'">\n" for "</answer>". \n is a newline, also on the command line. The EOS tokens of the tokenizer and of '
+        "the model's generation config always end a response",
     )
     add_BOS: bool = without_effect(False)
     all_probs: bool = without_effect(False)
@@ -62,7 +62,7 @@ class LengthSettings(Section):
         examples=["${int_div:${model.encoder_seq_length}, 2}"], description="maximum number of tokens per response"
     )
     min_length: NonNegativeInt = Field(
-        examples=[1], description="tokens before a response may end; less than max_length"
+        examples=[1], description="minimum number of tokens per response; less than max_length"
     )
 
     def __post_init__(self):
@@ -75,8 +75,8 @@ class GenerationSettings(Section):
     """`generation`."""
 
     backend: Literal["engine", "nemo"] = Field(
-        "engine", description="nemo: the slower reference, the model's own modules in Megatron's schedule"
+        "engine", description="engine: continuous batching; nemo: the slower reference, using Megatron's modules"
     )
     max_rows_in_flight: PositiveInt = Field(
-        256, description="responses decoded at once; fewer if their keys and values do not fit in memory"
+        256, description="maximum number of concurrent sequences; lowered if the KV cache does not fit in memory"
     )

@@ -24,16 +24,15 @@ InitMethod = Literal["xavier", "normal", "kaiming", "zero"]
 class TrainingSettings(Section):
     """`model.rs.training`: how the actor trains on rollouts."""
 
-    packing: bool = Field(
-        True, description="no padding, log-probs of response tokens only; False: the slower reference"
-    )
+    packing: bool = Field(True, description="sequence packing; False: padded batches, the slower reference")
     max_tokens_per_pack: PositiveInt | None = Field(
         None,
-        description="null: as many as a padded micro-batch, or twice as many where layers are fused and not "
-        "recomputed, which takes about the same memory. Fewer tokens need less memory; more keep a GPU busier",
+        description="token budget of a packed micro-batch. null: the size of a padded micro-batch, or twice that with "
+        "fused layers and no activation checkpointing, which takes about the same memory. Lower values need less "
+        "memory; higher values improve GPU utilization",
     )
     stream_adam_states: bool = Field(
-        False, description="stream the optimizer's state through the GPU in its step; less memory, slower"
+        False, description="keep the optimizer state on the host and stream it through the GPU; less memory, slower"
     )
 
     def __post_init__(self):
@@ -45,23 +44,23 @@ class LoraSettings(Section):
     """`model.peft.lora_tuning`."""
 
     target_modules: list[Literal[tuple(TARGETS)]] = Field(
-        min_length=1, examples=[["attention_qkv"]], description=f"the layers that get adapters: {', '.join(TARGETS)}"
+        min_length=1, examples=[["attention_qkv"]], description=f"layers to apply LoRA to: {', '.join(TARGETS)}"
     )
-    adapter_dim: PositiveInt = Field(examples=[32], description="rank of the adapters")
+    adapter_dim: PositiveInt = Field(examples=[32], description="LoRA rank")
     alpha: float | None = Field(
         None, gt=0, description="adapter outputs are scaled by alpha / adapter_dim; null: alpha = adapter_dim"
     )
-    adapter_dropout: float = Field(
-        ge=0, lt=1, examples=[0.0], description="share of the adapters' outputs that training leaves out"
-    )
-    dropout_position: Literal["pre", "post"] = left_out("post", description="before or behind the adapter")
-    column_init_method: InitMethod = Field("xavier", description="how the first matrix of an adapter begins")
+    adapter_dropout: float = Field(ge=0, lt=1, examples=[0.0], description="LoRA dropout probability")
+    dropout_position: Literal["pre", "post"] = left_out("post", description="apply dropout before or after the adapter")
+    column_init_method: InitMethod = Field("xavier", description="initialization of the LoRA A matrix")
     row_init_method: InitMethod = Field(
-        "zero", description="how the second one does; zero leaves the model as it is at first"
+        "zero", description="initialization of the LoRA B matrix; with zero, training starts from the base model"
     )
-    layer_selection: list[PositiveInt] | None = Field(None, min_length=1, description="numbers from 1 on; null: all")
+    layer_selection: list[PositiveInt] | None = Field(
+        None, min_length=1, description="layers to adapt, numbered from 1; null: all"
+    )
     weight_tying: Literal[False, None] = Field(False, description="NeMo 2.0 cannot build tied adapters")
-    position_embedding_strategy: None = Field(None, description="it is for tied adapters")
+    position_embedding_strategy: None = Field(None, description="unsupported; applies to tied adapters")
     variant: Literal["nemo"] = left_out("nemo", description="separate adapters of fused layers are not supported")
 
     def __post_init__(self):
@@ -93,13 +92,13 @@ class PeftSettings(OpenSection):
 
     peft_scheme: Literal["none", "lora", None] = Field(
         "none",
-        description="none: train all weights; lora: train adapters, with any optim.name but distributed_fused_adam",
+        description="none: full fine-tuning; lora: LoRA, with any optim.name except distributed_fused_adam",
     )
     restore_from_path: str | None = Field(
-        None, description="start from these adapters: the .nemo that a lora run wrote"
+        None, description="initial LoRA weights: the .nemo archive of an earlier LoRA run"
     )
     restore_from_ckpt: RestoreFromCheckpoint | None = None
-    lora_tuning: LoraSettings | Any = Field(None, description="the adapters")
+    lora_tuning: LoraSettings | Any = Field(None, description="LoRA settings")
 
     def __post_init__(self):
         path = self.restore_from_path
@@ -110,11 +109,11 @@ class PeftSettings(OpenSection):
 class ScheduleSettings(OpenSection):
     """`model.optim.sched`."""
 
-    name: Any = Field(None, examples=["CosineAnnealing"], description="the form of the schedule")
-    warmup_steps: NonNegativeInt | None = Field(None, examples=[0], description="in which the rate rises from 0")
-    constant_steps: NonNegativeInt | None = Field(None, examples=[0], description="how long min_lr is held at the end")
-    max_steps: PositiveInt | None = left_out(None, description="its length; null: that of the run")
-    min_lr: NonNegativeFloat = Field(0.0, examples=["${..lr}"], description="the rate at the end")
+    name: Any = Field(None, examples=["CosineAnnealing"], description="learning rate scheduler")
+    warmup_steps: NonNegativeInt | None = Field(None, examples=[0], description="number of warmup steps")
+    constant_steps: NonNegativeInt | None = Field(None, examples=[0], description="number of final steps at min_lr")
+    max_steps: PositiveInt | None = left_out(None, description="length of the schedule; null: the whole run")
+    min_lr: NonNegativeFloat = Field(0.0, examples=["${..lr}"], description="final learning rate")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -129,24 +128,24 @@ class OptimizerSettings(OpenSection):
     lr: NonNegativeFloat = Field(
         examples=[9e-7], description="learning rate; megatron-rs train chooses one by the model's size"
     )
-    weight_decay: NonNegativeFloat = Field(0.0, examples=[0.1], description="of AdamW")
+    weight_decay: NonNegativeFloat = Field(0.0, examples=[0.1], description="AdamW weight decay")
     betas: Annotated[list[Annotated[float, Field(ge=0, lt=1)]], Field(min_length=2, max_length=2)] | None = Field(
-        None, examples=[[0.9, 0.98]], description="two numbers, of AdamW"
+        None, examples=[[0.9, 0.98]], description="AdamW betas"
     )
-    eps: NonNegativeFloat = left_out(1e-8, description="keeps the optimizer from dividing by zero")
+    eps: NonNegativeFloat = left_out(1e-8, description="AdamW epsilon")
     bucket_cap_mb: Any = Field(
-        None, examples=[200], description="MB of gradients that a distributed optimizer reduces together"
+        None, examples=[200], description="gradient bucket size of a distributed optimizer, in MB"
     )
     overlap_grad_sync: Any = Field(False, description="reduce gradients during the backward pass")
     contiguous_grad_buffer: Any = Field(
-        None, examples=[True], description="of Apex's distributed optimizer: gradients in one piece of memory"
+        None, examples=[True], description="distributed_fused_adam: keep gradients in one contiguous buffer"
     )
     contiguous_param_buffer: Any = Field(
-        None, examples=[True], description="of the same: gather parameters directly into place"
+        None, examples=[True], description="distributed_fused_adam: all-gather parameters in place"
     )
     overlap_param_gather_with_optimizer_step: Literal[False] = left_out(False, description="not supported")
     sched: ScheduleSettings = Field(
-        ScheduleSettings(), description="in optimizer steps; by default the rate is constant"
+        ScheduleSettings(), description="learning rate schedule, in optimizer steps; constant by default"
     )
 
 
@@ -155,27 +154,25 @@ class ModelSettings(OpenSection):
     """`model`, to which an archive's own config belongs."""
 
     micro_batch_size: PositiveInt = Field(
-        examples=[1], description="rows that each replica trains on at a time; rs.training.packing may combine more"
+        examples=[1], description="sequences per micro-batch on each replica; rs.training.packing may combine more"
     )
-    global_batch_size: PositiveInt = Field(
-        examples=[64], description="responses of an optimizer step, over all replicas"
-    )
+    global_batch_size: PositiveInt = Field(examples=[64], description="sequences per optimizer step, over all replicas")
     rampup_batch_size: Any = without_effect(None, examples=[])
-    encoder_seq_length: PositiveInt = Field(examples=[4096], description="the model's context, in tokens")
+    encoder_seq_length: PositiveInt = Field(examples=[4096], description="context length, in tokens")
     max_position_embeddings: Any = Field(
-        None, examples=["${model.encoder_seq_length}"], description="positions of a model that learns them"
+        None, examples=["${model.encoder_seq_length}"], description="size of the learned position table"
     )
-    seed: int = Field(1234, ge=0, lt=2**32, description="determines the order of prompts and the sampling")
+    seed: int = Field(1234, ge=0, lt=2**32, description="random seed for shuffling and sampling")
     precision: Literal["bf16", "bf16-mixed", 32, "32", "32-true", 16, "16", "16-mixed", None] = Field(
-        None, examples=["${trainer.precision}"], description="must stay so"
+        None, examples=["${trainer.precision}"], description="derived from trainer.precision; do not override"
     )
     megatron_amp_O2: bool | None = Field(
         False,
         examples=[True],
-        description="with precision=bf16: keep the model's weights in bf16, and the optimizer's in float32",
+        description="with precision=bf16: model weights in bf16, master weights in float32",
     )
-    tensor_model_parallel_size: PositiveInt = Field(1, description="GPUs that share each layer")
-    pipeline_model_parallel_size: PositiveInt = Field(1, description="GPUs that have some of the layers each")
+    tensor_model_parallel_size: PositiveInt = Field(1, description="tensor parallelism: GPUs per layer")
+    pipeline_model_parallel_size: PositiveInt = Field(1, description="pipeline parallelism: number of stages")
     virtual_pipeline_model_parallel_size: PositiveInt | None = Field(
         None, description="split each pipeline rank's layers into this many chunks"
     )
@@ -184,22 +181,24 @@ class ModelSettings(OpenSection):
     )
     context_parallel_size: Literal[1, None] = left_out(None, description="context parallelism is not supported")
     expert_model_parallel_size: PositiveInt | None = left_out(
-        None, description="replicas that train some of a mixture's experts each; null: 1"
+        None, description="expert parallelism: replicas that share the experts of an MoE model; null: 1"
     )
-    mcore_gpt: Literal[True] = Field(True, description="NeMo's own layers are not supported")
-    dist_ckpt_format: Literal["zarr", "torch_dist"] = left_out("torch_dist", description="of checkpoints and archives")
+    mcore_gpt: Literal[True] = Field(
+        True, description="use Megatron-Core layers; NeMo's legacy layers are not supported"
+    )
+    dist_ckpt_format: Literal["zarr", "torch_dist"] = left_out("torch_dist", description="checkpoint format")
     position_embedding_type: Literal["learned_absolute", "rope", "none"] = left_out(
-        "learned_absolute", description="that of the archive"
+        "learned_absolute", description="taken from the checkpoint"
     )
     window_size: list[int] | None = left_out(
-        None, min_length=2, max_length=2, description="how many tokens to the left and to the right are seen"
+        None, min_length=2, max_length=2, description="sliding attention window: tokens to the left and to the right"
     )
     activations_checkpoint_granularity: Literal["selective", "full", None] = left_out(
-        None, description="compute activations twice instead of keeping them: those of attention, or all"
+        None, description="activation checkpointing; selective: attention only; full: whole layers"
     )
-    activations_checkpoint_method: str | None = left_out(None, description="with full: uniform or block")
+    activations_checkpoint_method: str | None = left_out(None, description="with full checkpointing: uniform or block")
     activations_checkpoint_num_layers: int | None = left_out(
-        None, description="with full: layers that are done together"
+        None, description="with full checkpointing: layers per checkpoint"
     )
     reward_model_type: None = left_out(
         None, description="the checkpoint is a reward model, for examples/nlp/gpt/serve_reward_model.py"
@@ -207,8 +206,8 @@ class ModelSettings(OpenSection):
     overwrite_base_config: Any = Field(
         None,
         examples=[{"data": {"data_prefix": True}}],
-        description="what to remove from the checkpoint's config before these settings are merged into it",
+        description="keys to remove from the checkpoint's config before these settings are merged into it",
     )
-    data: DataSettings = Field(description="the prompts")
-    optim: OptimizerSettings = Field(description="the optimizer")
+    data: DataSettings = Field(description="dataset settings")
+    optim: OptimizerSettings = Field(description="optimizer settings")
     peft: PeftSettings | None = None

@@ -313,7 +313,7 @@ def test_adapters_of_another_shape_are_refused(saved, tiny_nemo):
     path, _ = saved
     for lora, message in (
         ({"adapter_dim": 4}, r"the parameter model\.decoder\.layers\.0\..*linear_in\.weight has the shape \(8, 64\)"),
-        ({"target_modules": ["mlp"]}, r"the parameter model\.decoder\.layers\.0\.self_attention.* has no place"),
+        ({"target_modules": ["mlp"]}, r"unexpected key model\.decoder\.layers\.0\.self_attention"),
     ):
         with pytest.raises(ConfigError, match=rf"^model\.peft\.restore_from_path: .*adapters\.nemo: {message}"):
             load_adapters_(adapted(tiny_nemo, **lora), path)

@@ -139,7 +139,7 @@ def load_adapters_(model, path: str | Path, key: str = PEFT_KEY) -> None:
                 parameter.copy_(shard)
         superfluous = sorted(name for name in stored if name not in names and _layer_of(name) in layers)
         if superfluous:
-            raise ConfigError(f"the parameter {superfluous[0]} has no place in the model")
+            raise ConfigError(f"unexpected key {superfluous[0]} in the LoRA checkpoint")
 
 
 def read_adapters(path: str | Path, key: str = PEFT_KEY) -> dict[str, torch.Tensor]:
