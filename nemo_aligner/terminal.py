@@ -4,8 +4,10 @@ import contextlib
 import logging
 import os
 import sys
+import threading
 import time
 from collections.abc import Iterable, Iterator
+from datetime import timedelta
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
@@ -18,19 +20,50 @@ _IS_TERMINAL = False if "JPY_PARENT_PID" in os.environ else None  # None: to be 
 # no markup, as paths may have [brackets]
 console = Console(stderr=True, highlight=False, markup=False, force_terminal=_IS_TERMINAL)
 _REFRESH_S = 0.5
+_LINE_EVERY_S = 30.0
 _STYLES = {logging.WARNING: "yellow", logging.ERROR: "red"}
 
 
+class Heartbeat:
+    """Prints progress as plain lines, at most one every `_LINE_EVERY_S` seconds, if the output is not a terminal."""
+
+    def __init__(self) -> None:
+        self._started = self._printed = time.monotonic()
+
+    def say(self, what: str) -> None:
+        now = time.monotonic()
+        if not console.is_terminal and now - self._printed >= _LINE_EVERY_S:
+            self._printed = now
+            console.print(f"{'':11}[{timedelta(seconds=round(now - self._started))}] {what}", soft_wrap=True)
+
+
 def counting(items: Iterable, what: str, total: int | None = None) -> Iterable:
-    """The items, with their progress on a terminal."""
+    """The items, with their progress as a bar on a terminal, and as lines in a file."""
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    heartbeat = Heartbeat()
     with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
-        yield from progress.track(items, total, description=what)
+        for done, item in enumerate(progress.track(items, total, description=what)):
+            heartbeat.say(f"{what}: {done}" + ("" if total is None else f" of {total}"))
+            yield item
 
 
-def waiting(what: str) -> contextlib.AbstractContextManager:
-    """Context manager in which a terminal says what takes its time."""
-    return console.status(what)
+@contextlib.contextmanager
+def waiting(what: str) -> Iterator[None]:
+    """Context manager that says what takes its time: a spinner on a terminal, and lines in a file."""
+    heartbeat, is_over = Heartbeat(), threading.Event()
+
+    def beat() -> None:
+        while not is_over.wait(_LINE_EVERY_S):
+            heartbeat.say(what)
+
+    thread = threading.Thread(target=beat, daemon=True)
+    thread.start()
+    try:
+        with console.status(what):
+            yield
+    finally:
+        is_over.set()
+        thread.join()
 
 
 class _OnTerminal(logging.Handler):
@@ -48,15 +81,16 @@ class ProgressLine:
     """The last line of a terminal while a run goes on: steps done, time left, and what is going on.
 
     Whatever is printed meanwhile appears above it. It has no thread, whose locks a forked process could inherit, so it
-    is drawn by its methods.
+    is drawn by its methods. If the output is redirected, it is printed as a line now and then.
     """
 
-    def __init__(self, is_shown: bool):
+    def __init__(self, is_shown: bool, unit: str = "step"):
+        self._unit, self._heartbeat = unit, Heartbeat() if is_shown else None
         self._progress = Progress(
-            TextColumn("step {task.completed} of {task.total}"),
+            TextColumn(unit + " {task.completed} of {task.total}"),
             BarColumn(bar_width=20),
             TimeRemainingColumn(),
-            TextColumn("left   {task.description}"),
+            TextColumn("left   {task.description}", markup=False),
             console=console,
             transient=True,
             auto_refresh=False,
@@ -79,10 +113,13 @@ class ProgressLine:
     def say(self, what: str) -> None:
         """Tell what is going on within a step."""
         self._progress.update(self._task, description=what, refresh=True)
+        if self._heartbeat is not None:
+            (task,) = self._progress.tasks
+            self._heartbeat.say(f"{self._unit} {task.completed:.0f} of {task.total:.0f} done; {what}")
 
-    def advance(self) -> None:
-        """A step is done."""
-        self._progress.advance(self._task)
+    def advance(self, count: int = 1) -> None:
+        """That many steps are done."""
+        self._progress.advance(self._task, count)
 
     def refresh(self) -> None:
         """To be called often: keeps the time left up to date."""

@@ -7,6 +7,7 @@ import torch
 from nemo_aligner.algorithms.judging import Wanted
 from nemo_aligner.algorithms.rollout_log import RolloutLog
 from nemo_aligner.algorithms.rollout_phase import RolloutPhase
+from nemo_aligner.algorithms.rollout_store import StepStore
 from nemo_aligner.algorithms.selection import Acceptance, Selection
 from nemo_aligner.algorithms.settings import SelectionSettings
 from nemo_aligner.algorithms.step_clock import StepClock
@@ -47,20 +48,22 @@ class SlowReward:
             return torch.tensor([[reward_of(rollout)] for rollout in self.rollouts])
 
 
-def phase_of(model, rm, folder=None, sync=None) -> RolloutPhase:
+def phase_of(model, rm, folder=None, sync=None) -> tuple[RolloutPhase, StepStore]:
     unscored = UnscoredRollouts(folder, 0, {"reward": "slow"})
     log = RolloutLog(folder, model.tokenizer)
-    return RolloutPhase(model, rm, log, unscored, sync or TerminationWatch().sync, lambda text: None, StepClock())
+    phase = RolloutPhase(model, rm, sync or TerminationWatch().sync, lambda text: None, StepClock())
+    return phase, StepStore(log, unscored, "train", 0)
 
 
 def selection(num_wanted: int = NUM_WANTED, **settings) -> Selection:
     return Selection(num_wanted, Acceptance(at_least=1.0), SelectionSettings(**settings), seed=0)
 
 
-def by_need(phase: RolloutPhase, prompts: list[Prompt], accept=None, num_wanted: int = NUM_WANTED) -> list[Rollout]:
+def by_need(stored_phase: tuple, prompts: list[Prompt], accept=None, num_wanted: int = NUM_WANTED) -> list[Rollout]:
     """Prompts are asked for one by one, and scored five at a time."""
     wanted = Wanted(5, accept or selection(num_wanted).accept_first, num_wanted, MAX_ROLLOUTS)
-    return phase.run([[prompt] for prompt in prompts], wanted, "train", step=0)
+    phase, store = stored_phase
+    return phase.run([[prompt] for prompt in prompts], wanted, store, step=0)
 
 
 def accepted(rollouts: list[Rollout], accept=None) -> dict[tuple[int, int], list[int]]:

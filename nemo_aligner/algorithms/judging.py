@@ -27,12 +27,15 @@ class Wanted:
         accept: chooses from a prompt's scored rollouts, in the order of their numbers, the first `num_accepted` that
             are to be trained on.
         max_rollouts: with `accept`, for a prompt.
+        scores_each_once: request rewards only for rollouts that lack one, and collect them while others are generated.
+            Otherwise a micro-batch is scored as a whole, and collected after generation.
     """
 
     num_rollouts: int
     accept: Callable[[list[Rollout]], list[Rollout]] | None = None
     num_accepted: int = 0
     max_rollouts: int = 0
+    scores_each_once: bool = False
 
     @property
     def most(self) -> int:
@@ -58,13 +61,23 @@ class Judging:
             besides these only full ones.
         batches: the prompts, in micro-batches.
         step: that of the run, which the reward may ask for.
+        on_scored: called with rollouts as soon as they have their rewards.
 
     Attributes:
         ended: all rollouts.
         lost: those over which the reward failed, and why.
     """
 
-    def __init__(self, rm, wanted: Wanted, batches: Sequence[Sequence[Prompt]], pad_id: int, step: int | None = None):
+    def __init__(
+        self,
+        rm,
+        wanted: Wanted,
+        batches: Sequence[Sequence[Prompt]],
+        pad_id: int,
+        step: int | None = None,
+        on_scored: Callable[[list[Rollout]], object] = lambda rollouts: None,
+    ):
+        self._on_scored = on_scored
         self._rm, self._wanted, self._pad_id, self._step = rm, wanted, pad_id, step
         self._place_of = {
             prompt: (number, place) for number, prompts in enumerate(batches) for place, prompt in enumerate(prompts)
@@ -90,6 +103,8 @@ class Judging:
     def add(self, ended: Collection[Rollout]) -> None:
         """Take rollouts that have ended; in an earlier start of the run they may have got their rewards."""
         self.ended += ended
+        if self._rm is None:
+            return
         if self.is_by_need:
             self._waiting += ended
             return
@@ -98,7 +113,8 @@ class Judging:
             batch = self._of_batch[number]
             batch.append(rollout)
             if len(batch) == self._batch_sizes[number] and any(each.reward is None for each in batch):
-                self._request(sorted(batch, key=self.place))
+                asked = [each for each in batch if each.reward is None or not self._wanted.scores_each_once]
+                self._request(sorted(asked, key=self.place))
 
     def place(self, rollout: Rollout) -> tuple[int, ...]:
         """By this a phase's rollouts are in order."""
@@ -108,6 +124,11 @@ class Judging:
     def is_by_need(self) -> bool:
         """Whether it depends on the rewards how many rollouts there will be."""
         return self._wanted.accept is not None
+
+    @property
+    def is_eager(self) -> bool:
+        """Whether rewards are collected during generation."""
+        return self.is_by_need or self._wanted.scores_each_once
 
     @property
     def progress(self) -> str:
@@ -148,7 +169,10 @@ class Judging:
         may_wait = may_wait and not scored
         for request in share_from_source(lambda: self._answered(WAIT_S if may_wait else 0.0)):
             rollouts, future = self._requests[request]
-            self.lost += add_rewards(rollouts, future)
+            lost = add_rewards(rollouts, future)
+            failed = {rollout for rollout, _ in lost}
+            self._on_scored([rollout for rollout in rollouts if rollout not in failed])
+            self.lost += lost
             scored += rollouts
             self._requests[request] = None
         self._requests = [request for request in self._requests if request is not None]

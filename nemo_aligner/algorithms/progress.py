@@ -32,6 +32,15 @@ def check_sizes(
     check_multiple(prompts, {"model.rs.rollout_micro_batch_size": rollout_micro_batch_size} | replicas)
 
 
+def check_num_prompts(num_prompts: int, num_per_step: int) -> None:
+    """Raise ConfigError if the training set does not fill one step."""
+    if num_prompts < num_per_step:
+        raise ConfigError(
+            f"model.data.data_prefix: the {num_prompts} training prompts are fewer than one step of "
+            f"model.rs.num_rollout_samples={num_per_step}; lower it or add prompts"
+        )
+
+
 def compute_num_rollout_microbatches(dataloader) -> int:
     """Rollout micro-batches per replica and pass: global batch / (micro-batch * data-parallel size), exactly.
 

@@ -1,6 +1,5 @@
 """Rollouts of one phase: generated and scored side by side, by all replicas together."""
 
-import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, count, islice
 
@@ -8,19 +7,15 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.algorithms.judging import MOST_LOST, Judging, Wanted, reward_failed
-from nemo_aligner.algorithms.rollout_log import RolloutLog
+from nemo_aligner.algorithms.rollout_store import RolloutStore
 from nemo_aligner.algorithms.step_clock import StepClock, timed
-from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import fail_on_all_ranks
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp, over_ranks
-from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import ConfigError, PromptError, RewardError
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
 from nemo_aligner.rollout import Prompt, Rollout
 
-# What ends a run, on all ranks at the same point.
-ENDS_OF_A_RUN = (RewardError, PromptError, StopRequested)
 # With several ranks, asking for judgements is a collective for which the host waits.
 STEPS_BETWEEN_JUDGEMENTS = 8
 
@@ -69,9 +64,7 @@ def _prompts_of(batch, dataset, numbers: Iterator[int]) -> list[Prompt]:
 
 
 class RolloutPhase:
-    """Generates rollouts with `model`, or what takes its place, and has them scored by `rm`.
-
-    What has no reward when the run has to end is kept in `unscored` for its next start.
+    """Generates rollouts with `model`, or what takes its place, and has them scored by `rm`, unless that is None.
 
     Args:
         sync: takes whether this rank is done, and returns whether all are; collective over the job. What it raises ends
@@ -79,34 +72,27 @@ class RolloutPhase:
         say: is told how far the phase is.
     """
 
-    def __init__(
-        self,
-        model,
-        rm,
-        log: RolloutLog,
-        unscored: UnscoredRollouts,
-        sync: Callable[[bool], bool],
-        say: Callable[[str], None],
-        timer: StepClock,
-    ):
-        self.model, self.rm, self.log, self.unscored, self.timer = model, rm, log, unscored, timer
-        self.sync, self.say = sync, say
+    def __init__(self, model, rm, sync: Callable[[bool], bool], say: Callable[[str], None], timer: StepClock):
+        self.model, self.rm, self.sync, self.say, self.timer = model, rm, sync, say, timer
         self._has_judged = False
 
     def run(
         self,
         batches: Sequence[list[Prompt]],
         wanted: Wanted,
-        split: str,
-        step: int,
+        store: RolloutStore,
+        step: int | None = None,
         prefetch: Callable[[bool], object] = lambda beside_rollouts: None,
+        kind: str = "responses",
     ) -> list[Rollout]:
         """Rollouts for each prompt, in the order of their numbers, with rewards.
 
         Those that turned out not to be needed have no reward, and may have been broken off.
 
         Args:
-            batches: the prompts, in micro-batches.
+            batches: the prompts, in micro-batches; empty on a replica that only waits for the others.
+            step: of the training run, for rewards that ask for it.
+            kind: what the responses are called in progress messages.
             prefetch: called with True when few rollouts are left to be generated, with False when none is.
 
         Raises:
@@ -114,13 +100,15 @@ class RolloutPhase:
             StopRequested: on every rank of the job, after SIGTERM or Ctrl-C; the same.
             FloatingPointError: if the model's weights give no finite logits.
         """
-        judging = Judging(self.rm, wanted, batches, self.model.tokenizer.eos_id, step)
-        stored = self.unscored.load(split, step, list(chain.from_iterable(batches)), wanted.most)
-        with self._losing_nothing(split, step, judging.needed):
+        pad_id = self.model.tokenizer.eos_id if hasattr(self.model, "tokenizer") else 0  # an endpoint has no tokens
+        judging = Judging(self.rm, wanted, batches, pad_id, step, store.add_rewards)
+        stored = store.load(list(chain.from_iterable(batches)), wanted.most)
+        with store.guarding(judging.needed):
             failure = None
             try:
                 judging.add(stored)
-                self._generate(batches, judging, prefetch, "responses" if split == "train" else "held-out responses")
+                if batches:
+                    self._generate(batches, judging, store, prefetch, kind)
             except RewardError as error:  # the other replicas go on
                 failure = error
             prefetch(False)
@@ -130,7 +118,12 @@ class RolloutPhase:
 
     @timed("rollout")
     def _generate(
-        self, batches: Sequence[list[Prompt]], judging: Judging, prefetch: Callable[[bool], object], kind: str
+        self,
+        batches: Sequence[list[Prompt]],
+        judging: Judging,
+        store: RolloutStore,
+        prefetch: Callable[[bool], object],
+        kind: str,
     ) -> None:
         """Generate what is wanted and not there yet; it is judged as it ends."""
         stream = self.model.begin_rollouts(batches, judging.needs(), lambda: self.sync(False))
@@ -144,12 +137,13 @@ class RolloutPhase:
                 prefetch(True)
                 has_prefetched = True
             if ended := stream.step():
+                store.add_responses(ended)
                 with self.timer("score"):
                     judging.add(ended)
             if stream.is_waiting or step % stream.steps_between_syncs == 0:
                 self.say(f"{judging.progress} {kind}")
                 self.sync(False)
-            if judging.is_by_need and (stream.is_waiting or step % steps_between_judgements == 0):
+            if judging.is_eager and (stream.is_waiting or step % steps_between_judgements == 0):
                 stream.judge(judging.new_judgements(may_wait=stream.is_waiting))
 
     def _wait_for_rewards(self, judging: Judging, failure: RewardError | None) -> None:
@@ -165,21 +159,6 @@ class RolloutPhase:
                     except RewardError as error:
                         failure = error
         fail_on_all_ranks(lambda: _raise(failure))
-
-    @contextlib.contextmanager
-    def _losing_nothing(self, split: str, step: int, rollouts: Callable[[], list[Rollout]]) -> Iterator[None]:
-        """Context manager for a phase that keeps its `rollouts` if it cannot be finished."""
-        try:
-            yield
-        except ENDS_OF_A_RUN as error:
-            where = self.unscored.save(split, step, rollouts())
-            raise type(error)(f"{error}{where}") from error
-        except BaseException as error:
-            self.log.write(split, step, rollouts())
-            if isinstance(error, FloatingPointError):
-                raise FloatingPointError(f"RS step {step}: {error}") from error
-            raise
-        self.unscored.remove(split, step)
 
     def _check_rewards(self, lost: list[tuple[Rollout, str]], scored: list[Rollout]) -> None:
         """Raise `RewardError` on every rank if a step has too few rewards to go on; the next start scores it again.

@@ -24,6 +24,7 @@ from nemo_aligner.algorithms.optimizer_batches import (
 from nemo_aligner.algorithms.own_answers import OwnAnswers
 from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.progress import (
+    check_num_prompts,
     check_sizes,
     compute_num_rollout_microbatches,
 )
@@ -35,7 +36,8 @@ from nemo_aligner.algorithms.rollout_metrics import (
     rollout_table,
     selection_metrics,
 )
-from nemo_aligner.algorithms.rollout_phase import ENDS_OF_A_RUN, RolloutPhase, read_prompts
+from nemo_aligner.algorithms.rollout_phase import RolloutPhase, read_prompts
+from nemo_aligner.algorithms.rollout_store import ENDS_OF_A_RUN, StepStore
 from nemo_aligner.algorithms.selection import Acceptance, Selection
 from nemo_aligner.algorithms.settings import RSSettings, SelectionSettings
 from nemo_aligner.algorithms.step_clock import StepClock, timed
@@ -48,12 +50,12 @@ from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.collectives import common_width
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
 from nemo_aligner.distributed.timers import max_over_ranks
-from nemo_aligner.errors import ConfigError, PromptError
+from nemo_aligner.errors import PromptError
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.log import log, note
 from nemo_aligner.models.settings import ModelSettings
-from nemo_aligner.optim.gradients import clip_gradients
+from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.report.background import BackgroundPage
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from nemo_aligner.tensors import gc_frozen, round_up
@@ -115,12 +117,12 @@ class RSTrainer(Position):
         self.health, self.held_out = HealthWatch(), HeldOutWatch(self._loop.stop_at_reward, self._loop.patience)
         self.starting_point = StartingPoint(rollout_dir, cfg.model_gbs)
         self.progress = ProgressLine(is_shown=is_first)
-        of_phases = rm, self.rollout_log, self.unscored, self._sync, self.progress.say, self.timer
+        of_phases = rm, self._sync, self.progress.say, self.timer
         self.rollout_phase = RolloutPhase(model, *of_phases)
         if self.has_responses:
             self.given_phase = RolloutPhase(GivenRollouts(model.tokenizer, model.cfg.data.seq_length), *of_phases)
         elif self.num_sft_steps:
-            sizes = model.cfg.data.seq_length, model._length_params["max_length"]
+            sizes = model.cfg.data.seq_length, model.length_params["max_length"]
             answers = OwnAnswers(train_dataloader.dataset, model.tokenizer, *sizes)
             self.given_phase = RolloutPhase(answers, *of_phases)
         self._saved_step = 0
@@ -130,8 +132,8 @@ class RSTrainer(Position):
     def _files_of_rollouts(self, folder: Path | None, rm) -> tuple[RolloutLog, UnscoredRollouts]:
         model, rank = self.model, get_model_parallel_src_rank()
         made_with = {
-            "sampling_params": model._sampling_params,
-            "length_params": model._length_params,
+            "sampling_params": model.sampling_params,
+            "length_params": model.length_params,
             "num_rollouts_per_prompt": self.num_rollouts_per_prompt if self.max_rollouts_per_prompt is None else None,
             "val_sampling_params": model.val_sampling_params or None,
             "data_parallel_size": parallel_state.get_data_parallel_world_size(),
@@ -141,7 +143,7 @@ class RSTrainer(Position):
             "pretrained_checkpoint.restore_from_path": getattr(model, "restored_from", None),
             "model.peft.restore_from_path": OmegaConf.select(model.cfg, "peft.restore_from_path"),
         }
-        end_strings = model._sampling_params["end_strings"]
+        end_strings = model.sampling_params["end_strings"]
         rollout_log = RolloutLog(folder, model.tokenizer, end_strings, rank, getattr(rm, "record_keys", ()))
         return rollout_log, UnscoredRollouts(folder, rank, made_with)
 
@@ -155,12 +157,7 @@ class RSTrainer(Position):
             micro_batch_size=self._loop.model_mbs or 1,
             data_parallel_size=parallel_state.get_data_parallel_world_size(),
         )
-        num_prompts = self.train_dataloader.batch_sampler.total_samples
-        if num_prompts < self.num_prompts_per_step:
-            raise ConfigError(
-                f"model.data.data_prefix.train: {num_prompts} prompts are fewer than one step of "
-                f"model.rs.num_rollout_samples={self.num_prompts_per_step}; lower it or add prompts"
-            )
+        check_num_prompts(self.train_dataloader.batch_sampler.total_samples, self.num_prompts_per_step)
 
     @property
     def is_supervised(self) -> bool:
@@ -214,7 +211,7 @@ class RSTrainer(Position):
             by_need = self.selection.accept_first, self.top_n_rollouts, self.max_rollouts_per_prompt
             wanted = Wanted(self.num_rollouts_per_prompt, *by_need)
         with self._inference(TRAINING_STREAM, self.step):
-            rollouts = phase.run(batches, wanted, "train", self.step, self._prefetch_optimizer_states)
+            rollouts = phase.run(batches, wanted, self._store("train"), self.step, self._prefetch_optimizer_states)
         self.consumed_samples += self.num_prompts_per_step
         return rollouts
 
@@ -268,10 +265,11 @@ class RSTrainer(Position):
             self.progress.say(f"optimizer step {self.rs_optimization_step + 1}")
             start, lr = time.monotonic(), self.optimizer.param_groups[0]["lr"]
             trained_rows.append(count_trained_rows(batch))
-            loss, metrics, grad_norm = 0.0, {"loss": 0.0}, 0.0
+            loss, metrics = 0.0, {"loss": 0.0}
+            grad_norm: float | None = 0.0
             if trained_rows[-1] > 0:
-                loss, metrics = self._forward_backward(batch)
-                grad_norm = self._update_weights()
+                max_norm = self._loop.gradient_clip_val
+                loss, metrics, grad_norm = optimizer_step(self.model, self.optimizer, batch, max_norm, self.timer)
             metrics = {**metrics, "lr": lr, "optim_step": self.rs_optimization_step}
             # the weights were still those that sampled the rollouts, and the loss is the mean over tokens
             if len(trained_rows) == 1 and RSSettings.view(self.model.cfg.rs).loss_normalization != "micro_batch":
@@ -311,8 +309,10 @@ class RSTrainer(Position):
         for prompt in (prompt for prompts in batches for prompt in prompts):
             prompt.is_padding |= prompt.is_stand_in  # the prompt that it repeats has a row of its own
         with self._inference(VALIDATION_STREAM), self.model.sampling_by(self.model.val_sampling_params):
-            rollouts = self.rollout_phase.run(batches, Wanted(num_rollouts), "val", self.step)
-            are_sample = SamplingParams.of(self.model._sampling_params).is_plain
+            rollouts = self.rollout_phase.run(
+                batches, Wanted(num_rollouts), self._store("val"), self.step, kind="validation responses"
+            )
+            are_sample = SamplingParams.of(self.model.sampling_params).is_plain
         self.rollout_log.write("val", self.step, rollouts)
         acceptance = self.acceptance or (Acceptance(at_least=1.0) if num_rollouts > 1 else None)
         table = rollout_table(rollouts, (), acceptance)
@@ -397,6 +397,9 @@ class RSTrainer(Position):
 
     # Parts of a step
 
+    def _store(self, split: str) -> StepStore:
+        return StepStore(self.rollout_log, self.unscored, split, self.step)
+
     def _training_rows(self, kept: list[Rollout]) -> RolloutBatch:
         """This replica's kept rollouts, as wide as those of the others."""
         has_sharded_rows = self.model.trains_with_sequence_parallel
@@ -440,20 +443,6 @@ class RSTrainer(Position):
         own = self._training_rows(rollouts[replica::num_replicas])
         (batch,) = optimizer_batches(own, 1, self.cfg.model_gbs, self.model.trains_on_packs)
         return self.model.get_loss_and_metrics(batch=batch, forward_only=True)[0]
-
-    @timed("forward_backward")
-    def _forward_backward(self, batch: Mapping) -> tuple[float, dict]:
-        self.optimizer.zero_grad()
-        self.model.prepare_for_training_step()
-        return self.model.get_loss_and_metrics(batch=batch, forward_only=False)
-
-    @timed("optimizer")
-    def _update_weights(self) -> float | None:
-        """Returns the norm of the gradient, None without clipping."""
-        self.model.finish_training_step()
-        grad_norm = clip_gradients(self.model, self._loop.gradient_clip_val)
-        self.optimizer.step()
-        return grad_norm
 
     def _warn_of_empty_batches(self, trained_rows: list[int]) -> None:
         if all(trained_rows):

@@ -25,10 +25,11 @@ def trained(metrics: dict, num_prompts: int, loss: float) -> str:
 
 
 def taught(metrics: dict, num_prompts: int, loss: float) -> str:
-    """What a step on the own answers of `num_prompts` prompts has brought, without those that the reward rejects."""
-    learned = num_prompts - metrics.get("skipped_prompts", 0)
-    reward = f"reward of the answers {metrics['global_rewards']:.3f}{_parts(metrics)}"
-    return "   ".join(["SFT", reward, f"learned {learned} of {num_prompts}", *_unjudged(metrics), f"loss {loss:.3f}"])
+    """An SFT step on the reference answers of `num_prompts` prompts. The model is not sampled, so it has no score."""
+    parts = ["SFT", f"loss {loss:.3f}"]
+    if skipped := metrics.get("skipped_prompts", 0):
+        parts.append(f"skipped {skipped} of {num_prompts} reference answers (rejected by the reward, or too long)")
+    return "   ".join([*parts, *_unjudged(metrics)])
 
 
 def held_out(metrics: dict, first_reward: float | None) -> str:

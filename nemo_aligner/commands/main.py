@@ -1,22 +1,40 @@
-"""What `megatron-rs` takes. A command imports what it needs when it runs, so help and mistakes answer at once."""
+"""The commands of `megatron-rs`. Each imports what it needs when it runs, so help and mistakes answer at once."""
 
-import re
 import subprocess
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from nemo_aligner.commands import options
+from nemo_aligner.commands.options import DATA, OUTPUT, SAMPLING, TOOLS, TRAINING
+from nemo_aligner.commands.other_names import CommandWithPointers
+from nemo_aligner.package_info import __version__
+
 app = typer.Typer(
-    help="Rejection sampling for Megatron GPT models.",
+    help="Rejection-sampling fine-tuning and dataset generation for GPT models, on Megatron-Core.",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
 )
+command = partial(app.command, cls=CommandWithPointers)
+_TAKES_SETTINGS = {"ignore_unknown_options": False, "allow_extra_args": True}
+
+
+def _print_version(is_asked: bool) -> None:
+    if is_asked:
+        typer.echo(f"megatron-rs {__version__}")
+        raise typer.Exit
 
 
 @app.callback()
-def _check_installation(context: typer.Context) -> None:
+def _check_installation(
+    context: typer.Context,
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
+    ] = False,
+) -> None:
     from nemo_aligner.compat.megatron.install import MISSING, is_installed
 
     if context.invoked_subcommand != "install-megatron" and not is_installed():
@@ -24,160 +42,155 @@ def _check_installation(context: typer.Context) -> None:
         raise typer.Exit(2)
 
 
-def _check_sources(sources: list[str] | None) -> list[str] | None:
-    """Refuse files that do not exist, before anything that takes long."""
-    from nemo_aligner.data.files.sources import find_files
-    from nemo_aligner.errors import ConfigError
+def _take_model_from(context: typer.Context, config: Path | None) -> Path | None:
+    """Make the model of a config file the default of the first argument."""
+    from nemo_aligner.run.command_line import exit_on_config_error, read_config_file
 
-    try:
-        for source in sources or ():
-            find_files(source)
-    except ConfigError as error:
-        raise typer.BadParameter(str(error)) from None
-    return sources and [str(Path(source)) for source in sources]
-
-
-def _check_model(given: str) -> str:
-    """Refuse what is neither a path nor a name, before anything that takes long."""
-    from nemo_aligner.convert.hub import check_given
-    from nemo_aligner.errors import ConfigError
-
-    try:
-        check_given(given)
-    except ConfigError as error:
-        raise typer.BadParameter(str(error)) from None
-    return given
+    if config is not None:
+        with exit_on_config_error():
+            section = read_config_file(config).get("pretrained_checkpoint")
+        if isinstance(section, dict) and section.get("restore_from_path"):
+            context.default_map = {"model": str(section["restore_from_path"])}
+    return config
 
 
-_OF_REWARDS = re.compile(r"\+*(model\.rs\.rewards?|remote_rm)\b")
-MODEL = ".nemo archive, Hugging Face folder, GGUF file, or a name on the Hugging Face hub"
-TOKENIZER = "folder with the tokenizer, or a name on the Hugging Face hub"
-PROMPTS = "file of any usual format (JSON, CSV, Parquet, ...), folder or pattern of such files; may be repeated"
-REWARD = "package.module.function or path/to/file.py:function"
-CLASS = "package.module.Class or path/to/file.py:Class"
-REWARDS = f"{REWARD}; several are added up"
-Model = Annotated[str, typer.Argument(callback=_check_model, help=MODEL)]
-Prompts = Annotated[list[str], typer.Option(callback=_check_sources, help=PROMPTS)]
-Reward = Annotated[list[str], typer.Option(help=REWARDS)]
-Kwargs = Annotated[list[str] | None, typer.Option(help="settings of the reward, as YAML: '{normalize: true}'")]
-Timeout = Annotated[float | None, typer.Option(min=1, help="seconds for a call of the reward, 600 if not given")]
-Columns = Annotated[str | None, typer.Option(help="the prompts' own names, as YAML: '{messages: question}'")]
-Encoding = Annotated[str | None, typer.Option(help="of text files that are not UTF-8, such as cp1252")]
-Delimiter = Annotated[str | None, typer.Option(help="of CSV files, where it is not plain to see")]
-SystemPrompt = Annotated[str | None, typer.Option(help="begins chats that have no system message")]
-PerPrompt = Annotated[int, typer.Option("-n", min=1, help="responses to each prompt")]
-MaxLength = Annotated[int, typer.Option(min=1, help="tokens of a response at most")]
-Temperature = Annotated[float, typer.Option(min=0, help="0 takes the most probable tokens")]
-End = Annotated[list[str] | None, typer.Option(help=r"a text that ends a response, \n for a new line; may be repeated")]
-Environment = Annotated[str | None, typer.Option(help=f"a class whose methods the model may call: {CLASS}")]
-Tools = Annotated[list[str] | None, typer.Option(help=f"functions that it may call: {REWARD}; may be repeated")]
-Turns = Annotated[int, typer.Option(min=1, help="answers of a model with tools, with those that call one")]
-ToolsTimeout = Annotated[float, typer.Option(min=0.1, help="seconds that the tools of an answer may take")]
-Seed = Annotated[int, typer.Option(min=0, help="another one draws other responses")]
-
-
-@app.command(context_settings={"ignore_unknown_options": False, "allow_extra_args": True})
+@command(
+    context_settings=_TAKES_SETTINGS,
+    epilog="Example: megatron-rs train Qwen/Qwen2.5-0.5B-Instruct --prompts gsm8k.jsonl --reward math "
+    "--max-length 512 --max-steps 50 --lora",
+)
 def train(
     context: typer.Context,
-    model: Model,
-    prompts: Annotated[list[str] | None, typer.Option(callback=_check_sources, help=PROMPTS)] = None,
-    reward: Annotated[list[str] | None, typer.Option(help=REWARDS)] = None,
+    model: Annotated[str, typer.Argument(help=f"{options.MODEL}. Optional if --config names one")],
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            exists=True,
+            dir_okay=False,
+            is_eager=True,
+            callback=_take_model_from,
+            help="YAML file of settings, such as the runs/NAME.yaml that a run leaves, or a part of it. Flags win",
+        ),
+    ] = None,
+    dry_run: Annotated[
+        bool,
+        typer.Option("--dry-run", help="Print the settings, one prompt and the memory estimate; load no weights"),
+    ] = False,
+    prompts: Annotated[list[str] | None, DATA(callback=options.check_sources, help=options.PROMPTS)] = None,
     rollouts: Annotated[
         list[str] | None,
-        typer.Option(callback=_check_sources, help="learn from these answers, or responses with rewards, instead"),
+        DATA(callback=options.check_sources, help="Instead of --prompts: train on existing responses (SFT)"),
     ] = None,
     validation: Annotated[
         list[str] | None,
-        typer.Option(callback=_check_sources, help="prompts to measure on: all of these, not a part of --prompts"),
+        DATA(callback=options.check_sources, help="Validation set (default: a fifth of --prompts, at most 128)"),
+    ] = None,
+    columns: options.Columns = None,
+    system_prompt: options.SystemPrompt = None,
+    encoding: options.Encoding = None,
+    delimiter: options.Delimiter = None,
+    reward: options.OptionalReward = None,
+    kwargs: options.Kwargs = None,
+    timeout: options.Timeout = None,
+    min_reward: options.MinReward = None,
+    n: Annotated[
+        int | None,
+        SAMPLING(
+            "-n",
+            "--samples-per-prompt",
+            min=1,
+            help=f"{options.SAMPLES} (default: 8; with a built-in grader, as with --keep 1)",
+        ),
+    ] = None,
+    keep: options.Keep = None,
+    max_length: Annotated[int | None, SAMPLING(min=1, help=f"{options.MAX_LENGTH} (default: 256)")] = None,
+    temperature: Annotated[float | None, SAMPLING(min=0, help=f"{options.TEMPERATURE} (default: 1)")] = None,
+    top_p: options.TopP = None,
+    end: options.End = None,
+    seed: Annotated[int | None, SAMPLING(min=0, help=f"{options.SEED} (default: 1234)")] = None,
+    lr: Annotated[
+        float | None, TRAINING("--lr", "--learning-rate", min=0, help="Learning rate (default: by model size)")
+    ] = None,
+    max_steps: Annotated[
+        int | None, TRAINING(min=-1, help="Number of sample-and-train steps (default: 20, or as --epochs needs)")
+    ] = None,
+    epochs: Annotated[int | None, TRAINING(min=1, help="Passes over the training set")] = None,
+    batch_size: Annotated[
+        int | None, TRAINING(min=1, help="Prompts per step, over all GPUs (default: up to 64 per GPU, 16 on a CPU)")
     ] = None,
     sft_epochs: Annotated[
-        int, typer.Option(min=0, help="first learn the prompts' own answers, in so many passes, then from samples")
+        int, TRAINING(min=0, help="Epochs of SFT on the reference answers, before rejection sampling")
     ] = 0,
-    columns: Columns = None,
-    system_prompt: SystemPrompt = None,
-    environment: Environment = None,
-    tools: Tools = None,
-    run: Annotated[Path, typer.Option(help="folder for the log, the rollouts and the trained model")] = Path("runs/rs"),
+    lora: Annotated[bool, TRAINING("--lora", help="Train LoRA adapters instead of all weights")] = False,
+    lora_rank: Annotated[int | None, TRAINING(min=1, help="LoRA rank; implies --lora (default: 32)")] = None,
+    environment: options.Environment = None,
+    tools: options.Tools = None,
+    max_turns: Annotated[int | None, TOOLS(min=1, help=f"{options.MAX_TURNS} (default: 8)")] = None,
+    tools_timeout: Annotated[float | None, TOOLS(min=0.1, help=f"{options.TOOLS_TIMEOUT} (default: 60)")] = None,
+    devices: options.Devices = None,
+    tensor_parallel: options.TensorParallel = None,
+    run: Annotated[Path, OUTPUT(help="Folder for logs, rollouts and checkpoints; a run in it is resumed")] = Path(
+        "runs/rs"
+    ),
     output: Annotated[
-        Path | None, typer.Option(help="write the trained model there, too: name.nemo, or a Hugging Face folder")
+        Path | None, OUTPUT(help="Also write the trained model here: NAME.nemo, or a Hugging Face folder")
     ] = None,
-    best: Annotated[
-        bool, typer.Option("--best", help="the trained model is the best on held-out prompts, not the last")
-    ] = False,
+    best: Annotated[bool, OUTPUT("--best", help="Keep the best model on the validation set, not the last")] = False,
+    wandb: Annotated[str | None, OUTPUT(metavar="PROJECT", help="Log to this Weights & Biases project")] = None,
 ) -> None:
-    """Train a model. Settings of the configuration may follow, such as model.optim.lr=1e-5."""
-    settings = _settings(context)
-    has_reward = bool(reward) or any(_OF_REWARDS.match(setting) for setting in settings)
-    if bool(prompts) == bool(rollouts) or (prompts and not has_reward):
-        raise typer.BadParameter("give either --prompts and --reward, or --rollouts")
-    if rollouts and bool(validation) != has_reward:
-        raise typer.BadParameter("with --rollouts, --validation and --reward need each other: one measures the other")
-    if rollouts and sft_epochs:
-        raise typer.BadParameter(
-            "--sft-epochs is for --prompts; with --rollouts, trainer.rs.max_epochs sets the passes"
-        )
-    from omegaconf import OmegaConf
+    """Fine-tune a model by rejection sampling.
 
-    from nemo_aligner.run.command_line import configuration, exit_on_config_error, mapping
+    Any other setting can follow as key=value, such as trainer.rs.patience=3.
+    """
+    flags, settings = _given_flags(context), _settings(context)
+    if "=" in model and not Path(model).exists() and context.default_map:  # the model is in the config file
+        model, settings = context.default_map["model"], [model, *settings]
+    options.check_model(model)
+    from nemo_aligner.commands.train_request import train_request
+    from nemo_aligner.run.command_line import exit_on_config_error
+    from nemo_aligner.run.first_checks import check_files_and_rewards
     from nemo_aligner.run.pretrained import fetch_for_run
-
-    with exit_on_config_error():
-        cfg = configuration("gpt_rs_actor", settings)
-    if best:
-        cfg.exp_manager.checkpoint_callback_params.save_best_model = True
-    if rollouts:
-        cfg.model.data.data_impl = "rollouts"
-        cfg.model.data.validation_impl = "jsonl" if validation else None
-    with exit_on_config_error():
-        data = {"columns": mapping("--columns", columns), "system_prompt": system_prompt}
-    cfg.model.data.update({name: value for name, value in data.items() if value})
-    if environment:
-        cfg.model.rs.environment.target = environment
-    if tools:
-        cfg.model.rs.environment.tools = tools
-    if len(reward or ()) == 1:
-        cfg.model.rs.reward.target = reward[0]
-    elif reward:
-        from nemo_aligner.rewards.find_function import names_of
-
-        named = {name: {"weight": 1.0, "target": target} for name, target in names_of(reward).items()}
-        cfg.model.rs.rewards = OmegaConf.merge(named, cfg.model.rs.rewards or {})
+    from nemo_aligner.run.user_code import UserCode
     from nemo_aligner.terminal import waiting
 
-    with exit_on_config_error():
-        with waiting("trying the reward" if has_reward else "reading"):
-            from nemo_aligner.run.first_checks import check_files_and_rewards
+    with exit_on_config_error(), UserCode() as user_code:
+        request = train_request(model, flags, settings, run)
+        data = request.data
+        with waiting("checking the data and the reward"):
+            check_files_and_rewards(request.cfg, user_code, data.trained, data.validation, data.sft_epochs > 0)
+        if dry_run:
+            from nemo_aligner.commands.dry_run import dry_run as show
 
-            check_files_and_rewards(cfg, prompts or [], rollouts or [], validation or [], sft_epochs > 0)
-        fetch_for_run(model, run)
-    with waiting("loading"):
-        from nemo_aligner.commands.train import Data, train
+            return show(request, user_code)
+        fetch_for_run(model, request.folder)
+        with waiting("loading"):
+            from nemo_aligner.commands.train import train
 
-    given = [setting.lstrip("+").partition("=")[0] for setting in settings]
-    given += [f"model.data.{name}" for name, value in data.items() if value]
-    train(cfg, given, model, Data(rollouts or prompts, validation or (), sft_epochs), run, output)
+        train(request, user_code, output)
 
 
-@app.command()
+@command()
 def evaluate(
-    models: Annotated[list[str], typer.Argument(help=f"{MODEL}; or responses that an earlier evaluation has kept")],
-    prompts: Prompts,
-    reward: Reward,
-    kwargs: Kwargs = None,
-    timeout: Timeout = None,
-    columns: Columns = None,
-    system_prompt: SystemPrompt = None,
-    encoding: Encoding = None,
-    delimiter: Delimiter = None,
-    n: PerPrompt = 1,
-    max_length: MaxLength = 256,
-    temperature: Temperature = 1.0,
-    end: End = None,
-    environment: Environment = None,
-    tools: Tools = None,
-    max_turns: Turns = 8,
-    tools_timeout: ToolsTimeout = 60,
-    seed: Seed = 0,
+    models: Annotated[
+        list[str], typer.Argument(help=f"{options.MODEL}; or responses that an earlier evaluation has kept")
+    ],
+    prompts: options.Prompts,
+    reward: options.Reward,
+    kwargs: options.Kwargs = None,
+    timeout: options.Timeout = None,
+    columns: options.Columns = None,
+    system_prompt: options.SystemPrompt = None,
+    encoding: options.Encoding = None,
+    delimiter: options.Delimiter = None,
+    n: options.Samples = 1,
+    max_length: options.MaxLength = 256,
+    temperature: options.Temperature = 1.0,
+    end: options.End = None,
+    environment: options.Environment = None,
+    tools: options.Tools = None,
+    max_turns: options.MaxTurns = 8,
+    tools_timeout: options.ToolsTimeout = 60,
+    seed: options.Seed = 0,
     output: Annotated[
         Path | None, typer.Option(help="new folder for the responses and a page; if not given, runs/evaluation")
     ] = None,
@@ -196,24 +209,24 @@ def evaluate(
     evaluation.evaluate(models, prompts, data, reward, kwargs or [], sampling, timeout, output, named)
 
 
-@app.command()
+@command()
 def generate(
-    model: Model,
-    prompts: Prompts,
+    model: options.Model,
+    prompts: options.Prompts,
     output: Annotated[Path, typer.Option(help="file to write, JSON Lines")],
-    columns: Columns = None,
-    system_prompt: SystemPrompt = None,
-    encoding: Encoding = None,
-    delimiter: Delimiter = None,
-    n: PerPrompt = 1,
-    max_length: MaxLength = 256,
-    temperature: Temperature = 1.0,
-    end: End = None,
-    environment: Environment = None,
-    tools: Tools = None,
-    max_turns: Turns = 8,
-    tools_timeout: ToolsTimeout = 60,
-    seed: Seed = 0,
+    columns: options.Columns = None,
+    system_prompt: options.SystemPrompt = None,
+    encoding: options.Encoding = None,
+    delimiter: options.Delimiter = None,
+    n: options.Samples = 1,
+    max_length: options.MaxLength = 256,
+    temperature: options.Temperature = 1.0,
+    end: options.End = None,
+    environment: options.Environment = None,
+    tools: options.Tools = None,
+    max_turns: options.MaxTurns = 8,
+    tools_timeout: options.ToolsTimeout = 60,
+    seed: options.Seed = 0,
 ) -> None:
     """Write responses to a file."""
     _fetch(model)
@@ -225,35 +238,53 @@ def generate(
     rollouts.generate(model, prompts, data, output, sampling, named)
 
 
-@app.command()
+@command()
 def score(
-    rollouts_file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="what `generate` or a run wrote")],
-    reward: Reward,
-    kwargs: Kwargs = None,
-    timeout: Timeout = None,
-    columns: Columns = None,
-    encoding: Encoding = None,
-    delimiter: Delimiter = None,
+    rollouts_file: Annotated[
+        Path,
+        typer.Argument(
+            exists=True, dir_okay=False, help="JSON Lines file of responses, such as `generate` or a run writes"
+        ),
+    ],
+    reward: options.Reward,
+    kwargs: options.Kwargs = None,
+    timeout: options.Timeout = None,
+    columns: options.Columns = None,
+    encoding: options.Encoding = None,
+    delimiter: options.Delimiter = None,
 ) -> None:
-    """Add rewards to a file of responses, or replace them."""
+    """Score a file of responses in place, adding or replacing their rewards."""
     from nemo_aligner.commands import rollouts
 
     data = {"columns": columns, "encoding": encoding, "delimiter": delimiter}
     rollouts.score_file(rollouts_file, reward, kwargs, data, timeout)
 
 
-@app.command(context_settings={"ignore_unknown_options": False, "allow_extra_args": True})
+@command(context_settings=_TAKES_SETTINGS)
 def serve(
     context: typer.Context,
-    reward: Annotated[str, typer.Argument(help=f"a reward model ({MODEL}), or {REWARD}")],
-    tokenizer: Annotated[str | None, typer.Option(help=f"for a function: the policy, or a {TOKENIZER}")] = None,
-    port: Annotated[int, typer.Option(min=1, max=65535)] = 5555,
-    address: Annotated[str, typer.Option(help="0.0.0.0 is open to every machine")] = "127.0.0.1",
+    reward: Annotated[
+        str, typer.Argument(help=f"A reward model (hub name or path), a built-in grader, or {options.FUNCTION}")
+    ],
+    tokenizer: Annotated[
+        str | None, typer.Option(help=f"For a grader or function: the policy, or {options.TOKENIZER}")
+    ] = None,
+    port: Annotated[int, typer.Option(min=1, max=65535, help="Port to listen on")] = 5555,
+    address: Annotated[
+        str, typer.Option(help="Address to listen on; 0.0.0.0 accepts connections from any machine")
+    ] = "127.0.0.1",
 ) -> None:
-    """Serve a reward to trainers on other machines. Settings of the configuration may follow."""
+    """Serve a reward over HTTP to trainers on other machines.
+
+    Other settings can follow as key=value.
+    """
     is_function = not Path(reward).exists() and (":" in reward or "/" not in reward)
     if is_function == (tokenizer is None):
-        raise typer.BadParameter(f"{reward} needs --tokenizer" if is_function else "--tokenizer is for functions alone")
+        raise typer.BadParameter(
+            f"{reward} needs --tokenizer"
+            if is_function
+            else "--tokenizer is only for graders and functions, not reward models"
+        )
     if is_function:
         tokenizer = str(_fetch(tokenizer, needs_weights=False))
     else:
@@ -267,13 +298,15 @@ def serve(
     serve(reward, tokenizer, settings)
 
 
-@app.command()
+@command()
 def convert(
-    source: Model,
-    target: Annotated[Path, typer.Argument(help="to write: name.nemo, or a Hugging Face folder")],
-    precision: Annotated[str, typer.Option(help="of the written weights: 32 or bf16")] = "32",
-    tokenizer: Annotated[str | None, typer.Option(help=f"{TOKENIZER}, for a model that lacks its own")] = None,
-    lora: Annotated[Path | None, typer.Option(help=".nemo archive of adapters to merge into an exported model")] = None,
+    source: options.Model,
+    target: Annotated[Path, typer.Argument(help="Where to write it: NAME.nemo, or a Hugging Face folder")],
+    precision: Annotated[str, typer.Option(help="Precision of the written weights: 32 or bf16")] = "32",
+    tokenizer: Annotated[str | None, typer.Option(help=f"For a model without a tokenizer: {options.TOKENIZER}")] = None,
+    lora: Annotated[
+        Path | None, typer.Option(help=".nemo archive of LoRA adapters to merge into the exported model")
+    ] = None,
 ) -> None:
     """Convert a model to Megatron's format, or back to Hugging Face's."""
     source, tokenizer = _fetch(source), tokenizer and _fetch(tokenizer, needs_weights=False)
@@ -282,11 +315,13 @@ def convert(
     convert(source, target, precision, tokenizer, lora)
 
 
-@app.command()
+@command()
 def report(
-    run: Annotated[Path, typer.Argument(exists=True, file_okay=False, help="the folder of a run, or of an evaluation")],
+    run: Annotated[
+        Path, typer.Argument(exists=True, file_okay=False, help="Folder of a training run or an evaluation")
+    ],
 ) -> None:
-    """Compare held-out rewards before and after a run, or models, and write a page about all of it."""
+    """Print the results of a run or an evaluation, and write its HTML report."""
     from nemo_aligner.report.best_step import best_in_words
     from nemo_aligner.report.evaluation import print_evaluation
     from nemo_aligner.report.page import write_page
@@ -302,9 +337,9 @@ def report(
         typer.echo(line)
 
 
-@app.command()
-def doctor(model: Annotated[str | None, typer.Argument(help=MODEL)] = None) -> None:
-    """Say what is installed, what is missing, and what that costs; of a model, whether this machine can train it."""
+@command()
+def doctor(model: Annotated[str | None, typer.Argument(help=options.MODEL)] = None) -> None:
+    """Check the installation, or whether this machine can train a model."""
     path = model and _fetch(model, needs_weights=False)
     from nemo_aligner.commands.doctor import report, report_on_model
 
@@ -312,7 +347,7 @@ def doctor(model: Annotated[str | None, typer.Argument(help=MODEL)] = None) -> N
         typer.echo(line)
 
 
-@app.command()
+@command()
 def install_megatron() -> None:
     """Install megatron-core 0.9.0 if it is missing. Needed once on Python 3.12 or later, and on aarch64."""
     from nemo_aligner.compat.megatron.install import VERSION, install, is_installed
@@ -332,6 +367,13 @@ def _fetch(model: str, needs_weights: bool = True) -> Path:
 
     with exit_on_config_error():
         return local_model(model, needs_weights)
+
+
+def _given_flags(context: typer.Context) -> dict:
+    """The values of the options that are on the command line, by their parameter names."""
+    sources = {name: context.get_parameter_source(name) for name in context.params}
+    given = {name: context.params[name] for name, source in sources.items() if source.name == "COMMANDLINE"}
+    return {name: list(value) if isinstance(value, tuple) else value for name, value in given.items()}
 
 
 def _settings(context: typer.Context) -> list[str]:

@@ -16,11 +16,12 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.arguments import check_records
 from nemo_aligner.rewards.find_function import names_of
 from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits
+from nemo_aligner.rewards.names import full_target
 from nemo_aligner.rewards.python_reward import start_reward_function
 from nemo_aligner.rewards.scoring import scores_of
 from nemo_aligner.rewards.weighted_sum import total
 from nemo_aligner.rollout import PART_PREFIX
-from nemo_aligner.run.command_line import mapping
+from nemo_aligner.run.command_line import reward_kwargs
 from nemo_aligner.terminal import console
 
 ENVIRONMENT = "environment"  # of a response that was just sampled, what rewards get of it
@@ -45,18 +46,14 @@ def reward_functions(
         records: of the prompts, each with its place; a function that could not score the responses to them is refused.
         given: see `RewardFunction.problem_with`.
     """
-    if len(kwargs) > len(targets):
-        raise ConfigError(
-            f"--kwargs is there {len(kwargs)} times, but --reward {len(targets)}: one is for one, in order"
-        )
+    all_settings = reward_kwargs(kwargs, len(targets))
     limits = TimeLimits()
     if timeout_s is not None:
         limits = TimeLimits(max(limits.first_call, timeout_s), timeout_s, max(limits.total, 2 * timeout_s))
     functions = {}
     try:
-        for place, (name, target) in enumerate(names_of(targets).items()):
-            settings = mapping("--kwargs", kwargs[place]) if place < len(kwargs) else {}
-            functions[name] = start_reward_function(target, settings, "reward", limits, len(targets) > 1)
+        for (name, target), settings in zip(names_of(targets).items(), all_settings, strict=True):
+            functions[name] = start_reward_function(full_target(target), settings, "reward", limits, len(targets) > 1)
         named = {f"--reward {target}": of.signature for target, of in zip(targets, functions.values(), strict=True)}
         check_records(named, records, given=given)
         yield functions

@@ -1,7 +1,7 @@
 """Trains with settings that suit the machine, the model and the prompts, unless they are given."""
 
-import os
-from collections.abc import Mapping, Sequence
+import copy
+from collections.abc import Mapping
 from pathlib import Path
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
@@ -13,8 +13,8 @@ from omegaconf import DictConfig, OmegaConf
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
 from nemo_aligner.commands.output import check_output, hand_over, trained_model
+from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.commands.train_settings import (
-    Data,
     choices,
     fit_learning_rate,
     for_spare_memory,
@@ -28,9 +28,11 @@ from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.continuing import continue_settings
+from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.pretrained import archive_for_run
 from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.training import run
+from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.terminal import console
 
 _KIND_OF_RUN = (
@@ -40,30 +42,58 @@ _KIND_OF_RUN = (
 
 
 @exit_on_config_error()
-def train(
-    cfg: DictConfig, given: Sequence[str], model: str, data: Data, folder: Path, output: Path | None = None
-) -> None:
-    """Choose the settings of `cfg` that are not `given`, write all to `folder`.yaml, train.
+def train(request: TrainRequest, user_code: UserCode, output: Path | None = None) -> None:
+    """Complete the settings, write them to `<folder>.yaml`, and train.
 
     Args:
-        model: its path, or its name on the Hugging Face hub.
         output: where the trained model is written, too: a `.nemo` archive or a Hugging Face folder.
     """
     show_only_notes()
+    folder, is_first = request.folder, is_first_process()
     _make_place(folder)
     if output is not None:
         _make_place(output)
         check_output(output, folder)
-    is_first = int(os.environ.get("LOCAL_RANK") or 0) == 0  # Lightning starts the others with the same command
-    archive = archive_for_run(model, folder)
+    archive = archive_for_run(request.model, folder)
+    cfg, state = complete_settings(request, archive, load_checkpoint_model_config(str(archive)))
+    if is_first:
+        if (earlier := _earlier_settings(folder)) is not None:
+            _check_earlier_run(folder, earlier, cfg)
+        file = _settings_file(folder)
+        OmegaConf.save(cfg, file)
+        console.print(f"settings   {file} (reuse it with --config)", soft_wrap=True)
+    if _has_ended(cfg, state, folder):
+        if is_first and output is not None:
+            hand_over(folder, output, cfg)
+        return
+    torch.multiprocessing.set_start_method("spawn", force=True)
+    with exiting_at_once():
+        is_complete = run(cfg, user_code)
+        if is_first and output is not None:
+            if not is_complete:
+                raise ConfigError(f"the run has ended early: {output} is not written; the same command continues it")
+            hand_over(folder, output, cfg)
+
+
+def complete_settings(request: TrainRequest, archive: Path, stored: DictConfig) -> tuple[DictConfig, Mapping]:
+    """The request's settings, then those of the run that it resumes, then those that suit the machine and the data.
+
+    Changes neither the request nor any file.
+
+    Args:
+        archive, stored: the model to start from, and its config.
+
+    Returns:
+        The configuration, and the state of the checkpoint to resume from (empty for a new run).
+    """
+    cfg, given, data, folder = copy.deepcopy(request.cfg), request.given, request.data, request.folder
     cfg.pretrained_checkpoint.restore_from_path = str(archive)
     cfg.exp_manager.explicit_log_dir, cfg.exp_manager.name = str(folder), folder.name
     earlier = _earlier_settings(folder)
     is_split = data.validation or cfg.model.data.held_out is not None or cfg.model.data.splits_string is not None
     if earlier is not None and not is_split:
-        for key in ("held_out", "splits_string"):  # what was held out stays so
+        for key in ("held_out", "splits_string"):  # the validation set stays the same
             cfg.model.data[key] = earlier.model.data.get(key)
-    stored = load_checkpoint_model_config(str(archive))
     take(choices(stored, data, cfg, given), cfg, given)
     if continue_settings(cfg, [*given, *_KIND_OF_RUN]):
         take(refitted_batches(cfg), cfg, given)
@@ -74,24 +104,8 @@ def train(
     if not is_given("model.optim.lr", given):
         fit_learning_rate(cfg, state.get("settings"))
     if data.sft_epochs and cfg.model.rs.sft_steps == 0:
-        raise ConfigError(f"{folder} holds a run that has begun without --sft-epochs; give another --run")
-    if is_first:
-        if earlier is not None:
-            _check_earlier_run(folder, earlier, cfg)
-        file = _settings_file(folder)
-        OmegaConf.save(cfg, file)
-        console.print(f"settings   {file}, as suits this machine and this data")
-    if _has_ended(cfg, state, folder):
-        if is_first and output is not None:
-            hand_over(folder, output, cfg)
-        return
-    torch.multiprocessing.set_start_method("spawn", force=True)
-    with exiting_at_once():
-        is_complete = run(cfg)
-        if is_first and output is not None:
-            if not is_complete:
-                raise ConfigError(f"the run has ended early: {output} is not written; the same command continues it")
-            hand_over(folder, output, cfg)
+        raise ConfigError(f"{folder} holds a run that started without --sft-epochs; give another --run")
+    return cfg, state
 
 
 def _make_place(path: Path) -> None:
@@ -133,12 +147,12 @@ def _has_ended(cfg: DictConfig, state: Mapping, folder: Path) -> bool:
     if not state or not is_current(archive, cfg.exp_manager.checkpoint_callback_params.save_best_model):
         return False
     if 0 < loop.max_steps <= state["step"] - cfg.model.rs.sft_steps:
-        more = f"trainer.rs.max_steps={2 * loop.max_steps}"  # from which the number of epochs follows
+        more = f"--max-steps {2 * loop.max_steps}"  # from which the number of epochs follows
     elif state["epoch"] >= loop.max_epochs:
-        more = f"trainer.rs.max_epochs={2 * loop.max_epochs}"
+        more = f"--epochs {2 * loop.max_epochs}"
     else:
         return False
-    console.print(f"finished   all {state['step']} steps; the page is {folder / PAGE}", soft_wrap=True)
+    console.print(f"finished   all {state['step']} steps; the report is {folder / PAGE}", soft_wrap=True)
     console.print(f"model      {archive}", soft_wrap=True)
-    console.print(f"next       {more} trains on, another --run begins anew", soft_wrap=True)
+    console.print(f"next       {more} continues training; another --run starts over", soft_wrap=True)
     return True

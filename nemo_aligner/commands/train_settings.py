@@ -2,13 +2,13 @@
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import chain
 
 import numpy as np
 import torch
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.commands.train_request import SAMPLES_PER_KEPT, Data
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -17,8 +17,9 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.device import lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from nemo_aligner.rewards.find_function import Source, find_named
+from nemo_aligner.rewards.names import built_in_threshold, is_majority_vote
 from nemo_aligner.run.combinations import APEX, has_package
+from nemo_aligner.run.launcher import started_layout
 from nemo_aligner.run.memory import RECOMPUTED, fits_streamed, memory_of_run, memory_there, on_host, tokens_at_a_time
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 
@@ -28,24 +29,8 @@ _STEPS = 20
 _MOST_HELD_OUT = 128
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
 _PACK_SIZES = (4096, 8192, 16384)  # tokens
-_GRADERS = "nemo_aligner.rewards.graders."
 
 Choices = Iterable[tuple[str, object]]  # keys of the configuration with their values
-
-
-@dataclass(frozen=True)
-class Data:
-    """Files, as `--prompts` takes them.
-
-    Attributes:
-        trained: of prompts, or with `model.data.data_impl=rollouts` of responses.
-        validation: of prompts that are all held out; without any, that is a part of `trained`.
-        sft_epochs: passes over the prompts in which their own answers are learned first.
-    """
-
-    trained: Sequence[str]
-    validation: Sequence[str] = ()
-    sft_epochs: int = 0
 
 
 def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str]) -> Choices:
@@ -100,8 +85,9 @@ def for_machine(stored: DictConfig) -> Choices:
         yield "model.rs.generation.max_rows_in_flight", _PER_STEP_AND_REPLICA["gpu"] * _PER_PROMPT
     if lacks_bf16():
         yield from IN_FLOAT32.items()
-    yield "trainer.num_nodes", 1
-    yield "trainer.devices", max(1, num_gpus)
+    num_nodes, per_node = started_layout() or (1, 1)
+    yield "trainer.num_nodes", num_nodes
+    yield "trainer.devices", per_node if per_node > 1 else max(1, num_gpus)
     yield "model.optim.name", _optimizer(num_gpus)
     yield "model.optim.lr", _learning_rate(stored)
     context = context_of(stored)
@@ -111,6 +97,8 @@ def for_machine(stored: DictConfig) -> Choices:
 
 def _for_lora(stored: DictConfig, peft: DictConfig) -> Choices:
     """Restored adapters keep the targets of the configuration, which they have to match."""
+    if peft.peft_scheme == "lora" and torch.cuda.device_count() > 0:
+        yield "model.optim.name", "mcore_distributed_optim"  # Apex's does not train adapters
     if peft.peft_scheme == "lora" and peft.restore_from_path is None:
         yield "model.peft.lora_tuning.target_modules", ["all"]
         yield "model.optim.lr", float(f"{10 * _learning_rate(stored):.0e}")
@@ -130,7 +118,7 @@ def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
             yield "model.data.held_out", _num_held_out(data.trained, cfg)
     num_trained, num_held_out = count_split_prompts(cfg.model.data, cfg.model.seed)
     yield from _for_validation(num_held_out, cfg)
-    yield "model.rs.num_rollouts_per_prompt", _PER_PROMPT
+    yield "model.rs.num_rollouts_per_prompt", max(_PER_PROMPT, cfg.model.rs.top_n_rollouts)
     if cfg.model.rs.selection.method != "raft":
         yield "model.rs.top_n_rollouts", min(_PER_PROMPT, cfg.model.rs.num_rollouts_per_prompt)
     yield from _for_steps(num_trained, cfg)
@@ -207,15 +195,16 @@ def refitted_batches(cfg: DictConfig) -> Choices:
 
 
 def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
-    target = rs.reward.target or ""
-    grader = find_named(Source("model.rs.reward", target), "function") if target.startswith(_GRADERS) else None
-    if grader is not None and grader.reward_if_right is not None:
-        yield "model.rs.accept.at_least", grader.reward_if_right
+    if (threshold := built_in_threshold(rs.reward.target)) is not None:
+        yield "model.rs.accept.at_least", threshold
+        if is_majority_vote(rs.reward.target):  # a single response has no majority
+            yield "model.rs.num_val_rollouts_per_prompt", rs.num_rollouts_per_prompt
+            return
         wants_else = rs.accept.at_least is None or rs.selection.at_random or rs.selection.skip_always_solved
         wants_else |= rs.selection.method != "raft"
         can = rs.generation.backend == "engine" and not rs.sampling_params.use_greedy
         if can and not wants_else and "model.rs.num_rollouts_per_prompt" not in given:
-            yield "model.rs.max_rollouts_per_prompt", 32 * rs.top_n_rollouts
+            yield "model.rs.max_rollouts_per_prompt", SAMPLES_PER_KEPT * rs.top_n_rollouts
 
 
 def for_memory(stored: DictConfig, cfg: DictConfig) -> Choices:

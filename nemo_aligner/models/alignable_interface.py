@@ -8,10 +8,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
+from typing import Any
 
 import torch
 
 from nemo_aligner.generation.ends import end_strings_of
+from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.models.rounds import Request, Rounds
@@ -78,9 +80,16 @@ class Inferrable(ABC):
 class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
     """A policy: it generates responses and is trained on them.
 
-    In addition to this interface, a trainer reads its `cfg`, `tokenizer` and parameters, and `_sampling_params` and
-    `_length_params`, plain dicts of the sections `sampling_params` and `length_params` of `cfg.rs`.
+    A subclass sets `cfg` and `tokenizer`, and `_sampling_params` and `_length_params`: plain dicts of the sections
+    `sampling_params` and `length_params` of `cfg.rs`.
     """
+
+    cfg: Any
+    tokenizer: Any
+    _sampling_params: dict[str, Any]
+    _length_params: dict[str, int]
+
+    environments: Environments | None = None  # the tools that it can call while it responds
 
     restored_from: str | None = None  # archive or folder of its initial weights
 
@@ -91,6 +100,16 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
 
     # What replaces some of `_sampling_params` in validation; a plain dict.
     val_sampling_params: Mapping[str, object] = MappingProxyType({})
+
+    @property
+    def sampling_params(self) -> dict[str, Any]:
+        """The section `rs.sampling_params`, with the changes of `sampling_by`."""
+        return self._sampling_params
+
+    @property
+    def length_params(self) -> dict[str, int]:
+        """The section `rs.length_params`, with the changes of `sampling_by`."""
+        return self._length_params
 
     @property
     def log_dir(self) -> Path | None:
@@ -157,13 +176,19 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
         return rollouts
 
     @contextlib.contextmanager
-    def sampling_by(self, changes: Mapping[str, object]) -> Iterator[None]:
-        """Context manager in which `changes` replace some of `_sampling_params`."""
-        own, self._sampling_params = self._sampling_params, {**self._sampling_params, **changes}
+    def sampling_by(self, changes: Mapping[str, object], max_length: int | None = None) -> Iterator[None]:
+        """Context manager in which `changes` replace some of `sampling_params`.
+
+        With `max_length`, responses have between 0 and that many tokens.
+        """
+        own = self._sampling_params, self._length_params
+        self._sampling_params = {**self._sampling_params, **changes}
+        if max_length is not None:
+            self._length_params = {"max_length": max_length, "min_length": 0}
         try:
             yield
         finally:
-            self._sampling_params = own
+            self._sampling_params, self._length_params = own
 
     def seed_step(self, step: int) -> None:
         """Called before each RS step: reseed the random generators of this process as a function of the step."""

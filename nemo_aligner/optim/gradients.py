@@ -34,7 +34,7 @@ def prepare_for_training_step(ptl_model, zero_grad: bool = True) -> None:
     if ptl_model.initialize_ub:
         ptl_model.initialize_ub_func()
     if zero_grad:
-        ptl_model._optimizer.zero_grad()
+        optimizer_of(ptl_model).optimizer.zero_grad()
     optimizer_of(ptl_model).prepare_for_backward()
 
 

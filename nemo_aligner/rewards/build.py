@@ -4,20 +4,18 @@ The client of servers is imported when one is configured: it takes half a second
 servers can do without.
 """
 
-from collections.abc import Collection
-from itertools import product
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from omegaconf import DictConfig
 from pytorch_lightning.utilities import rank_zero_only
 
-from nemo_aligner.data.nlp.data_files import first_scored_records
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.python_reward import PythonRewardModel
 from nemo_aligner.rewards.settings import RemoteSettings
 from nemo_aligner.rewards.sources import ONLY, RewardSource, reward_sources
-from nemo_aligner.rewards.trial import Begun, Tokenize, check_references, take_tried, try_for_run
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 
 if TYPE_CHECKING:
@@ -25,27 +23,30 @@ if TYPE_CHECKING:
 
 # An unreachable server is reported after this long, whether or not the run keeps waiting for it.
 PROBE_S = 5.0
-# Of each file, for a user's function: a later prompt without a key that it needs stops the run when it is scored.
-NUM_CHECKED_RECORDS = 1000
 
 
-def build_reward(cfg: DictConfig, tokenizer) -> "PythonRewardModel | RemoteGPTRMClient | WeightedSum":
-    """Connect to servers, load functions. Collective over all ranks."""
+def build_reward(
+    cfg: DictConfig, tokenizer, start: Callable[[RewardSource], FunctionProcess] = RewardSource.start
+) -> "PythonRewardModel | RemoteGPTRMClient | WeightedSum":
+    """Connect to servers, load functions. Collective over all ranks.
+
+    Args:
+        start: returns the first process of a function, such as one that has already been tried.
+    """
     sources = reward_sources(cfg)
     end_strings = cfg.model.rs.sampling_params.end_strings
+    rewards = {name: _build(source, tokenizer, end_strings, start) for name, source in sources.items()}
     if "" in sources:
-        return _build(sources[""], tokenizer, end_strings)
-    return WeightedSum(
-        {name: (source.weight, _build(source, tokenizer, end_strings)) for name, source in sources.items()}
-    )
+        return rewards[""]
+    return WeightedSum({name: (source.weight, rewards[name]) for name, source in sources.items()})
 
 
-def _build(source: RewardSource, tokenizer, end_strings) -> "PythonRewardModel | RemoteGPTRMClient":
+def _build(source: RewardSource, tokenizer, end_strings, start) -> "PythonRewardModel | RemoteGPTRMClient":
     if source.target is None:
         from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
 
         return RemoteGPTRMClient(source.remote_rm)
-    functions = [take_tried(source)]
+    functions = [start(source)]
     if is_replica_source():
         functions += [source.start() for _ in range(1, source.num_workers)]
     else:
@@ -53,14 +54,13 @@ def _build(source: RewardSource, tokenizer, end_strings) -> "PythonRewardModel |
     return PythonRewardModel(functions, tokenizer, end_strings)
 
 
-def check_reward_config(cfg: DictConfig, tokenize: Tokenize, begun: Begun | None = None) -> list[str]:
-    """Refuse rewards that cannot work: try functions and probe servers; returns warnings.
+def check_reward_servers(cfg: DictConfig) -> list[str]:
+    """Probe the configured reward servers; returns warnings.
 
     Raises:
-        ConfigError: one line with the key and the fix.
+        ConfigError: if a server is unreachable and the run would not wait for it.
     """
-    sources = reward_sources(cfg).values()
-    warnings = _check_functions(sources, cfg.model.data, tokenize, begun)
+    sources, warnings = reward_sources(cfg).values(), []
     for source in sources:
         if source.target is not None:
             continue
@@ -75,27 +75,6 @@ def check_reward_config(cfg: DictConfig, tokenize: Tokenize, begun: Begun | None
             if source.target is None:
                 warnings.extend(_ask_for_server(source))
     return warnings
-
-
-def _check_functions(
-    sources: Collection[RewardSource], data: DictConfig, tokenize: Tokenize, begun: Begun | None
-) -> list[str]:
-    """Raise if one of the functions cannot score the first prompts; otherwise return warnings."""
-    if all(source.target is None for source in sources):
-        return []
-    records = list(first_scored_records(data, NUM_CHECKED_RECORDS))
-
-    functions = try_for_run(sources, records, tokenize, begun)
-    check_references(functions, first_scored_records(data, None), len(sources))
-    hidden = {}
-    for (where, record), (name, function) in product(records, functions.items()):
-        for key in function.signature.hidden_keys(record):
-            hidden.setdefault((name, key), where)
-    return [
-        f"{name}: the function does not see the prompts' key {key!r} ({where}), because the trainer or kwargs sets its "
-        "argument of that name"
-        for (name, key), where in hidden.items()
-    ]
 
 
 def _ask_for_server(source: RewardSource) -> list[str]:

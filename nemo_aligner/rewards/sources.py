@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from omegaconf import DictConfig
 
 from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, start_reward_function
+from nemo_aligner.rewards.names import full_target
 
 ONLY = "model.rs.reward"  # the section of a single reward
 
@@ -27,7 +28,7 @@ class RewardSource:
     def start(self) -> FunctionProcess:
         """A process of the function's own."""
         limits = TimeLimits(self.first_timeout_s, self.timeout_s, self.total_timeout_s)
-        return start_reward_function(self.target, self.kwargs, self.key, limits, self.key != ONLY)
+        return start_reward_function(full_target(self.target), self.kwargs, self.key, limits, self.key != ONLY)
 
 
 def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:

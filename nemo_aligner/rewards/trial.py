@@ -5,7 +5,7 @@ nor NeMo.
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.log import log
@@ -13,7 +13,6 @@ from nemo_aligner.rewards.arguments import NO_KEYS, OF_A_RUN, check_records
 from nemo_aligner.rewards.environment_state import EnvironmentState
 from nemo_aligner.rewards.function_process import FunctionFailed, FunctionProcess
 from nemo_aligner.rewards.refusals import Refused, Unjudged
-from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.rewards.user_process import WorkerLost
 
 MADE_UP = "This is a made-up answer."
@@ -23,38 +22,6 @@ Records = Sequence[tuple[str, dict]]  # of prompts, each with its place
 Tokenize = Callable[[dict, str], tuple[str, list[int]]]
 # Of a record what rewards get of an environment that has begun with it.
 Begun = Callable[[dict], EnvironmentState | None]
-
-# A run goes on with the processes in which its rewards were tried, and with all that they have loaded.
-_OF_THE_COMMAND: dict[str, FunctionProcess] = {}
-_OF_THE_RUN: dict[str, FunctionProcess] = {}
-
-
-def try_at_once(sources: Collection[RewardSource], records: Records, begun: Begun | None = None) -> None:
-    """`try_for_run`, which goes on from here, as far as that is possible before torch and NeMo are there."""
-    _OF_THE_COMMAND.update({source.key: source.start() for source in sources if source.target is not None})
-    _try(_named(sources, _OF_THE_COMMAND), records, len(sources), tokenize=None, begun=begun)
-
-
-def try_for_run(
-    sources: Collection[RewardSource], records: Records, tokenize: Tokenize, begun: Begun | None = None
-) -> dict[str, FunctionProcess]:
-    """Start the functions among the rewards and refuse those that cannot score the responses to prompts.
-
-    Args:
-        begun: if the model has tools.
-
-    Returns:
-        The functions by what they are called in messages.
-
-    Raises:
-        ConfigError: one line with the function, the place and the fix.
-    """
-    for source in sources:
-        if source.target is not None:
-            _OF_THE_RUN[source.key] = _OF_THE_COMMAND.pop(source.key, None) or source.start()
-    functions = _named(sources, _OF_THE_RUN)
-    _try(functions, records, len(sources), tokenize, begun)
-    return functions
 
 
 def check_references(
@@ -70,26 +37,23 @@ def check_references(
         check_records(graders, records, has_others=len(graders) < num_rewards)
 
 
-def take_tried(source: RewardSource) -> FunctionProcess:
-    """The process in which the function was tried, once, or a new one."""
-    return _OF_THE_RUN.pop(source.key, None) or source.start()
-
-
-def _named(sources: Collection[RewardSource], processes: dict[str, FunctionProcess]) -> dict[str, FunctionProcess]:
-    return {
-        f"{source.key}.target={source.target!r}": processes[source.key]
-        for source in sources
-        if source.target is not None
-    }
-
-
-def _try(
+def try_functions(
     functions: dict[str, FunctionProcess],
     records: Records,
     num_rewards: int,
-    tokenize: Tokenize | None,
-    begun: Begun | None,
+    tokenize: Tokenize | None = None,
+    begun: Begun | None = None,
 ) -> None:
+    """Reject functions that cannot score the responses to these prompts. Each is called at most once.
+
+    Args:
+        functions: by their names in messages.
+        num_rewards: including reward servers.
+        begun: if the model has tools.
+
+    Raises:
+        ConfigError: one line with the function, the place and the fix.
+    """
     if begun is not None:
         _check_chats(records)
     signatures = {name: process.signature for name, process in functions.items()}

@@ -8,6 +8,7 @@ from nemo_aligner.algorithms.progress import check_sizes
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim.settings import kind_of
+from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.run.settings import RunSettings
 from nemo_aligner.settings import check_multiple, check_needs
 
@@ -29,11 +30,24 @@ def check_combinations(cfg: DictConfig, run: RunSettings) -> None:
     _check_model(cfg.model, run)
     _check_rollouts(cfg.model, run)
     _check_responses(cfg.model, run)
+    _check_majority_vote(run)
 
 
 def has_package(name: str) -> bool:
     """A mere folder of that name is none."""
     return getattr(importlib.util.find_spec(name), "origin", None) is not None
+
+
+def _check_majority_vote(run: RunSettings) -> None:
+    rs, name = run.model.rs, "the reward majority_vote"
+    votes = any(is_majority_vote(reward.target) for reward in (rs.reward, *(rs.rewards or {}).values()))
+    validates = votes and run.trainer.rs.val_check_interval > 0
+    check_needs(
+        (name, votes, "a fixed number of samples: max_rollouts_per_prompt=null", rs.max_rollouts_per_prompt is None),
+        (name, votes, "model.rs.num_rollouts_per_prompt of 2 or more", rs.num_rollouts_per_prompt > 1),
+        (name, validates, "model.rs.num_val_rollouts_per_prompt of 2 or more", rs.num_val_rollouts_per_prompt > 1),
+        (name, votes, "model.rs.sft_steps=0", rs.sft_steps == 0),
+    )
 
 
 def _check_responses(model: DictConfig, run: RunSettings) -> None:

@@ -84,7 +84,7 @@ def check_command_line(config_path: str, config_name: str, check: Callable[[Dict
     if not files:
         raise ConfigError(f"there is no {folders[0] / name}.yaml; correct --config-name or its folder")
     for file in files:
-        _check_file(file)
+        read_config_file(file)
     if arguments.config_dir is not None:  # Hydra knows how to put them together
         return
     try:
@@ -113,13 +113,15 @@ def configuration(name: str, overrides: Sequence[str]) -> DictConfig:
     return cfg
 
 
-def _check_file(path: Path) -> None:
+def read_config_file(path: Path) -> dict:
+    """The content of a YAML file, with its interpolations as they are. Raises ConfigError if it has no settings."""
     try:
         content = OmegaConf.load(path)
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path} is not UTF-8; save it as that") from error
     if not OmegaConf.is_dict(content) or not content:
         raise ConfigError(f"{path} has no settings; they are lines such as `seed: 1234`, in sections")
+    return OmegaConf.to_container(content, resolve=False)
 
 
 def _composed(folder: Path, name: str, overrides: Sequence[str]) -> DictConfig:
@@ -163,3 +165,10 @@ def mapping(option: str, text: str | None) -> dict:
     if not isinstance(value, dict):
         raise ConfigError(f"{option}={text!r} is no mapping in YAML, such as '{{name: value}}'")
     return value
+
+
+def reward_kwargs(texts: Sequence[str], num_rewards: int) -> list[dict]:
+    """The values of `--kwargs`, one mapping for each `--reward`."""
+    if len(texts) > num_rewards:
+        raise ConfigError(f"got {len(texts)} --kwargs for {num_rewards} --reward; give at most one for each, in order")
+    return [mapping("--kwargs", text) for text in texts] + [{} for _ in range(num_rewards - len(texts))]

@@ -3,7 +3,6 @@
 import inspect
 import os
 from collections.abc import Mapping
-from functools import partial
 
 import torch
 from nemo.core.optim.lr_scheduler import AVAILABLE_SCHEDULERS
@@ -15,19 +14,17 @@ from omegaconf.errors import OmegaConfBaseException
 from pytorch_lightning import Trainer
 from pytorch_lightning.plugins import environments
 
+from nemo_aligner.algorithms.progress import check_num_prompts
 from nemo_aligner.algorithms.settings import LoopSettings, RSSettings
 from nemo_aligner.checkpoint.archive import check_archive
 from nemo_aligner.checkpoint.resuming import read_run_state
 from nemo_aligner.data.nlp.data_files import check_prompt_files, count_split_prompts
-from nemo_aligner.data.nlp.prompt_tokens import text_of_record
-from nemo_aligner.environments.pool import pool_of
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.lora_settings import check_peft
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, ScheduleSettings
 from nemo_aligner.optim.settings import OF_MEGATRON, kind_of
-from nemo_aligner.rewards.build import check_reward_config
+from nemo_aligner.rewards.build import check_reward_servers
 from nemo_aligner.run.combinations import check_combinations
 from nemo_aligner.run.settings import MachineSettings, RunSettings, check_settings
 from nemo_aligner.settings import misspelt, sections
@@ -38,8 +35,13 @@ CLUSTERS = (
 )  # fmt: skip
 
 
-def check_rs_config(cfg: DictConfig) -> None:
-    """Refuse a resolved configuration that cannot work, and warn of keys without effect.
+def check_rs_config(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
+    """Validate a resolved configuration, warn of keys without effect, and return it as immutable, typed settings.
+
+    Starts no process and changes no state. Reward functions and tools are tried later, by `UserCode`.
+
+    Args:
+        has_archive: False if the model has not been converted to a `.nemo` archive yet.
 
     Raises:
         ConfigError: one line with the key or file, its value and the fix.
@@ -48,21 +50,16 @@ def check_rs_config(cfg: DictConfig) -> None:
     run = check_settings(cfg)
     check_machine(run.trainer)
     _check_exp_manager(cfg.exp_manager, validates=run.trainer.rs.val_check_interval > 0)
-    check_archive(cfg.pretrained_checkpoint.restore_from_path)
+    if has_archive:
+        check_archive(cfg.pretrained_checkpoint.restore_from_path)
     _check_optimizer(cfg)
     check_peft(cfg)
     check_combinations(cfg, run)
     _check_data(cfg.model)
-    tools, tokenize = pool_of(run.model.rs.environment), partial(_tokenize, cfg.pretrained_checkpoint.restore_from_path)
-    for warning in check_reward_config(cfg, tokenize, None if tools is None else tools.begun):
+    for warning in check_reward_servers(cfg):
         log.warning(warning)
     _warn_of_settings_without_effect(cfg, run)
-
-
-def _tokenize(archive: str, record: dict, response: str) -> tuple[str, list[int]]:
-    """The prompt's text and the response's tokens, as they will be in the run."""
-    tokenizer = load_tokenizer(archive)
-    return text_of_record(record, tokenizer), [*tokenizer.text_to_ids(response), tokenizer.eos_id]
+    return run
 
 
 def _check_spelling(cfg: DictConfig) -> None:
@@ -219,8 +216,4 @@ def _check_data(model: DictConfig) -> None:
             )
     except (ValueError, AssertionError, NotImplementedError, RuntimeError, OSError) as error:
         raise ConfigError(str(error)) from error
-    if num_prompts < num_per_step:
-        raise ConfigError(
-            f"model.data.data_prefix: the {num_prompts} training prompts are fewer than one step of "
-            f"model.rs.num_rollout_samples={num_per_step}; lower it or add prompts"
-        )
+    check_num_prompts(num_prompts, num_per_step)

@@ -8,23 +8,18 @@ from omegaconf import DictConfig
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile, first_records
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
-from nemo_aligner.environments.pool import pool_of
-from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.rewards.settings import RewardFunction, WeightedReward
-from nemo_aligner.rewards.sources import reward_sources
-from nemo_aligner.rewards.trial import try_at_once
 from nemo_aligner.rewards.user_process import place_on_node
-
-_NUM_RECORDS = 1000  # of each file, that rewards have to be able to read
+from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode
 
 
 def check_files_and_rewards(
-    cfg: DictConfig, prompts: Sequence[str], rollouts: Sequence[str], validation: Sequence[str], learns_answers: bool
+    cfg: DictConfig, user_code: UserCode, trained: Sequence[str], validation: Sequence[str], learns_answers: bool
 ) -> None:
     """In the first process on a machine: the others come by the same checks later, as part of their run.
 
     Args:
-        prompts, rollouts, validation: files of prompts, of responses, and of prompts to measure on.
+        trained, validation: the files of the training set (prompts or responses) and of the validation set.
         learns_answers: whether the prompts need answers.
 
     Raises:
@@ -32,6 +27,7 @@ def check_files_and_rewards(
     """
     if place_on_node() > 0:
         return
+    prompts, rollouts = ([], trained) if cfg.model.data.data_impl == "rollouts" else (trained, [])
     form, scored = RecordForm.of(cfg.model.data), [*prompts, *validation]
     for path in rollouts:
         RolloutFile(path, form)
@@ -40,10 +36,9 @@ def check_files_and_rewards(
         if learns_answers and path in prompts:
             file.check_answers()
     if scored:
-        records = list(chain(*(first_records(path, _NUM_RECORDS, form) for path in scored)))
+        records = list(chain(*(first_records(path, NUM_CHECKED_RECORDS, form) for path in scored)))
         _check_reward_settings(cfg.model.rs)
-        tools = pool_of(EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY))
-        try_at_once(reward_sources(cfg).values(), records, None if tools is None else tools.begun)
+        user_code.try_out(cfg, records)
 
 
 def _check_reward_settings(rs: DictConfig) -> None:

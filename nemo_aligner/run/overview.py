@@ -4,10 +4,12 @@ import os
 import shutil
 import sys
 import textwrap
+from collections.abc import Iterable
 from pathlib import Path
 
+import torch
 from megatron.core import parallel_state
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from nemo_aligner.algorithms.progress import count_validated
 from nemo_aligner.algorithms.rs import RSTrainer
@@ -19,15 +21,16 @@ from nemo_aligner.log import note
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
+from nemo_aligner.rewards.names import short_name
 from nemo_aligner.rewards.sources import reward_sources
+from nemo_aligner.run.settings import RunSettings
 
 
-def tell_beginning(cfg: DictConfig, model, trainer: RSTrainer, log_dir: Path) -> None:
-    """Collective over all ranks."""
-    rs, sources, max_rollouts = cfg.model.rs, reward_sources(cfg), trainer.max_rollouts_per_prompt
-    own = sum(parameter.numel() for parameter in model.parameters())
-    size = over_ranks("SUM", own, parallel_state.get_model_parallel_group()) / 1e6
-    name = Path(cfg.pretrained_checkpoint.restore_from_path).stem
+def tell_beginning(cfg: DictConfig, settings: RunSettings, model, trainer: RSTrainer, log_dir: Path) -> None:
+    """Print the banner. Collective over all ranks."""
+    rs, sources, max_rollouts = settings.model.rs, reward_sources(cfg), trainer.max_rollouts_per_prompt
+    size = _millions(model.parameters())
+    name = Path(settings.pretrained_checkpoint.restore_from_path).stem
     each_step = f"{rs.num_rollout_samples} prompts"
     if trainer.has_responses:
         each_step += " with their responses"
@@ -35,41 +38,55 @@ def tell_beginning(cfg: DictConfig, model, trainer: RSTrainer, log_dir: Path) ->
         number = rs.num_rollouts_per_prompt if max_rollouts is None else f"up to {max_rollouts}"
         each_step += f" x {number} responses of up to {rs.length_params.max_length} tokens"
     which = "best" if max_rollouts is None else "first"
-    learns = f"the {which} {'response' if rs.top_n_rollouts == 1 else f'{rs.top_n_rollouts} responses'} to each prompt"
-    if OmegaConf.select(rs, "accept.at_least") is not None:
-        learns += f", with a reward of {rs.accept.at_least:g} or more"
-    machine = f"{current_device().type}, precision {cfg.trainer.precision}"
+    kept = f"the {which} {'response' if rs.top_n_rollouts == 1 else f'{rs.top_n_rollouts} responses'} to each prompt"
+    if rs.accept.at_least is not None:
+        kept += f" with a reward of {rs.accept.at_least:g} or more"
+    machine = f"{current_device().type}, precision {settings.trainer.precision}"
     note(f"model      {name}, {size:,.0f} million parameters; {machine}")
+    if _has_lora(settings):
+        lora, trainable = cfg.model.peft.lora_tuning, _millions(x for x in model.parameters() if x.requires_grad)
+        targets = ", ".join(lora.target_modules)
+        note(f"LoRA       rank {lora.adapter_dim}, targets {targets}; {trainable:,.1f} million trainable parameters")
     note(f"prompts    {_prompts_in_words(trainer)}")
     for understood in data_in_words(cfg.model.data):
         note(textwrap.fill(f"read as    {understood}", width=80, subsequent_indent=" " * 11, break_on_hyphens=False))
     for source in sources.values():
         note(f"reward     {_in_words(source)}")
     if trainer.num_sft_steps:
-        note(f"at first   {trainer.num_sft_steps} steps on the prompts' own answers (supervised fine-tuning, SFT)")
+        note(f"SFT        the first {trainer.num_sft_steps} steps train on the reference answers")
     note(f"each step  {each_step}")
-    note(f"learns     {learns}")
-    note(f"optimizer  {cfg.model.optim.name}, learning rate {cfg.model.optim.lr:g}")
-    note(f"folder     {log_dir}, with the whole log")
+    note(f"trains on  {kept}")
+    note(f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}")
+    note(f"folder     {log_dir} (full log, rollouts, checkpoints)")
     if model.trainer.ckpt_path is not None:
         note(f"continues  {model.trainer.ckpt_path}")
+
+
+def _millions(parameters: Iterable[torch.Tensor]) -> float:
+    """Summed over the shards of a replica."""
+    own = sum(parameter.numel() for parameter in parameters)
+    return over_ranks("SUM", own, parallel_state.get_model_parallel_group()) / 1e6
+
+
+def _has_lora(settings: RunSettings) -> bool:
+    return settings.model.peft is not None and settings.model.peft.peft_scheme == "lora"
 
 
 def _prompts_in_words(trainer: RSTrainer) -> str:
     """How many are used, of those that there are."""
     there, held_out = (of.batch_sampler.total_samples for of in (trainer.train_dataloader, trainer.val_dataloader))
     to_come = max(0, trainer.max_steps - trainer.step) * trainer.num_prompts_per_step
-    words = f"{_part(trainer.consumed_samples + to_come, there)} to train on"
+    words = f"{_part(trainer.consumed_samples + to_come, there)} for training"
     if trainer.cfg.val_check_interval == 0:
         return words
-    return f"{words}, {_part(count_validated(trainer.val_dataloader), held_out)} held out"
+    return f"{words}, {_part(count_validated(trainer.val_dataloader), held_out)} for validation"
 
 
 def _part(number: int, whole: int) -> str:
     return f"{number} of {whole}" if number < whole else str(whole)
 
 
-def tell_end(cfg: DictConfig, log_dir: Path) -> None:
+def tell_end(settings: RunSettings, log_dir: Path) -> None:
     heldout, best = read_rollouts(log_dir, "val"), best_checkpoint(log_dir)
     compared = best_in_words(log_dir, heldout)
     for line in [*changes_in_words(heldout), *compared]:
@@ -86,11 +103,11 @@ def tell_end(cfg: DictConfig, log_dir: Path) -> None:
     model = str(archive)
     if best is not None:
         model = str(log_dir)  # which stands for the best
-    elif OmegaConf.select(cfg, "model.peft.peft_scheme") not in (None, "none"):
-        model = f"{cfg.pretrained_checkpoint.restore_from_path} --lora {archive}"
+    elif _has_lora(settings):
+        model = f"{settings.pretrained_checkpoint.restore_from_path} --lora {archive}"
     note(f"next       {_command()} convert {model} {log_dir}/hugging_face")
-    if cfg.model.data.get("system_prompt"):
-        note("           It has learned with model.data.system_prompt: begin its chats with that wherever you use it")
+    if settings.model.data.system_prompt:
+        note("           The model was trained with a system prompt; use the same one for inference")
 
 
 def _command() -> str:
@@ -100,5 +117,9 @@ def _command() -> str:
 
 
 def _in_words(source) -> str:
-    name = source.target or "the server at {ip}:{port}".format(**source.remote_rm.reward_model)
+    name = (
+        short_name(source.target)
+        if source.target
+        else "the server at {ip}:{port}".format(**source.remote_rm.reward_model)
+    )
     return name if source.weight == 1 else f"{source.weight:g} x {name}"

@@ -18,6 +18,7 @@ from nemo_aligner.models.restore import load_and_override_model_config, load_fro
 from nemo_aligner.rewards.function_process import TimeLimits
 from nemo_aligner.rewards.function_server import PythonRewardServer
 from nemo_aligner.rewards.model_server import RewardModelServer
+from nemo_aligner.rewards.names import full_target
 from nemo_aligner.rewards.python_reward import start_reward_function
 from nemo_aligner.run.config_checks import check_machine
 from nemo_aligner.run.interpolations import resolve_interpolations
@@ -35,7 +36,7 @@ def serve_function(cfg: DictConfig) -> None:
     check_port_is_free(settings.inference.address, settings.inference.port)
     reward = settings.reward
     limits = TimeLimits(reward.first_timeout_s, reward.timeout_s, reward.total_timeout_s)
-    function = start_reward_function(reward.target, reward.kwargs, "reward", limits)
+    function = start_reward_function(reward.target and full_target(reward.target), reward.kwargs, "reward", limits)
     tokenizer = load_tokenizer(cfg.tokenizer)
     check_end_strings(cfg.end_strings, tokenizer, key="end_strings")
     PythonRewardServer(

@@ -3,8 +3,6 @@
 import contextlib
 import copy
 import functools
-import sys
-import traceback
 import types
 
 from megatron.core import parallel_state
@@ -15,7 +13,6 @@ from pytorch_lightning.callbacks import ModelSummary, RichModelSummary
 from pytorch_lightning.trainer import call
 from pytorch_lightning.trainer.states import TrainerFn
 from pytorch_lightning.trainer.trainer import Trainer
-from pytorch_lightning.utilities import rank_zero_only
 
 from nemo_aligner.algorithms.run_settings import (
     TRACKED_TRAINER_KEYS,
@@ -29,7 +26,6 @@ from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.resuming import read_run_state, restoring
 from nemo_aligner.checkpoint.saving import custom_save_ckpt_func, write_missing_archive
 from nemo_aligner.compat.megatron import adam_step
-from nemo_aligner.errors import BadAnswer, NoAnswer, RewardError
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora import add_adapters_
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, PeftSettings
@@ -39,33 +35,15 @@ from nemo_aligner.optim.learning_rate import (
     log_learning_rates,
     lower_rate_to_hold,
 )
-from nemo_aligner.rewards.function_process import FunctionFailed
 from nemo_aligner.run.config_checks import check_rs_config
 from nemo_aligner.run.continuing import continue_settings
 from nemo_aligner.run.interpolations import resolve_interpolations
+from nemo_aligner.run.reward_errors import exit_on_reward_error  # noqa: F401  existing scripts import it here
+from nemo_aligner.run.settings import RunSettings
 from nemo_aligner.run.typed_text import read_escapes
 
 # Keys of a parameter group that do not come from the config.
 OPTIMIZER_STATE = ("params", "step")
-
-
-@contextlib.contextmanager
-def exit_on_reward_error():
-    """Turn a `RewardError` into its one line on rank 0's stderr and exit code 1.
-
-    If a user's function raised in this process, its traceback precedes that line.
-    """
-    try:
-        yield
-    except RewardError as error:
-        cause = error
-        while isinstance(cause, RewardError):
-            cause = cause.__cause__
-        if rank_zero_only.rank == 0:
-            if cause is not None and not isinstance(cause, (NoAnswer, BadAnswer, FunctionFailed)):
-                traceback.print_exception(cause)
-            print(f"error: {error}", file=sys.stderr)
-        sys.exit(1)
 
 
 def resolve_and_create_trainer(cfg: DictConfig, pop_trainer_key: str) -> Trainer:
@@ -77,13 +55,23 @@ def resolve_and_create_trainer(cfg: DictConfig, pop_trainer_key: str) -> Trainer
         ConfigError: for a mistake in the configuration or in a file it names.
     """
     if pop_trainer_key == "rs":
-        continue_settings(cfg)
-        lower_rate_to_hold(cfg.model.optim)
-    resolve_interpolations(cfg)
-    if pop_trainer_key == "rs":
-        read_escapes(cfg, "model.rs.sampling_params.end_strings")
-        check_rs_config(cfg)
+        resolve_run(cfg)
+    else:
+        resolve_interpolations(cfg)
     return create_trainer(cfg, pop_trainer_key)
+
+
+def resolve_run(cfg: DictConfig) -> RunSettings:
+    """Complete `cfg` in place with a resumed run's settings and its interpolations, then validate it.
+
+    Raises:
+        ConfigError: for a mistake in the configuration or in a file it names.
+    """
+    continue_settings(cfg)
+    lower_rate_to_hold(cfg.model.optim)
+    resolve_interpolations(cfg)
+    read_escapes(cfg, "model.rs.sampling_params.end_strings")
+    return check_rs_config(cfg)
 
 
 def create_trainer(cfg: DictConfig, pop_trainer_key: str) -> Trainer:

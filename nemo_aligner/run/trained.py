@@ -11,7 +11,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.report.best_step import best_checkpoint
-from nemo_aligner.run.pretrained import convert_apart, kept_for
+from nemo_aligner.run.converting import convert_apart, kept_for
 
 
 def model_of_run(run: Path) -> Path:
@@ -38,7 +38,7 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
     Raises:
         ConfigError: one line, if it is damaged, or the model that its run began with is gone.
     """
-    began_with = _beginning_of(checkpoint)
+    began_with = beginning_of(checkpoint)
     write_archive(checkpoint, archive, like=began_with)
     if holds_adapters(archive):
         with tempfile.TemporaryDirectory(dir=archive.parent) as folder:
@@ -47,7 +47,7 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
             convert_apart(merged, archive, None)
 
 
-def _beginning_of(checkpoint: Path) -> Path:
+def beginning_of(checkpoint: Path) -> Path:
     """The archive that the run of a checkpoint began with. The run may have been moved since, with what it has kept."""
     began_with = read_run_state(checkpoint).get("settings", {}).get(PRETRAINED)
     if began_with is None:

@@ -1,5 +1,6 @@
 """A training run, from its configuration to its end."""
 
+from contextlib import closing
 from pathlib import Path
 
 import torch
@@ -11,7 +12,6 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, has_same_data
-from nemo_aligner.algorithms.settings import LoopSettings
 from nemo_aligner.checkpoint.archive import KEY, naming
 from nemo_aligner.compat.offline_wandb import repeat_curves
 from nemo_aligner.data.nlp.builders import (
@@ -19,51 +19,88 @@ from nemo_aligner.data.nlp.builders import (
     build_train_valid_test_rlhf_datasets,
     identity_collate,
 )
+from nemo_aligner.data.nlp.data_files import first_scored_records
 from nemo_aligner.data.nlp.held_out import KeptPrompts
+from nemo_aligner.data.nlp.prompt_tokens import text_of_record
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.distributed.timers import Timer
-from nemo_aligner.environments.pool import pool_of
-from nemo_aligner.environments.settings import KEY as ENVIRONMENT
-from nemo_aligner.environments.settings import EnvironmentSettings
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_from_nemo
 from nemo_aligner.rewards.build import build_reward
+from nemo_aligner.rewards.sources import reward_sources
+from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.memory import check_room
 from nemo_aligner.run.overview import tell_beginning, tell_end
 from nemo_aligner.run.pretrained import archive_for_run
 from nemo_aligner.run.quiet_terminal import show_only_notes
+from nemo_aligner.run.reward_errors import exit_on_reward_error
 from nemo_aligner.run.run_lock import hold_log_dir
+from nemo_aligner.run.settings import RunSettings
 from nemo_aligner.run.setup import (
     CustomLoggerWrapper,
     add_custom_checkpoint_callback,
-    exit_on_reward_error,
+    create_trainer,
     extract_optimizer_scheduler_from_ptl_model,
     init_distributed,
     init_peft,
     init_using_ptl,
     join_started_processes,
-    resolve_and_create_trainer,
+    resolve_run,
     retrieve_custom_trainer_state_dict,
 )
+from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode, warn_of_hidden_keys
 
 
-def run(cfg: DictConfig) -> bool:
-    """`train`, in which an error ends all ranks, and one that the user can mend is a single line."""
+def run(cfg: DictConfig, user_code: UserCode | None = None) -> bool:
+    """`train`, in which an error ends all ranks, and one that the user can fix is a single line."""
     with exit_on_config_error(), exit_on_reward_error(), end_all_ranks_on_error():
         show_only_notes()
-        return train(cfg)
+        return train(cfg, user_code)
 
 
-def train(cfg: DictConfig) -> bool:
-    """Train as configs/gpt_rs_actor.yaml describes. Returns whether all steps are done."""
-    restore_path = _pretrained(cfg)
-    cfg.model = load_and_override_model_config(restore_path, cfg.model)
-    trainer = resolve_and_create_trainer(cfg, "rs")
+def train(cfg: DictConfig, user_code: UserCode | None = None) -> bool:
+    """Train as configs/gpt_rs_actor.yaml describes. Returns whether all steps are done.
+
+    Args:
+        user_code: processes that the caller has already started; they are ended here.
+    """
+    cfg.model = load_and_override_model_config(_pretrained(cfg), cfg.model)
+    settings = resolve_run(cfg)
+    with user_code or UserCode() as user_code:
+        check_user_code(cfg, user_code)
+        return _train(cfg, settings, user_code)
+
+
+def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = None) -> None:
+    """Try the reward functions and tools with the model's tokenizer, and check every reference answer.
+
+    Args:
+        model: where the tokenizer is; by default in the pretrained checkpoint.
+
+    Raises:
+        ConfigError: one line with the function, the place and the fix.
+    """
+
+    def tokenize(record: dict, response: str) -> tuple[str, list[int]]:
+        tokenizer = load_tokenizer(model or cfg.pretrained_checkpoint.restore_from_path)
+        return text_of_record(record, tokenizer), [*tokenizer.text_to_ids(response), tokenizer.eos_id]
+
+    records = list(first_scored_records(cfg.model.data, NUM_CHECKED_RECORDS))
+    functions = user_code.try_out(cfg, records, tokenize)
+    check_references(functions, first_scored_records(cfg.model.data, None), len(reward_sources(cfg)))
+    warn_of_hidden_keys(functions, records)
+
+
+def _train(cfg: DictConfig, settings: RunSettings, user_code: UserCode) -> bool:
+    """`cfg` is `settings` in the form that NeMo and the public constructors take."""
+    rs, restore_path = settings.model.rs, settings.pretrained_checkpoint.restore_from_path
+    trainer = create_trainer(cfg, "rs")
     check_room(cfg)
     join_started_processes(trainer)
-    known_dir = cfg.exp_manager.get("explicit_log_dir")
+    known_dir = settings.exp_manager.explicit_log_dir
     if known_dir is not None:
         hold_log_dir(known_dir)  # must come before NeMo moves an earlier run's files within it
     log_dir = exp_manager(trainer, cfg.exp_manager)
@@ -80,15 +117,15 @@ def train(cfg: DictConfig) -> bool:
     init_using_ptl(trainer, model, dummy_dataloader(cfg, train_ds), train_ds)
     del model._train_dl  # the dummy is no longer needed
     optimizer, scheduler = extract_optimizer_scheduler_from_ptl_model(model)
-    ckpt_callback = add_custom_checkpoint_callback(trainer, model, LoopSettings.view(cfg.trainer.rs).best_can_resume)
+    ckpt_callback = add_custom_checkpoint_callback(trainer, model, settings.trainer.rs.best_can_resume)
     if resumed_state is not None and is_global_rank_zero():
         repeat_curves(trainer.loggers, log_dir)
     logger.log_hyperparams(OmegaConf.to_container(cfg))
 
-    rm = build_reward(cfg, model.tokenizer)
-    tools = model.environments = pool_of(EnvironmentSettings.of(cfg.model.rs.get("environment"), ENVIRONMENT))
-    if tools is not None and not is_replica_source():
-        tools.close()  # this rank calls none
+    rm = user_code.enter_context(closing(build_reward(cfg, model.tokenizer, user_code.function)))
+    model.environments = user_code.tools(cfg)
+    if not is_replica_source():
+        user_code.close_tools()  # this rank calls none
     rs_trainer = RSTrainer(
         cfg=cfg.trainer.rs,
         model=model,
@@ -98,24 +135,19 @@ def train(cfg: DictConfig) -> bool:
         val_dataloader=val_dataloader,
         logger=logger,
         ckpt_callback=ckpt_callback,
-        run_timer=Timer(cfg.exp_manager.get("max_time_per_run")),
-        num_rollouts_per_prompt=cfg.model.rs.num_rollouts_per_prompt,
-        top_n_rollouts=cfg.model.rs.top_n_rollouts,
+        run_timer=Timer(settings.exp_manager.max_time_per_run),
+        num_rollouts_per_prompt=rs.num_rollouts_per_prompt,
+        top_n_rollouts=rs.top_n_rollouts,
         rm=rm,
         rollout_dir=log_dir / "rollouts",
     )
     if resumed_state is not None:
         rs_trainer.load_state_dict(resumed_state)
-    tell_beginning(cfg, model, rs_trainer, log_dir)
-    try:
-        rs_trainer.fit()
-    finally:
-        rm.close()
-        if tools is not None and not tools.is_closed:
-            tools.close()
+    tell_beginning(cfg, settings, model, rs_trainer, log_dir)
+    rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
-        tell_end(cfg, log_dir)
+        tell_end(settings, log_dir)
     return is_complete
 
 

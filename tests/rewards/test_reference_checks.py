@@ -6,8 +6,9 @@ import pytest
 from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.build import NUM_CHECKED_RECORDS, check_reward_config
 from nemo_aligner.rewards.python_reward import load_reward_function
+from nemo_aligner.run.training import check_user_code
+from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode
 
 GRADER = "nemo_aligner.rewards.graders.texts.ExactMatch"
 
@@ -17,8 +18,11 @@ def test_unusable_reference_in_last_line(tmp_path):
     path.write_text("".join(json.dumps({"question": "Tree?", "answer": answer}) + "\n" for answer in answers))
     data = {"data_prefix": [str(path)], "data_impl": "jsonl"}
     cfg = OmegaConf.create({"model": {"data": data, "rs": {"reward": {"target": GRADER}}}})
-    with pytest.raises(ConfigError, match=f"line {len(answers)}: the prompt's answer is empty"):
-        check_reward_config(cfg, tokenize=None)
+    with (
+        pytest.raises(ConfigError, match=f"line {len(answers)}: the prompt's answer is empty"),
+        UserCode() as user_code,
+    ):
+        check_user_code(cfg, user_code)
 
 
 def test_missing_column_suggests_mapping():

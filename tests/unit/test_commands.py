@@ -140,7 +140,7 @@ def test_a_run_continues_none_of_another_kind_and_overwrites_nothing(run, tiny_n
         )
         assert result.exit_code == 2 and problem in result.output
     said = run("train", tiny_nemo, "--rollouts", "a.jsonl", "--run", "run", "--output", "trained.nemo")
-    assert "finished   all 1 steps" in said and "next       trainer.rs.max_epochs=2 trains on" in said
+    assert "finished   all 1 steps" in said and "next       --epochs 2 continues training" in said
     assert Path("trained.nemo").read_bytes() == Path("run/checkpoints/run.nemo").read_bytes()
 
 

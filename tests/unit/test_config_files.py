@@ -12,7 +12,7 @@ from nemo_aligner.checkpoint.archive import check_archive
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.config_checks import check_rs_config
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
-from tests.unit.working_config import config, refusal
+from tests.unit.working_config import check_all, config, refusal
 
 # ---- checkpoints
 
@@ -113,7 +113,7 @@ def test_reward_functions(files):
     assert "there is no module 'no_such_package'" in refusal(f"{target}=no_such_package.reward")
     message = refusal("model.rs.reward.kwargs={weigth: 2}")
     assert "model.rs.reward.kwargs sets ['weigth'], which the function does not take; it takes ['weight']" in message
-    check_rs_config(config("model.rs.reward.kwargs={weight: 2}"))
+    check_all(config("model.rs.reward.kwargs={weight: 2}"))
 
 
 def test_prompts_that_a_reward_function_cannot_score(files, warnings):
@@ -122,14 +122,14 @@ def test_prompts_that_a_reward_function_cannot_score(files, warnings):
     Path("train.jsonl").write_text("\n".join(lines))
     lacking = "the reward function takes 'answer', which the prompt's keys ['text'] lack"
     assert f"model.rs.reward.target='reward.py:reward': val.jsonl, line 1: {lacking}" in refusal()
-    check_rs_config(config("model.data.data_prefix.validation=[train.jsonl]"))  # nobody scores the test prompts
+    check_all(config("model.data.data_prefix.validation=[train.jsonl]"))  # nobody scores the test prompts
     Path("train.jsonl").write_text("\n".join([*lines, "", '{"text": "a"}']))
     assert f"train.jsonl, line 10: {lacking}" in refusal()
     (no_question,) = warnings
     assert no_question.startswith("train.jsonl, line 10: no answer, as in 1 of 9 prompts")
     Path("train.jsonl").write_text("\n".join(lines))
     warnings.clear()
-    check_rs_config(config("model.rs.reward.kwargs={answer: 42, text: t}"))
+    check_all(config("model.rs.reward.kwargs={answer: 42, text: t}"))
     assert [line.partition("the prompts' key ")[2].partition(", because")[0] for line in warnings] == [
         "'answer' (train.jsonl, line 1)"
     ]

@@ -511,7 +511,7 @@ def test_sizes_that_do_not_fit_are_refused_at_construction(sizes, message):
 def test_fewer_prompts_than_a_step_are_refused():
     trainer = make_trainer()
     trainer.train_dataloader.batch_sampler.total_samples = 1
-    with pytest.raises(ConfigError, match=r"1 prompts are fewer than one step of model.rs.num_rollout_samples=2"):
+    with pytest.raises(ConfigError, match=r"1 training prompts are fewer than one step of .*num_rollout_samples=2"):
         trainer._check_sizes()
 
 

@@ -46,7 +46,7 @@ def test_a_second_run_is_refused_until_the_first_is_dead(tmp_path, holder):
 
 
 def test_other_ranks_of_the_job_hold_nothing(tmp_path, holder, monkeypatch):
-    monkeypatch.setattr(run_lock, "is_global_rank_zero", lambda: False)
+    monkeypatch.setattr(run_lock, "is_first_process", lambda: False)
     hold_log_dir(tmp_path)
 
 

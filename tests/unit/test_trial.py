@@ -3,11 +3,13 @@
 from pathlib import Path
 
 import pytest
+from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trial
-from nemo_aligner.rewards.sources import ONLY, RewardSource
-from nemo_aligner.rewards.trial import MADE_UP, take_tried, try_at_once, try_for_run
+from nemo_aligner.rewards.sources import reward_sources
+from nemo_aligner.rewards.trial import MADE_UP
+from nemo_aligner.run.user_code import UserCode
 
 REWARDS = """
 import json, time
@@ -43,13 +45,17 @@ CHAT = {"messages": [{"role": "user", "content": "one?"}], "answer": 1}
 
 
 @pytest.fixture
-def source(tmp_path, monkeypatch):
+def user_code(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("rewards.py").write_text(REWARDS)
-    yield lambda name, key=ONLY: RewardSource(key, "remote_rm", f"rewards.py:{name}")
-    for processes in (trial._OF_THE_COMMAND, trial._OF_THE_RUN):
-        while processes:
-            processes.popitem()[1].close()
+    with UserCode() as code:
+        yield code
+
+
+def config(*names: str):
+    entries = {name: {"target": f"rewards.py:{name}"} for name in names}
+    rs = {"rewards": entries} if len(names) > 1 else {"reward": entries[names[0]]}
+    return OmegaConf.create({"model": {"rs": rs, "data": {"data_impl": "jsonl"}}})
 
 
 def tokenize(record: dict, response: str) -> tuple[str, list[int]]:
@@ -65,43 +71,39 @@ def tokenize(record: dict, response: str) -> tuple[str, list[int]]:
         ("leaves", "ended its process with exit code 3"),
     ],
 )
-def test_a_mistake_is_told_with_its_place(source, name, problem):
+def test_a_mistake_is_told_with_its_place(user_code, name, problem):
     with pytest.raises(ConfigError) as caught:
-        try_at_once([source(name)], [("a.jsonl, line 1", CHAT)])
+        user_code.try_out(config(name), [("a.jsonl, line 1", CHAT)])
     tried = f"it was tried on a.jsonl, line 1, with the response {MADE_UP!r}"
     tried += " and {'answer': 1}" if name == "parses" else ""
     assert str(caught.value) == f"model.rs.reward.target='rewards.py:{name}': the function {problem}; {tried}"
 
 
-def test_a_run_goes_on_with_the_process_of_the_trial(source):
-    records = [("a.jsonl, line 1", CHAT)]
-    try_at_once([source("counts")], records)
-    (function,) = try_for_run([source("counts")], records, tokenize).values()
-    assert take_tried(source("counts")) is function
+def test_a_run_goes_on_with_the_process_of_the_trial(user_code):
+    records, cfg = [("a.jsonl, line 1", CHAT)], config("counts")
+    user_code.try_out(cfg, records)
+    (function,) = user_code.try_out(cfg, records, tokenize).values()
+    assert user_code.function(reward_sources(cfg)[""]) is function
     assert function(["one?"], ["two"], records=[CHAT]) == [2]  # it was called once before
-    another = take_tried(source("counts"))
-    assert another is not function
-    another.close(), function.close()
 
 
-def test_a_prompts_text_waits_for_the_models_template(source):
+def test_a_prompts_text_waits_for_the_models_template(user_code):
     records = [("a.jsonl, line 1", CHAT)]
-    try_at_once([source("needs_template")], records)
-    try_for_run([source("needs_template")], records, tokenize)
-    with pytest.raises(ConfigError, match="raised IndexError"):
-        try_for_run([source("needs_template")], records, lambda record, response: ("one?", [1]))
+    user_code.try_out(config("needs_template"), records)
+    user_code.try_out(config("needs_template"), records, tokenize)
+    with pytest.raises(ConfigError, match="raised IndexError"), UserCode() as another:
+        another.try_out(config("needs_template"), records, lambda record, response: ("one?", [1]))
 
 
-def test_a_service_that_is_away_is_only_warned_of(source, monkeypatch):
+def test_a_service_that_is_away_is_only_warned_of(user_code, monkeypatch):
     warnings = []
     monkeypatch.setattr(trial.log, "warning", warnings.append)
-    try_at_once([source("is_busy")], [("a.jsonl, line 1", CHAT)])
+    user_code.try_out(config("is_busy"), [("a.jsonl, line 1", CHAT)])
     assert len(warnings) == 1 and "raised ConnectionError: nobody is there" in warnings[0]
 
 
-def test_each_of_several_is_tried_where_it_applies(source):
+def test_each_of_several_is_tried_where_it_applies(user_code):
     """`right` does not see the first record, which lacks an answer."""
     records = [("line 1", {"text": "one"}), ("line 2", {"text": "two", "answer": MADE_UP})]
-    sources = [source(name, f"model.rs.rewards.{name}") for name in ("says", "right")]
     with pytest.raises(ConfigError, match=r"rewards\.says\.target.*tried on line 1"):
-        try_at_once(sources, records)
+        user_code.try_out(config("says", "right"), records)

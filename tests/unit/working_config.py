@@ -8,6 +8,8 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.config_checks import check_rs_config
+from nemo_aligner.run.training import check_user_code
+from nemo_aligner.run.user_code import UserCode
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 OmegaConf.register_new_resolver("multiply", lambda x, y: x * y, replace=True)
@@ -30,9 +32,16 @@ def config(*overrides: str, name: str = "gpt_rs_actor"):
     return cfg
 
 
+def check_all(cfg) -> None:
+    """What a run checks before it loads a model."""
+    check_rs_config(cfg)
+    with UserCode() as user_code:
+        check_user_code(cfg, user_code)
+
+
 def refusal(*overrides: str) -> str:
     with pytest.raises(ConfigError) as error:
-        check_rs_config(config(*overrides))
+        check_all(config(*overrides))
     message = str(error.value)
     assert "\n" not in message
     return message

@@ -31,7 +31,6 @@ from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import check_end_strings
-from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.kv_cache import usable_memory
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.rollouts import RolloutGenerator
@@ -46,8 +45,7 @@ from nemo_aligner.layers.packed_forward import packed_forward, unsupported_by_pa
 from nemo_aligner.layers.packing import Pack, pack_batch, rows_of
 from nemo_aligner.layers.spec import fuses_all_layers
 from nemo_aligner.log import log, warn_once
-from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
-from nemo_aligner.models.nlp.gpt import direct_use
+from nemo_aligner.models.nlp.gpt.direct_use import DirectUse
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
 from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, fill_missing_keys, switch_off_O2_in_float32
 from nemo_aligner.models.nlp.gpt.lora import adapter_state, sharded_adapters
@@ -64,7 +62,7 @@ from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rollout import Prompt, RolloutBatch, sequence_weights
 
 
-class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenerativeInterface):
+class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, DirectUse):
     """A Megatron GPT model for rejection sampling. `cfg` is the `model` section of the run's configuration.
 
     Raises:
@@ -97,7 +95,6 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self._inference_mode = InferenceMode(self)
         self._rollout_generator = RolloutGenerator(self, GenerationSettings.of(cfg.rs.get("generation")))
         self._training = TrainingSettings.of(cfg.rs.get("training"))
-        self.environments: Environments | None = None  # the tools that it has while it responds
         self.seed_sampling()
         self.rs_trainer_state: dict[str, int] | None = None
         self.rs_settings: dict | None = None  # settings that determine the run's results; set by `init_using_ptl`
@@ -491,8 +488,6 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self._sampling_key = (self._settings.seed, *key)
         self._num_rows_sampled = 0
 
-    respond, sample, learn = direct_use.respond, direct_use.sample, direct_use.learn
-
     def generate(self, inputs, length_params, sampling_params=None, *, strategy=None):
         """NeMo's `generate`, except that texts begin like the prompts of a dataset, whatever `add_BOS` says."""
         check_gathered(self.get_model_module_list())
@@ -570,8 +565,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         if self.environments is not None:
             if not has_engine or self._has_position_table:
                 raise ConfigError(
-                    "model.rs.environment: only the generation engine answers behind a tool; it needs a model with "
-                    "rotary positions that it supports, and model.rs.generation.backend=engine"
+                    "model.rs.environment: tool calling requires model.rs.generation.backend=engine, and a model with "
+                    "rotary position embeddings that the engine supports"
                 )
             longest = min(self.cfg.data.seq_length, self.cfg.encoder_seq_length)
             return self._rollout_generator.converse(needs, self.environments, longest, random_numbers)

@@ -1,0 +1,253 @@
+"""What the user asks of `megatron-rs train`: a config file, flags and key=value settings, merged in that order.
+
+Imports neither torch nor NeMo.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from nemo_aligner.commands.other_names import pointer
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.find_function import names_of
+from nemo_aligner.rewards.names import full_target, is_majority_vote
+from nemo_aligner.run.command_line import configuration, mapping, read_config_file, reward_kwargs
+from nemo_aligner.run.typed_text import with_escapes_read
+from nemo_aligner.settings import leaves, misspelt
+
+SAMPLES_PER_KEPT = 32  # the default budget of adaptive sampling
+PRETRAINED = "pretrained_checkpoint.restore_from_path"
+
+# Flags that set one key each.
+_KEYS = {
+    "lr": "model.optim.lr",
+    "max_steps": "trainer.rs.max_steps",
+    "batch_size": "model.rs.num_rollout_samples",
+    "keep": "model.rs.top_n_rollouts",
+    "min_reward": "model.rs.accept.at_least",
+    "max_length": "model.rs.length_params.max_length",
+    "top_p": "model.rs.sampling_params.top_p",
+    "seed": "model.seed",
+    "lora_rank": "model.peft.lora_tuning.adapter_dim",
+    "wandb": "exp_manager.wandb_logger_kwargs.project",
+    "system_prompt": "model.data.system_prompt",
+    "encoding": "model.data.encoding",
+    "delimiter": "model.data.delimiter",
+    "environment": "model.rs.environment.target",
+    "tools": "model.rs.environment.tools",
+    "max_turns": "model.rs.environment.max_turns",
+    "tools_timeout": "model.rs.environment.timeout_s",
+    "devices": "trainer.devices",
+    "tensor_parallel": "model.tensor_model_parallel_size",
+}
+_BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
+_SPLIT = ("model.data.held_out", "model.data.splits_string", "model.rs.num_val_samples")
+_FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl", *_SPLIT)
+# Keys of a config file that no longer fit once a flag is given; they are chosen again.
+_REPLACED_BY = {
+    "prompts": _FILES,
+    "rollouts": _FILES,
+    "validation": ("model.data.data_prefix", "model.data.validation_impl", *_SPLIT),
+    "reward": ("model.rs.reward.target", "model.rs.reward.kwargs", "model.rs.rewards"),
+    "batch_size": (*_BATCHES, "trainer.rs.max_epochs"),
+    "keep": (*_BATCHES, "model.rs.max_rollouts_per_prompt"),
+    "n": ("model.rs.max_rollouts_per_prompt",),
+    "max_steps": ("trainer.rs.max_epochs",),
+    "epochs": ("trainer.rs.max_steps",),
+    "sft_epochs": ("model.rs.sft_steps", "trainer.rs.max_epochs"),
+    "columns": ("model.data.columns",),
+}
+
+
+@dataclass(frozen=True)
+class Data:
+    """Files, as `--prompts` takes them.
+
+    Attributes:
+        trained: of prompts, or with `model.data.data_impl=rollouts` of responses.
+        validation: of prompts that are all held out; without any, that is a part of `trained`.
+        sft_epochs: passes over the prompts in which their own answers are learned first.
+    """
+
+    trained: Sequence[str]
+    validation: Sequence[str] = ()
+    sft_epochs: int = 0
+
+
+@dataclass(frozen=True)
+class TrainRequest:
+    """
+    Attributes:
+        cfg: the default configuration with the user's values; interpolations are not resolved.
+        given: the keys and sections that the user has set. All others may be chosen automatically.
+        model: its path, or its name on the Hugging Face hub.
+        folder: the run's.
+    """
+
+    cfg: DictConfig
+    given: tuple[str, ...]
+    model: str
+    data: Data
+    folder: Path
+
+    @property
+    def has_reward(self) -> bool:
+        rs = self.cfg.model.rs
+        return bool(rs.reward.target or rs.rewards) or any(key.startswith("remote_rm") for key in self.given)
+
+
+def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str], folder: Path) -> TrainRequest:
+    """Merge what the user has given.
+
+    Args:
+        flags: the options that were given, by their parameter names.
+        settings: Hydra overrides.
+        folder: the run's folder, unless `flags` or the config file name one.
+
+    Raises:
+        ConfigError: one line with the flag, key or file and the fix.
+    """
+    typed = [setting.lstrip("+~").partition("=")[0] for setting in settings]
+    for advice in filter(None, map(pointer, typed)):
+        raise ConfigError(advice)
+    cfg = configuration("gpt_rs_actor", settings)
+    of_flags = list(_flag_settings(flags))
+    for flag, key, _ in of_flags:
+        if key in typed:
+            raise ConfigError(f"--{flag.replace('_', '-')} and {key} set the same thing; give one of them")
+    of_file = _read_file(flags["config"], cfg) if "config" in flags else {}
+    data = _data(flags, of_file, cfg)
+    folder = Path(flags.get("run") or _select(of_file, "exp_manager.explicit_log_dir") or folder)
+    for key in [*typed, *(key for flag in flags for key in _REPLACED_BY.get(flag, ()))]:
+        _remove(of_file, key)
+    given = [*typed, *(key for key, _ in leaves(of_file) if key), *(key for _, key, _ in of_flags)]
+    if _select(of_file, "model.data.data_prefix") is not None:
+        given.append("model.data.data_prefix")
+    with open_dict(cfg):
+        cfg.merge_with(of_file)
+    for _, key, value in of_flags:
+        OmegaConf.update(cfg, key, value, merge=False, force_add=True)
+    for key, value in _implied_settings(flags, cfg, folder):
+        if key not in given or (key not in typed and OmegaConf.select(cfg, key) is None):
+            OmegaConf.update(cfg, key, value, merge=False, force_add=True)
+            given.append(key)
+    _set_rewards(cfg, flags)
+    request = TrainRequest(cfg, tuple(given), model, data, folder)
+    _check_inputs(request)
+    return request
+
+
+def _flag_settings(flags: Mapping[str, Any]) -> Iterator[tuple[str, str, object]]:
+    """Each flag with a key that it sets, and the value."""
+    yield from ((flag, key, flags[flag]) for flag, key in _KEYS.items() if flag in flags)
+    if "n" in flags:
+        is_adaptive = "keep" in flags and not any(map(is_majority_vote, flags.get("reward", ())))
+        yield "samples_per_prompt", f"model.rs.{'max' if is_adaptive else 'num'}_rollouts_per_prompt", flags["n"]
+    if "epochs" in flags:
+        yield "epochs", "trainer.rs.max_epochs", flags["epochs"] + flags.get("sft_epochs", 0)
+    if "temperature" in flags:
+        yield "temperature", "model.rs.sampling_params.use_greedy", flags["temperature"] == 0
+        yield "temperature", "model.rs.sampling_params.temperature", flags["temperature"] or 1.0
+    if "end" in flags:
+        yield "end", "model.rs.sampling_params.end_strings", list(map(with_escapes_read, flags["end"]))
+    if "columns" in flags:
+        yield "columns", "model.data.columns", mapping("--columns", flags["columns"]) or None
+    if "lora" in flags or "lora_rank" in flags:
+        yield "lora", "model.peft.peft_scheme", "lora"
+    if "wandb" in flags:
+        yield "wandb", "exp_manager.create_wandb_logger", True
+    if "best" in flags:
+        yield "best", "exp_manager.checkpoint_callback_params.save_best_model", True
+
+
+def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig, folder: Path) -> Iterator[tuple[str, object]]:
+    """What follows from the flags, unless the user says otherwise."""
+    if "rollouts" in flags:
+        yield "model.data.data_impl", "rollouts"
+    if "validation" in flags and cfg.model.data.data_impl == "rollouts":
+        yield "model.data.validation_impl", "jsonl"
+    if "epochs" in flags:
+        yield "trainer.rs.max_steps", -1
+    if "wandb" in flags:
+        yield "exp_manager.wandb_logger_kwargs.name", folder.name
+    if "keep" in flags and cfg.model.data.data_impl != "rollouts":
+        yield "model.rs.accept.at_least", 1.0
+        if not any(map(is_majority_vote, flags.get("reward") or [cfg.model.rs.reward.target])):
+            yield "model.rs.max_rollouts_per_prompt", SAMPLES_PER_KEPT * flags["keep"]
+
+
+def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
+    rs, targets = cfg.model.rs, flags.get("reward", ())
+    limit = {"timeout_s": flags["timeout"]} if "timeout" in flags else {}
+    kwargs = reward_kwargs(flags.get("kwargs", ()), len(targets))
+    entries = {
+        name: {"target": full_target(target), **({"kwargs": own} if own else {}), **limit}
+        for (name, target), own in zip(names_of(targets).items(), kwargs, strict=True)
+    }
+    with open_dict(rs):
+        if len(entries) > 1:
+            weighted = {name: {"weight": 1.0, **entry} for name, entry in entries.items()}
+            rs.rewards = OmegaConf.merge(weighted, rs.rewards or {})
+        else:
+            rs.reward.merge_with(*entries.values(), limit)
+
+
+def _read_file(path: Path, defaults: DictConfig) -> dict:
+    content = read_config_file(path)
+    for key, meant in misspelt(content, map(str, defaults)):
+        if key == "defaults":
+            raise ConfigError(f"{path} has a Hydra defaults list; run it with examples/nlp/gpt/train_gpt_rs_actor.py")
+        if meant is not None or not isinstance(content[key], dict):
+            sections = f"the sections are {', '.join(map(str, defaults))}"
+            raise ConfigError(f"{path}: {pointer(key) or f'{key} is not a known section; {sections}'}")
+    for key in ("trainer", "exp_manager", "model", "model.data", "model.rs", "pretrained_checkpoint"):
+        if not isinstance(_select(content, key, {}), dict):
+            raise ConfigError(f"{path}: {key} must be a section with keys")
+    return content
+
+
+def _select(content: Any, key: str, default: object = None) -> Any:
+    for name in key.split("."):
+        content = content.get(name, default) if isinstance(content, dict) else default
+    return content
+
+
+def _remove(content: dict, key: str) -> None:
+    """Remove a dotted key, or the value that stands where one of its sections would be."""
+    first, _, rest = key.partition(".")
+    if rest and isinstance(content.get(first), dict):
+        _remove(content[first], rest)
+        if content[first]:
+            return
+    content.pop(first, None)
+
+
+def _data(flags: Mapping[str, Any], of_file: dict, cfg: DictConfig) -> Data:
+    if "prompts" in flags and "rollouts" in flags:
+        raise ConfigError("give either --prompts and --reward, or --rollouts")
+    own = flags.get("prompts") or flags.get("rollouts")
+    trained: Any = cfg.model.data.data_prefix or _select(of_file, "model.data.data_prefix")
+    validation = None
+    if isinstance(trained, Mapping):
+        trained, validation = trained.get("train"), trained.get("validation")
+        if validation == trained and _select(of_file, "model.data.data_impl") == "rollouts":
+            validation = None  # such a run has no validation set, and repeats its training files there
+    return Data(own or _paths(trained), flags.get("validation") or _paths(validation), flags.get("sft_epochs", 0))
+
+
+def _paths(files: Iterable[object] | str | None) -> list[str]:
+    """Without the weights of a blend."""
+    return [files] if isinstance(files, str) else [path for path in files or () if isinstance(path, str)]
+
+
+def _check_inputs(request: TrainRequest) -> None:
+    data, has_responses = request.data, request.cfg.model.data.data_impl == "rollouts"
+    if not data.trained or not (has_responses or request.has_reward):
+        raise ConfigError("give either --prompts and --reward, or --rollouts")
+    if has_responses and bool(data.validation) != request.has_reward:
+        raise ConfigError("with --rollouts, --validation and --reward must be given together")
+    if has_responses and data.sft_epochs:
+        raise ConfigError("--sft-epochs needs --prompts; with --rollouts, every step is SFT, so use --epochs")

@@ -1,0 +1,58 @@
+"""Short names of the built-in graders, such as `math`."""
+
+import difflib
+import re
+from pathlib import Path
+
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.find_function import Source, find_named
+
+PACKAGE = "nemo_aligner.rewards.graders."
+GRADERS = {
+    "math": f"{PACKAGE}maths.MathAnswer",
+    "exact_match": f"{PACKAGE}texts.ExactMatch",
+    "multiple_choice": f"{PACKAGE}texts.MultipleChoice",
+    "pattern": f"{PACKAGE}texts.Pattern",
+    "json_schema": f"{PACKAGE}json_schema.ValidJSON",
+    "constraints": f"{PACKAGE}constraints.Constraints",
+    "python_tests": f"{PACKAGE}python_tests.PassesTests",
+    "judge": f"{PACKAGE}judge.ModelJudge",
+    "majority_vote": f"{PACKAGE}majority.MajorityVote",
+}
+_OTHER_WORDS = {"ifeval": "constraints", "code": "python_tests", "regex": "pattern", "accuracy_reward": "math"}
+
+
+def full_target(target: str) -> str:
+    """The import path for a grader's short name; any other target is returned unchanged.
+
+    Raises:
+        ConfigError: for a bare name that is no grader, or a shortened path of a grader's class.
+    """
+    if target in GRADERS:
+        return GRADERS[target]
+    meant = next((name for name, path in GRADERS.items() if path.endswith(f".{target}")), None)
+    module = target.partition(".")[0]
+    is_users = Path(f"{module}.py").exists() or Path(module, "__init__.py").exists()
+    if re.search("[.:]", target) and (meant is None or is_users):
+        return target
+    meant = meant or _OTHER_WORDS.get(target.lower()) or next(iter(difflib.get_close_matches(target, GRADERS)), None)
+    raise ConfigError(
+        f"unknown reward {target!r}{f'; did you mean {meant}?' if meant else '.'} The built-in graders are "
+        f"{', '.join(GRADERS)}; name your own function as path/to/file.py:function or package.module.function"
+    )
+
+
+def short_name(target: str) -> str:
+    """The short name of a built-in grader; any other target is returned unchanged."""
+    return next((name for name, path in GRADERS.items() if path == target), target)
+
+
+def built_in_threshold(target: str | None) -> float | None:
+    """The reward of a correct response, if `target` is a built-in grader that has one."""
+    target = full_target(target) if target else ""
+    return find_named(Source("--reward", target), "function").reward_if_right if target.startswith(PACKAGE) else None
+
+
+def is_majority_vote(target: str | None) -> bool:
+    """Whether the reward compares all responses to a prompt, and so needs a fixed number of them."""
+    return target in ("majority_vote", GRADERS["majority_vote"])

@@ -1,0 +1,45 @@
+"""Conversion of a model to a `.nemo` archive in a process of its own, and where a run keeps the result."""
+
+import subprocess
+from pathlib import Path
+
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
+from nemo_aligner.new_process import python
+from nemo_aligner.run.quiet_terminal import show_only_notes
+
+
+def kept_for(run: Path) -> Path:
+    """The folder with the converted model that a run has begun with."""
+    return run.with_name(f"{run.name}_pretrained")
+
+
+def convert_apart(source: Path, archive: Path, precision: str | None) -> None:
+    """Write a model of another format as an archive, in a process of its own.
+
+    A conversion computes on the CPU and leaves Megatron set up for that. `precision` is as for `hf_to_nemo.convert`.
+    """
+    from nemo_aligner.rewards.user_process import environment_outside_the_job
+
+    program = f"from {__name__} import convert_here; convert_here(*sys.argv[1:])"
+    command = [*python(program), str(source), str(archive), precision or ""]
+    environment = {**environment_outside_the_job(), "CUDA_VISIBLE_DEVICES": ""}
+    environment["TTY_COMPATIBLE"] = "0"  # a notebook has its processes show progress as on a terminal
+    done = subprocess.run(command, env=environment, capture_output=True, text=True)
+    lines = done.stderr.strip().splitlines()
+    if done.returncode != 0:
+        kind, _, problem = (lines or ["it was killed"])[-1].partition(": ")
+        raise ConfigError(problem or kind)
+    for line in lines:
+        log.warning(line)
+
+
+def convert_here(source: str, archive: str, precision: str) -> None:
+    """Write the archive; say on stderr what is lost with it, and nothing else."""
+    import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first
+
+    # isort: split
+    from nemo_aligner.convert import hf_to_nemo
+
+    show_only_notes()
+    hf_to_nemo.convert(source, archive, precision or None)

@@ -1,0 +1,29 @@
+"""How a command ends when rewards cannot be obtained."""
+
+import contextlib
+import sys
+import traceback
+from collections.abc import Iterator
+
+from nemo_aligner.errors import BadAnswer, NoAnswer, RewardError
+from nemo_aligner.rewards.function_process import FunctionFailed
+from nemo_aligner.run.launcher import is_first_process
+
+
+@contextlib.contextmanager
+def exit_on_reward_error() -> Iterator[None]:
+    """Turn a `RewardError` into its one line on rank 0's stderr and exit code 1.
+
+    If a user's function raised in this process, its traceback precedes that line.
+    """
+    try:
+        yield
+    except RewardError as error:
+        cause: BaseException | None = error
+        while isinstance(cause, RewardError):
+            cause = cause.__cause__
+        if is_first_process():
+            if cause is not None and not isinstance(cause, (NoAnswer, BadAnswer, FunctionFailed)):
+                traceback.print_exception(cause)
+            print(f"error: {error}", file=sys.stderr)
+        sys.exit(1)

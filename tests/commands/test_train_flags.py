@@ -1,0 +1,118 @@
+"""Flags, config files and dry runs of `megatron-rs train`."""
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+from omegaconf import OmegaConf
+from typer.testing import CliRunner
+
+from nemo_aligner import terminal
+from nemo_aligner.commands.main import app
+from nemo_aligner.package_info import __version__
+from nemo_aligner.rewards.names import GRADERS
+from nemo_aligner.run.config_checks import check_rs_config
+from nemo_aligner.run.launcher import is_first_process, started_layout
+from tests.unit.conftest import files  # noqa: F401
+from tests.unit.working_config import config
+
+DATA = ["--prompts", "prompts.jsonl", "--reward", "mine.py:length"]
+
+
+@pytest.fixture
+def invoke(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "400")
+    Path("mine.py").write_text("def length(responses, unit=1):\n    return [len(r) / unit for r in responses]\n")
+    Path("prompts.jsonl").write_text("".join(json.dumps({"text": f"fox {n}", "answer": n}) + "\n" for n in range(20)))
+    return lambda *arguments: CliRunner().invoke(app, list(map(str, arguments)))
+
+
+@pytest.fixture
+def dry_run(invoke):
+    def run(*arguments):
+        result = invoke("train", *arguments, "--dry-run")
+        assert result.exit_code == 0, result.output
+        return OmegaConf.create(result.stdout), result.stdout
+
+    return run
+
+
+def test_flags_set_their_keys_and_a_dry_run_needs_no_weights(dry_run, tiny_hf):
+    Path("model").mkdir()
+    for file in Path(tiny_hf).glob("*.json"):
+        Path("model", file.name).write_bytes(file.read_bytes())
+    flags = "--lr 3e-4 --epochs 2 --batch-size 4 --keep 2 -n 6 --max-length 9 --temperature 0.5 --seed 7 --lora-rank 4"
+    cfg, text = dry_run("model", *DATA, *flags.split(), "--kwargs", "{unit: 5}", "--min-reward", 0.5)
+    rs, loop, peft = cfg.model.rs, cfg.trainer.rs, cfg.model.peft
+    assert (cfg.model.optim.lr, loop.max_epochs, loop.max_steps, cfg.model.seed) == (3e-4, 2, -1, 7)
+    assert (rs.num_rollout_samples, rs.top_n_rollouts, rs.max_rollouts_per_prompt, rs.accept.at_least) == (4, 2, 6, 0.5)
+    assert (rs.length_params.max_length, rs.sampling_params.temperature, rs.reward.kwargs) == (9, 0.5, {"unit": 5})
+    assert (peft.peft_scheme, peft.lora_tuning.adapter_dim) == ("lora", 4)
+    assert "#   | fox 0" in text and "optimizer state" in text and not Path("runs").exists()
+
+
+def test_a_whole_config_file_is_reproduced_and_flags_win(dry_run, tiny_nemo):
+    first, text = dry_run(tiny_nemo, *DATA, "--run", "runs/mine", "--lr", 1e-3)
+    Path("run.yaml").write_text(text)
+    assert dry_run("--config", "run.yaml")[0] == first
+    changed, _ = dry_run("--config", "run.yaml", "model.seed=3", "--reward", "majority_vote", "-n", 4, "--run", "other",
+                         "model.rs.num_val_rollouts_per_prompt=4")  # fmt: skip
+    assert (changed.model.seed, changed.model.optim.lr, changed.exp_manager.explicit_log_dir) == (3, 1e-3, "other")
+    assert changed.model.rs.reward.target == GRADERS["majority_vote"]
+
+
+def test_a_part_of_a_config_file_leaves_the_rest_to_be_chosen(dry_run, tiny_nemo):
+    Path("part.yaml").write_text("model: {rs: {num_rollout_samples: 4, reward: {target: exact_match}}}")
+    cfg, _ = dry_run(tiny_nemo, "--prompts", "prompts.jsonl", "--config", "part.yaml")
+    assert (cfg.model.global_batch_size, cfg.trainer.rs.max_epochs, cfg.model.rs.accept.at_least) == (4, 5, 1)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--num_generations", 4], "--num_generations is not known here; use --samples-per-prompt"),
+        (["--max-completion-length=4"], "use --max-length"),
+        (["learning_rate=1e-5"], "learning_rate is not known here; use --lr"),
+        (["--config", "trl.yaml"], "trl.yaml: lora_r is not known here; use --lora-rank"),
+        (["--lr", 1, "model.optim.lr=2"], "--lr and model.optim.lr set the same thing"),
+        (["--reward", "texts.ExactMatch"], "did you mean exact_match? The built-in graders are math, exact_match"),
+        (["--reward", "maths"], "did you mean math?"),
+    ],
+)
+def test_first_guesses_get_a_pointer(invoke, arguments, message):
+    Path("trl.yaml").write_text("lora_r: 8")
+    result = invoke("train", __file__, *DATA, *arguments)
+    assert result.exit_code == 2 and message in result.output
+
+
+def test_version(invoke):
+    assert invoke("--version").output == f"megatron-rs {__version__}\n"
+
+
+def test_validation_starts_no_process(files, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(subprocess, "Popen", None)
+    settings = check_rs_config(config("model.rs.environment.tools=[reward.py:reward]"))
+    with pytest.raises(AttributeError):
+        settings.model.seed = 1
+
+
+def test_the_first_task_of_another_node_is_not_first(monkeypatch):
+    for name in ("RANK", "LOCAL_RANK", "NODE_RANK", "LOCAL_WORLD_SIZE"):
+        monkeypatch.delenv(name, raising=False)
+    for name, value in {"SLURM_NTASKS": 8, "SLURM_NNODES": 2, "SLURM_PROCID": 4, "SLURM_LOCALID": 0}.items():
+        monkeypatch.setenv(name, str(value))
+    assert not is_first_process() and started_layout() == (2, 4)
+    monkeypatch.setenv("SLURM_PROCID", "0")
+    assert is_first_process()
+
+
+def test_redirected_output_gets_progress_lines(monkeypatch, capsys):
+    monkeypatch.setattr(terminal, "_LINE_EVERY_S", 0)
+    line = terminal.ProgressLine(is_shown=True)
+    with line.running(total=5, completed=2):
+        line.say("7 of 9 responses")
+    list(terminal.counting("ab", "scoring", 2))
+    shown = [text.partition("] ")[2] for text in capsys.readouterr().err.splitlines()]
+    assert shown == ["step 2 of 5 done; 7 of 9 responses", "scoring: 0 of 2", "scoring: 1 of 2"]
