@@ -1,7 +1,9 @@
 """The Hugging Face hub. Token, cache, offline mode and server are those of `huggingface_hub`."""
 
 import contextlib
-from collections.abc import Iterator
+import glob
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 from nemo_aligner.errors import ConfigError
@@ -29,6 +31,62 @@ def transfer_errors() -> tuple[type[Exception], ...]:
     return (OSError, *HfHubHTTPError.__bases__)
 
 
+@dataclass(frozen=True)
+class Repository:
+    """A model or dataset repository at one revision. Use it within `fetching`, which explains its errors.
+
+    Attributes:
+        files: all of its paths, whether or not they are in the cache.
+        is_offline: the Hub did not answer, so only cached files are available.
+    """
+
+    name: str
+    revision: str | None
+    repo_type: str
+    files: Collection[str]
+    is_offline: bool
+
+    @classmethod
+    def find(cls, name: str, revision: str | None, repo_type: str) -> "Repository":
+        """List the files on the Hub or, if it does not answer, from the listing that a download has cached."""
+        from huggingface_hub import HfApi, constants, errors, get_cached_repo_tree
+
+        try:
+            info = HfApi().repo_info(
+                name, revision=revision, repo_type=repo_type, timeout=constants.HF_HUB_ETAG_TIMEOUT
+            )
+            return cls(name, revision, repo_type, [file.rfilename for file in info.siblings], is_offline=False)
+        except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError):
+            raise
+        except transfer_errors() as no_answer:
+            try:
+                tree = get_cached_repo_tree(name, revision=revision, repo_type=repo_type)
+            except errors.CachedRepoTreeNotFoundError:
+                raise no_answer from None
+            return cls(name, revision, repo_type, [file.path for file in tree], is_offline=True)
+
+    def download(self, files: Collection[str]) -> Path:
+        """Download those of `files` that are not cached. Returns a folder that has all of them, from one commit."""
+        from huggingface_hub import errors, snapshot_download, utils
+
+        class NoBar(utils.tqdm):  # each file has its own progress bar, which says more than the total
+            def __init__(self, *args: object, **kwargs: object):
+                super().__init__(*args, **{**kwargs, "disable": True})
+
+        folder = snapshot_download(
+            self.name,
+            revision=self.revision,
+            repo_type=self.repo_type,
+            allow_patterns=list(map(glob.escape, files)),
+            local_files_only=self.is_offline,
+            tqdm_class=NoBar,
+        )
+        # snapshot_download returns whatever is cached if the Hub stops answering before it has listed the files.
+        if missing := [file for file in files if not Path(folder, file).exists()]:
+            raise errors.IncompleteSnapshotError(f"{missing[0]} is missing", snapshot_path=folder)
+        return Path(folder)
+
+
 @contextlib.contextmanager
 def fetching(name: str, revision: str | None, kind: str) -> Iterator[None]:
     """Context manager: an error while a "model" or a "data set" is fetched becomes one line that says what to do.
@@ -50,6 +108,8 @@ def fetching(name: str, revision: str | None, kind: str) -> Iterator[None]:
         problem = f"has no branch, tag or commit {revision} on {hub}"
     except errors.RepositoryNotFoundError:
         problem = f"is neither a path here nor a {kind} on {hub}; if it is private, {log_in}"
+    except errors.IncompleteSnapshotError:
+        problem = f"is only partly downloaded; run the command again when {hub} is reachable, without HF_HUB_OFFLINE"
     except transfer_errors() as error:
         if isinstance(error, OSError) and error.errno is not None:
             problem = f"cannot be stored in {constants.HF_HUB_CACHE} ({error.strerror}); set HF_HOME to another folder"

@@ -21,11 +21,13 @@ def commit(branch: str) -> str:
 
 
 @contextlib.contextmanager
-def serving(repositories: Repositories, cache: Path, monkeypatch, gated: str = "") -> Iterator[list[str]]:
+def serving(
+    repositories: Repositories, cache: Path, monkeypatch, gated: str = "", refuse=lambda path: False
+) -> Iterator[list[str]]:
     """Context manager: `huggingface_hub` has this hub, and an empty cache. Yields the files that were fetched.
 
     Names of data sets begin with "datasets/". The files of `gated` are not given away. Where there is a branch "moved",
-    "main" is there each second time that it is asked for.
+    "main" is there each second time that it is asked for. Paths for which `refuse` is true get HTTP 429.
     """
     fetched: list[str] = []
     places_of_main = itertools.cycle(["main", "moved"])
@@ -33,6 +35,9 @@ def serving(repositories: Repositories, cache: Path, monkeypatch, gated: str = "
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             path = unquote(self.path).removeprefix("/").partition("?")[0]
+            if refuse(path):
+                self.answer(429, {})
+                return
             if tree := re.fullmatch(r"api/(?:models/)?(.+)/tree/(\w+)", path):
                 self.list_tree(*tree.groups())
                 return

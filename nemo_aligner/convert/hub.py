@@ -8,11 +8,15 @@ from collections.abc import Collection
 from pathlib import Path
 
 from nemo_aligner.errors import ConfigError, one_line
-from nemo_aligner.hub import fetching, transfer_errors
+from nemo_aligner.hub import Repository, fetching, transfer_errors
 
 # What a model has beside its weights. Repositories also keep other formats, logs and pictures.
 _SETTINGS = re.compile(
     r"(?!trainer_state\.|\w+_results\.)[^/]+\.(json|jinja|model|tiktoken|txt)|additional_chat_templates/[^/]+\.jinja"
+)
+# Those that a model cannot do without. A cache that transformers has filled lacks the others.
+_REQUIRED = re.compile(
+    r"(config|generation_config|tokenizer\w*|special_tokens_map|chat_template)\.\w+|model\.safetensors\.index\.json"
 )
 _WEIGHTS = ("model.safetensors", "pytorch_model.bin")  # the first that there is, as transformers does
 _FILE = re.compile(r"[./~].*|.*\.(nemo|gguf|safetensors|bin|json|yaml)")
@@ -60,38 +64,41 @@ def check_given(given: str | Path) -> None:
 @functools.cache
 def _fetched(name: str, revision: str | None, needs_weights: bool) -> Path:
     """The model's folder in huggingface_hub's cache, where only what it lacks is fetched."""
-    from huggingface_hub import HfApi, constants, errors, snapshot_download, utils
-
-    class NoBar(utils.tqdm):  # of all files: each has its own, which tells more
-        def __init__(self, *args, **kwargs):
-            super().__init__(*args, **{**kwargs, "disable": True})
+    from huggingface_hub import errors, utils
 
     if int(os.environ.get("LOCAL_RANK") or 0) != 0:  # of a job's processes one fetches, and the others wait
         utils.disable_progress_bars()
-    download = functools.partial(snapshot_download, name, revision=revision, tqdm_class=NoBar)
     with fetching(name, revision, "model"):
         try:
-            info = HfApi().model_info(name, revision=revision, timeout=constants.HF_HUB_ETAG_TIMEOUT)
+            repository = Repository.find(name, revision, "model")
         except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError):
             raise
-        except transfer_errors() as no_answer:
-            try:
-                folder = Path(download(local_files_only=True, allow_patterns=[]))
-            except errors.LocalEntryNotFoundError:
-                raise no_answer from None
-            if needs_weights and not _has_weights(folder):
+        except transfer_errors():
+            folder = _cached_without_listing(name, revision)
+            if folder is None or (needs_weights and not _has_weights(folder)):
                 raise
             return folder
-        files = {file.rfilename for file in info.siblings}
-        settings = [file for file in files if _SETTINGS.fullmatch(file)]
-        folder = Path(download(allow_patterns=settings))
+        settings = [file for file in repository.files if _SETTINGS.fullmatch(file)]
+        if repository.is_offline:
+            settings = list(filter(_REQUIRED.fullmatch, settings))
+        folder = repository.download(settings)
         if needs_weights:
-            weights = _weight_files(files, folder)
+            weights = _weight_files(repository.files, folder)
             if not weights:
-                raise ConfigError(_without_weights(name, files))
+                raise ConfigError(_without_weights(name, repository.files))
             # The branch may have moved since: the settings are those of the same commit.
-            folder = Path(download(allow_patterns=settings + weights))
+            folder = repository.download(settings + weights)
         return folder
+
+
+def _cached_without_listing(name: str, revision: str | None) -> Path | None:
+    """The snapshot that transformers or an older huggingface_hub has cached. They store no file listing."""
+    from huggingface_hub import errors, snapshot_download
+
+    try:
+        return Path(snapshot_download(name, revision=revision, local_files_only=True))
+    except errors.LocalEntryNotFoundError:
+        return None
 
 
 def _has_weights(folder: Path) -> bool:

@@ -1,6 +1,7 @@
 """Models by their names, from a small hub on this machine."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -91,13 +92,28 @@ def test_what_is_here_needs_no_hub(fetched, monkeypatch):
     monkeypatch.setattr(constants, "ENDPOINT", "http://127.0.0.1:1")
     hub._fetched.cache_clear()
     assert hub.local_model("small/one") == folder
-    with pytest.raises(ConfigError, match=r"^gpt9 is neither .* in huggingface_hub's cache, and .*:1 does not give it"):
+    with pytest.raises(ConfigError, match=r"^gpt9 is only partly downloaded; run the command again"):
         hub.local_model("gpt9")  # its weights are missing
     hub._fetched.cache_clear()
     with offline(monkeypatch):
         assert hub.local_model("small/one") == folder
         with pytest.raises(ConfigError, match=r"^old/one is neither .*, and HF_HUB_OFFLINE is set$"):
             hub.local_model("old/one")
+
+
+def test_a_cache_without_the_tokenizer_is_an_error(fetched, monkeypatch):
+    (hub.local_model("small/one") / "tokenizer.json").unlink()
+    hub._fetched.cache_clear()
+    with offline(monkeypatch), pytest.raises(ConfigError, match="only partly downloaded"):
+        hub.local_model("small/one")
+
+
+def test_a_cache_without_a_file_listing_works_offline(fetched, monkeypatch):
+    folder = hub.local_model("small/one")
+    shutil.rmtree(folder.parents[1] / "trees")
+    hub._fetched.cache_clear()
+    with offline(monkeypatch):
+        assert hub.local_model("small/one") == folder
 
 
 @pytest.mark.parametrize(
