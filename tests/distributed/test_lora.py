@@ -397,7 +397,8 @@ def test_adapters_of_experts_are_those_of_transformers_with_merged_weights_also_
     loss.backward()
     assert [each["loss"] for each in (one, *two)] == pytest.approx([loss.item()] * 3, rel=1e-5)
     down, gradients = "model.layers.0.mlp.experts.2.down_proj", whole([one], "gradients")
-    expected = 2 * of_peft[f"base_model.model.{down}.lora_B.weight"].T @ theirs.get_submodule(down).weight.grad
+    down_gradient = theirs.model.layers[0].mlp.experts.down_proj.grad[2]
+    expected = 2 * of_peft[f"base_model.model.{down}.lora_B.weight"].T @ down_gradient
     ours = "model.decoder.layers.0.mlp.experts.local_experts.2.adapter_layer.lora_4htoh_adapter.linear_in.weight"
     assert (gradients[ours] - expected).norm() <= 1e-5 * expected.norm()
     for name, gradient in whole(two, "gradients").items():
