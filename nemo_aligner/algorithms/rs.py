@@ -275,7 +275,7 @@ class RSTrainer(Position):
             if len(trained_rows) == 1 and RSSettings.view(self.model.cfg.rs).loss_normalization != "micro_batch":
                 metrics |= gap_metrics(metrics.get("nll", loss), mean_logprob(batch))
             if (self._loop.gradient_clip_val or 0) > 0:
-                metrics["grad_norm"] = grad_norm
+                metrics["grad_norm"] = grad_norm or 0.0
             metrics.update(max_over_ranks({"train_step_time": time.monotonic() - start}))
             self.logger.log_metrics(metrics, step=self.rs_optimization_step, prefix="train_optim/")
             with warnings.catch_warnings():  # of a schedule that is ahead of the optimizer: the first batch was skipped

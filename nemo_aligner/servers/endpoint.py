@@ -1,6 +1,6 @@
 """Serves one scoring function over HTTP with the KServe v2 protocol, which clients of Triton speak.
 
-Requests are read in a thread for each connection, and answered in the main thread. Those that arrive together are
+Requests are read in the server's thread, and answered in the main thread. Those that arrive together are
 merged, and each is answered on its own, with a result or an error.
 """
 
@@ -64,13 +64,9 @@ def serve(
             "max_queue_delay_microseconds": max_queue_delay_microseconds,
         },
     }
+    server = HttpServer(config, inputs, outputs, requests.submit)
     try:
-        with (
-            _stop_signals(),
-            HttpServer(address, port, config, inputs, outputs, requests.ask) as server,
-            server.running(),
-            closing(requests),
-        ):
+        with _stop_signals(), server.running(address, port), closing(requests):
             note(f"serving {model_name!r} at http://{address}:{port}")
             while True:
                 requests.answer_next(answer, server.statistics)
@@ -112,7 +108,7 @@ class _Waiting:
 
 
 class _Requests:
-    """Hands requests from the threads that read them to the one that answers them.
+    """Hands requests from the thread that reads them to the one that answers them.
 
     Args:
         max_delay_s: how long one waits for others.
@@ -125,16 +121,13 @@ class _Requests:
         self._answering: list[_Waiting] = []
         self._is_closed = False
 
-    def ask(self, inputs: Tensors) -> Tensors:
-        """Wait for the answer, and raise it if it is an exception."""
+    def submit(self, inputs: Tensors) -> Future[Answer]:
+        """Queue a request. Raises `Refused` once the server has stopped."""
         waiting = _Waiting(inputs)
         self._queue.put(waiting)
         if self._is_closed:  # perhaps after `close` has looked for those that wait
             raise _stopped()
-        answer = waiting.answer.result()
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        return waiting.answer
 
     def answer_next(self, answer: Callable[[list[Tensors]], list[Answer]], statistics: Statistics) -> None:
         """Wait for a request, and answer it with those that arrive soon after it."""

@@ -41,7 +41,7 @@ class ModelConnection:
         try:
             self._connection.connect()
         except TimeoutError as error:
-            raise ConnectionError("nobody answers there") from error
+            raise ConnectionError("connection timed out") from error
         self._connection.sock.settimeout(self._timeout_s)
 
     def __exit__(self, *error: object) -> None:

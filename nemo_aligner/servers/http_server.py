@@ -3,17 +3,18 @@
 A request is refused with one line before anything is allocated for what it merely declares.
 """
 
+import asyncio
 import json
+import logging
 import re
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler
-from socketserver import ThreadingTCPServer
+from concurrent.futures import Future
+from contextlib import closing, contextmanager
 
 import numpy as np
+from aiohttp import web
 
 from nemo_aligner.errors import RewardError, one_line
 from nemo_aligner.package_info import __version__
@@ -23,7 +24,10 @@ from nemo_aligner.servers.wire import HEADER_SIZE, TensorSpec, as_json, pack, un
 MAX_BODY_BYTES = 128 * 2**20
 MAX_HEADER_BYTES = 32 * 2**20  # tensors written as JSON are part of the header
 IDLE_TIMEOUT_S = 600
-LINGER_S = 2.0
+_SHUTDOWN_S = 2.0  # for answers that are still being sent
+
+# aiohttp logs a traceback for each malformed request, which it has answered already.
+logging.getLogger("aiohttp.server").setLevel(logging.CRITICAL)
 
 Tensors = dict[str, np.ndarray]
 
@@ -36,153 +40,102 @@ class Refused(Exception):
         self.status = status
 
 
-class HttpServer(ThreadingTCPServer):
-    """Serves one model. The constructor binds the port; connections are refused until `running`.
+class HttpServer:
+    """Serves one model with aiohttp, in a thread of its own.
 
     Args:
         config: of the model, as Triton's clients read it.
-        ask: waits for the answer to a request, or raises the error that it is; called in the thread of a connection.
+        submit: queues the inputs of a request; its future gives the outputs, or the exception to answer with.
     """
-
-    allow_reuse_address = True
-    daemon_threads = True
-    request_queue_size = 128
 
     def __init__(
         self,
-        address: str,
-        port: int,
         config: dict,
         inputs: Sequence[TensorSpec],
         outputs: Sequence[TensorSpec],
-        ask: Callable[[Tensors], Tensors],
+        submit: Callable[[Tensors], Future[Tensors | Exception]],
     ):
-        self.inputs, self.outputs, self.ask = {spec.name: spec for spec in inputs}, outputs, ask
-        name = config["name"]
+        self._inputs, self._outputs, self._submit = {spec.name: spec for spec in inputs}, outputs, submit
+        name = self._name = config["name"]
         tensors = {
             kind: [{"name": spec.name, "datatype": spec.datatype, "shape": [-1, *spec.shape]} for spec in specs]
             for kind, specs in (("inputs", inputs), ("outputs", outputs))
         }
-        is_ready: dict = {}
-        self.model_name = name
         self.statistics = Statistics(name)
-        self.answers = {
-            "": {"name": "nemo_aligner", "version": __version__, "extensions": ["binary_tensor_data"]},
-            "/health/live": is_ready,
-            "/health/ready": is_ready,
-            f"/models/{name}": {"name": name, "versions": ["1"], "platform": "", **tensors},
-            f"/models/{name}/ready": is_ready,
-            f"/models/{name}/config": config,
+        self._documents: dict[str, Callable[[], dict]] = {
+            "": lambda: {"name": "nemo_aligner", "version": __version__, "extensions": ["binary_tensor_data"]},
+            "/health/live": dict,
+            "/health/ready": dict,
+            f"/models/{name}": lambda: {"name": name, "versions": ["1"], "platform": "", **tensors},
+            f"/models/{name}/ready": dict,
+            f"/models/{name}/config": lambda: config,
+            f"/models/{name}/stats": self.statistics.as_json,
         }
-        super().__init__((address, port), _Handler, bind_and_activate=False)
-        self.server_bind()
 
     @contextmanager
-    def running(self) -> Iterator[None]:
-        """Accept requests, in threads, within the context."""
-        self.server_activate()
-        thread = threading.Thread(target=self.serve_forever, kwargs={"poll_interval": 0.1}, daemon=True)
-        thread.start()
+    def running(self, address: str, port: int) -> Iterator[int]:
+        """Accept requests within the context; gives the port, which the system chooses if it is 0."""
+        app = web.Application(client_max_size=MAX_BODY_BYTES)
+        app.router.add_route("*", "/{path:.*}", self._handle)
+        runner = web.AppRunner(app, access_log=None, keepalive_timeout=IDLE_TIMEOUT_S, shutdown_timeout=_SHUTDOWN_S)
+        with socket.create_server((address, port)) as listener, closing(asyncio.new_event_loop()) as loop:
+            thread = threading.Thread(target=loop.run_forever, name="http", daemon=True)
+            thread.start()
+            try:
+                asyncio.run_coroutine_threadsafe(runner.setup(), loop).result()
+                asyncio.run_coroutine_threadsafe(web.SockSite(runner, listener).start(), loop).result()
+                yield listener.getsockname()[1]
+            finally:
+                asyncio.run_coroutine_threadsafe(runner.cleanup(), loop).result()
+                loop.call_soon_threadsafe(loop.stop)
+                thread.join()
+
+    async def _handle(self, request: web.Request) -> web.Response:
+        # Version 1 of the model is the model.
+        route = re.sub(rf"(/models/{re.escape(self._name)})/versions/1(?=/|$)", r"\1", request.path).removesuffix("/")
         try:
-            yield
-        finally:
-            self.shutdown()
-            thread.join()
-
-    def handle_error(self, request: object, client_address: object) -> None:
-        """Ignore clients that disconnect."""
-
-
-class _Handler(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    timeout = IDLE_TIMEOUT_S
-    disable_nagle_algorithm = True
-    server: HttpServer
-
-    def do_GET(self) -> None:
-        self._answer(self._get)
-
-    def do_POST(self) -> None:
-        self._answer(self._infer)
-
-    def log_message(self, *args: object) -> None:
-        """Requests are not logged."""
-
-    def _answer(self, ask: Callable[[], tuple[dict, bytes]]) -> None:
-        self._body_is_read = False
-        status, content = 200, b""
-        try:
-            header, content = ask()
+            if request.method not in ("GET", "POST"):
+                raise Refused(501, f"the method {request.method} is not supported")
+            if request.method == "POST" and route == f"/v2/models/{self._name}/infer":
+                return await self._infer(request)
+            if request.method == "GET" and route.startswith("/v2") and route[3:] in self._documents:
+                return web.json_response(self._documents[route[3:]]())
+            raise Refused(404, f"no such route; the model is {self._name}")
         except Exception as error:
-            status, header = _status(error), {"error": _in_words(error)}
-        text = json.dumps(header).encode()
-        self.send_response(status)
-        self.send_header("Content-Type", "application/octet-stream" if content else "application/json")
-        if content:
-            self.send_header(HEADER_SIZE, str(len(text)))
-        self.send_header("Content-Length", str(len(text) + len(content)))
-        self.close_connection = self.close_connection or not self._body_is_read
-        if self.close_connection:
-            self.send_header("Connection", "close")
-        self.end_headers()
-        self.wfile.write(text + content)
-        if not self._body_is_read:
-            self._linger()
+            return web.json_response({"error": _in_words(error)}, status=_status(error))
 
-    def _linger(self) -> None:
-        """Drain what the client is still sending: closing at once would discard the answer in flight."""
-        self.wfile.flush()
-        self.connection.shutdown(socket.SHUT_WR)
-        self.connection.settimeout(LINGER_S)
-        give_up = time.monotonic() + LINGER_S
-        while time.monotonic() < give_up and self.connection.recv(2**16):
-            pass
-
-    def _route(self) -> str:
-        """The path below the protocol's version; that of the model's version 1 is the model's."""
-        path = re.fullmatch(r"/v2(|/.*?)/?", self.path)
-        if path is None:
-            raise Refused(404, "there is nothing here")
-        return re.sub(rf"(/models/{re.escape(self.server.model_name)})/versions/1(?=/|$)", r"\1", path[1])
-
-    def _get(self) -> tuple[dict, bytes]:
-        answer = self.server.answers.get(self._route())
-        if self._route() == f"/models/{self.server.model_name}/stats":
-            answer = self.server.statistics.as_json()
-        if answer is None:
-            raise Refused(404, f"there is nothing here; the model is {self.server.model_name}")
-        self._read_body()
-        return answer, b""
-
-    def _infer(self) -> tuple[dict, bytes]:
-        name = self.server.model_name
-        if self._route() != f"/models/{name}/infer":
-            raise Refused(404, f"there is nothing here; the model is {name}")
-        header, content = read_header(self._read_body(), self.headers.get(HEADER_SIZE))
-        names, is_binary = wanted_outputs(header, self.server.outputs)
-        reply = self.server.ask(read_inputs(header, content, self.server.inputs))
-        # In the order in which the client asks for them; some clients rely on it.
-        texts = {name: reply[name] for name in names if not is_binary[name]}
+    async def _infer(self, request: web.Request) -> web.Response:
+        body = await _read_body(request)
+        # In threads, so that a large request does not delay the others.
+        header, content = await asyncio.to_thread(read_header, body, request.headers.get(HEADER_SIZE))
+        names, is_binary = wanted_outputs(header, self._outputs)
+        inputs = await asyncio.to_thread(read_inputs, header, content, self._inputs)
+        reply = await asyncio.shield(asyncio.wrap_future(self._submit(inputs)))
+        if isinstance(reply, Exception):
+            raise reply
         descriptions, content = pack({name: reply[name] for name in names if is_binary[name]})
-        described = {each["name"]: each for each in [*descriptions, *as_json(texts)]}
+        descriptions += as_json({name: reply[name] for name in names if not is_binary[name]})
+        # In the order in which the client asks for them; some clients rely on it.
+        outputs = sorted(descriptions, key=lambda output: names.index(output["name"]))
         identity = {"id": header["id"]} if "id" in header else {}
-        answer = {**identity, "model_name": name, "model_version": "1", "outputs": [described[name] for name in names]}
-        return answer, content
+        answer = {**identity, "model_name": self._name, "model_version": "1", "outputs": outputs}
+        if not content:
+            return web.json_response(answer)
+        text = json.dumps(answer).encode()
+        return web.Response(body=text + content, headers={HEADER_SIZE: str(len(text))})
 
-    def _read_body(self) -> bytes:
-        if self.headers.get("Transfer-Encoding") or self.headers.get("Content-Encoding"):
-            raise Refused(415, "send the body as it is, with its Content-Length")
-        declared = self.headers.get("Content-Length", "0")
-        size = int(declared) if re.fullmatch(r"[0-9]{1,18}", declared) else -1
-        if size < 0:
-            raise Refused(400, "Content-Length must be a number")
-        if size > MAX_BODY_BYTES:
-            raise Refused(413, f"the body has {size} bytes, of at most {MAX_BODY_BYTES}")
-        body = self.rfile.read(size)
-        if len(body) < size:
-            raise Refused(400, f"the body ends after {len(body)} of {size} bytes")
-        self._body_is_read = True
-        return body
+
+async def _read_body(request: web.Request) -> bytes:
+    """The body, whether chunked or compressed; the size limit holds for what that expands to."""
+    too_large = Refused(413, f"the body has more than {MAX_BODY_BYTES} bytes")
+    if (request.content_length or 0) > MAX_BODY_BYTES:
+        raise too_large
+    try:
+        return await asyncio.wait_for(request.read(), IDLE_TIMEOUT_S)
+    except web.HTTPRequestEntityTooLarge:
+        raise too_large from None
+    except (web.RequestPayloadError, ConnectionError, asyncio.TimeoutError):
+        raise Refused(400, "the body is incomplete or cannot be decoded") from None
 
 
 def _status(error: Exception) -> int:

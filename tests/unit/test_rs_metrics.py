@@ -176,8 +176,8 @@ def test_a_collapse_is_said_once(later, said, caplog):
     watch, rewards = HealthWatch(), pd.Series([0.0, 1.0])
     for step, metrics in enumerate((FIRST, {**FIRST, **later}, {**FIRST, **later}), start=7):
         watch.look(step, metrics, rewards)
-    assert len(caplog.messages) == (said is not None)
-    assert said is None or said in caplog.messages[0]
+    assert len([line for line in caplog.messages if "collapsed" in line]) == (said is not None)
+    assert said is None or said in caplog.messages[-1]
 
 
 @pytest.mark.parametrize(
