@@ -98,20 +98,24 @@ model: # what is not listed here comes from the checkpoint's own config
   overwrite_base_config: {"data": {"data_prefix": true}}
 
   data: # dataset settings
-    data_impl: jsonl # or json; mmap for tokenized files; rollouts for responses to learn from, with their rewards
-    data_prefix: null # {train: [file], validation: [file], test: [file]}; several files: [weight, file, weight, file]
-    held_out: null # if data_prefix is a list of files: how many of its prompts to validate on, a random sample
-    splits_string: null # or the shares of its first, next and last lines for training, validation and test: "98,1,1"
-    validation_impl: null # jsonl: prompts to validate on, with a reward, beside the responses of data_impl=rollouts
+    data_impl: jsonl # jsonl or json: prompt files, any format; mmap: tokenized files; rollouts: responses with rewards
+    data_prefix: null # {train: [file], validation: [file], test: [file]}; to blend files: [weight, file, weight, file]
+    held_out: null # size of the validation set, sampled at random, if data_prefix is a list of files
+    # alternative to held_out: consecutive train, validation and test shares of each file, as "98,1,1"
+    splits_string: null
+    validation_impl: null # jsonl: with data_impl=rollouts, the validation files hold prompts to sample and score
     seq_length: ${model.encoder_seq_length} # maximum tokens of prompt and response together
-    in_order: null # True trains on the prompts in the order of their files, for a curriculum
-    columns: null # other names of the files' keys: {messages: question, answer: solution}
-    system_prompt: null # begins chats that have no system message
-    encoding: null # of text files that are not UTF-8, such as cp1252
-    delimiter: null # of CSV files, where it is not plain to see
-    num_workers: 0 # processes that read prompts ahead
-    reset_position_ids: false # restart positions after each end token
-    reset_attention_mask: false # block attention across end tokens
+    in_order: null # train in file order instead of shuffling, as for a curriculum
+    columns: null # dataset column mapping, such as {messages: question, answer: solution}
+    system_prompt: null # system message for chats that have none
+    system_column: true # use a column named system or system_prompt as the system message; false: ordinary data
+    assistant_turns: last # which turns of a conversation --rollouts trains on; last: those after the last user message
+    allow_empty_prompts: false # accept records without a prompt, for an environment whose reset gives the task
+    encoding: null # encoding of text files that are not UTF-8, such as cp1252
+    delimiter: null # CSV delimiter; null: auto-detect
+    num_workers: 0 # data loader worker processes
+    reset_position_ids: false # restart positions after each EOS token
+    reset_attention_mask: false # block attention across EOS tokens
     eod_mask_loss: false # ignored
     skip_warmup: true # ignored
     dataloader_type: single # ignored
@@ -187,17 +191,16 @@ model: # what is not listed here comes from the checkpoint's own config
       num_workers: 1 # processes on each replica that score micro-batches side by side
 
     environment: # tools that the model may call before it answers; only its own words are trained on
-      # a class whose methods are tools: package.module.Class or path/to/file.py:Class. `reset` begins an episode
+      # environment class, factory function, or dict of these by name: package.module.Name or path/to/file.py:Name
       target: null
-      # functions that are tools: package.module.function or path/to/file.py:function, or several of a file, as in
-      # path/to/file.py:one,two
+      # standalone tools: package.module.function, path/to/file.py:one,two, or an MCP server as mcp:COMMAND or mcp:URL
       tools: null
-      max_turns: 8 # answers of the model in an episode; calls in the last one have no effect
-      # tokens behind the prompt, with those of the tools; null: as many as fit in model.data.seq_length
-      max_tokens: null
-      timeout_s: 60.0 # seconds that the tools of a turn may take, or `reset`
-      first_timeout_s: 1200.0 # seconds for importing them
-      num_at_once: 256 # episodes under way on each replica; each has an environment, in a process of its own
+      max_turns: 8 # maximum assistant turns per episode, including tool calls
+      max_tokens: null # maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length
+      reward_weight: 1.0 # weight of the environment's get_reward in the sum of rewards; 0 ignores it
+      timeout_s: 60.0 # timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward
+      first_timeout_s: 1200.0 # timeout in seconds for importing the code and creating the first instance
+      num_at_once: 256 # maximum concurrent episodes per replica; each has an environment instance in its own process
 
     accept: # train only on right responses; prompts without one are skipped
       # the lowest reward of a right response; null: train on the best responses to every prompt, however bad

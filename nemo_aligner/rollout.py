@@ -39,14 +39,15 @@ class Prompt:
 
 @dataclass(frozen=True, eq=False)
 class Episode:
-    """What a model did that had tools.
+    """A multi-turn rollout, with tools or an environment.
 
     Attributes:
-        opening: the tokens before its first answer, int64 [L]: the prompt with the tools and what there was to see.
-        messages: all of it as a chat.
-        tools: what it could call, in the form that chat templates take.
-        environment: what reward functions get of it, or `Lost` with the reason why it could not go on.
-        num_bad_calls: calls that could not be read.
+        opening: the tokens before the first assistant turn, int64 [L]: the prompt, the tools and the observation.
+        messages: the whole chat.
+        tools: the JSON schemas of the tools.
+        environment: what reward functions receive of it, or a `Failure` that says why it could not go on.
+        num_bad_calls: calls that could not be parsed, or that named an unknown tool.
+        is_well_formed: every assistant turn could be parsed; otherwise the episode is not imitated.
     """
 
     opening: torch.Tensor
@@ -54,6 +55,7 @@ class Episode:
     tools: Sequence[dict] = ()
     environment: Any = None
     num_bad_calls: int = 0
+    is_well_formed: bool = True
 
 
 @dataclass(eq=False)
@@ -115,7 +117,7 @@ class Rollout:
     @property
     def is_fit(self) -> bool:
         """Whether it may be trained on; before it is scored, whether it may once it is judged."""
-        is_whole = self.is_end and not self.is_empty
+        is_whole = self.is_end and not self.is_empty and (self.episode is None or self.episode.is_well_formed)
         return is_whole and not self.prompt.is_stand_in and (self.reward is None or self.is_judged)
 
     @property

@@ -6,11 +6,13 @@ from unittest import mock
 import torch
 from omegaconf import OmegaConf
 
-from nemo_aligner.generation import rollouts
-from nemo_aligner.generation.environments import Call, Lost
+from nemo_aligner.chat.messages import Call
+from nemo_aligner.generation import conversations
+from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.tool_chat import ToolChat, Turn
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.workers.failure import Failure
 from tests.tiny import END
 
 TEMPLATE = (
@@ -27,13 +29,13 @@ class Talking(ToolChat):
 
     def read(self, tokens):
         text = self._tokenizer.ids_to_text(list(tokens))
-        return Turn({"role": "assistant", "content": text}, [Call("look", {"length": len(tokens)})])
+        return Turn({"role": "assistant", "content": text}, text, [Call("look", {"length": len(tokens)}, "call00001")])
 
 
 class Echo:
     """Environments in this process, which answer after `patience` looks; the answers in `lost` never come."""
 
-    tools, max_turns, max_tokens, num_at_once = (TOOL,), NUM_TURNS, None, 1000
+    max_turns, max_tokens, num_at_once, keep_alive = NUM_TURNS, None, 1000, False
 
     def __init__(self, patience=0, lost=()):
         self._questions, self._patience, self._lost = deque(), patience, lost
@@ -41,11 +43,11 @@ class Echo:
 
     def begin(self, episode, record, seed):
         self.seeds[episode] = seed
-        self._ask(episode, None)
+        self._ask(episode, Opening(tools=[TOOL]))
 
     def call(self, episode, calls):
         answer = [f"{call.arguments['length']} tokens" for call in calls]
-        self._ask(episode, Lost("ended its process") if episode in self._lost else answer)
+        self._ask(episode, Failure("lost", "ended its process") if episode in self._lost else Outcome(answer))
 
     def end(self, episode):
         self._ask(episode, f"state {self.seeds[episode]}")
@@ -53,6 +55,9 @@ class Echo:
     def drop(self, episode):
         self.dropped.append(episode)
         self._questions = deque(each for each in self._questions if each[1] != episode)
+
+    def drop_all(self):
+        self._questions.clear()
 
     def _ask(self, episode, answer):
         self._questions.append([self._patience, episode, answer])
@@ -84,7 +89,7 @@ def converse(
         OmegaConf.update(actor.cfg, key, SEQ_LENGTH, force_add=True)
     sampling = {"use_greedy": False, "end_strings": list("aeiou")}
     with (
-        mock.patch.object(rollouts, "tool_chat", Talking),
+        mock.patch.object(conversations, "ToolChat", Talking),
         mock.patch.object(actor, "environments", environments),
         mock.patch.object(actor.tokenizer.tokenizer, "chat_template", TEMPLATE),
         mock.patch.object(actor.tokenizer, "end_ids", END_IDS),

@@ -13,12 +13,12 @@ from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.distributed.agreement import fail_on_all_ranks, is_replica_source, share_from_source
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import RewardError, one_line
-from nemo_aligner.generation.environments import Lost
 from nemo_aligner.log import log
 from nemo_aligner.rewards.environment_state import EnvironmentState
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rollout import Episode, Prompt, Rollout, RolloutBatch
 from nemo_aligner.tensors import save_whole
+from nemo_aligner.workers.failure import Failure
 
 FIELDS = ("response", "is_end", "is_empty", "reward", "parts", "details", "number", "turns")
 
@@ -61,7 +61,8 @@ class UnscoredRollouts:
         return f"; the rollouts are in {path}; the same command started again scores them first"
 
     def _write(self, path: Path, rollouts: Sequence[Rollout]) -> None:
-        save_whole({"made_with": self.made_with, "responses": [list(map(_as_dict, rollouts))]}, path)
+        kept = [_as_dict(each) for each in rollouts if not _needs_live_environment(each)]
+        save_whole({"made_with": self.made_with, "responses": [kept]}, path)
 
     def is_pending(self, split: str, step: int) -> bool:
         """Whether an earlier start left this phase unfinished on any replica. Collective over all ranks.
@@ -147,6 +148,12 @@ class UnscoredRollouts:
         return self.folder / f"unscored_{split}_step{step}_rank{self.rank}.pt"
 
 
+def _needs_live_environment(rollout: Rollout) -> bool:
+    """Its environment ends with this process, so the next start has to sample the episode again."""
+    state = rollout.episode and rollout.episode.environment
+    return isinstance(state, EnvironmentState) and state.live_address is not None
+
+
 def _as_dict(rollout: Rollout) -> dict:
     prompt = rollout.prompt
     given = {"prompt": prompt.tokens, "index": prompt.index, "content": content_of(prompt.record)}
@@ -196,5 +203,7 @@ def _episode(stored: dict) -> Episode:
     kind, fields = stored["environment"]
     if kind == "EnvironmentState":
         fields = {**fields, "source": Source(**fields["source"])}
-    kinds = {"Lost": Lost, "EnvironmentState": EnvironmentState}
+    if kind == "Lost":  # of release 6c3a2ab
+        kind, fields = "Failure", {**fields, "kind": "lost"}
+    kinds = {"Failure": Failure, "EnvironmentState": EnvironmentState}
     return Episode(**{**stored, "environment": kinds[kind](**fields) if kind else None})

@@ -14,37 +14,45 @@ class DataSettings(OpenSection):
 
     data_impl: Any = Field(
         examples=["jsonl"],
-        description="or json; mmap for tokenized files; rollouts for responses to learn from, with their rewards",
+        description="jsonl or json: prompt files, any format; mmap: tokenized files; rollouts: responses with rewards",
     )
     data_prefix: Any = Field(
         examples=[None],
-        description="{train: [file], validation: [file], test: [file]}; several files: [weight, file, weight, file]",
+        description="{train: [file], validation: [file], test: [file]}; to blend files: [weight, file, weight, file]",
     )
     held_out: PositiveInt | None = Field(
-        None, description="if data_prefix is a list of files: how many of its prompts to validate on, a random sample"
+        None, description="size of the validation set, sampled at random, if data_prefix is a list of files"
     )
     splits_string: Any = Field(
         None,
-        description='or the shares of its first, next and last lines for training, validation and test: "98,1,1"',
+        description='alternative to held_out: consecutive train, validation and test shares of each file, as "98,1,1"',
     )
     validation_impl: Literal["json", "jsonl", None] = Field(
-        None, description="jsonl: prompts to validate on, with a reward, beside the responses of data_impl=rollouts"
+        None, description="jsonl: with data_impl=rollouts, the validation files hold prompts to sample and score"
     )
     seq_length: PositiveInt = Field(
         examples=["${model.encoder_seq_length}"], description="maximum tokens of prompt and response together"
     )
-    in_order: bool | None = Field(
-        None, description="True trains on the prompts in the order of their files, for a curriculum"
-    )
+    in_order: bool | None = Field(None, description="train in file order instead of shuffling, as for a curriculum")
     columns: dict[str, str] | None = Field(
-        None, description="other names of the files' keys: {messages: question, answer: solution}"
+        None, description="dataset column mapping, such as {messages: question, answer: solution}"
     )
-    system_prompt: str | None = Field(None, description="begins chats that have no system message")
-    encoding: str | None = Field(None, description="of text files that are not UTF-8, such as cp1252")
-    delimiter: str | None = Field(None, description="of CSV files, where it is not plain to see")
-    num_workers: NonNegativeInt = Field(0, description="processes that read prompts ahead")
-    reset_position_ids: bool | None = Field(False, description="restart positions after each end token")
-    reset_attention_mask: bool | None = Field(False, description="block attention across end tokens")
+    system_prompt: str | None = Field(None, description="system message for chats that have none")
+    system_column: bool = Field(
+        True, description="use a column named system or system_prompt as the system message; false: ordinary data"
+    )
+    assistant_turns: Literal["last", "all"] = Field(
+        "last",
+        description="which turns of a conversation --rollouts trains on; last: those after the last user message",
+    )
+    allow_empty_prompts: bool = Field(
+        False, description="accept records without a prompt, for an environment whose reset gives the task"
+    )
+    encoding: str | None = Field(None, description="encoding of text files that are not UTF-8, such as cp1252")
+    delimiter: str | None = Field(None, description="CSV delimiter; null: auto-detect")
+    num_workers: NonNegativeInt = Field(0, description="data loader worker processes")
+    reset_position_ids: bool | None = Field(False, description="restart positions after each EOS token")
+    reset_attention_mask: bool | None = Field(False, description="block attention across EOS tokens")
     eod_mask_loss: Any = without_effect(False)
     skip_warmup: Any = without_effect(True)
     dataloader_type: Any = without_effect("single")

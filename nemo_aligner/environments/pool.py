@@ -1,196 +1,267 @@
-"""Episodes' environments, each in a process of its own, asked side by side."""
+"""Assigns episodes to environment workers.
+
+An instance is created, then reset, used, finished and scored for one episode after another, and closed once at the end.
+"""
 
 import contextlib
 import inspect
-import os
-import selectors
-import signal
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from multiprocessing import Pipe
-from multiprocessing.connection import Connection
-from multiprocessing.reduction import send_handle
+from dataclasses import dataclass, replace
 from typing import Any, get_type_hints
 
 import cloudpickle
 
+from nemo_aligner.chat.messages import Call
+from nemo_aligner.environments.mcp_tools import is_mcp
 from nemo_aligner.environments.settings import KEY, EnvironmentSettings
-from nemo_aligner.generation.environments import Call, Environments, Lost
+from nemo_aligner.environments.worker import EnvironmentService
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.generation.environments import Environments, Opening, opening_messages
+from nemo_aligner.log import log, warn_once
+from nemo_aligner.rewards.environment_state import EnvironmentState
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.user_process import UserProcess
+from nemo_aligner.workers.failure import Failure
+from nemo_aligner.workers.pool import Worker, WorkerPool
 
-_LONGEST_LOOK_S = 1.0  # at all connections, before time limits are
-# A process that is forked lacks the threads of its parent, and would wait for them forever.
+Factory = Callable | Mapping[str, Callable]  # a class or function that creates an environment, or several by name
+
+# A forked process lacks the threads of its parent and would wait for them forever.
 _ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+_DURING = {"begin": "in reset", "call": "in a tool call", "reply": "in reply_to", "end": "at the end of the episode"}
+_DRY_RUN = -1  # the number of the episode in `begun`
 
 
 @dataclass(eq=False)
-class _Worker:
-    """A process with an environment: the question that it has not answered yet, and when it was asked."""
+class _Slot:
+    """A worker with its instance.
 
-    connection: Connection
-    pid: int | None = None
+    Attributes:
+        name: of the environment, if there are several.
+        episode: None if the slot is free, or will be once its request has returned.
+        request: the method that is running.
+        tool_names: the tools that the episode's prompt selects; None for all.
+    """
+
+    worker: Worker
+    name: str | None
     episode: int | None = None
-    question: str | None = None
-    asked: float = 0.0
+    request: str | None = None
+    tool_names: list[str] | None = None
 
 
-class EnvironmentPool(UserProcess, Environments):
-    """See `Environments`. Local; `close` ends all processes, after which only the attributes can be used."""
+class EnvironmentPool(Environments):
+    """See `Environments`. After `close`, only the attributes can be used.
+
+    Attributes:
+        tools: the schemas of all tools.
+        has_reward: an environment has `get_reward`.
+        has_state: there is an environment, not only standalone tools.
+        description: identifies the user's code and the contents of its files.
+
+    Raises:
+        ConfigError: if the environment or a tool cannot be loaded.
+    """
 
     def __init__(self, environment: Source | None, functions: Sequence[Source], settings: EnvironmentSettings):
-        """
-        Raises:
-            ConfigError: if the tools cannot be found or used.
-        """
-        super().__init__("nemo_aligner.environments.worker", _ONE_THREAD)
         self.max_turns, self.max_tokens = settings.max_turns, settings.max_tokens
         self.num_at_once, self._timeout_s = settings.num_at_once, settings.timeout_s
-        self.has_state = environment is not None
-        self.is_closed = False
-        self._idle: list[_Worker] = []
-        self._of_episode: dict[int, _Worker] = {}
-        self._selector = selectors.DefaultSelector()
+        self.has_state, self.keep_alive = environment is not None, False
         self._source = environment or functions[0]
-        offered = self._start(self._source, (environment, functions), settings.first_timeout_s)
-        self.tools, self.description = offered.schemas, offered.description
+        self._slots: dict[Worker, _Slot] = {}
+        self._of_episode: dict[int, _Slot] = {}
+        self._queued: deque[tuple[int, Mapping, int]] = deque()
+        self._workers = WorkerPool(EnvironmentService(environment, functions))
+        try:
+            self._load(settings.first_timeout_s)
+        except BaseException:
+            self.close()
+            raise
 
-    def begin(self, episode: int, record: Mapping, seed: int) -> None:
-        worker = self._idle.pop() if self._idle else self._fork()
-        worker.episode = episode
-        self._of_episode[episode] = worker
-        self._ask(worker, "begin", dict(record), seed)
+    def _load(self, timeout_s: float) -> None:
+        self._template = self._workers.spawn(_ONE_THREAD)
+        loaded = self._workers.call(self._template, "load", timeout_s=timeout_s)
+        names, self.description = self._checked(loaded, "importing it")
+        self._descriptions = {}
+        for name in names:
+            worker = self._free_slot(name).worker
+            described = self._workers.call(worker, "describe", name, timeout_s=timeout_s)
+            self._descriptions[name] = self._checked(described, "creating it")
+            for warning in described.warnings:
+                log.warning(warning)
+        self.has_reward = any(each.has_reward for each in self._descriptions.values())
+        by_name = {_name_of(tool): tool for each in self._descriptions.values() for tool in each.tools}
+        self.tools = tuple(by_name.values())
 
-    def call(self, episode: int, calls: Sequence[Call]) -> None:
-        self._ask(self._of_episode[episode], "call", list(calls))
+    def _checked(self, result: Any, action: str) -> Any:
+        if isinstance(result, ConfigError):
+            raise result
+        if isinstance(result, Failure):
+            raise self._source.error(f"{action} {result.reason}", "fix that code")
+        return result
 
-    def end(self, episode: int) -> None:
-        self._ask(self._of_episode[episode], "end")
+    @property
+    def is_closed(self) -> bool:
+        return self._workers.is_closed
 
-    def drop(self, episode: int) -> None:
-        worker = self._of_episode.pop(episode, None)
-        if worker is None:
-            return
-        if worker.question is not None:
-            self._kill(worker)
-        elif self.has_state:  # which `reset` begins anew
-            self._idle.append(worker)
-        else:
-            worker.connection.close()  # which ends it
+    def close(self) -> None:
+        """Close every instance and end the workers. Can be called repeatedly."""
+        self._workers.close()
 
-    def answers(self, timeout_s: float) -> list[tuple[int, Any]]:
-        deadline = time.monotonic() + timeout_s
-        found: list[tuple[int, Any]] = []
-        while self._selector.get_map() and not found:
-            left_s = max(0.0, deadline - time.monotonic())
-            for key, _ in self._selector.select(min(left_s, _LONGEST_LOOK_S)):
-                found += self._read(key.data)
-            now = time.monotonic()
-            for worker in [key.data for key in self._selector.get_map().values()]:
-                if now - worker.asked > self._timeout_s and not worker.connection.poll():
-                    found.append(self._lose(worker, f"took longer than {self._timeout_s:.3g} s"))
-            if now >= deadline:
-                break
-        return found
+    def check(self, record: Mapping) -> None:
+        """Raise a ConfigError if a prompt's columns `environment` or `tools` name something that does not exist."""
+        name = self._environment_of(record)
+        if name not in self._descriptions:
+            raise self._source.error(
+                f"a prompt has environment={name!r}", f"set that column to one of {list(self._descriptions)}"
+            )
+        known = [_name_of(tool) for tool in self._descriptions[name].tools]
+        for unknown in (each for each in _selected_tools(record) or () if each not in known):
+            raise ConfigError(
+                f"a prompt's column `tools` names {unknown!r}, but the available tools are {known}; add it with "
+                "--tools, or rename the column with --columns if it does not select tools"
+            )
 
-    def begun(self, record: Mapping) -> Any:
-        """What rewards get of an environment that has just begun with a prompt's record.
+    def begun(self, record: Mapping) -> EnvironmentState | None:
+        """A dry run: reset an environment with a prompt's record, and return what reward functions would receive.
 
         Raises:
-            ConfigError: if it cannot begin.
+            ConfigError: if that fails.
         """
-        self.begin(-1, record, seed=0)
-        answer = self._answer()
-        if not isinstance(answer, Lost):
-            self.end(-1)
-            answer = self._answer()
-        if isinstance(answer, Lost):
-            raise self._source.error(f"it {answer.reason}; it was tried with the first prompt", "mend it")
-        return answer
+        self.begin(_DRY_RUN, record, seed=0)
+        opening = self._checked(self._next_answer(), "in a dry run with the first prompt, it")
+        if "messages" in record:
+            opening_messages(record, opening.observation)
+        self.end(_DRY_RUN)
+        return self._checked(self._next_answer(), "in a dry run with the first prompt, it")
 
-    def _answer(self) -> Any:
-        while not (answers := self.answers(_LONGEST_LOOK_S)):
+    def _next_answer(self) -> Any:
+        while not (answers := self.answers(1.0)):
             continue
         return answers[0][1]
 
-    def _fork(self) -> _Worker:
-        ours, theirs = Pipe()
-        assert self._process is not None
-        send_handle(self._connection, theirs.fileno(), self._process.pid)
-        theirs.close()
-        return _Worker(ours)
+    def begin(self, episode: int, record: Mapping, seed: int) -> None:
+        self.check(record)
+        self.drop(_DRY_RUN)
+        self._queued.append((episode, record, seed))
+        self._start_queued()
 
-    def _ask(self, worker: _Worker, question: str, *arguments: object) -> None:
-        worker.question, worker.asked = question, time.monotonic()
-        with contextlib.suppress(ConnectionError):  # it has ended, which `answers` will see
-            worker.connection.send((question, *arguments))
-        self._selector.register(worker.connection, selectors.EVENT_READ, worker)
+    def call(self, episode: int, calls: Sequence[Call]) -> None:
+        self._submit(self._of_episode[episode], "call", list(calls))
 
-    def _read(self, worker: _Worker) -> list[tuple[int, Any]]:
-        try:
-            if worker.pid is None:
-                worker.pid = worker.connection.recv()
-                return []
-            answer = worker.connection.recv()
-        except (EOFError, ConnectionError):
-            return [self._lose(worker, "ended its process")]
-        question, worker.question = worker.question, None
-        self._selector.unregister(worker.connection)
-        episode = worker.episode
-        assert episode is not None
-        if question == "end" or isinstance(answer, Lost):
+    def reply(self, episode: int, text: str) -> None:
+        self._submit(self._of_episode[episode], "reply", text)
+
+    def end(self, episode: int) -> None:
+        self._submit(self._of_episode[episode], "end", self.keep_alive or episode == _DRY_RUN)
+
+    def drop(self, episode: int) -> None:
+        self._queued = deque(each for each in self._queued if each[0] != episode)
+        slot = self._of_episode.pop(episode, None)
+        if slot is None:
+            return
+        slot.episode = None
+        if not self.has_state:  # each episode sees the module of standalone tools as it was imported
+            self._discard(slot)
+
+    def drop_all(self) -> None:
+        self._queued.clear()
+        for episode in list(self._of_episode):
             self.drop(episode)
-        return [(episode, answer)]
 
-    def _lose(self, worker: _Worker, reason: str) -> tuple[int, Lost]:
-        episode, doing = worker.episode, {"begin": "when it began", "end": "when it ended"}.get(worker.question or "")
-        assert episode is not None
-        self._of_episode.pop(episode, None)
-        self._kill(worker)
-        return episode, Lost(f"{reason} {doing or 'in a call'}")
+    def answers(self, timeout_s: float) -> list[tuple[int, Any]]:
+        deadline = time.monotonic() + timeout_s
+        while True:
+            self._start_queued()
+            results = self._workers.results(max(0.0, deadline - time.monotonic()))
+            found = [each for worker, result in results for each in self._deliver(self._slots[worker], result)]
+            if found or not results:
+                return found
 
-    def _kill(self, worker: _Worker) -> None:
-        self._selector.unregister(worker.connection)
-        if worker.pid is None and worker.connection.poll():
-            with contextlib.suppress(EOFError, ConnectionError):
-                worker.pid = worker.connection.recv()
-        if worker.pid is not None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(worker.pid, signal.SIGKILL)
-        worker.connection.close()
+    def _deliver(self, slot: _Slot, result: Any) -> list[tuple[int, Any]]:
+        """The episode with its result; nothing if it was dropped."""
+        episode, request, slot.request = slot.episode, slot.request or "", None
+        if isinstance(result, ConfigError):
+            result = Failure("error", f"raised {result}")
+        if isinstance(result, Failure):  # the instance is in an unknown state
+            self._discard(slot)
+            result = replace(result, reason=f"{result.reason} {_DURING[request]}")
+        elif request == "call":
+            result, bugs = result
+            for bug in bugs:
+                warn_once(f"a tool raises {bug}; the model receives the exception as the tool's result")
+        elif isinstance(result, Opening) and slot.tool_names is not None:
+            result = replace(result, tools=[tool for tool in result.tools if _name_of(tool) in slot.tool_names])
+        if episode is None:
+            return []
+        if isinstance(result, Failure) or (request == "end" and not (self.keep_alive and self.has_state)):
+            self.drop(episode)
+        return [(episode, result)]
 
-    def close(self) -> None:
-        for worker in (*self._idle, *self._of_episode.values()):
-            worker.connection.close()
-        self._idle.clear()
-        self._of_episode.clear()
-        self._selector.close()
-        self.is_closed = True
-        super().close()
+    def _start_queued(self) -> None:
+        """Begin episodes while there are slots; one whose episode was dropped may still be busy."""
+        while self._queued and sum(map(_is_taken, self._slots.values())) < self.num_at_once:
+            episode, record, seed = self._queued.popleft()
+            name = self._environment_of(record)
+            slot = self._of_episode[episode] = self._free_slot(name)
+            slot.episode, slot.tool_names = episode, _selected_tools(record)
+            columns = {key: value for key, value in record.items() if name is None or key != "environment"}
+            retry_s = 0.0 if episode == _DRY_RUN else self._timeout_s / 2
+            self._submit(slot, "begin", name, columns, seed, retry_s)
+
+    def _free_slot(self, name: str | None) -> _Slot:
+        """Prefer an existing instance; at the limit, a worker closes its instance of another environment."""
+        free = [slot for slot in self._slots.values() if not _is_taken(slot)]
+        slot = next((slot for slot in free if slot.name == name), None)
+        if slot is None and len(self._slots) >= self.num_at_once:
+            slot = free[0]
+        elif slot is None:
+            worker = self._workers.fork(self._template)
+            slot = self._slots[worker] = _Slot(worker, name)
+        slot.name = name
+        return slot
+
+    def _submit(self, slot: _Slot, request: str, *arguments: object) -> None:
+        slot.request = request
+        self._workers.submit(slot.worker, request, *arguments, timeout_s=self._timeout_s)
+
+    def _discard(self, slot: _Slot) -> None:
+        self._slots.pop(slot.worker, None)
+        self._workers.stop(slot.worker)
+
+    def _environment_of(self, record: Mapping) -> str | None:
+        return None if None in self._descriptions else str(record.get("environment"))
+
+
+def _is_taken(slot: _Slot) -> bool:
+    return slot.episode is not None or slot.request is not None
+
+
+def _name_of(tool: Mapping | str) -> str:
+    return str(tool.get("function", tool).get("name")) if isinstance(tool, Mapping) else str(tool)
+
+
+def _selected_tools(record: Mapping) -> list[str] | None:
+    """The names in a prompt's column `tools`, a list of names or schemas; None if it has no such list."""
+    tools = record.get("tools")
+    return [_name_of(tool) for tool in tools] if isinstance(tools, list) else None
 
 
 def pool_of(settings: EnvironmentSettings) -> EnvironmentPool | None:
-    """The configured tools, if there are any: the same processes until they are closed.
+    """A new pool for the configured environment and tools, which the caller closes; None if there are none.
 
     Raises:
-        ConfigError: if they cannot be found or used.
+        ConfigError: if they cannot be loaded.
     """
     if not settings.is_in_use:
         return None
-    pool = _OF_CONFIGURATION.get(repr(settings))
-    if pool is None or pool.is_closed:
-        environment = Source(KEY, settings.target) if settings.target else None
-        pool = EnvironmentPool(environment, _functions(settings.tools or ()), settings)
-        _OF_CONFIGURATION[repr(settings)] = pool
-    return pool
-
-
-_OF_CONFIGURATION: dict[str, EnvironmentPool] = {}
+    environment = Source(KEY, settings.target) if settings.target else None
+    return EnvironmentPool(environment, _functions(settings.tools or ()), settings)
 
 
 def with_tools(
-    environment: type | str | None, tools: Sequence[Callable | str] | Callable | str, **settings
+    environment: Factory | str | None, tools: Sequence[Callable | str] | Callable | str, **settings
 ) -> EnvironmentPool:
     """A class and functions, or their names, with the other `EnvironmentSettings`.
 
@@ -204,7 +275,7 @@ def with_tools(
 
 @contextlib.contextmanager
 def having_tools(
-    environment: type | str | None = None, tools: Sequence[Callable | str] | Callable | str = (), **settings
+    environment: Factory | str | None = None, tools: Sequence[Callable | str] | Callable | str = (), **settings
 ) -> Iterator[EnvironmentPool | None]:
     """Context manager in which the processes of these tools run, as of `with_tools`; gives None if there are none."""
     if environment is None and not tools:
@@ -221,18 +292,24 @@ def _functions(tools: Sequence[Callable | str]) -> list[Source]:
     """Several functions of a file may share its path."""
     sources = []
     for tool in tools:
-        path, is_file, names = tool.rpartition(":") if isinstance(tool, str) else ("", "", "")
+        path, is_file, names = tool.rpartition(":") if isinstance(tool, str) and not is_mcp(tool) else ("", "", "")
         several = [f"{path}{is_file}{name.strip()}" for name in names.split(",")] if is_file else [tool]
         sources += [_source(each, "tools") for each in several]
     return sources
 
 
-def _source(given: type | Callable | str, setting: str) -> Source:
+def _source(given: Factory | str, setting: str) -> Source:
     if isinstance(given, str):
         return Source(KEY, given, setting)
-    for each in (given, *vars(given).values()) if inspect.isclass(given) else (given,):
-        if inspect.isfunction(each):
-            with contextlib.suppress(Exception):  # whatever is wrong with them is said with the tool's name
-                each.__annotations__ = get_type_hints(each, include_extras=True)  # as they may name what is not pickled
+    for factory in given.values() if isinstance(given, Mapping) else [given]:
+        _resolve_annotations(getattr(factory, "func", factory))
     name = getattr(given, "__qualname__", type(given).__name__)
     return Source(KEY, name, setting, cloudpickle.dumps(given))
+
+
+def _resolve_annotations(given: object) -> None:
+    """Evaluate string annotations now: the names in them are not pickled with a function."""
+    for each in vars(given).values() if inspect.isclass(given) else [given]:
+        if inspect.isfunction(each):
+            with contextlib.suppress(Exception):  # the worker reports it, with the tool's name
+                each.__annotations__ = get_type_hints(each, include_extras=True)

@@ -10,30 +10,35 @@ KEY = "model.rs.environment"
 
 @dataclass(frozen=True)
 class EnvironmentSettings(Section):
-    """`environment`: tools that the model may call before it answers."""
+    """`environment`: tools and environments for multi-turn episodes."""
 
     target: str | None = Field(
         None,
-        description="a class whose methods are tools: package.module.Class or path/to/file.py:Class. `reset` begins an "
-        "episode",
+        description="environment class, factory function, or dict of these by name: package.module.Name or "
+        "path/to/file.py:Name",
     )
     tools: list[str] | None = Field(
         None,
         min_length=1,
-        description="functions that are tools: package.module.function or path/to/file.py:function, or several of a "
-        "file, as in path/to/file.py:one,two",
+        description="standalone tools: package.module.function, path/to/file.py:one,two, or an MCP server as "
+        "mcp:COMMAND or mcp:URL",
     )
-    max_turns: PositiveInt = Field(
-        8, description="answers of the model in an episode; calls in the last one have no effect"
-    )
+    max_turns: PositiveInt = Field(8, description="maximum assistant turns per episode, including tool calls")
     max_tokens: PositiveInt | None = Field(
         None,
-        description="tokens behind the prompt, with those of the tools; null: as many as fit in model.data.seq_length",
+        description="maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length",
     )
-    timeout_s: float = Field(60.0, gt=0, description="seconds that the tools of a turn may take, or `reset`")
-    first_timeout_s: float = Field(1200.0, gt=0, description="seconds for importing them")
+    reward_weight: float = Field(
+        1.0, description="weight of the environment's get_reward in the sum of rewards; 0 ignores it"
+    )
+    timeout_s: float = Field(
+        60.0, gt=0, description="timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward"
+    )
+    first_timeout_s: float = Field(
+        1200.0, gt=0, description="timeout in seconds for importing the code and creating the first instance"
+    )
     num_at_once: PositiveInt = Field(
-        256, description="episodes under way on each replica; each has an environment, in a process of its own"
+        256, description="maximum concurrent episodes per replica; each has an environment instance in its own process"
     )
 
     @property

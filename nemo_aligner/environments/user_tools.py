@@ -1,18 +1,19 @@
-"""The user's tools: which there are, and how a model is told of them.
+"""Turns Python functions and methods into tools: a JSON schema for the model, and a call with validated arguments.
 
-Imports neither torch nor NeMo, like all that runs in the tools' own processes.
+Imports neither torch nor NeMo, like all code that runs in the environment workers.
 """
 
+import functools
 import inspect
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, get_type_hints
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic.errors import PydanticSchemaGenerationError, PydanticUserError
 
-from nemo_aligner.rewards.find_function import Source, digest_of_files, find_named
+from nemo_aligner.rewards.find_function import Source
 
 NOT_TOOLS = ("reset", "get_reward")
 # A docstring's section on parameters, and one of these, as Google's style has them.
@@ -21,143 +22,92 @@ _PARAMETER = re.compile(r"^(\s*)\**(\w+)\s*(?:\([^)]*\))?:\s*(.*)$")
 
 
 @dataclass(frozen=True)
-class Offered:
+class Tool:
     """
     Attributes:
-        schemas: of the tools, in the form that chat templates take.
-        description: identifies them and the contents of their files.
+        schema: in the format that chat templates take.
+        run: takes the arguments that the model wrote; returns the result, or a coroutine.
     """
-
-    schemas: tuple[dict, ...]
-    description: str
-
-
-@dataclass(frozen=True)
-class Parameter:
-    """Of a tool: how a model is told of its type, and what makes that of what the model writes."""
 
     schema: dict
-    type: TypeAdapter
+    run: Callable[[dict[str, Any]], Any]
+
+    @property
+    def name(self) -> str:
+        return self.schema["function"]["name"]
 
 
-@dataclass(frozen=True)
-class UserTools:
-    """The class of an environment, if there is one, the names of its tools, and functions that are tools.
-
-    `parameters` has those of each tool.
-    """
-
-    kind: type | None
-    methods: tuple[str, ...]
-    functions: dict[str, Callable]
-    parameters: dict[str, dict[str, Parameter]]
-    offered: Offered
-
-
-def load_tools(environment: Source | None, functions: Sequence[Source]) -> UserTools:
-    """Import them.
+def function_tool(source: Source, function: Any, name: str | None = None) -> Tool:
+    """The tool for a function or bound method with a docstring.
 
     Raises:
-        ConfigError: if one cannot be found or used; one line with the key, its value and the fix.
+        ConfigError: one line with the key, its value and the fix.
     """
-    kind, methods = None, {}
-    by_name: dict[str, Callable] = {}
-    described: list[str] = []
-    schemas: list[dict] = []
-    parameters: dict[str, dict[str, Parameter]] = {}
-    if environment is not None:
-        kind = find_named(environment, "class")
-        if not inspect.isclass(kind):
-            fix = "name a class; where one needs arguments, a subclass gives them"
-            raise environment.error(f"is a {type(kind).__name__}, no class", fix)
-        if not callable(getattr(kind, "reset", None)):
-            raise environment.error("has no method `reset`, which begins an episode", "add one")
-        methods = _tools_of(kind)
-        if not (methods or functions):
-            raise environment.error("has no tools", "give the methods that the model may call a docstring")
-        parameters = {name: _parameters(environment, method) for name, method in methods.items()}
-        schemas += [_schema(environment, method, parameters[name]) for name, method in methods.items()]
-        described.append(f"{environment.target} {digest_of_files(environment, kind)}")
-    for source in functions:
-        function = find_named(source, "function")
-        if inspect.isclass(function) or not callable(function):
-            raise source.error("is no function", "a class is for the setting `target`")
-        name = getattr(function, "__name__", None)
-        if name is None:
-            raise source.error(f"is a {type(function).__name__} without a name", "write a function that calls it")
-        if name in (*methods, *by_name):
-            raise source.error(f"there is another tool called {name!r}", "rename one")
-        parameters[name] = _parameters(source, function)
-        schemas.append(_schema(source, function, parameters[name]))
-        by_name[name] = function
-        described.append(f"{source.target} {digest_of_files(source, function)}")
-    return UserTools(kind, tuple(methods), by_name, parameters, Offered(tuple(schemas), " ".join(described)))
+    if inspect.isclass(function) or not callable(function):
+        raise source.error("is not a function", "give a class as --environment (the setting `target`)")
+    name = name or getattr(function, "__name__", None)
+    if name is None:
+        raise source.error(f"is a {type(function).__name__} without a name", "write a function that calls it")
+    docstring = inspect.getdoc(function) or ""
+    if not docstring.strip():
+        raise source.error(f"{name} has no docstring", "add one that tells the model what it does")
+    about, descriptions = _read_docstring(docstring)
+    properties, required, adapters = {}, [], {}
+    for parameter in inspect.signature(function).parameters.values():
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            continue
+        schema, adapters[parameter.name] = _parameter_type(source, function, parameter)
+        properties[parameter.name] = {**schema, **descriptions.get(parameter.name, {})}
+        if parameter.default is parameter.empty:
+            required.append(parameter.name)
+    parameters = {"type": "object", "properties": properties, **({"required": required} if required else {})}
+    schema = {"type": "function", "function": {"name": name, "description": about, "parameters": parameters}}
+    return Tool(schema, functools.partial(_run, function, adapters))
 
 
-def _tools_of(kind: type) -> dict[str, Callable]:
-    """The public methods with a docstring, those of base classes first, as an instance has them."""
+def public_methods(kind: type) -> dict[str, bool]:
+    """The methods that could be tools, those of base classes first, and whether each has a docstring."""
     names = dict.fromkeys(name for each in reversed(kind.__mro__[:-1]) for name in vars(each))
     return {
-        name: static.__get__(object(), kind)
+        name: bool((method.__doc__ or "").strip())
         for name in names
         if not name.startswith("_") and name not in NOT_TOOLS
-        if callable(method := getattr(kind, name)) and not inspect.isclass(method) and (method.__doc__ or "").strip()
-        if hasattr(static := inspect.getattr_static(kind, name), "__get__")  # no function that is an attribute
+        if callable(method := getattr(kind, name, None)) and not inspect.isclass(method)
+        if hasattr(inspect.getattr_static(kind, name), "__get__")  # not a built-in stored as an attribute
     }
 
 
-def read_arguments(parameters: dict[str, Parameter], given: dict[str, Any]) -> dict[str, Any]:
-    """What a model has written, as the tool's annotations want it: a date, for example, comes as a text.
+def warm_up() -> None:
+    """Have pydantic import what it imports lazily, so that forked workers do not each pay for it."""
+    _adapter(list[str]).json_schema()
 
-    Raises:
-        ValueError: with what is wrong.
-    """
-    read = dict(given)
-    for name in parameters.keys() & given.keys():
+
+def _run(function: Callable, adapters: dict[str, TypeAdapter], given: dict[str, Any]) -> Any:
+    """Call `function` with the arguments converted to their annotated types: a date, for example, arrives as text."""
+    arguments = dict(given)
+    for name in [name for name in given if name in adapters]:
         try:
-            value = parameters[name].type.validate_python(given[name])
+            value = adapters[name].validate_python(given[name])
         except ValidationError as error:
             wrong = [(".".join(map(str, (name, *each["loc"]))), each["msg"]) for each in error.errors()]
             raise ValueError("; ".join(f"{place}: {problem}" for place, problem in wrong)) from None
         if not (isinstance(value, float) and isinstance(given[name], int)):  # 2 stays 2, as in Python
-            read[name] = value
-    return read
+            arguments[name] = value
+    return function(**arguments)
 
 
-def _schema(source: Source, function: Callable, read: dict[str, Parameter]) -> dict:
-    text, name = inspect.getdoc(function) or "", function.__name__
-    if not text.strip():
-        raise source.error(f"{name} has no docstring", "say there what it does, for the model")
-    about, of_parameters = _read_docstring(text)
-    properties, required = {}, []
-    for parameter in inspect.signature(function).parameters.values():
-        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            continue
-        properties[parameter.name] = {**read[parameter.name].schema, **of_parameters.get(parameter.name, {})}
-        if parameter.default is parameter.empty:
-            required.append(parameter.name)
-    parameters = {"type": "object", "properties": properties, **({"required": required} if required else {})}
-    return {"type": "function", "function": {"name": name, "description": about, "parameters": parameters}}
-
-
-def _parameters(source: Source, function: Callable) -> dict[str, Parameter]:
-    """Those that have names; for one without an annotation, the model may write anything."""
-    parameters = {}
-    for parameter in inspect.signature(function).parameters.values():
-        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            continue
-        try:
-            hint = get_type_hints(function, include_extras=True).get(parameter.name, Any)
-            schema = {key: value for key, value in _adapter(hint).json_schema().items() if key != "title"}
-        except (NameError, PydanticSchemaGenerationError, PydanticUserError) as error:
-            problem = str(error).partition("\n")[0]
-            raise source.error(
-                f"{function.__name__}({parameter.name}) has a type that a model cannot write: {problem}",
-                "annotate it with a type that JSON has, such as str, int or list[str]",
-            ) from error
-        may_be_null = parameter.default is None
-        parameters[parameter.name] = Parameter(schema, _adapter(hint | None if may_be_null else hint))
-    return parameters
+def _parameter_type(source: Source, function: Callable, parameter: inspect.Parameter) -> tuple[dict, TypeAdapter]:
+    """The JSON schema and the validator of a parameter; without an annotation, any value is accepted."""
+    try:
+        hint = get_type_hints(function, include_extras=True).get(parameter.name, Any)
+        schema = {key: value for key, value in _adapter(hint).json_schema().items() if key != "title"}
+    except (NameError, PydanticSchemaGenerationError, PydanticUserError) as error:
+        problem = str(error).partition("\n")[0]
+        raise source.error(
+            f"{function.__name__}({parameter.name}) has a type that a model cannot write: {problem}",
+            "annotate it with a JSON type, such as str, int or list[str]",
+        ) from error
+    return schema, _adapter(hint | None if parameter.default is None else hint)
 
 
 def _adapter(hint: Any) -> TypeAdapter:

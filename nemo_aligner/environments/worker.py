@@ -1,148 +1,204 @@
-"""The program of the tools' own processes. `pool.py` starts it and speaks with it.
+"""Runs in the environment workers.
 
-The first process imports the user's modules, once. Each environment then lives in a process that is forked from it, so
-a thousand of them begin at once, and one that hangs or crashes takes no other with it.
+A template process imports the user's modules once. Each environment lives in a fork of it, so hundreds start quickly,
+and one that hangs or crashes affects no other.
 """
 
-import contextlib
+import gc
 import inspect
-import json
-import os
 import random
-import signal
 import sys
-import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from multiprocessing.reduction import recv_handle
-from typing import Any
 
-from pydantic_core import PydanticSerializationError, to_jsonable_python
-
-from nemo_aligner.environments.user_tools import UserTools, load_tools, read_arguments
-from nemo_aligner.errors import ConfigError
-from nemo_aligner.generation.environments import Call, Lost, Raised, as_text
+from nemo_aligner.chat.messages import Call
+from nemo_aligner.environments.instance import Instance, as_text, settled
+from nemo_aligner.environments.mcp_tools import McpServer, is_mcp
+from nemo_aligner.environments.user_tools import Tool, function_tool, warm_up
+from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.rewards.arguments import wait_for
 from nemo_aligner.rewards.environment_state import EnvironmentState
-from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.refusals import named
-from nemo_aligner.rewards.worker import end_with_the_trainer, place_of
+from nemo_aligner.rewards.find_function import Source, digest_of_files, find_named
+from nemo_aligner.rewards.live_environment import EnvironmentServer
+from nemo_aligner.rewards.refusals import verdict_on
+from nemo_aligner.workers.failure import Failure, describe, location
+from nemo_aligner.workers.retry import retry
+from nemo_aligner.workers.service import Service
 
-# Exceptions that are hardly meant for the model, if they come from the user's own code.
-_MISTAKES = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
+# Exceptions that point to a bug in a tool, if the user's own code raised them.
+_BUGS = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
 
 
-def main(connection: int, lifeline: int) -> None:
-    """Fork a process for each connection that arrives, until the other end closes.
+@dataclass(frozen=True)
+class Description:
+    """An environment before any episode: its tool schemas, whether it has `get_reward`, and warnings for the user."""
+
+    tools: Sequence[dict]
+    has_reward: bool
+    warnings: Sequence[str]
+
+
+class EnvironmentService(Service):
+    """Runs one episode after another.
 
     Args:
-        connection, lifeline: as for the process of a reward.
+        source: names a class, a factory, or a dict of these by name; None if there are only standalone tools.
+        tool_sources: name functions and MCP servers.
     """
-    threading.Thread(target=end_with_the_trainer, args=(lifeline,), daemon=True).start()
-    with contextlib.suppress(EOFError, ConnectionError):  # the trainer has ended
-        _fork_all(Connection(connection), lifeline)
 
+    close_timeout_s = 30.0
 
-def _fork_all(trainer: Connection, lifeline: int) -> None:
-    environment, functions = trainer.recv()
-    try:
-        tools = load_tools(environment, functions)
-    except ConfigError as error:
-        trainer.send(error)
-        return
-    torch = sys.modules.get("torch")
-    if torch is not None and torch.cuda.is_initialized():
-        source = environment or functions[0]
-        trainer.send(source.error("uses the GPU when it is imported", "use it from the first call on, or in `reset`"))
-        return
-    trainer.send(tools.offered)
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the forked ones
-    while True:
-        handle = recv_handle(trainer)
-        if os.fork() == 0:
-            trainer.close()
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            os.setpgid(0, 0)  # so that it can be ended with what it has started
-            threading.Thread(target=end_with_the_trainer, args=(lifeline,), daemon=True).start()
-            with contextlib.suppress(EOFError, ConnectionError):
-                _answer_all(Connection(handle), Environment(environment, tools))
-            sys.stdout.flush(), sys.stderr.flush()
-            os._exit(0)
-        os.close(handle)
+    def __init__(self, source: Source | None, tool_sources: Sequence[Source]):
+        self._source, self._tool_sources = source, tool_sources
+        self._factories: dict[str | None, Callable] = {}
+        self._standalone: dict[str, Tool] = {}
+        self._mcp_servers: list[McpServer] = []
+        self._instance: Instance | None = None
+        self._name: str | None = None
+        self._tools: dict[str, Tool] = {}
+        self._server: EnvironmentServer | None = None
 
+    # In the template process
 
-def _answer_all(trainer: Connection, environment: "Environment") -> None:
-    trainer.send(os.getpid())
-    while True:
-        request, *arguments = trainer.recv()
-        trainer.send(getattr(environment, request)(*arguments))
+    def load(self) -> tuple[list[str | None], str]:
+        """Import the user's code. Returns the environment names ([None] unless there is a dict), and a fingerprint."""
+        fingerprints = [] if self._source is None else [self._load_factories(self._source)]
+        for source in self._tool_sources:
+            if is_mcp(source.target):
+                self._mcp_servers.append(server := McpServer(source))
+                tools = [server.tool(schema) for schema in server.schemas()]
+                fingerprints.append(f"mcp {[tool.name for tool in tools]}")
+            else:
+                function = find_named(source, "function")
+                tools = [function_tool(source, function)]
+                fingerprints.append(f"{source.target} {digest_of_files(source, function)}")
+            self._standalone = _merged(source, [*self._standalone.values(), *tools])
+        torch = sys.modules.get("torch")
+        if torch is not None and torch.cuda.is_initialized():
+            source = self._source or self._tool_sources[0]
+            raise source.error("uses the GPU when it is imported", "use it in `__init__`, `reset` or a tool instead")
+        warm_up()
+        gc.freeze()  # or each fork's garbage collector would copy the pages that it shares with this process
+        return list(self._factories) or [None], " ".join(fingerprints)
 
+    def _load_factories(self, source: Source) -> str:
+        target = find_named(source, "class")
+        self._factories = dict(target) if isinstance(target, Mapping) else {None: target}
+        if not self._factories or not all(map(_is_factory, self._factories.values())):
+            fix = "name a class or function that needs no arguments (see functools.partial), or a dict of these"
+            raise source.error(f"is a {type(target).__name__} that cannot create an environment", fix)
+        digests = (digest_of_files(source, getattr(each, "func", each)) for each in self._factories.values())
+        return " ".join([source.target, *map(str, digests)])
 
-class Environment:
-    """The environment of one episode after the other, and the functions that need none."""
+    # In a fork
 
-    def __init__(self, source: Source | None, tools: UserTools):
-        self._source, self._tools = source, tools
-        self._environment: Any = None
+    def describe(self, name: str | None) -> Description:
+        """Create the instance, which later episodes reuse."""
+        self._prepare(name)
+        instance, schemas = self._instance, [tool.schema for tool in self._tools.values()]
+        if instance is None:
+            return Description(schemas, has_reward=False, warnings=())
+        return Description(schemas, instance.has_reward, instance.warnings())
 
-    def begin(self, record: Mapping, seed: int) -> str | Lost | None:
-        """`reset` with those of the prompt's keys that it takes."""
-        _seed(seed)
-        if self._tools.kind is None:
+    def begin(self, name: str | None, record: Mapping, seed: int, retry_s: float) -> Opening | Failure:
+        """Reset the environment, retrying for up to `retry_s` seconds while a service behind it is busy."""
+
+        def attempt() -> Opening | Failure:
+            try:
+                _seed(seed)
+                self._prepare(name)
+                schemas, instance = [tool.schema for tool in self._tools.values()], self._instance
+                if instance is None:
+                    return Opening(tools=schemas)
+                _seed(seed)  # again, so that the episode does not depend on whether the instance is new
+                return Opening(instance.reset(record), schemas, instance.replies, instance.can_end)
+            except (Exception, SystemExit) as error:
+                return verdict_on(error) or Failure("error", describe(error) + location(error))
+
+        return retry(attempt, retry_s)
+
+    def call(self, calls: Sequence[Call]) -> tuple[Outcome, list[str]]:
+        """Run the calls in order; an exception is a call's result. Also returns the exceptions that look like bugs."""
+        texts, bugs, is_done = [], [], False
+        for call in calls:
+            if is_done:
+                texts.append("The episode has already ended.")
+                continue
+            try:
+                texts.append(as_text(settled(self._tools[call.name].run(call.arguments))) or "")
+            except (Exception, SystemExit) as error:
+                texts.append(as_text(f"{type(error).__name__}: {error}") or "")
+                if isinstance(error, _BUGS) and location(error):
+                    bugs.append(f"{type(error).__name__}{location(error)}")
+            is_done = self._instance is not None and self._instance.is_done
+        return Outcome(texts, is_done, self._instance is not None and self._instance.is_marked_done), bugs
+
+    def reply(self, text: str) -> Outcome:
+        assert self._instance is not None
+        reply = self._instance.reply_to(text)
+        is_done = reply is None or self._instance.is_done
+        return Outcome([] if reply is None else [reply], is_done, self._instance.is_marked_done)
+
+    def end(self, keep_alive: bool) -> EnvironmentState | None:
+        """Finish the episode. With `keep_alive`, answer the queries of reward functions until the next request."""
+        for server in self._mcp_servers:
+            server.close()
+        if self._source is None or self._instance is None:
             return None
-        try:
-            if self._environment is None:
-                self._environment = self._tools.kind()
-            return _text(_settled(self._environment.reset(**_accepted(self._environment.reset, record))))
-        except (Exception, SystemExit) as error:
-            return Lost(f"{named(error)} when it began{place_of(error)}")
+        environment, reward = self._instance.environment, self._instance.reward()
+        self._server = EnvironmentServer(environment, wait_for) if keep_alive else None
+        address = None if self._server is None else self._server.address
+        return EnvironmentState.of(self._source, environment, reward, address)
 
-    def call(self, calls: Sequence[Call]) -> list[str]:
-        """What the tools return, or the errors that they raise."""
-        return list(map(self._answer, calls))
+    def wait(self, connection: Connection) -> None:
+        server, self._server = self._server, None
+        if server is not None:
+            server.serve_until(connection)
 
-    def _answer(self, call: Call) -> str:
-        is_method = call.name in self._tools.methods
-        function = getattr(self._environment, call.name) if is_method else self._tools.functions[call.name]
-        try:
-            arguments = read_arguments(self._tools.parameters[call.name], call.arguments)
-            return _text(_settled(function(**arguments))) or ""
-        except (Exception, SystemExit) as error:
-            return Raised.of(error, place_of(error) if isinstance(error, _MISTAKES) else "")
+    def close(self) -> None:
+        self._discard_instance()
+        for server in self._mcp_servers:
+            server.close()
 
-    def end(self) -> EnvironmentState | None:
-        """What rewards get of it."""
-        return None if self._source is None else EnvironmentState.of(self._source, self._environment)
+    def _prepare(self, name: str | None) -> None:
+        for server in self._mcp_servers:  # a dropped episode may have left its session open
+            server.close()
+        if self._source is None:
+            self._tools = self._standalone
+        elif self._instance is None or name != self._name:
+            self._discard_instance()
+            self._instance, self._name = Instance(self._source, self._factories[name]), name
+            self._tools = _merged(self._source, [*self._instance.tools, *self._standalone.values()])
 
-
-def _settled(value: Any) -> Any:
-    return wait_for(value) if inspect.iscoroutine(value) else value
-
-
-def _accepted(function: Any, record: Mapping) -> dict:
-    parameters = inspect.signature(function).parameters.values()
-    takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
-    names = {parameter.name for parameter in parameters}
-    return {key: value for key, value in record.items() if takes_all or key in names}
+    def _discard_instance(self) -> None:
+        instance, self._instance, self._tools = self._instance, None, {}
+        if instance is not None:
+            instance.close()
 
 
-def _text(value: Any) -> str | None:
-    """As a model reads it: JSON, also of dataclasses, dates and the like."""
-    if value is None:
-        return None
+def _is_factory(value: object) -> bool:
+    if not callable(value):
+        return False
     try:
-        value = to_jsonable_python(value, fallback=_plain)
-        return as_text(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
-    except (PydanticSerializationError, TypeError, ValueError):
-        return as_text(str(value))
+        inspect.signature(value).bind()
+    except TypeError:
+        return False
+    except ValueError:  # a built-in has no signature
+        pass
+    return True
 
 
-def _plain(value: Any) -> Any:
-    return value.tolist() if hasattr(value, "tolist") else str(value)
+def _merged(source: Source, tools: Sequence[Tool]) -> dict[str, Tool]:
+    by_name: dict[str, Tool] = {}
+    for tool in tools:
+        if by_name.setdefault(tool.name, tool) is not tool:
+            raise source.error(f"there is another tool called {tool.name!r}", "rename one")
+    return by_name
 
 
 def _seed(seed: int) -> None:
-    """Of every generator that is there, so that an episode that begins again after a kill is the same."""
+    """Seed every imported generator, so that an episode is the same when a resumed run repeats it."""
     random.seed(seed)
     if "numpy" in sys.modules:
         sys.modules["numpy"].random.seed(seed % 2**32)

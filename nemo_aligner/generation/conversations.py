@@ -1,12 +1,11 @@
-"""Episodes: the model answers, reads what its calls return, and goes on, until it has nothing more to call.
+"""Samples multi-turn episodes: the model acts, its environment responds, and the model continues.
 
-While an episode waits for a tool, its keys and values stay in the engine's cache, and others are decoded.
+While an episode waits for its environment, its KV cache is kept and other episodes are decoded.
 """
 
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -15,7 +14,8 @@ from nemo_aligner.distributed.agreement import is_replica_source, share_from_sou
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.engine import Engine
-from nemo_aligner.generation.environments import Environments, Lost, Raised
+from nemo_aligner.generation.environments import Environments, Opening, Outcome, opening_messages
+from nemo_aligner.generation.episodes import ActiveEpisode, History
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.rows import Decoding, Row
@@ -23,46 +23,25 @@ from nemo_aligner.generation.schedule import sequel
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.generation.tool_chat import ToolChat, Turn
 from nemo_aligner.log import log, warn_once
-from nemo_aligner.rollout import Episode, Prompt, Rollout
+from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.workers.failure import Failure
 
-# With several ranks, asking the environments is a collective for which the host waits.
+# With several ranks, polling the environments is a collective for which the host waits.
 _STEPS_BETWEEN_LOOKS = 8
-_WAIT_S = 0.05  # for an answer, while there is nothing to decode
-
-
-@dataclass(eq=False)
-class _UnderWay:
-    """An episode, from its place among the rollouts of its prompt to its end.
-
-    Attributes:
-        need: of the engine, for its rows.
-        tokens: with the opening, of `first` tokens.
-        then: takes what the environment answers.
-    """
-
-    prompt: Prompt
-    number: int
-    index: int = 0
-    need: Need = field(default_factory=lambda: Need(1, 1))
-    messages: list[dict] = field(default_factory=list)
-    tokens: list[int] = field(default_factory=list)
-    first: int = 0
-    turns: list[tuple[int, int]] = field(default_factory=list)
-    row: Row | None = None
-    is_end: bool = False
-    logprob: float = 0.0
-    num_bad_calls: int = 0
-    then: Callable[[Any], None] | None = None
+_WAIT_S = 0.05  # for a result, while there is nothing to decode
 
 
 class ConversationStream(RolloutStream):
-    """Episodes from the engine. Of a replica's ranks, the source alone speaks with the environments.
+    """Episodes from the engine. Only the replica's source rank talks to the environments.
+
+    With `environments.keep_alive`, a finished episode keeps its environment until its rollout has a reward. The caller
+    must therefore score the rollouts that have ended whenever the stream `is_waiting`.
 
     Args:
-        needs: how many each prompt gets.
-        longest: tokens of an episode at most, with its opening.
-        random_numbers: of a turn of a prompt's rollout, float64 [maximum number of new tokens].
-        explaining: context manager that says what the engine's errors mean.
+        needs: how many episodes each prompt gets.
+        longest: maximum tokens of an episode, including its prompt.
+        random_numbers: for a turn of a prompt's rollout, float64 [maximum number of new tokens].
+        explaining: context manager that explains the engine's errors.
     """
 
     steps_between_syncs = 32
@@ -72,25 +51,28 @@ class ConversationStream(RolloutStream):
         engine: Engine,
         needs: Mapping[Prompt, Need],
         environments: Environments,
-        chat: ToolChat,
+        tokenizer: Any,
         decoding: Decoding,
         end_strings: EndStrings,
         longest: int,
         random_numbers: Callable[[Prompt, int, int], torch.Tensor],
         explaining: Callable[[], contextlib.AbstractContextManager],
     ):
-        self._engine, self._needs, self._environments, self._chat = engine, needs, environments, chat
+        self._engine, self._needs, self._environments, self._tokenizer = engine, needs, environments, tokenizer
         self._decoding, self._end_strings, self._longest = decoding, end_strings, longest
         self._random_numbers, self._explaining = random_numbers, explaining
         self._is_source = is_replica_source()
         self._steps_between_looks = 1 if num_ranks_of_replica() == 1 else _STEPS_BETWEEN_LOOKS
-        self._under_way: dict[int, _UnderWay] = {}
+        self._under_way: dict[int, ActiveEpisode] = {}
+        self._unscored: dict[int, Rollout] = {}  # finished, but still holding an environment
         self._num_begun = self._num_steps = 0
         self._joining: list[Row] = []
         self._ended: list[Rollout] = []
         self._is_closed = False
+        if self._is_source:
+            environments.drop_all()  # those of the previous stream
         for prompt, need in needs.items():
-            need.begin(functools.partial(_UnderWay, prompt))
+            need.begin(functools.partial(ActiveEpisode, prompt))
         num_episodes = sum(need.max_rollouts - len(need.known) for need in needs.values())
         num_at_once = max(1, min(num_episodes, environments.num_at_once))
         engine.begin([], decoding, end_strings, longest, num_later=num_at_once)
@@ -101,7 +83,18 @@ class ConversationStream(RolloutStream):
 
     @property
     def is_waiting(self) -> bool:
-        return self._may_grow and not self._under_way and not self._may_begin
+        if self._under_way:
+            return False
+        return self.awaits_rewards if self._may_begin else self._may_grow
+
+    @property
+    def awaits_rewards(self) -> bool:
+        """Whether episodes cannot begin until finished ones have been scored and free their environments."""
+        return bool(self._unscored) and self._may_begin and not self._has_free_environment
+
+    @property
+    def _has_free_environment(self) -> bool:
+        return len(self._under_way) + len(self._unscored) < self._environments.num_at_once
 
     @property
     def has_few_left(self) -> bool:
@@ -116,6 +109,7 @@ class ConversationStream(RolloutStream):
         return any(need.may_grow for need in self._needs.values())
 
     def step(self) -> list[Rollout]:
+        self._release_scored()
         self._begin_episodes()
         if self._num_steps % self._steps_between_looks == 0 or self._engine.is_waiting:
             self._read_answers()
@@ -136,25 +130,25 @@ class ConversationStream(RolloutStream):
             self._needs[prompt].judge([each.number for each in judged], [each.number for each in accepted])
         for episode in [each for each in self._under_way.values() if not self._is_needed(each)]:
             self._engine.drop(episode.need)
-            self._leave(episode)
+            self._leave(episode, episode.is_end)
 
-    def _is_needed(self, episode: _UnderWay) -> bool:
+    def _is_needed(self, episode: ActiveEpisode) -> bool:
         return self._needs[episode.prompt].includes(episode.number)
 
     # With the environments
 
     def _begin_episodes(self) -> None:
-        """As many as may be under way, first of the prompts for which nothing else has to be known."""
-        while len(self._under_way) < self._environments.num_at_once and self._may_begin:
+        """As many as there are environments for, starting with the prompts that wait for the fewest rewards."""
+        while self._has_free_environment and self._may_begin:
             need = min((need for need in self._needs.values() if need.rows), key=lambda need: need.num_undecided)
-            episode: Any = need.rows.popleft()  # an `_UnderWay`
+            episode: Any = need.rows.popleft()  # an `ActiveEpisode`
             episode.index, self._num_begun = self._num_begun, self._num_begun + 1
             self._under_way[episode.index] = episode
             number = self._random_numbers(episode.prompt, episode.number, self._environments.max_turns)[0]
             record, seed = episode.prompt.record, int(number * 2**32)
             self._ask(episode, functools.partial(self._open, episode), "begin", record, seed)
 
-    def _ask(self, episode: _UnderWay, then: Callable[[Any], None], question: str, *arguments: object) -> None:
+    def _ask(self, episode: ActiveEpisode, then: Callable[[Any], None], question: str, *arguments: object) -> None:
         episode.then = then
         if self._is_source:
             getattr(self._environments, question)(episode.index, *arguments)
@@ -165,43 +159,53 @@ class ConversationStream(RolloutStream):
             episode = self._under_way[index]
             then, episode.then = episode.then, None
             assert then is not None
-            if isinstance(answer, Lost):
+            if isinstance(answer, Failure):
                 question = episode.prompt.record.get("messages", [{}])[-1].get("content")
                 log.warning(f"an episode ends, as its environment {answer.reason}: prompt {str(question)[-80:]!r}")
                 episode.is_end = False
-                self._stay(episode)
+                self._release_cache(episode)
                 self._finish(episode, answer)
             else:
                 then(answer)
 
-    def _open(self, episode: _UnderWay, observation: str | None) -> None:
+    def _release_scored(self) -> None:
+        for index, rollout in list(self._unscored.items()):
+            if rollout.reward is not None or not self._needs[rollout.prompt].includes(rollout.number):
+                del self._unscored[index]
+                if self._is_source:
+                    self._environments.drop(index)
+
+    def _open(self, episode: ActiveEpisode, opening: Opening) -> None:
         record = episode.prompt.record
-        episode.messages = _chat_of(record, observation)
-        episode.tokens = self._chat.opening(episode.messages, record.get("chat_template_kwargs"))
-        episode.first = len(episode.tokens)
+        messages = opening_messages(record, opening.observation)
+        chat = ToolChat(self._tokenizer, messages, opening.tools, record.get("chat_template_kwargs"))
+        if opening.tools or opening.replies:
+            chat.check_end_token()
+        tokens = chat.opening()
+        episode.opening, episode.chat, episode.history = opening, chat, History(messages, tokens, len(tokens))
         if self._room(episode) <= 0:
             warn_once(f"episodes whose prompts leave no room for an answer in {self._longest} tokens are left out")
-            self._leave(episode)
+            self._leave(episode, is_end=False)
         else:
-            self._joining.append(self._row(episode, episode.tokens[:]))
+            self._joining.append(self._row(episode, tokens[:]))
 
     # With the engine
 
     def _join(self) -> None:
-        """Let rows join, those of a prompt together, as they may then share its keys and values."""
+        """Add new sequences to the engine, those of one prompt together, so that they can share its prefill."""
         self._joining = [row for row in self._joining if row.index in self._under_way]
         if not self._joining:
             return
-        beginning = {episode.prompt for episode in self._under_way.values() if not episode.tokens}
+        beginning = {episode.prompt for episode in self._under_way.values() if episode.chat is None}
         later = [row for row in self._joining if self._under_way[row.index].prompt in beginning]
         now = sorted({*self._joining} - {*later}, key=lambda row: row.index)
         self._joining = later
         if now:
             self._engine.join(now)
 
-    def _row(self, episode: _UnderWay, tokens: list[int]) -> Row:
-        """The next turn, behind all that there is."""
-        turn = len(episode.turns)
+    def _row(self, episode: ActiveEpisode, tokens: list[int]) -> Row:
+        """The sequence for the next turn."""
+        turn = len(episode.history.turns)
         return Row(
             tokens,
             self._random_numbers(episode.prompt, episode.number, turn),
@@ -211,11 +215,11 @@ class ConversationStream(RolloutStream):
             max_length=min(self._decoding.max_length, self._room(episode)),
         )
 
-    def _room(self, episode: _UnderWay) -> int:
-        """Tokens that it may still get."""
-        most = self._environments.max_tokens
-        end = self._longest if most is None else min(self._longest, episode.first + most)
-        return end - len(episode.tokens)
+    def _room(self, episode: ActiveEpisode) -> int:
+        """How many more tokens the episode may have."""
+        most, history = self._environments.max_tokens, episode.history
+        end = self._longest if most is None else min(self._longest, history.prompt_length + most)
+        return end - len(history.tokens)
 
     def _after_turn(self, row: Row) -> None:
         episode = self._under_way.get(row.index)
@@ -223,48 +227,63 @@ class ConversationStream(RolloutStream):
             if row.sequel is not None:
                 self._engine.stay(row)
             return
-        start = len(episode.tokens) - episode.first
-        episode.turns.append((start, start + len(row.generated)))
-        episode.tokens += row.generated
-        episode.row, episode.is_end = row, row.is_end
-        episode.logprob += row.logprob
-        turn = self._chat.read(row.generated)
-        episode.messages.append(turn.message)
-        episode.num_bad_calls += turn.problem is not None
-        has_called = bool(turn.calls) or turn.problem is not None
-        if not (has_called and row.is_end and row.sequel is not None):
-            episode.is_end = row.is_end and not has_called
-            self._leave(episode)
-        elif turn.problem is not None:
-            self._go_on(episode, turn, [turn.problem])
+        assert episode.chat is not None
+        turn, opening = episode.chat.read(row.generated), episode.opening
+        episode.row, episode.history = row, episode.history.with_turn(turn, row.generated, row.logprob)
+        if not turn.is_well_formed and row.is_end:
+            warn_once("sampled episodes with a malformed tool call are not trained on; see the metric bad_calls")
+        respond = functools.partial(self._respond, episode, turn)
+        if not (row.is_end and (turn.calls or opening.replies)):
+            self._leave(episode, row.is_end)
+        elif row.sequel is None and not opening.can_end:
+            self._leave(episode, is_end=False)
+        elif not turn.calls:
+            self._ask(episode, respond, "reply", turn.text)
+        elif turn.runnable_calls:
+            self._ask(episode, respond, "call", turn.runnable_calls)
         else:
-            self._ask(episode, functools.partial(self._go_on, episode, turn), "call", turn.calls)
+            respond(Outcome(is_marked_done=episode.history_when_done is not None))
 
-    def _go_on(self, episode: _UnderWay, turn: Turn, texts: Sequence[str]) -> None:
-        """Behind what the calls of a turn have returned."""
+    def _respond(self, episode: ActiveEpisode, turn: Turn, outcome: Outcome) -> None:
+        """Append the environment's response to a turn; then continue the episode, or end it."""
         assert episode.row is not None
-        for text in texts:
-            if isinstance(text, Raised) and text.mistake:
-                warn_once(f"a tool raises {text.mistake}; the model reads that as its answer")
-        answers, options = self._chat.answers(turn, texts), episode.prompt.record.get("chat_template_kwargs")
-        added = self._chat.behind(episode.row.generated, answers, options)
-        if len(added) >= self._room(episode):
+        replies = [{"role": "user", "content": text} for text in outcome.texts]
+        messages = turn.results(outcome.texts) if turn.calls else replies
+        if_last = episode.history.with_messages(messages)  # no tokens: the model never reads a final response
+        episode.history_when_done = (episode.history_when_done or if_last) if outcome.is_marked_done else None
+        if outcome.is_done or episode.row.sequel is None:
+            episode.history = if_last
+            self._leave(episode, outcome.is_done)
+        elif (tokens := self._continuation(episode, messages)) is None:
+            self._leave(episode, is_end=False)
+        else:
+            episode.history = episode.history.with_messages(messages, tokens)
+            self._engine.go_on(episode.row, tokens, functools.partial(self._row, episode))
+
+    def _continuation(self, episode: ActiveEpisode, messages: Sequence[dict]) -> list[int] | None:
+        """The tokens up to the model's next turn; None, with a warning, if there can be no next turn."""
+        assert episode.chat is not None and episode.row is not None
+        try:
+            tokens = episode.chat.continuation(episode.row.generated, messages)
+        except ConfigError as error:
+            warn_once(f"episodes end early and are not trained on: {error}")
+            return None
+        if len(tokens) >= self._room(episode):
             warn_once(
-                "episodes end where a tool's answer leaves the model no room for another: have the tools return less, "
+                "episodes end where the environment's response leaves no room for another turn: shorten its responses, "
                 "or raise model.data.seq_length or model.rs.environment.max_tokens"
             )
-            episode.is_end = False
-            self._leave(episode)
-            return
-        episode.messages += answers
-        episode.tokens += added
-        self._engine.go_on(episode.row, added, functools.partial(self._row, episode))
+            return None
+        return tokens
 
     # The end
 
-    def _leave(self, episode: _UnderWay) -> None:
-        """End it; the reward may want to see its environment."""
-        self._stay(episode)
+    def _leave(self, episode: ActiveEpisode, is_end: bool) -> None:
+        """Stop sampling, and fetch the environment's final state if the episode will be scored."""
+        if not is_end and episode.history_when_done is not None:  # the model played on after the game was over
+            episode.history, is_end = episode.history_when_done, True
+        episode.is_end = is_end
+        self._release_cache(episode)
         if self._is_needed(episode):
             self._ask(episode, functools.partial(self._finish, episode), "end")
             return
@@ -272,39 +291,14 @@ class ConversationStream(RolloutStream):
             self._environments.drop(episode.index)
         self._finish(episode, None)
 
-    def _stay(self, episode: _UnderWay) -> None:
-        """Free its place in the cache."""
+    def _release_cache(self, episode: ActiveEpisode) -> None:
         if episode.row is not None and episode.row.sequel is not None:
             self._engine.stay(episode.row)
         episode.row = None
 
-    def _finish(self, episode: _UnderWay, environment: Any) -> None:
+    def _finish(self, episode: ActiveEpisode, environment: Any) -> None:
         del self._under_way[episode.index]
-        tokens = torch.tensor(episode.tokens, dtype=torch.int64)
-        opening, response = tokens[: episode.first], tokens[episode.first :]
-        last = episode.first + (episode.turns[-1][0] if episode.turns else 0)
-        self._ended.append(
-            Rollout(
-                episode.prompt,
-                response,
-                episode.is_end,
-                is_empty=self._end_strings.are_all_of(episode.tokens[:last], episode.tokens[last:]),
-                number=episode.number,
-                logprob=episode.logprob,
-                turns=episode.turns,
-                episode=Episode(
-                    opening, episode.messages, list(self._environments.tools), environment, episode.num_bad_calls
-                ),
-            )
-        )
-
-
-def _chat_of(record: Mapping, observation: str | None) -> list[dict]:
-    """The prompt's chat, with what there is to see at its end."""
-    if "messages" not in record:
-        text = str(record.get("text"))[:60]
-        raise ConfigError(f'a model with tools needs questions or chats, under "question" or "messages", not {text!r}')
-    *earlier, last = record["messages"]
-    if observation is not None:
-        last = {**last, "content": f"{last['content']}\n\n{observation}" if last["content"] else observation}
-    return [*earlier, last]
+        rollout = episode.as_rollout(environment, self._end_strings)
+        self._ended.append(rollout)
+        if self._environments.keep_alive and not isinstance(environment, Failure | None):
+            self._unscored[episode.index] = rollout

@@ -3,6 +3,7 @@
 import functools
 from collections.abc import Iterable, Sequence
 
+from nemo_aligner.chat.tokens import model_end_ids
 from nemo_aligner.errors import ConfigError
 
 END_OF_DOCUMENT = "<|endoftext|>"  # as an end string, the end token of any tokenizer
@@ -29,14 +30,6 @@ def check_end_strings(texts: Sequence[str], tokenizer, key: str) -> None:
                     f"{key}: no response can end with {text!r}, as texts are without special tokens such as {token!r}; "
                     f"write {token!r} alone, which ends a response by itself"
                 )
-
-
-def model_end_ids(tokenizer) -> set[int]:
-    """The tokens with which the model itself ends a response.
-
-    Besides the tokenizer's end token, these are `tokenizer.end_ids`, where the model's generation config is known.
-    """
-    return {tokenizer.eos_id, *getattr(tokenizer, "end_ids", ())}
 
 
 def text_of(tokens: Sequence[int], tokenizer) -> str:

@@ -1,69 +1,96 @@
-"""What answers a model's calls, as a conversation sees it."""
+"""The interface between a multi-turn episode and the environment that answers the model."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Protocol
 
-
-@dataclass(frozen=True)
-class Call:
-    """A function that the model has called."""
-
-    name: str
-    arguments: dict[str, Any] = field(default_factory=dict)
-    id: str = "call00001"  # nine letters and digits, as Mistral's templates want it
-
-
-class Raised(str):
-    """What the model reads of an exception in a tool. `mistake` says which and where, if it is hardly meant for it."""
-
-    mistake: str | None = None
-
-    @classmethod
-    def of(cls, error: BaseException, place: str) -> "Raised":
-        text = cls(as_text(f"{type(error).__name__}: {error}"))
-        text.mistake = f"{type(error).__name__}{place}" if place else None
-        return text
-
-
-def as_text(value: str) -> str:
-    """A plain string that every tokenizer and file can take: file names and a model's JSON may have halves of pairs."""
-    return str(value).encode(errors="backslashreplace").decode()
+from nemo_aligner.chat.messages import Call
+from nemo_aligner.errors import ConfigError
 
 
 @dataclass(frozen=True)
-class Lost:
-    """Why an environment cannot go on; stands behind its name."""
+class Opening:
+    """The start of an episode.
 
-    reason: str
+    Attributes:
+        observation: what `reset` returned.
+        tools: the JSON schemas of the tools in this episode.
+        replies: the environment answers assistant messages that call no tool.
+        can_end: the environment can end the episode, so even the last allowed turn is passed to it.
+    """
+
+    observation: str | None = None
+    tools: Sequence[dict] = ()
+    replies: bool = False
+    can_end: bool = False
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The environment's response to an assistant turn.
+
+    Attributes:
+        texts: one result per tool call; for a text message, the reply, if there is one.
+        is_done: the episode is over.
+        is_marked_done: the environment's attribute `done` is True. As in TRL, the model still gets its next turn.
+    """
+
+    texts: Sequence[str] = ()
+    is_done: bool = False
+    is_marked_done: bool = False
 
 
 class Environments(Protocol):
-    """Answers the calls of many episodes side by side. An episode is known by a number that its user chooses.
+    """Runs the environments of many episodes concurrently. The caller identifies each episode by a number.
+
+    `begin`, `call`, `reply` and `end` return at once; `answers` delivers their results. After a `Failure`, the episode
+    is over.
 
     Attributes:
-        tools: what the model may call, in the form that chat templates take.
-        max_turns: answers of the model in an episode.
-        max_tokens: behind the prompt; None for no limit of this kind.
-        num_at_once: episodes that may be under way.
+        max_turns: assistant turns per episode.
+        max_tokens: tokens after the prompt; None for no limit.
+        num_at_once: episodes that may have an environment at the same time.
+        keep_alive: an episode keeps its environment after `end`, for reward functions to query, until `drop`.
     """
 
-    tools: Sequence[dict]
     max_turns: int
     max_tokens: int | None
     num_at_once: int
+    keep_alive: bool
 
     def begin(self, episode: int, record: Mapping, seed: int) -> None:
-        """Begin with a prompt's record. The answer is what there is to see, a text or None."""
+        """Reset an environment with a prompt's record. The result is an `Opening`."""
 
     def call(self, episode: int, calls: Sequence[Call]) -> None:
-        """The answer is a list with a text for each call."""
+        """Run tool calls. The result is an `Outcome`."""
+
+    def reply(self, episode: int, text: str) -> None:
+        """Pass on an assistant message without tool calls. The result is an `Outcome`."""
 
     def end(self, episode: int) -> None:
-        """The answer is what reward functions get of the environment."""
+        """Finish the episode. The result is what reward functions receive of the environment."""
 
     def drop(self, episode: int) -> None:
-        """End without an answer."""
+        """Free the episode's environment, and discard any pending result."""
+
+    def drop_all(self) -> None:
+        """Drop every episode."""
 
     def answers(self, timeout_s: float) -> list[tuple[int, Any]]:
-        """Episodes with their answers, or `Lost`. Waits until there is one."""
+        """Episodes with their results; waits up to `timeout_s` for the first one."""
+
+
+def opening_messages(record: Mapping, observation: str | None) -> list[dict]:
+    """The prompt's chat, with the observation appended to its last message.
+
+    Raises:
+        ConfigError: if the prompt is raw text, or if neither it nor the observation states a task.
+    """
+    if "messages" not in record:
+        text = str(record.get("text"))[:60]
+        raise ConfigError(f'a model with tools needs questions or chats, under "question" or "messages", not {text!r}')
+    *earlier, last = record["messages"]
+    content = "\n\n".join(filter(None, [last["content"], observation]))
+    if last["role"] == "user" and not (content or earlier):
+        raise ConfigError("the prompt is empty and the environment's reset returned no text; give the task in either")
+    return [*earlier, {**last, "content": content}]

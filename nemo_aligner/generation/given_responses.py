@@ -1,14 +1,17 @@
 """Responses that exist already, as the tokens that the model itself would have generated."""
 
-from collections.abc import Collection, Mapping, Sequence
-from itertools import groupby
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import torch
 
+from nemo_aligner.chat.messages import tools_of
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
+from nemo_aligner.data.nlp.transcripts import is_trained
+from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.stream import RolloutStream
-from nemo_aligner.generation.tool_chat import tool_chat
+from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.log import warn_once
 from nemo_aligner.rollout import Episode, Prompt, Rollout
 
@@ -34,13 +37,23 @@ class GivenRollouts:
             ]
         )
 
+    def check(self, records: Iterable[dict]) -> None:
+        """Render the responses in these records of a `RolloutFile`; raises a ConfigError for one that is unusable."""
+        for record in records:
+            try:
+                text = text_of_record(record, self.tokenizer)
+            except ConfigError as error:
+                raise ConfigError(f"{_place(record['rollouts'][0])}: {error}") from None
+            prompt = Prompt(torch.tensor(prompt_ids(text, self.tokenizer)), record={**record, "text": text})
+            for number, given in enumerate(record["rollouts"]):
+                self._rollout(prompt, number, given)
+
     def _rollout(self, prompt: Prompt, number: int, given: dict) -> Rollout:
         if given.get("messages"):
             return self._episode(prompt, number, given)
         tokens, text, is_end = given["response_tokens"], given["response"], given["finished"]
         if not self._stand_for(tokens, text):
-            tokens = response_ids(prompt.record["text"], text, self.tokenizer)
-            tokens = tokens if is_end else tokens[:-1]
+            tokens = response_ids(prompt.record["text"], text, self.tokenizer, is_end)
         is_end = is_end and self._fits(len(prompt.tokens) + len(tokens))
         response = torch.tensor(tokens, dtype=torch.int64)
         return Rollout(prompt, response, is_end, is_empty=len(tokens) <= 1, reward=_reward(given), number=number)
@@ -51,24 +64,20 @@ class GivenRollouts:
         return length <= self._seq_length
 
     def _episode(self, prompt: Prompt, number: int, given: dict) -> Rollout:
-        """With calls of tools, of which only the model's own messages are trained on."""
-        record, options = prompt.record, prompt.record.get("chat_template_kwargs")
-        tools, messages = record.get("tools") or [], given["messages"]
-        chat = tool_chat(self.tokenizer, tools)
-        opening = chat.opening(record["messages"], options)
-        tokens: list[int] = []
-        turns: list[tuple[int, int]] = []
-        for is_own, of_one in groupby(messages, key=lambda message: message["role"] == "assistant"):
-            if not is_own:
-                tokens += chat.behind(tokens, chat.as_read(of_one), options)
-                continue
-            for message in of_one:
-                own = chat.written(message)
-                turns.append((len(tokens), len(tokens) + len(own)))
-                tokens += own
+        """A transcript, of which only the assistant's turns are trained on."""
+        record, tools = prompt.record, tools_of(prompt.record)
+        try:
+            chat = ToolChat(self.tokenizer, record["messages"], tools, record.get("chat_template_kwargs"))
+            opening = chat.opening()
+            tokens, turns, num_malformed = _tokenize(chat, given["messages"], given.get("is_sampled", False))
+        except ValueError as error:
+            raise ConfigError(f"{_place(given)}: {error}") from None
+        if num_malformed:
+            warn_once("sampled episodes with a malformed assistant turn are not trained on; see the metric bad_calls")
         is_end = given["finished"] and bool(turns) and self._fits(len(opening) + len(tokens))
         response, before = (torch.tensor(ids, dtype=torch.int64) for ids in (tokens, opening))
-        episode = Episode(before, [*record["messages"], *messages], tools)
+        messages = [*record["messages"], *given["messages"]]
+        episode = Episode(before, messages, tools, num_bad_calls=num_malformed, is_well_formed=not num_malformed)
         return Rollout(prompt, response, is_end, reward=_reward(given), number=number, turns=turns, episode=episode)
 
     def _stand_for(self, tokens: list[int] | None, text: str) -> bool:
@@ -76,6 +85,39 @@ class GivenRollouts:
         if not tokens or max(tokens) >= self.tokenizer.vocab_size:
             return False
         return self.tokenizer.ids_to_text(tokens).startswith(text)
+
+
+def _tokenize(
+    chat: ToolChat, messages: Sequence[dict], is_sampled: bool
+) -> tuple[list[int], list[tuple[int, int]], int]:
+    """The tokens up to the last trained turn, the spans of the trained turns, and the number of malformed ones.
+
+    Raises:
+        ValueError: for a malformed turn, unless the transcript `is_sampled`.
+    """
+    tokens: list[int] = []
+    turns, num_malformed, start = [], 0, 0
+    last = max((index for index, message in enumerate(messages) if is_trained(message)), default=-1)
+    for index, message in enumerate(messages[: last + 1]):
+        if message["role"] != "assistant":
+            continue
+        if index > 0:
+            tokens += chat.continuation(tokens, messages[start:index])
+        try:
+            own = chat.write(message, is_trained(message))
+        except ValueError as error:
+            if not is_sampled:
+                number = 1 + sum(each["role"] == "assistant" for each in messages[:index])
+                raise ValueError(f"assistant turn {number} of the response cannot be trained on: {error}") from None
+            own, num_malformed = chat.write(message, is_trained=False), num_malformed + 1
+        if is_trained(message):
+            turns.append((len(tokens), len(tokens) + len(own)))
+        tokens, start = tokens + own, index + 1
+    return tokens, turns, num_malformed
+
+
+def _place(given: dict) -> str:
+    return given.get("place") or f"the record with the response {one_line(given['response'], 60)!r}"
 
 
 def _reward(given: dict) -> float:

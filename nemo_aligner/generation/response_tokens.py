@@ -1,29 +1,66 @@
 """The tokens of a response that exists as a text."""
 
 import functools
+from typing import Any
 
+from nemo_aligner.chat.messages import ThinkTags
+from nemo_aligner.chat.template import has_chat_template, template_of
+from nemo_aligner.chat.tokens import as_plain_text, encode, end_tokens, model_end_ids
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
-from nemo_aligner.generation.ends import model_end_ids
+from nemo_aligner.errors import ConfigError, one_line
 
 
-def response_ids(prompt: str, response: str, tokenizer) -> list[int]:
-    """Token ids of `response` and of the end token behind it.
+def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool = True) -> list[int]:
+    """Token ids of `response` as the model would have to sample it, with one end token if it `is_finished`.
 
     Args:
-        prompt: the whole text before it. If the model has several end tokens, the right one is that which has ended the
-            message before, if there is one.
+        prompt: the whole text before it.
+
+    Raises:
+        ConfigError: if the response has reasoning, but the prompt turns reasoning off.
     """
+    ends = end_tokens(tokenizer)
+    for name in ends:
+        response = response.rstrip().removesuffix(name) if response.rstrip().endswith(name) else response
+    response = as_plain_text(_after_prefill(prompt, response, is_finished), ends)
     if not (prompt[-1:].isspace() or response[:1].isspace()) and _loses_blanks(tokenizer):
         response = f" {response}"
     before, whole = prompt_ids(prompt, tokenizer), prompt_ids(prompt + response, tokenizer)
     # together, as some tokenizers begin a text with a blank
-    ids = whole[len(before) :] if whole[: len(before)] == before else list(tokenizer.text_to_ids(response))
+    ids = whole[len(before) :] if whole[: len(before)] == before else encode(response, tokenizer)
+    return [*ids, _end_id(before, tokenizer)] if is_finished else ids
+
+
+def _after_prefill(prompt: str, response: str, is_finished: bool) -> str:
+    """The response without the part of its reasoning block that the prompt already has, and with that block closed."""
+    think = ThinkTags()
+    prefill = think.prefill(prompt)
+    if not prefill:
+        return response
+    block, answer = think.split(response)
+    if think.is_open(prefill):
+        if block:
+            return response.lstrip().removeprefix(think.open.strip()).removeprefix(prefill[len(think.open.strip()) :])
+        return think.close + response if is_finished and think.close.strip() not in response else response
+    if think.inside(block):
+        raise ConfigError(
+            f"the response {one_line(response, 60)!r} has reasoning, but the chat template turns reasoning off; remove "
+            'the reasoning, or add the column chat_template_kwargs, such as {"enable_thinking": true}'
+        )
+    return answer
+
+
+def _end_id(prompt: list[int], tokenizer: Any) -> int:
+    """The template's end of turn, if the prompt uses it; else the last end token in the prompt; else EOS."""
+    end_of_turn = template_of(tokenizer).end_id if has_chat_template(tokenizer) else None
+    if end_of_turn is not None and end_of_turn in prompt:
+        return end_of_turn
     end_ids = model_end_ids(tokenizer)
-    return [*ids, next((token for token in reversed(before) if token in end_ids), tokenizer.eos_id)]
+    return next((token for token in reversed(prompt) if token in end_ids), tokenizer.eos_id)
 
 
 @functools.lru_cache(maxsize=8)
-def _loses_blanks(tokenizer) -> bool:
+def _loses_blanks(tokenizer: Any) -> bool:
     """Whether a response's text lacks the blank with which it began, as with SentencePiece's tokenizers."""
     ids = tokenizer.text_to_ids("a b")
     ends_of_a = [end for end in range(len(ids)) if tokenizer.ids_to_text(ids[:end]).strip() == "a"]

@@ -20,7 +20,6 @@ from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.schedule import SharedPrompt, shared_prompts
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.generation.stream import RolloutStream
-from nemo_aligner.generation.tool_chat import tool_chat
 from nemo_aligner.layers.mixture_layer import check_gathered
 from nemo_aligner.layers.weights import unsupported_by_engine
 from nemo_aligner.log import warn_once
@@ -82,10 +81,9 @@ class RolloutGenerator:
         random_numbers: Callable[[Prompt, int, int], torch.Tensor],
     ) -> RolloutStream:
         """As `begin`, for a model that has tools; see `ConversationStream`."""
-        chat = tool_chat(self._model.tokenizer, environments.tools)
         return ConversationStream(
-            self._started_engine(), needs, environments, chat, self._decoding(), self._end_strings, longest,
-            random_numbers, self._explaining,
+            self._started_engine(), needs, environments, self._model.tokenizer, self._decoding(), self._end_strings,
+            longest, random_numbers, self._explaining,
         )  # fmt: skip
 
     @contextlib.contextmanager
@@ -137,12 +135,12 @@ class RolloutGenerator:
 
     @property
     def _end_strings(self) -> EndStrings:
-        return end_strings_of(self._model._sampling_params["end_strings"], self._model.tokenizer)
+        return end_strings_of(self._model.sampling_params["end_strings"], self._model.tokenizer)
 
     def _decoding(self) -> Decoding:
-        lengths = self._model._length_params
+        lengths = self._model.length_params
         return Decoding(
-            sampling=SamplingParams.of(self._model._sampling_params),
+            sampling=SamplingParams.of(self._model.sampling_params),
             max_length=lengths["max_length"],
             min_length=lengths["min_length"],
             end_ids=tuple(self._end_strings.token_ids),

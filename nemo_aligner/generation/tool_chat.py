@@ -1,247 +1,255 @@
-"""Tools in a model's chats: how it is told of them, calls them, and reads what they return.
+"""Converts between the messages and the tokens of one multi-turn episode.
 
-All of this is found by having the chat template write marks, as a template does not say what it can do.
+The invariant: parsing the tokens of an assistant turn gives back its message, and they end in an end token.
 """
 
-import functools
 import json
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
-from itertools import groupby
+import unicodedata
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import takewhile
 from typing import Any
 
-import jinja2
-
-from nemo_aligner.data.nlp.prompt_tokens import has_chat_template, prompt_ids, text_of_record
-from nemo_aligner.errors import ConfigError
-from nemo_aligner.generation.ends import model_end_ids
-from nemo_aligner.generation.environments import Call
-from nemo_aligner.generation.response_tokens import response_ids
-from nemo_aligner.generation.tool_calls import BEHIND_MARK, FORMS, IN_TAGS, CallForm, as_call
-
-_MARK = "mark7315"
-_MARKED_TOOL = {
-    "type": "function",
-    "function": {"name": _MARK, "description": "", "parameters": {"type": "object", "properties": {}}},
-}
-_QUESTION = {"role": "user", "content": "?"}
-# For models whose template has no place for tools.
-_IN_WORDS = """You can call these functions:
-<tools>
-{tools}
-</tools>
-To call one, write its name and its arguments in this form, and nothing behind it:
-<tool_call>
-{{"name": "...", "arguments": {{...}}}}
-</tool_call>"""
+from nemo_aligner.chat.call_formats import Parameters, parameters_of
+from nemo_aligner.chat.messages import Call, assistant_message, calls_of, is_portable_id, numbered, tool_message
+from nemo_aligner.chat.template import MARK, QUESTION, has_chat_template, template_of
+from nemo_aligner.chat.tokens import as_plain_text, encode, encode_after, model_end_ids
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
+from nemo_aligner.errors import ConfigError, one_line
 
 
 @dataclass(frozen=True)
 class Turn:
-    """An answer of the model: as a message, with its calls, or what is wrong with them."""
+    """A sampled assistant turn.
+
+    Attributes:
+        text: the message's content without its reasoning.
+        calls: if they could not be parsed, one placeholder, and `message` has the raw text.
+        errors: by call id, the results of the calls that cannot be run.
+    """
 
     message: dict
+    text: str = ""
     calls: Sequence[Call] = ()
-    problem: str | None = None
+    errors: Mapping[str, str] = field(default_factory=dict)
+    is_well_formed: bool = True
 
+    @property
+    def runnable_calls(self) -> list[Call]:
+        return [call for call in self.calls if call.id not in self.errors]
 
-def _in_words(tools: Sequence[dict]) -> str:
-    return _IN_WORDS.format(tools="\n".join(json.dumps(tool["function"], ensure_ascii=False) for tool in tools))
-
-
-def _as_tools(messages: list[dict], tools: Sequence[dict]) -> dict:
-    return {"messages": messages, "tools": list(tools)}
-
-
-def _as_xml_tools(messages: list[dict], tools: Sequence[dict]) -> dict:
-    return {"messages": messages, "chat_template_kwargs": {"xml_tools": list(tools)}}  # SmolLM3
-
-
-def _within_system_message(messages: list[dict], tools: Sequence[dict]) -> dict:
-    first = {"role": "system", "content": "", **(messages[0] if messages[0]["role"] == "system" else {})}
-    first["tools"] = json.dumps([tool["function"] for tool in tools])  # Phi-4-mini
-    return {"messages": [first, *messages[messages[0]["role"] == "system" :]]}
-
-
-def _before_text(messages: list[dict], tools: Sequence[dict], role: str) -> dict:
-    place = next((place for place, message in enumerate(messages) if message["role"] == role), None)
-    if place is None:
-        return {"messages": [{"role": role, "content": _in_words(tools)}, *messages]}
-    told = {**messages[place], "content": f"{_in_words(tools)}\n\n{messages[place]['content']}"}
-    return {"messages": [*messages[:place], told, *messages[place + 1 :]]}
-
-
-_IN_SYSTEM_TEXT = functools.partial(_before_text, role="system")
-_IN_QUESTION = functools.partial(_before_text, role="user")
-_PLACES = (_as_tools, _as_xml_tools, _within_system_message, _IN_SYSTEM_TEXT, _IN_QUESTION)
+    def results(self, texts: Sequence[str]) -> list[dict]:
+        """A tool message for each call, given the results of the `runnable_calls`."""
+        by_id = {call.id: text for call, text in zip(self.runnable_calls, texts, strict=True)} | dict(self.errors)
+        return [tool_message(call, by_id[call.id]) for call in self.calls]
 
 
 class ToolChat:
-    """Chats of one model with the same tools, as tokens.
+    """An episode that begins with `messages`. Its tokens only grow: earlier turns are never rendered again.
 
     Args:
         tokenizer: the policy's, in NeMo's wrapper.
-        tools: in the form that chat templates take.
+        tools: JSON schemas, in the format that chat templates take.
+        options: the prompt's `chat_template_kwargs`.
 
     Raises:
-        ConfigError: if the tokenizer has no chat template, or one that shows no tools.
+        ConfigError: if the tokenizer has no chat template, or tool calls in its format cannot be parsed.
     """
 
-    def __init__(self, tokenizer, tools: Sequence[dict]):
-        self._tokenizer, self._tools = tokenizer, tools
-        self._names = {tool["function"]["name"] for tool in tools}
+    def __init__(self, tokenizer: Any, messages: Sequence[dict], tools: Sequence[dict], options: Mapping | None = None):
         if not has_chat_template(tokenizer):
-            raise ConfigError("model.rs.environment: the model's tokenizer has no chat template, so it knows no tools")
-        self._end_ids = model_end_ids(tokenizer)
-        self._ends = [token for token in tokenizer.ids_to_tokens(sorted(self._end_ids)) if token]
-        place = next((place for place in _PLACES if _MARK in self._rendered(place, [_QUESTION])), None)
-        if place is None:
-            raise ConfigError("model.rs.environment: the model's chat template shows neither tools nor questions")
-        self._place = place
-        self._is_in_words = place in (_IN_SYSTEM_TEXT, _IN_QUESTION)
-        self._form = IN_TAGS if self._is_in_words else self._form_of_template()
-        roles = ("user",) if self._is_in_words else ("tool", "environment", "user")
-        self._role = next((role for role in roles if self._shows_answers_of(role)), "user")
+            raise ConfigError("the model's tokenizer has no chat template, which tools and multi-turn episodes need")
+        self._tokenizer, self._template = tokenizer, template_of(tokenizer)
+        self._messages, self._tools, self._options = messages, tools, options
+        self._parameters = parameters_of(tools)
+        # A system message can switch reasoning on or off.
+        self._context = [*takewhile(lambda message: message["role"] == "system", messages), QUESTION]
+        if tools:
+            self._check_call_format()
 
-    def _rendered(self, place: Callable[[list[dict], Sequence[dict]], dict], messages: list[dict]) -> str:
-        """Empty if the template refuses it."""
-        try:
-            return text_of_record(place(messages, [_MARKED_TOOL]), self._tokenizer)
-        except (ConfigError, jinja2.TemplateError, TypeError, KeyError):
-            return ""
-
-    def _plain(self, messages: list[dict], options: dict | None = None) -> str:
-        """A chat without tools, up to the beginning of the model's next answer."""
-        return text_of_record({"messages": messages, "chat_template_kwargs": options}, self._tokenizer)
-
-    def _form_of_template(self) -> CallForm:
-        """That in which the template writes a call, or, if it writes none, one that it mentions."""
-        called = self._of_model([Call(_MARK)])
-        try:
-            before, whole = self._plain([_QUESTION]), self._plain([_QUESTION, called])
-        except ConfigError:
-            before = whole = ""
-        answer = whole.removeprefix(before)
-        answer = answer[: self._end_behind(answer.find(_MARK), answer)]
-        for form in FORMS:
-            try:
-                if [call.name for call in form.split(answer)[1]] == [_MARK]:
-                    return form
-            except ValueError:
-                continue
-        template = self._tokenizer.tokenizer.get_chat_template()
-        return next((form for form in FORMS if form.begin.search(template)), BEHIND_MARK)
-
-    def _end_behind(self, start: int, text: str) -> int | None:
-        """Where the first of the model's end tokens stands behind `start`."""
-        return min((place for end in self._ends if (place := text.find(end, start)) >= 0), default=None)
-
-    def _shows_answers_of(self, role: str) -> bool:
-        answer = {"role": role, "content": f"{_MARK}9", "name": _MARK, "tool_call_id": Call(_MARK).id}
-        try:
-            return f"{_MARK}9" in self._plain([_QUESTION, self._of_model([Call(_MARK)]), answer])
-        except ConfigError:
-            return False
-
-    def _of_model(self, calls: Sequence[Call], said: str = "") -> dict:
-        """The message with these calls."""
-        if self._is_in_words:
-            texts = [json.dumps({"name": call.name, "arguments": call.arguments}) for call in calls]
-            written = "\n".join(f"<tool_call>\n{text}\n</tool_call>" for text in texts)
-            return {"role": "assistant", "content": f"{said}\n{written}".strip()}
-        of_calls = [
-            {"id": call.id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}
-            for call in calls
-        ]
-        return {"role": "assistant", "content": said, "tool_calls": of_calls}
-
-    def opening(self, messages: list[dict], options: dict | None = None) -> list[int]:
-        """Token ids of a chat, up to the model's answer.
-
-        Args:
-            options: for the chat template, as the prompt's `chat_template_kwargs` has them.
-
-        Raises:
-            ConfigError: if the template refuses the chat.
-        """
-        messages = self.as_read(messages)
-        record: dict[str, Any] = self._place(messages, self._tools) if self._tools else {"messages": messages}
-        options = {**(options or {}), **record.pop("chat_template_kwargs", {})}
-        return prompt_ids(text_of_record({**record, "chat_template_kwargs": options}, self._tokenizer), self._tokenizer)
+    def opening(self) -> list[int]:
+        """Token ids of the prompt, up to the assistant's first turn."""
+        return prompt_ids(self._template.render(self._messages, self._tools, self._options), self._tokenizer)
 
     def read(self, tokens: Sequence[int]) -> Turn:
-        """What the model has answered, and called."""
-        kept = tokens[:-1] if tokens and tokens[-1] in self._end_ids else tokens
-        text = self._tokenizer.tokenizer.decode(
-            kept, skip_special_tokens=False, clean_up_tokenization_spaces=False
-        )  # as a call may begin with a special token
-        whole = {"role": "assistant", "content": text}
+        """Parse a sampled turn; never raises. Reasoning stays in the message's content."""
+        text = self._decode(tokens)
         try:
-            said, calls = self._form.split(text)
-        except (ValueError, TypeError, RecursionError, MemoryError) as error:  # a model can write anything
-            return Turn(whole, problem=f"Malformed call: {error}")
-        unknown = next((call.name for call in calls if call.name not in self._names), None)
-        if unknown is not None:
-            return Turn(whole, problem=f"There is no function {unknown!r}, only {', '.join(sorted(self._names))}")
-        if len({call.id for call in calls}) < len(calls):
-            calls = [replace(call, id=f"call{number:05}") for number, call in enumerate(calls, 1)]
-        return Turn(self._of_model(calls, said) if calls else whole, calls)
+            thought, content, calls = self._parse(text, self._parameters)
+        except ValueError as error:
+            (call,) = numbered([Call("call")])
+            problem = one_line(f"Malformed call: {error}".encode(errors="backslashreplace").decode())
+            return Turn(assistant_message(text), text, [call], {call.id: problem}, is_well_formed=False)
+        ids = {call.id for call in calls if is_portable_id(call.id)}
+        calls = calls if len(ids) == len(calls) else numbered(calls)
+        errors = {
+            call.id: f"There is no function {call.name!r}, only {', '.join(sorted(self._parameters))}"
+            for call in calls
+            if call.name not in self._parameters
+        }
+        return Turn(assistant_message(thought + content, calls), content, calls, errors)
 
-    def as_read(self, messages: Iterable[dict]) -> list[dict]:
-        """Messages that exist, in words where the template knows no calls, or nobody who answers them."""
-        read = []
-        for role, of_role in groupby(messages, key=lambda message: message["role"]):
-            if role == "tool" and self._role == "user":
-                read += self.answers(Turn({}), [message["content"] for message in of_role])
-                continue
-            for message in of_role:
-                calls = [as_call(call) for call in message.get("tool_calls") or ()] if self._is_in_words else []
-                read.append(self._of_model(calls, message["content"]) if calls else message)
-        return read
+    def write(self, message: Mapping, is_trained: bool = True) -> list[int]:
+        """The tokens that the model would have to sample for an assistant message, including the end token.
 
-    def written(self, message: dict) -> list[int]:
-        """The tokens that the model would have generated for a message, with the one that ends it."""
-        before = self._plain([_QUESTION])
-        text = self._plain([_QUESTION, *self.as_read([message])])
-        if not text.startswith(before):
-            raise ConfigError("the model's chat template does not write an answer behind what asks for it")
-        answer = text[len(before) :]
-        return response_ids(before, answer[: self._end_behind(0, answer)], self._tokenizer)
+        Args:
+            is_trained: False if the turn is only context; it may then break the invariant.
 
-    def answers(self, turn: Turn, texts: Sequence[str]) -> list[dict]:
-        """The messages with what the calls of a turn have returned."""
-        if self._role == "user":
-            told = "\n".join(f"<tool_response>\n{text}\n</tool_response>" for text in texts)
-            return [{"role": "user", "content": told}]
-        calls = turn.calls or [Call("call")] * len(texts)
-        return [
-            {"role": self._role, "content": text, "name": call.name, "tool_call_id": call.id}
-            for call, text in zip(calls, texts, strict=True)
-        ]
-
-    def behind(self, sampled: Sequence[int], answers: Sequence[dict], options: dict | None = None) -> list[int]:
-        """The tokens that follow those that the model has sampled: the answers, up to its next turn.
-
-        The turn itself is not tokenized again, and what the template would do to earlier turns does not matter.
+        Raises:
+            ValueError: if no rendering of the message satisfies the invariant.
         """
-        calls = [Call(_MARK, id=answer.get("tool_call_id", Call(_MARK).id)) for answer in answers]
-        text = self._plain([_QUESTION, self._of_model(calls, _MARK), *answers], options)
-        end = self._end_behind(text.index(_MARK), text)
+        think, calls = self._template.think, calls_of(message)
+        if calls:
+            self._check_call_format()
+        content = message["content"]
+        has_block = think.close.strip() in content and not message.get("reasoning_content")
+        block, content = think.split(content, think.is_open(self._prefill)) if has_block else ("", content)
+        reasoning = (message.get("reasoning_content") or think.inside(block)).strip()
+        end_id = self._tokenizer.eos_id if self._template.end_id is None else self._template.end_id
+        tokens, problem = [], None
+        for empty_block, answer in self._renderings(content, calls):
+            text = self._reasoning_text(reasoning, empty_block) + answer
+            tokens = [*encode_after(self._generation_prompt, text, self._tokenizer), end_id]
+            problem = self._mismatch(tokens, reasoning, content, calls)
+            if problem is None:
+                return tokens
+        if is_trained:
+            raise ValueError(problem)
+        return tokens
+
+    def continuation(self, previous: Sequence[int], messages: Sequence[dict]) -> list[int]:
+        """The tokens between two assistant turns: `messages`, up to the generation prompt.
+
+        Args:
+            previous: the tokens of the assistant turn before them.
+
+        Raises:
+            ConfigError: if the template refuses the messages, or ends assistant turns without an end token.
+        """
+        results = takewhile(lambda message: message["role"] == "tool", messages)
+        calls = [Call(str(each["name"]), {"a": MARK}, str(each["tool_call_id"])) for each in results]
+        stand_in = self._template.as_plain_text(assistant_message("" if calls else MARK, calls))
+        messages = [self._template.as_plain_text(each) if each["role"] == "user" else each for each in messages]
+        text = self._template.render([*self._context, stand_in, *messages], options=self._options)
+        self.check_end_token()
+        end = self._template.find_end(text, max(0, text.find(MARK)))
         if end is None:
+            raise ConfigError("the model's chat template ends tool calls without an end token")
+        has_ended = bool(previous) and previous[-1] in model_end_ids(self._tokenizer)
+        return encode(text[end:], self._tokenizer)[has_ended:]
+
+    def check_end_token(self) -> None:
+        """Raise a ConfigError unless generation stops where the template ends an assistant turn."""
+        if self._template.end_id is None:
             raise ConfigError(
-                "model.rs.environment: the model's chat template ends its answers with none of its end tokens "
-                f"{' '.join(self._ends)}; correct eos_token_id in generation_config.json"
+                f"the model's chat template ends assistant turns with none of its end tokens {[*self._template.ends]}; "
+                "add the template's token to eos_token_id in the model's generation_config.json"
             )
-        before, whole = prompt_ids(text[:end], self._tokenizer), prompt_ids(text, self._tokenizer)
-        has_ended = bool(sampled) and sampled[-1] in self._end_ids
-        return whole[len(before) + has_ended :]
+
+    def _check_call_format(self) -> None:
+        if self._template.call_format is None and not getattr(self._tokenizer.tokenizer, "response_template", None):
+            example = self._template.calls_text(numbered([Call("name", {"argument": "value"})]))
+            raise ConfigError(
+                f"the model's chat template writes tool calls as {example!r}, which is not a supported format; add a "
+                "response_template, as transformers defines it, to the model's tokenizer_config.json"
+            )
+
+    @cached_property
+    def _prompt(self) -> str:
+        return self._template.render(self._context, options=self._options)
+
+    @property
+    def _generation_prompt(self) -> str:
+        return self._prompt[self._prompt.rindex(QUESTION["content"]) :]
+
+    @cached_property
+    def _prefill(self) -> str:
+        return self._template.think.prefill(self._prompt)
+
+    def _decode(self, tokens: Sequence[int]) -> str:
+        """With special tokens, since a call may begin with one, but without the end token."""
+        kept = tokens[:-1] if tokens and tokens[-1] in model_end_ids(self._tokenizer) else tokens
+        return self._tokenizer.tokenizer.decode(kept, skip_special_tokens=False, clean_up_tokenization_spaces=False)
+
+    def _parse(self, text: str, parameters: Parameters) -> tuple[str, str, list[Call]]:
+        """The reasoning block, the content and the calls. Without tools, or inside reasoning, nothing is a call."""
+        think, call_format = self._template.think, self._template.call_format if parameters else None
+        thought, answer = think.split(text, think.is_open(self._prefill))
+        if not parameters:
+            return thought, answer, []
+        if call_format is not None:
+            return thought, *call_format.parse(answer, parameters)
+        tools = [
+            {"type": "function", "function": {"name": name, "parameters": {"type": "object", "properties": properties}}}
+            for name, properties in parameters.items()
+        ]
+        try:
+            message = self._tokenizer.tokenizer.parse_response(text, prefix=self._prompt, tools=tools)
+        except Exception as error:  # the model's response template decides what is raised
+            raise ValueError(str(error)) from None
+        return thought, message.get("content") or "", calls_of(message)
+
+    def _renderings(self, content: str, calls: list[Call]) -> Iterator[tuple[str, str]]:
+        """Candidates for a turn's text: an empty reasoning block, if the template writes one, and the rest.
+
+        The template's own comes first. The second serves templates that drop or alter the content next to a call.
+        """
+        template = self._template
+        message = as_plain_text(assistant_message(content, calls), template.ends)
+        whole = template.render([*self._context, message], options=self._options, add_generation_prompt=False)
+        block, answer = template.think.split(template.turn_text(self._prompt, whole) or "")
+        block = "" if template.think.inside(block) else block
+        yield block, answer
+        parts = [message["content"], template.calls_text(calls_of(message)) if calls else ""]
+        yield block, "\n".join(filter(None, parts))
+
+    def _reasoning_text(self, reasoning: str, empty_block: str) -> str:
+        """The part of the reasoning block that the generation prompt has not written."""
+        think, reasoning = self._template.think, as_plain_text(reasoning, self._template.ends)
+        if think.is_open(self._prefill):
+            if not reasoning and empty_block.startswith(self._prefill):
+                return empty_block.removeprefix(self._prefill)
+            return reasoning + think.close
+        if self._prefill:
+            return ""
+        return think.open + reasoning + think.close if reasoning else empty_block
+
+    def _mismatch(self, tokens: list[int], reasoning: str, content: str, calls: list[Call]) -> str | None:
+        """How the tokens break the invariant; None if they satisfy it."""
+        if reasoning and self._prefill and not self._template.think.is_open(self._prefill):
+            return (
+                "it has reasoning, but the chat template turns reasoning off; remove the reasoning, or add the column "
+                'chat_template_kwargs, such as {"enable_thinking": true}'
+            )
+        if not model_end_ids(self._tokenizer).isdisjoint(tokens[:-1]):
+            return "it contains a token that stops generation; remove it"
+        text = self._decode(tokens)
+        try:
+            thought, read_content, read_calls = self._parse(text, {**self._parameters, **_parameters_in(calls)})
+        except ValueError as error:
+            return f"it has a malformed tool call ({error}): {one_line(text, 200)!r}; correct it"
+        expected = _comparable(reasoning, content, calls)
+        for name, value in _comparable(self._template.think.inside(thought), read_content, read_calls).items():
+            if value != expected[name]:
+                return f"it is rendered as {one_line(text, 200)!r}, which parses to different {name}; correct it"
+        return None
 
 
-def tool_chat(tokenizer, tools: Sequence[dict]) -> ToolChat:
-    """The same object again for the same arguments, as it takes a while to find out how a template works."""
-    return _tool_chat(tokenizer, json.dumps(tools))
+def _parameters_in(calls: Sequence[Call]) -> Parameters:
+    """The types that the arguments have, for formats that write strings without quotes."""
+    parameters: dict[str, dict] = {}
+    for call in calls:
+        strings = {name: {"type": "string"} for name, value in call.arguments.items() if isinstance(value, str)}
+        parameters.setdefault(call.name, {}).update(strings)
+    return parameters
 
 
-@functools.lru_cache(maxsize=8)
-def _tool_chat(tokenizer, tools: str) -> ToolChat:
-    return ToolChat(tokenizer, json.loads(tools))
+def _comparable(reasoning: str, content: str, calls: Sequence[Call]) -> dict[str, str]:
+    """Templates trim whitespace and may sort arguments, and tokenizers normalize Unicode."""
+    texts = {
+        "tool calls": json.dumps([[call.name, call.arguments] for call in calls], ensure_ascii=False, sort_keys=True),
+        "reasoning": "".join(reasoning.split()),
+        "content": "".join(content.split()),
+    }
+    return {name: unicodedata.normalize("NFC", text) for name, text in texts.items()}

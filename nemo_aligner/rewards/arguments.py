@@ -8,12 +8,14 @@ import asyncio
 import dis
 import functools
 import inspect
+import re
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from inspect import Parameter
 
 from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trl
+from nemo_aligner.rewards.environment_state import environment_reward
 from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function
 from nemo_aligner.rewards.graders.grader import Grader
 
@@ -32,7 +34,7 @@ SINGULAR = {"prompt": "prompts", "response": "responses", "completion": "respons
 PROMPT_KEYS = ("text", "prompt")
 
 
-def load_function(source: Source, constants: dict) -> "RewardFunction":
+def load_function(source: Source, constants: dict, completions: str = "text") -> "RewardFunction":
     """Import the function that `source` names; `constants` are arguments that are the same in every call.
 
     Of a class, one instance is made with the constants, and then called.
@@ -44,7 +46,9 @@ def load_function(source: Source, constants: dict) -> "RewardFunction":
     description = f"{source.target} {constants} {digest_of_files(source, function)}"
     if inspect.isclass(function):
         function, constants = _instance(source, function, constants), {}
-    return RewardFunction(source, function, constants, description)
+    if completions != "text":
+        description += f" {completions}"
+    return RewardFunction(source, function, constants, description, completions)
 
 
 def _instance(source: Source, kind: type, settings: dict) -> Callable:
@@ -53,7 +57,7 @@ def _instance(source: Source, kind: type, settings: dict) -> Callable:
     try:
         return kind(**settings)
     except Exception as error:
-        raise source.error(f"{kind.__name__}(**kwargs) raised {type(error).__name__}: {error}", "mend it") from error
+        raise source.error(f"{kind.__name__}(**kwargs) raised {type(error).__name__}: {error}", "fix it") from error
 
 
 @functools.cache
@@ -91,6 +95,10 @@ class RewardFunction:
 
     It can be pickled, without the function itself: all but calling it works then.
 
+    Args:
+        completions: how `completions` and `prompts` of chats are passed: "text" as strings that can also be indexed
+            like a list of messages, "messages" as plain lists of messages.
+
     Attributes:
         columns: the rollout columns that it cannot do without.
         named: those that its parameters name.
@@ -98,17 +106,21 @@ class RewardFunction:
         optional_keys: those of the prompts' keys that it takes, but does not need. A batch without one has None there.
         is_grader: it is one of this library's.
         reads_tokens: what it reads may depend on the model's tokenizer and chat template.
+        reads_environments: it may query the episodes' environments, which must then stay alive until it has returned.
         on_error: makes the value of a response from what the function raised for it, if it is called for one response
             at a time; by default, that ends the call.
     """
 
-    def __init__(self, source: Source, function: Callable, constants: dict, description: str):
+    def __init__(
+        self, source: Source, function: Callable, constants: dict, description: str, completions: str = "text"
+    ):
         """
         Raises:
             ConfigError: if the function needs what it cannot be given, or does not take the responses.
         """
         self.description, self.on_error, self.optional_keys = description, _raise, set()
         self._function, self._constants, self._section = function, constants, source.key
+        self._passes_messages = completions == "messages"
         self.is_grader = isinstance(function, Grader)
         # Raises a ValueError for a record to which the grader could not grade the responses.
         self._check_record = getattr(function, "check_record", None) if self.is_grader else None
@@ -139,7 +151,9 @@ class RewardFunction:
             passed = set(self._rollout_columns.values())
             self._rollout_columns |= {name: column for name, column in common_names.items() if column not in passed}
         names_tokens = bool(self.named & {"prompts", "response_tokens"})
-        self.reads_tokens = names_tokens or (self._takes_all and _uses(function, parameters[-1].name))
+        uses_all = self._takes_all and _uses(function, parameters[-1].name)
+        self.reads_tokens = names_tokens or uses_all
+        self.reads_environments = (uses_all or "environments" in self._keys) and function is not environment_reward
         self.columns = {
             *self._rollout_columns.values(),
             *(["records"] if {*self._needed_keys} - {*NO_KEYS} else []),
@@ -154,7 +168,8 @@ class RewardFunction:
         states = columns.pop("environments", None)
         arguments = self._by_name({"prompts": prompts, "responses": responses, "records": records, **columns}, steps)
         if states is not None and "environments" not in arguments and (self._takes_all or "environments" in self._keys):
-            arguments["environments"] = [state and state.restored() for state in states]
+            as_objects = self.reads_environments
+            arguments["environments"] = [state and state.for_reward() for state in states] if as_objects else states
         shared = {name: getattr(log, name) for name in self._logs}
         if "trainer_state" in self._keys and None not in steps:
             shared["trainer_state"] = trl.TrainerState(max(steps))
@@ -182,7 +197,16 @@ class RewardFunction:
             arguments["completions"] = list(map(trl.completion, arguments["completions"]))
             if "prompts" in arguments:
                 arguments["prompts"] = list(map(trl.prompt, arguments["prompts"], records))
+            for name in arguments.keys() & {"completions", "prompts"} if self._passes_messages else ():
+                arguments[name] = list(map(trl.as_messages, arguments[name], records))
         return arguments
+
+    def hint(self, error: BaseException) -> str:
+        """Text to append to the report of an error that may come from treating a string as a list of messages."""
+        is_about_str = isinstance(error, (TypeError, AttributeError)) and re.search(r"\bstr(ing)?\b", str(error))
+        if self._passes_messages or not is_about_str or "completions" not in self._rollout_columns:
+            return ""
+        return f"; if it expects lists of messages, as in TRL, set {self._section}.completions=messages"
 
     def _call(self, arguments: dict):
         arguments = {**arguments, **self._constants}
@@ -228,7 +252,9 @@ class RewardFunction:
         for name in self._needed_keys:
             if name in NO_KEYS and name not in keys:
                 if name not in given:
-                    of_tools = "a model with tools has, while it responds (model.rs.environment): no file keeps them"
+                    of_tools = (
+                        "a model with tools has while it is sampled (model.rs.environment); files do not store it"
+                    )
                     whose = "a run has" if name in OF_A_RUN else of_tools
                     remedy = "give the parameter a default value"
                     return f"the reward function takes {name!r}, which only {whose}; {remedy}"
@@ -330,7 +356,8 @@ def _uses(function: Callable, parameter: str) -> bool:
     code = getattr(inspect.unwrap(function), "__code__", None) or getattr(type(function).__call__, "__code__", None)
     if code is None:
         return True
-    return any(each.argval == parameter and each.opname.startswith("LOAD") for each in dis.get_instructions(code))
+    loads = (each.argval for each in dis.get_instructions(code) if each.opname.startswith("LOAD"))
+    return any(name == parameter or (isinstance(name, tuple) and parameter in name) for name in loads)
 
 
 def _guess(named: list[Parameter], known: dict[str, str], constants: dict) -> dict[str, str]:

@@ -160,7 +160,7 @@ def _execute_file(file: Path) -> ModuleType:
 
 def _import_failure(source: Source, name: str, error: Exception) -> ConfigError:
     is_missing = isinstance(error, ModuleNotFoundError)
-    remedy = "install it in this environment, or correct its name" if is_missing else "mend that module"
+    remedy = "install it in this environment, or correct its name" if is_missing else "fix that module"
     return source.error(f"importing {name} raised {type(error).__name__}: {error}", remedy)
 
 

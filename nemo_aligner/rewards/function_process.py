@@ -1,4 +1,4 @@
-"""A user's reward function in a process of its own: given its time, replaced when it is lost."""
+"""A user's reward function in a worker process, which is replaced when it hangs or crashes."""
 
 import math
 import time
@@ -10,13 +10,10 @@ from omegaconf import OmegaConf
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.refusals import Refused, Unjudged
-from nemo_aligner.rewards.user_process import UserProcess, WorkerLost
-from nemo_aligner.rewards.worker import Failed
-
-
-class FunctionFailed(RuntimeError):
-    """The function raised an error or returned no list; the message says which."""
+from nemo_aligner.rewards.worker import RewardService
+from nemo_aligner.workers.failure import Failure
+from nemo_aligner.workers.pool import WorkerPool
+from nemo_aligner.workers.retry import retry_batch
 
 
 @dataclass(frozen=True)
@@ -34,59 +31,74 @@ class TimeLimits:
     total: float = 3600.0
 
 
-class FunctionProcess(UserProcess):
+class FunctionProcess:
     """Called like a `RewardFunction`, one call at a time.
 
     Attributes:
         signature: the `RewardFunction`, which cannot be called here, but tells what it takes.
-        is_one_of_several: other rewards judge the prompts that lack what this one needs.
-        has_answered: a call has come back from the process.
+        is_one_of_several: other rewards score the prompts that lack what this one needs.
+        has_answered: a call has returned from the current process.
+
+    Raises:
+        ConfigError: if the function cannot be found or called as it was meant to be; see `load_function`.
     """
 
-    def __init__(self, source: Source, constants: dict, limits: TimeLimits, is_one_of_several: bool = False):
-        """
-        Raises:
-            ConfigError: if the function cannot be found or called as it was meant to be; see `load_function`.
-        """
-        super().__init__("nemo_aligner.rewards.worker")
-        self._source, self._constants, self.limits = source, constants, limits
-        self.is_one_of_several = is_one_of_several
+    def __init__(
+        self,
+        source: Source,
+        constants: dict,
+        limits: TimeLimits,
+        is_one_of_several: bool = False,
+        completions: str = "text",
+    ):
+        self._source, self.limits, self.is_one_of_several = source, limits, is_one_of_several
         self._first_limit_s = limits.first_call
-        self.signature = self._restart()
-
-    def __call__(
-        self, prompts: list[str], responses: list[str], *, within_s: float = math.inf, **columns
-    ) -> list | Refused | Unjudged:
-        """The function's values for B responses, with `Refused` or `Unjudged` where there is none, or one for all.
-
-        It may take `within_s` seconds, if the limits allow as much.
-
-        Raises:
-            FunctionFailed: if it raised an error or returned no list of B entries.
-            WorkerLost: if there is no answer.
-        """
-        if self._process is None:
-            try:
-                self._restart()
-            except ConfigError as error:  # it could be started before, so this may pass: a judge that is away
-                return Refused(f"could not be started again: {error}")
-        before = time.monotonic()
+        self._pool = WorkerPool(RewardService(source, constants, completions))
         try:
-            self._connection.send({"prompts": prompts, "responses": responses, **columns})
-            answer = self._receive(min(within_s, self.limits.call if self.has_answered else self._first_limit_s))
-        except WorkerLost:
+            self.signature = self._start()
+        except BaseException:
             self.close()
             raise
-        if not self.has_answered:  # it is known now how long another process may take to load what it needs
-            needed = self.limits.call + 2 * (time.monotonic() - before)
-            self.has_answered, self._first_limit_s = True, min(self._first_limit_s, needed)
-        if isinstance(answer, Failed):
-            raise FunctionFailed(answer.reason)
-        return answer
 
-    def _restart(self) -> RewardFunction:
-        self.has_answered = False
-        return self._start(self._source, (self._source, self._constants), self.limits.first_call)
+    def __call__(
+        self, prompts: list[str], responses: list[str], *, within_s: float = math.inf, **columns: object
+    ) -> list | Failure:
+        """One attempt, of at most `within_s` seconds: a value or `Failure` per response, or one `Failure` for all."""
+        if not (self._worker.is_alive or self._pool.is_closed):
+            try:
+                self._start()
+            except ConfigError as error:  # it started before, so this may pass, as when a judge is restarting
+                return Failure("busy", f"could not be started again: {error}")
+        started = time.monotonic()
+        timeout_s = min(within_s, self.limits.call if self.has_answered else self._first_limit_s)
+        arguments = {"prompts": prompts, "responses": responses, **columns}
+        result = self._pool.call(self._worker, "score", arguments, timeout_s=timeout_s)
+        if self._worker.is_alive and not self.has_answered:  # now it is known how long a replacement needs to warm up
+            needed_s = self.limits.call + 2 * (time.monotonic() - started)
+            self.has_answered, self._first_limit_s = True, min(self._first_limit_s, needed_s)
+        return result
+
+    def with_retries(self, columns: Mapping[str, list]) -> list | Failure:
+        """As a call with these arguments, but retried for up to `limits.total` seconds; see `retry_batch`."""
+
+        def attempt(rows: list[int], left_s: float) -> list | Failure:
+            return self(**{name: [column[row] for row in rows] for name, column in columns.items()}, within_s=left_s)
+
+        return retry_batch(attempt, len(columns["prompts"]), self.limits.total, "the reward function")
+
+    def close(self) -> None:
+        """End the process and those that it has started."""
+        self._pool.close()
+
+    def _start(self) -> RewardFunction:
+        self.has_answered, self._worker = False, self._pool.spawn()
+        loaded = self._pool.call(self._worker, "load", timeout_s=self.limits.first_call)
+        if isinstance(loaded, RewardFunction):
+            return loaded
+        self._pool.stop(self._worker)
+        if isinstance(loaded, Failure):
+            raise self._source.error(f"importing it {loaded.reason}", "fix that module")
+        raise loaded
 
 
 _DEFAULT_LIMITS = TimeLimits()
@@ -98,13 +110,16 @@ def start_reward_function(
     key: str = "model.rs.reward",
     limits: TimeLimits = _DEFAULT_LIMITS,
     is_one_of_several: bool = False,
+    completions: str = "text",
 ) -> FunctionProcess:
-    """As `load_reward_function` of `python_reward`, for calls in a process of its own, which is started.
+    """As `load_reward_function` of `python_reward`, for calls in a worker process, which is started.
 
-    If it `is_one_of_several`, it does not apply to prompts without the keys that it needs.
+    Args:
+        is_one_of_several: the function does not apply to prompts without the keys that it needs.
+        completions: see `RewardFunction`.
     """
     source = Source(key, target)
-    return FunctionProcess(source, plain_dict(source, kwargs), limits, is_one_of_several)
+    return FunctionProcess(source, plain_dict(source, kwargs), limits, is_one_of_several, completions)
 
 
 def plain_dict(source: Source, kwargs: Mapping | None) -> dict:

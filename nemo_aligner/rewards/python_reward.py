@@ -109,7 +109,8 @@ def decode_rollouts(rollouts: Sequence[Rollout] | Mapping, tokenizer, end_string
         else:
             text = tokenizer.ids_to_text(response)
         before_ending = response[:-1] if rollout.is_end else response
-        columns["prompts"].append(prompt_text(rollout.prompt.record, rollout.before.tolist(), tokenizer))
+        question = prompt_text(rollout.prompt.record, rollout.before.tolist(), tokenizer)
+        columns["prompts"].append(question if rollout.episode is None else ChatText(question, _opening(rollout)))
         columns["responses"].append(text if rollout.episode is None else ChatText(text, _completion(rollout, text)))
         columns["raw_responses"].append(_with_special_tokens(text, before_ending, special_ids, tokenizer))
         columns["response_tokens"].append(all_behind)
@@ -119,10 +120,17 @@ def decode_rollouts(rollouts: Sequence[Rollout] | Mapping, tokenizer, end_string
     return columns
 
 
+def _opening(rollout: Rollout) -> list[dict]:
+    """The messages of an episode's prompt, including what the environment's `reset` returned."""
+    return list(rollout.episode.messages[: len(rollout.prompt.record["messages"])])
+
+
 def _completion(rollout: Rollout, text: str) -> list[dict]:
-    """The messages behind the prompt, the last of which is `text`."""
-    messages = rollout.episode.messages[len(rollout.prompt.record["messages"]) :]
-    return [*messages[:-1], {**messages[-1], "content": text}] if messages else []
+    """The messages after the prompt. If the last one is the assistant's final answer, its content is `text`."""
+    messages = list(rollout.episode.messages[len(rollout.prompt.record["messages"]) :])
+    if messages and messages[-1]["role"] == "assistant" and messages[-1].keys() <= {"role", "content"}:
+        messages[-1] = {**messages[-1], "content": text}
+    return messages
 
 
 def prompt_text(record: dict, ids: list[int], tokenizer) -> str:

@@ -5,9 +5,8 @@ Imports neither torch nor NeMo, as the function's own process does without them.
 
 import email.utils
 import time
-from dataclasses import dataclass
 
-from nemo_aligner.errors import one_line
+from nemo_aligner.workers.failure import Failure, describe
 
 # HTTP answers after which it may help to ask again, as do those from 500
 _LATER = (408, 409, 425, 429)
@@ -16,28 +15,7 @@ _OF_ALL_REQUESTS = (401, 402, 404, 405, 407)
 _MISTAKES = (TypeError, NameError, AttributeError, ImportError, SyntaxError)
 
 
-@dataclass(frozen=True)
-class Refused:
-    """Stands for the reward of a response, or of a whole call, that a service did not judge now, but may later.
-
-    Attributes:
-        after_s: the service asked to be left alone for as long.
-        is_fault: it failed over the request, which may be the response's doing.
-    """
-
-    reason: str
-    after_s: float = 0.0
-    is_fault: bool = False
-
-
-@dataclass(frozen=True)
-class Unjudged:
-    """Stands for the reward of a response, or of a whole call, that cannot be judged: asking again would not help."""
-
-    reason: str
-
-
-def verdict_on(error: BaseException, is_returned: bool = False) -> Refused | Unjudged | None:
+def verdict_on(error: BaseException, is_returned: bool = False) -> Failure | None:
     """What `error` means for its response; None if it is a mistake that ends the run.
 
     The libraries for HTTP each have their own errors, which are told by what they have in common.
@@ -55,13 +33,9 @@ def verdict_on(error: BaseException, is_returned: bool = False) -> Refused | Unj
         names & {"APIConnectionError", "ConnectError", "TransportError", "URLError", "ClientConnectionError"}
     )
     if status in _LATER or status >= 500 or (status == 0 and is_unreachable):
-        return Refused(named(error), _pause_asked_for(error), is_fault=status == 500)
+        return Failure("busy", describe(error), _pause_asked_for(error), is_server_error=status == 500)
     is_of_response = status >= 400 or (is_returned and not isinstance(error, _MISTAKES))
-    return Unjudged(named(error)) if is_of_response else None
-
-
-def named(error: BaseException) -> str:
-    return one_line(f"raised {type(error).__name__}: {error}")
+    return Failure("rejected", describe(error)) if is_of_response else None
 
 
 def _status(error: Exception) -> int:

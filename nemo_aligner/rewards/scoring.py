@@ -13,13 +13,12 @@ import torch
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import BackgroundResult, share_from_source
 from nemo_aligner.errors import RewardError, one_line
-from nemo_aligner.generation.environments import Lost
 from nemo_aligner.log import log
 from nemo_aligner.rewards.arguments import OF_A_RUN, OF_TOOLS, RewardFunction, as_list
 from nemo_aligner.rewards.environment_state import EnvironmentState
-from nemo_aligner.rewards.function_process import FunctionFailed, FunctionProcess
-from nemo_aligner.rewards.patience import judge
-from nemo_aligner.rewards.refusals import Refused, Unjudged, verdict_on
+from nemo_aligner.rewards.function_process import FunctionProcess
+from nemo_aligner.rewards.refusals import verdict_on
+from nemo_aligner.workers.failure import Failure, failed
 
 FLOAT32_MAX = torch.finfo(torch.float32).max
 
@@ -113,13 +112,13 @@ def scores_of(
     finished: list[bool],
     raw_responses: list[str] | None = None,
     step: Sequence[int | None] | None = None,
-    environments: Sequence[EnvironmentState | Lost | None] | None = None,
+    environments: Sequence[EnvironmentState | Failure | None] | None = None,
 ) -> Scores:
     """Call a loaded reward function and check what it returns.
 
     All arguments have B entries. `function` takes them as described in `load_reward_function`. Without `raw_responses`,
     the responses have no special tokens. Without `step`, they are of no run. The function is not called for an empty
-    batch, nor for a response whose environment was `Lost`.
+    batch, nor for a response whose environment has failed.
 
     Raises:
         RewardError: one line naming the prompt, chained to the exception if the function raised one. After an exception
@@ -127,7 +126,7 @@ def scores_of(
     """
     if not prompts:
         return Scores(torch.empty(0))
-    lost = {row: each.reason for row, each in enumerate(environments or ()) if isinstance(each, Lost)}
+    lost = {row: each.reason for row, each in enumerate(environments or ()) if isinstance(each, Failure)}
     if lost:
         rows = [row for row in range(len(prompts)) if row not in lost]
         given = {
@@ -162,17 +161,19 @@ def scores_of(
         columns["records"] = [whole[id(record)] for record in records]  # rollouts of one prompt still share one
         kept = {*signature.columns, "records", "step", *OF_TOOLS}
         columns = {name: column for name, column in columns.items() if name in kept}
-    try:
-        if isinstance(function, FunctionProcess):
-            values = judge(function, {"prompts": prompts, "responses": responses, **columns}, function.limits.total)
-        else:
+    cause = None
+    if isinstance(function, FunctionProcess):
+        values = function.with_retries({"prompts": prompts, "responses": responses, **columns})
+    else:
+        try:
             values = _call(function, prompts, responses, columns)
-    except (Exception, SystemExit) as error:
-        what = str(error) if isinstance(error, FunctionFailed) else f"raised {type(error).__name__}: {error}"
-        problem = one_line(f"the reward function {what}")
+        except (Exception, SystemExit) as error:
+            values, cause = Failure("error", f"raised {type(error).__name__}: {error}"), error
+    if isinstance(values, Failure):
+        problem = one_line(f"the reward function {values.reason}")
         row = _first_failing_row(function, prompts, responses, columns)
         where = f"; the batch begins with {name_row(0)}" if row is None else f" for {name_row(row)}"
-        raise RewardError(problem + where) from error
+        raise RewardError(problem + where) from cause
     return _read(values, len(prompts), name_row)
 
 
@@ -196,8 +197,8 @@ def _read(values, num_rows: int, name_row: Callable[[int], str]) -> Scores:
         scores.details.append(details)
         if isinstance(value, Exception):  # of a function that is called in this process
             value = verdict_on(value, is_returned=True) or value
-        if isinstance(value, (Refused, Unjudged)):
-            (scores.lost if isinstance(value, Refused) else scores.unjudged)[row] = value.reason
+        if isinstance(value, Failure):
+            (scores.unjudged if value.kind == "rejected" else scores.lost)[row] = value.reason
         elif value is not None:
             try:
                 scores.rewards[row] = _as_float(value)
@@ -248,8 +249,10 @@ def _first_failing_row(function: Callable, prompts: list, responses: list, colum
     for row in range(len(prompts)):
         one = slice(row, row + 1)
         try:
-            _call(function, prompts[one], responses[one], {name: column[one] for name, column in columns.items()})
+            value = _call(function, prompts[one], responses[one], {name: of[one] for name, of in columns.items()})
         except (Exception, SystemExit):
+            return row
+        if failed(value, "error", "lost"):
             return row
     return None
 

@@ -11,9 +11,8 @@ from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.log import log
 from nemo_aligner.rewards.arguments import NO_KEYS, OF_A_RUN, check_records
 from nemo_aligner.rewards.environment_state import EnvironmentState
-from nemo_aligner.rewards.function_process import FunctionFailed, FunctionProcess
-from nemo_aligner.rewards.refusals import Refused, Unjudged
-from nemo_aligner.rewards.user_process import WorkerLost
+from nemo_aligner.rewards.function_process import FunctionProcess
+from nemo_aligner.workers.failure import Failure
 
 MADE_UP = "This is a made-up answer."
 
@@ -113,12 +112,11 @@ def try_function(
     tried = f"it was tried on {where}, with the response {MADE_UP!r}"
     if asked:
         tried += f" and {one_line(repr(asked), 120)}"
-    try:
-        answers = function([text], [MADE_UP], records=[record], **columns)
-    except (FunctionFailed, WorkerLost) as error:
-        raise ConfigError(f"{name}: the function {error}; {tried}") from None
-    answer = answers if isinstance(answers, (Refused, Unjudged)) else answers[0]
-    if isinstance(answer, (Refused, Unjudged)):
+    answers = function([text], [MADE_UP], records=[record], **columns)
+    answer = answers if isinstance(answers, Failure) else answers[0]
+    if isinstance(answer, Failure):
+        if answer.kind in ("error", "lost"):
+            raise ConfigError(f"{name}: the function {answer.reason}; {tried}")
         log.warning(f"{name}: the function {answer.reason}; {tried}")
         return
     score = answer["score"] if isinstance(answer, dict) and "score" in answer else answer

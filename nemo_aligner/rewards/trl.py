@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
+from nemo_aligner.chat.messages import ThinkTags
+
 
 class ChatText(str):
     """A text that can also be read as the chat that TRL has in its place: `text[0]["content"]`."""
@@ -48,7 +50,22 @@ def completion(text: str) -> ChatText:
 def prompt(text: str, record: Mapping) -> str:
     """`record`: the prompt's line, which may have the chat that `text` is made of."""
     messages = record.get("messages")
-    return ChatText(text, messages) if isinstance(messages, list) else text
+    return ChatText(text, messages) if isinstance(messages, list) and not isinstance(text, ChatText) else text
+
+
+def as_messages(text: str, record: Mapping) -> list[dict] | str:
+    """A prompt or completion exactly as TRL passes it: a list of messages if the prompt is a chat, else a string."""
+    if not isinstance(text, ChatText) or "messages" not in record:
+        return str(text)
+    return [_with_reasoning_apart(message) for message in text.messages]
+
+
+def _with_reasoning_apart(message: Mapping) -> dict:
+    think = ThinkTags()
+    if message["role"] != "assistant" or think.close.strip() not in message["content"]:
+        return dict(message)
+    block, answer = think.split(message["content"], is_open=think.open.strip() not in message["content"])
+    return {**message, "content": answer, **({"reasoning_content": think.inside(block)} if block else {})}
 
 
 @dataclass(frozen=True)

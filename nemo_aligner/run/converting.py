@@ -19,7 +19,7 @@ def convert_apart(source: Path, archive: Path, precision: str | None) -> None:
 
     A conversion computes on the CPU and leaves Megatron set up for that. `precision` is as for `hf_to_nemo.convert`.
     """
-    from nemo_aligner.rewards.user_process import environment_outside_the_job
+    from nemo_aligner.workers.process import environment_outside_the_job
 
     program = f"from {__name__} import convert_here; convert_here(*sys.argv[1:])"
     command = [*python(program), str(source), str(archive), precision or ""]

@@ -6,7 +6,6 @@ import traceback
 from collections.abc import Iterator
 
 from nemo_aligner.errors import BadAnswer, NoAnswer, RewardError
-from nemo_aligner.rewards.function_process import FunctionFailed
 from nemo_aligner.run.launcher import is_first_process
 
 
@@ -23,7 +22,7 @@ def exit_on_reward_error() -> Iterator[None]:
         while isinstance(cause, RewardError):
             cause = cause.__cause__
         if is_first_process():
-            if cause is not None and not isinstance(cause, (NoAnswer, BadAnswer, FunctionFailed)):
+            if cause is not None and not isinstance(cause, (NoAnswer, BadAnswer)):
                 traceback.print_exception(cause)
             print(f"error: {error}", file=sys.stderr)
         sys.exit(1)

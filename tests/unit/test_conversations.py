@@ -6,11 +6,11 @@ import pytest
 import torch
 from transformers import LlamaForCausalLM
 
-from nemo_aligner.generation.environments import Lost
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.layers.packing import pack_batch, rows_of
 from nemo_aligner.rollout import RolloutBatch
+from nemo_aligner.workers.failure import Failure
 from tests import conversing
 from tests.conversing import END_IDS, NUM_TURNS, Echo, needs_of, prompts
 from tests.tiny import END, load_actor
@@ -85,10 +85,10 @@ def test_an_episode_does_not_depend_on_who_else_is_there(converse, patience, max
 
 def test_a_lost_environment_costs_its_episode_alone(converse):
     whole, broken = converse(Echo(), needs_of(prompts())), converse(Echo(lost=(3,)), needs_of(prompts()))
-    others = [place for place, each in enumerate(broken) if not isinstance(each.episode.environment, Lost)]
+    others = [place for place, each in enumerate(broken) if not isinstance(each.episode.environment, Failure)]
     assert len(others) == len(whole) - 1
     assert all(torch.equal(whole[place].tokens, broken[place].tokens) for place in others)
-    (lost,) = (each for each in broken if isinstance(each.episode.environment, Lost))
+    (lost,) = (each for each in broken if isinstance(each.episode.environment, Failure))
     assert not lost.is_end and lost.episode.environment.reason == "ended its process"
 
 

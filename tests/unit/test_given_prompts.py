@@ -2,6 +2,7 @@
 
 import datetime
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -20,7 +21,7 @@ def _template(messages, **_):
     return "".join(f"<{message['role']}>{message['content']}" for message in messages)
 
 
-TOKENIZER = SimpleNamespace(tokenizer=SimpleNamespace(chat_template="", apply_chat_template=_template))
+TOKENIZER = mock.Mock(["tokenizer"], tokenizer=SimpleNamespace(chat_template="", apply_chat_template=_template))
 
 
 def texts(prompts) -> list[str]:

@@ -9,7 +9,7 @@ import pytest
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.graders.judge import ModelJudge
-from nemo_aligner.rewards.refusals import Refused, Unjudged, verdict_on
+from nemo_aligner.rewards.refusals import verdict_on
 
 LONG = "word " * 500 + "end"
 
@@ -134,25 +134,25 @@ def test_what_a_model_does_not_take_is_left_out(server, kind):
 def test_a_text_that_is_too_long_is_one_response(server):
     rated, server.requests[:] = judge(server, "short_context"), []
     good, bad = asyncio.run(rated(["?"] * 2, ["yes", LONG]))
-    assert good == 0.8 and isinstance(verdict_on(bad, is_returned=True), Unjudged) and len(server.requests) == 2
+    assert good == 0.8 and verdict_on(bad, is_returned=True).kind == "rejected" and len(server.requests) == 2
 
 
 @pytest.mark.parametrize(
     ("kind", "verdict", "reason"),
     [
-        ("busy", Refused, "Rate limit reached"),
-        ("router", Refused, "Provider returned error"),
-        ("no_credit", type(None), ""),
-        ("cut_off", Unjudged, "raised NoRating: the judge's reply was cut off; raise max_tokens=1024"),
-        ("thinks", Unjudged, "cut off"),
-        ("refuses", Unjudged, 'ends with no rating: "I can\'t."'),
+        ("busy", "busy", "Rate limit reached"),
+        ("router", "busy", "Provider returned error"),
+        ("no_credit", None, ""),
+        ("cut_off", "rejected", "raised NoRating: the judge's reply was cut off; raise max_tokens=1024"),
+        ("thinks", "rejected", "cut off"),
+        ("refuses", "rejected", 'ends with no rating: "I can\'t."'),
     ],
 )
 def test_without_a_rating(server, kind, verdict, reason):
     (error,) = asyncio.run(judge(server, kind)(["?"], ["yes"]))
     found = verdict_on(error, is_returned=True)
-    assert type(found) is verdict and reason in getattr(found, "reason", "")
-    assert kind != "busy" or found.after_s == 7
+    assert getattr(found, "kind", None) == verdict and reason in getattr(found, "reason", "")
+    assert kind != "busy" or found.retry_after_s == 7
 
 
 def test_a_judge_that_is_busy_is_not_asked_by_those_that_wait(server):

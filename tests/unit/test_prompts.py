@@ -49,7 +49,7 @@ BROKEN = [
     ),
     (b'\n\n{"text": 1}\n', 'line 3: "text" is a int'),
     (b'{"text": "a"}\n{"messages": []}\n', 'line 2: "messages" is []; make it a list of chat messages'),
-    (b'{"text": "a"}\n{"messages": [{"user": "b"}]}\n', "is no chat message; write {"),
+    (b'{"text": "a"}\n{"messages": [{"user": "b"}]}\n', "is not a chat message; write {"),
     (b'{"text": "a"}\n{"prompt": [{"role": "user", "content": [{"type": "image"}]}]}\n', "has parts of type ['image']"),
     (
         b'{"text": "a"}\n{"prompt": [{"role": "user", "content": "b"}, {"role": "assistant", "content": "c"}]}\n',

@@ -12,11 +12,11 @@ import torch
 
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.log import log
-from nemo_aligner.rewards import patience
 from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits
 from nemo_aligner.rewards.python_reward import PythonRewardModel, score, start_reward_function
 from nemo_aligner.rewards.scoring import scores_of
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.workers import retry
 from tests.fake_trainer import EOS, Tokenizer, make_trainer, noting
 
 REWARDS = """
@@ -167,7 +167,7 @@ def start(tmp_path, monkeypatch):
     (tmp_path / "neighbour.py").write_text("def length(text):\n    return float(len(text))\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RANK", "0")
-    monkeypatch.setattr(patience, "FIRST_PAUSE_S", 0.1)
+    monkeypatch.setattr(retry, "FIRST_PAUSE_S", 0.1)
     processes = []
 
     def build(name, limits=TimeLimits(60, 60, 300), **kwargs):  # noqa: B008  immutable
@@ -223,12 +223,12 @@ def test_a_batch_has_a_time_limit_of_its_own(start):
     rewards_of(process, ["a"])
     rewards, lost = rewards_of(process, ["bad"] * 20)
     assert rewards == [None] * 20
-    assert lost[0].startswith("took longer than ") and lost[19] == "was not asked, as there was no time left"
+    assert lost[0].startswith("took longer than ") and lost[19] == "was not called, as no time was left"
 
 
 def test_a_judge_that_is_away_while_its_process_starts_again_is_waited_for(start, monkeypatch):
     process, neighbour = start("light"), Path("neighbour.py")
-    process.close()
+    process._pool.stop(process._worker)
     content, shown = neighbour.read_text(), []
     neighbour.unlink()
     monkeypatch.setattr(log, "warning", lambda line: (shown.append(line), neighbour.write_text(content)))
@@ -266,7 +266,7 @@ def test_a_service_is_left_alone_for_as_long_as_it_asks(start):
 
 
 def test_a_service_that_fails_over_one_response_alone_is_not_asked_for_ever(start, monkeypatch):
-    monkeypatch.setattr(patience, "LONGEST_PAUSE_S", 0.1)
+    monkeypatch.setattr(retry, "LONGEST_PAUSE_S", 0.1)
     rewards, lost = rewards_of(start("poisoned", TimeLimits(20, 20, 600)))
     assert rewards == [1.0, 4.0, None, 6.0] and lost == {2: "raised ServerError: out of memory"}
 
@@ -299,7 +299,7 @@ def test_a_module_that_hangs_or_fails_is_refused(start):
     with pytest.raises(ConfigError, match=r"^model\.rs\.reward\.target='rewards\.py:pool': importing it took longer"):
         start("pool", TimeLimits(1, 1, 1))
     Path("neighbour.py").write_text("1 / 0\n")
-    with pytest.raises(ConfigError, match=r"importing .*rewards\.py raised ZeroDivisionError: division by zero; mend"):
+    with pytest.raises(ConfigError, match=r"importing .*rewards\.py raised ZeroDivisionError: division by zero; fix"):
         start("pool")
 
 
@@ -307,7 +307,7 @@ PROGRAM = """
 import os, signal
 from nemo_aligner.rewards.python_reward import start_reward_function
 process = start_reward_function("rewards.py:light")
-print(process._process.pid, flush=True)
+print(process._worker.pid, flush=True)
 os.kill(os.getpid(), signal.SIGKILL)
 """
 

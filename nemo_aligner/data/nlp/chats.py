@@ -1,6 +1,7 @@
 """Chats in the forms in which data sets publish them, as a model's chat template takes them."""
 
 import ast
+import contextlib
 import functools
 import json
 import re
@@ -19,6 +20,8 @@ _ROLES = {
 }  # fmt: skip
 _OURS = {name: role for role, names in _ROLES.items() for name in names}
 _TEXT_PARTS = {"text", "input_text", "output_text", None}
+_REASONING_PARTS = {"reasoning", "thinking"}
+_CALL_KEYS = ("tool_calls", "function_call")
 # Texts of whole chats: what stands before each message, with its role.
 _TURNS = (re.compile(r"(?:^|\n\n)(Human|Assistant):[ \t]?"), re.compile(r"###[ \t]*(Human|Assistant):[ \t]?"))
 _MESSAGE_IN_JSON = re.compile(r"""["'](role|from)["']\s*:""")
@@ -73,7 +76,13 @@ def as_chat(value: list | dict | str) -> list[dict]:
         messages = [{"role": "user", "content": messages}]
     if not isinstance(messages, list) or not messages:
         raise ValueError(f'"messages" is {value!r:.40}; make it a list of chat messages, or the text of one')
-    return [_message(part) for message in messages for part in _turn(message)]
+    parts = [part for message in messages for part in _turn(message)]
+    # A table fills missing keys with null, also among the arguments of calls; elsewhere a null argument is meant.
+    is_filled = any(isinstance(part, dict) and part.get("tool_calls", ()) is None for part in parts)
+    chat = [_message(part, is_filled) for part in parts]
+    if any("tool_calls" in message for message in chat):
+        return [{**message, "role": "tool"} if message["role"] == "function" else message for message in chat]
+    return chat
 
 
 def without_nulls(value):
@@ -104,14 +113,19 @@ def _opened(value):
     return value
 
 
-def _parsed(text: str) -> list | dict:
-    for parse in (json.loads, ast.literal_eval):  # the latter as pandas writes a chat into a table
+def literal(text: str) -> object:
+    """The value that a text spells in JSON or in Python, as pandas writes it into a table; None if it is neither."""
+    for parse in (json.loads, ast.literal_eval):
         try:
-            value = parse(text)
-        except (ValueError, SyntaxError, RecursionError, MemoryError):
+            return parse(text)
+        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
             continue
-        if isinstance(value, (list, dict)):
-            return value
+    return None
+
+
+def _parsed(text: str) -> list | dict:
+    if isinstance(value := literal(text), (list, dict)):
+        return value
     raise ValueError(f"{text!r:.60} looks like a chat, but is not valid JSON; write it with json.dumps")
 
 
@@ -126,23 +140,46 @@ def _turn(message) -> list[dict]:
     return [message]
 
 
-def _message(message) -> dict:
+def _message(message, is_filled: bool) -> dict:
     if not isinstance(message, dict):
-        raise ValueError(f"{message!r:.80} is no chat message; {_AS_MESSAGE}")
-    found = without_nulls(message)
+        raise ValueError(f"{message!r:.80} is not a chat message; {_AS_MESSAGE}")
+    found = without_nulls({key: value for key, value in message.items() if key not in _CALL_KEYS})
+    calls = [call for key in _CALL_KEYS for call in _listed(message.get(key))]
     name = found.pop("from", None) if "role" not in found else found["role"]
     content = found.pop("value", found.pop("text", None)) if "content" not in found else found["content"]
-    if isinstance(content, list) and all(isinstance(part, dict) for part in content):
-        content = _joined(content)
+    if name == "function_call":  # ShareGPT
+        name, content, calls = "assistant", "", _listed(content)
     role = role_of(str(name))
-    if content is None and (role == "assistant" or found.get("tool_calls")):
+    if isinstance(content, list) and all(isinstance(part, dict) for part in content) and _are_parts(content, role):
+        calls += [call for part in content if part.get("type") == "tool_call" for call in _listed(_text_of(part))]
+        reasoning = "".join(_text_of(part) for part in content if part.get("type") in _REASONING_PARTS)
+        found |= {"reasoning_content": reasoning} if reasoning else {}
+        content = _joined(content)
+    elif role == "tool" and content is not None and not isinstance(content, str):
+        content = json.dumps(content, ensure_ascii=False)
+    if content is None and (role == "assistant" or calls):
         content = ""
     if not isinstance(name, str) or not isinstance(content, str):
-        raise ValueError(f"{message!r:.80} is no chat message; {_AS_MESSAGE}")
-    role = role or _custom_role(name)
-    if found.get("tool_calls"):
-        found["tool_calls"] = [_call(call) for call in found["tool_calls"]]
-    return {**found, "role": role, "content": content}
+        raise ValueError(f"{message!r:.80} is not a chat message; {_AS_MESSAGE}")
+    if calls:
+        found["tool_calls"] = [_call(without_nulls(call) if is_filled else call) for call in calls]
+    return {**found, "role": role or _custom_role(name), "content": content}
+
+
+def _listed(calls: object) -> list:
+    """One call or several, possibly as JSON text."""
+    if isinstance(calls, str) and calls.strip():
+        calls = literal(calls) if literal(calls) is not None else [calls]
+    return calls if isinstance(calls, list) else [calls] if calls else []
+
+
+def _are_parts(content: list[dict], role: str | None) -> bool:
+    """A tool's result may be a list of objects that are data."""
+    return role != "tool" or (bool(content) and all(part.get("type") in ("text", "image") for part in content))
+
+
+def _text_of(part: dict) -> str:
+    return str(part.get("text") or part.get("value") or part.get("thinking") or "")
 
 
 @functools.lru_cache(maxsize=1024)  # warns once for each role
@@ -155,19 +192,21 @@ def _custom_role(name: str) -> str:
 
 
 def _joined(parts: list[dict]) -> str:
-    others = {part.get("type") for part in parts} - _TEXT_PARTS
+    others = {part.get("type") for part in parts} - {*_TEXT_PARTS, *_REASONING_PARTS, "tool_call"}
     if others:
         raise ValueError(f'a chat message has parts of type {sorted(map(str, others))}; only "text" can be used')
-    return "".join(str(part.get("text") or "") for part in parts)
+    return "".join(_text_of(part) for part in parts if part.get("type") in _TEXT_PARTS)
 
 
 def _call(call):
-    """Services have the arguments of a call as JSON text, chat templates as an object."""
+    """A call in OpenAI's format. APIs have its arguments as JSON text, chat templates as an object."""
+    if isinstance(call, dict) and "function" not in call and "name" in call:
+        bare = {key: value for key, value in call.items() if key not in ("id", "type")}
+        call = {"id": call.get("id"), "type": "function", "function": bare}
     function = call.get("function") if isinstance(call, dict) else None
-    if not isinstance(function, dict) or not isinstance(function.get("arguments"), str):
+    if not isinstance(function, dict):
         return call
-    try:
-        arguments = json.loads(function["arguments"])
-    except ValueError:
-        return call
-    return {**call, "function": {**function, "arguments": arguments}}
+    if isinstance(function.get("arguments"), str):
+        with contextlib.suppress(ValueError):
+            function = {**function, "arguments": json.loads(function["arguments"])}
+    return {**{key: value for key, value in call.items() if value is not None}, "function": function}

@@ -6,8 +6,8 @@ import pandas as pd
 
 from nemo_aligner.data.files.json_values import as_in_json
 from nemo_aligner.data.nlp.columns import names_in
-from nemo_aligner.data.nlp.prompt_forms import lack_of_prompt
-from nemo_aligner.data.nlp.prompt_records import with_prompt
+from nemo_aligner.data.nlp.prompt_forms import has_prompt, lack_of_prompt
+from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompt_tokens import has_chat_template, text_of_record
 from nemo_aligner.errors import ConfigError
 
@@ -17,7 +17,7 @@ def records_of(prompts: Iterable, tokenizer) -> list[dict]:
 
     Args:
         prompts: questions, chats as lists of messages, or records as in a prompt file. A question goes through the
-            model's chat template if it has one.
+            model's chat template if it has one. It may be empty, for an environment that gives the task.
         tokenizer: the policy's, in NeMo's wrapper.
 
     Raises:
@@ -78,11 +78,12 @@ def _record(prompt, tokenizer) -> dict:
         if has_chat_template(tokenizer):  # with the question, as rewards and environments get it from a file
             record = {"messages": [{"role": "user", "content": prompt}], "question": prompt}
     elif isinstance(prompt, list):
-        record = with_prompt({"prompt": prompt})
+        record = with_prompt({"prompt": prompt}, RecordForm(allow_empty_prompts=True))
     elif not isinstance(prompt, dict):
         raise ValueError(f"it is {prompt!r:.40}, not a question, a chat or a record")
     elif prompt.keys() == {"role", "content"}:
         raise ValueError("it is a single message; a chat is a list of messages within the list of prompts")
     else:
-        record = with_prompt(prompt)
+        may_be_empty = has_prompt(prompt) or not prompt or "environment" in prompt
+        record = with_prompt(prompt, RecordForm(allow_empty_prompts=may_be_empty))
     return {"text": text_of_record(record, tokenizer), **record}

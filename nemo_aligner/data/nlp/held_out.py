@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from omegaconf import DictConfig
 
-from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm
+from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, TASK_INDEX, RecordForm, is_empty_prompt
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.log import log
@@ -28,6 +28,7 @@ def content_of(record: dict, system_prompt: str | None = None) -> str:
     """What tells its prompt from others; `system_prompt` is the one that all chats without their own have got."""
     record = _bare(record, system_prompt)
     keys = [key for key in PROMPT_KEYS if key != "text" or "messages" not in record]  # then that is the chat, rendered
+    keys += [TASK_INDEX] if is_empty_prompt(record) else []
     return _ENCODER.encode({key: record.get(key) for key in keys})
 
 

@@ -8,6 +8,7 @@ from nemo_aligner.data.nlp.chats import as_chat
 from nemo_aligner.data.nlp.prompt_forms import Reading
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm, read
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.data.nlp.transcripts import is_trained
 from nemo_aligner.errors import one_line
 
 _NUM_READ = 100
@@ -28,13 +29,36 @@ def prompts_in_words(path: str, form: RecordForm) -> str:
 
 def responses_in_words(path: str, form: RecordForm) -> str:
     """The first prompt of a file of responses, with the first of these."""
-    first = RolloutFile(path, form)[0]
+    file = RolloutFile(path, form)
+    first = file[0]
     text, given = first["text"] if "text" in first else first["messages"][-1]["content"], first["rollouts"][0]
     reward = "no reward" if given["reward"] is None else f"reward {given['reward']:g}"
     names = {*map(str.lower, RecordFile(path, form.encoding, form.delimiter).columns), *dict(form.columns)}
     if not names & {"reward", "score"}:
         reward += " like all, as no column has rewards"
-    return f"such as {one_line(text, 70)!r}, answered by {one_line(given['response'], 70)!r}, {reward}"
+    return (
+        f"such as {one_line(text, 70)!r}, answered by {one_line(given['response'], 70)!r}, {reward}{_turns(file, form)}"
+    )
+
+
+def _turns(file: RolloutFile, form: RecordForm) -> str:
+    """How many assistant turns and tool calls are training targets; empty if each line is one plain answer."""
+    responses: list[dict] = []
+    context: list[dict] = []
+    for record in (file[row] for row in range(len(file))):
+        for rollout in record["rollouts"]:
+            responses += rollout.get("messages", [{"role": "assistant"}])
+            context += [each for each in record.get("messages", ()) if each["role"] == "assistant"]
+    trained = list(filter(is_trained, responses))
+    every = [*context, *(each for each in responses if each["role"] == "assistant")]
+    num_trained, num_calls = (sum(len(each.get("tool_calls", ())) for each in turns) for turns in (trained, every))
+    if len(every) == sum(len(file[row]["rollouts"]) for row in range(len(file))) and not num_calls:
+        return ""
+    calls = f" and {num_trained:,} of {num_calls:,} tool calls" if num_calls else ""
+    advice = (
+        " (model.data.assistant_turns=all adds the earlier turns)" if context and form.assistant_turns != "all" else ""
+    )
+    return f"; the responses hold {len(trained):,} of {len(every):,} assistant turns{calls}{advice}"
 
 
 def _source(reading: Reading, form: RecordForm) -> str:

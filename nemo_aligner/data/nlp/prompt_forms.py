@@ -1,6 +1,7 @@
 """Where data sets of the field have their prompts and answers: one reading of a record, whoever asks."""
 
 import functools
+import json
 import re
 from dataclasses import dataclass
 
@@ -49,6 +50,7 @@ class Reading:
         answer: the right one; `MISSING` if there is none.
         answer_column: where that stands.
         response: what answers the prompt: the chat's last message, or the text under one of `RESPONSES`.
+        ends_in_call: that last message calls a tool.
     """
 
     prompt: str | list[dict]
@@ -56,6 +58,7 @@ class Reading:
     answer: object = MISSING
     answer_column: str = ""
     response: object = MISSING
+    ends_in_call: bool = False
 
 
 def read_form(record: dict) -> Reading:
@@ -65,10 +68,7 @@ def read_form(record: dict) -> Reading:
         ValueError: with the setting that is needed.
     """
     known = {key: value for key, value in record.items() if value is not None}
-    chat = next((key for key in CHATS if key in known and is_prompt(key, known[key])), None)
-    if chat is None and is_chat_in_json(known.get("text")):
-        chat = "text"
-    if chat is not None:
+    if (chat := chat_column(known)) is not None:
         return _of_chat(known, chat)
     known = _with_nested_question(known)
     question = _column(known, _QUESTIONS)
@@ -82,6 +82,23 @@ def read_form(record: dict) -> Reading:
     if question == "prompt" and isinstance(known.get("completion"), str):  # TRL's, of texts that are continued
         return Reading(known["prompt"], ("prompt",), *_first(known, ("completion",)), known["completion"])
     return _of_question(known, question)
+
+
+def chat_column(record: dict) -> str | None:
+    """The column that holds a record's chat, if there is one."""
+    chat = next((key for key in CHATS if record.get(key) is not None and is_prompt(key, record[key])), None)
+    return "text" if chat is None and is_chat_in_json(record.get("text")) else chat
+
+
+def has_prompt(record: dict) -> bool:
+    """Whether a record has any of the columns that can hold a prompt."""
+    known = {key: value for key, value in record.items() if value is not None}
+    return bool(known.keys() & {"text", *CHATS}) or _column(known, _QUESTIONS) is not None
+
+
+def has_reference_answer(record: dict, chat: str) -> bool:
+    """Whether a column other than `chat` holds an answer or a solution."""
+    return _first({**record, chat: None}, _ANSWERS + RESPONSES + _SOLUTIONS)[0] is not MISSING
 
 
 def _with_nested_question(known: dict) -> dict:
@@ -128,13 +145,14 @@ def _of_chat(known: dict, key: str) -> Reading:
             "the chat ends with the assistant's answer; leave that message out, or have it taken for the right answer "
             "with model.data.columns={messages: prompt}"
         )
+    ends_in_call = "tool_calls" in messages[-1]
     messages, last = _without_answer(messages)
     answer, column = _first(known, _ANSWERS)
     if answer is MISSING and last is not MISSING:
         answer, column = last, "the last message"
     if answer is MISSING:
         answer, column = _first({**known, key: None}, RESPONSES + _SOLUTIONS)
-    return Reading(messages, (key,), answer, column, last)
+    return Reading(messages, (key,), answer, column, last, ends_in_call)
 
 
 def _without_answer(messages: list[dict]) -> tuple[list[dict], object]:
@@ -143,9 +161,15 @@ def _without_answer(messages: list[dict]) -> tuple[list[dict], object]:
         end -= 1
     if end == 0:
         raise ValueError("the chat has nothing but the assistant's messages; it needs one of the user")
-    last = [each["content"] or str(each.get("tool_calls", "")) for each in messages[end:]]
+    last = [answer_text(each) for each in messages[end:]]
     answer = "\n\n".join(last)
     return messages[:end], answer if answer.strip() else MISSING  # some leave an empty message for the model
+
+
+def answer_text(message: dict) -> str:
+    """An assistant message as a text for rewards: its content, or else its tool calls as JSON."""
+    calls = message.get("tool_calls")
+    return message["content"] or (json.dumps(calls, ensure_ascii=False, default=str) if calls else "")
 
 
 def _of_question(known: dict, question: str) -> Reading:

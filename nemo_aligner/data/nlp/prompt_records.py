@@ -12,7 +12,16 @@ from omegaconf import DictConfig
 from nemo_aligner.data.nlp.chats import is_chat, without_nulls
 from nemo_aligner.data.nlp.choices import may_be_option
 from nemo_aligner.data.nlp.columns import MISSING, parsed, value_of
-from nemo_aligner.data.nlp.prompt_forms import CHATS, KNOWN, Reading, as_it_is, is_prompt, read_form, whole_answer
+from nemo_aligner.data.nlp.prompt_forms import (
+    CHATS,
+    KNOWN,
+    Reading,
+    as_it_is,
+    has_prompt,
+    is_prompt,
+    read_form,
+    whole_answer,
+)
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError, one_line
 
@@ -20,6 +29,7 @@ LONGEST = 10_000_000  # characters of a prompt
 _SYSTEM = ("system", "system_prompt")
 _OF_TEMPLATE = ("tools", "chat_template_kwargs")  # columns that chat templates ask for
 PROMPT_KEYS = ("text", "messages", *_OF_TEMPLATE)  # what determines the prompt
+TASK_INDEX = "task_index"  # tells empty prompts apart
 
 
 @dataclass(frozen=True)
@@ -31,6 +41,7 @@ class RecordForm:
         system_prompt: begins chats that have no system message; `model.data.system_prompt`.
         encoding, delimiter: of the file; see `RecordFile`.
         replaced_system_prompt: one that chats have got before, which gives way to this one.
+        system_column, allow_empty_prompts, assistant_turns: see `DataSettings`.
     """
 
     columns: tuple[tuple[str, str], ...] = ()
@@ -38,6 +49,9 @@ class RecordForm:
     encoding: str | None = None
     delimiter: str | None = None
     replaced_system_prompt: str | None = None
+    system_column: bool = True
+    allow_empty_prompts: bool = False
+    assistant_turns: str = "last"
 
     @classmethod
     def of(cls, data: DictConfig) -> "RecordForm":
@@ -50,7 +64,15 @@ class RecordForm:
                 f"'model.data.columns={columns}'"
             )
         pairs = tuple(columns.items())
-        return cls(pairs, settings.system_prompt, settings.encoding, settings.delimiter)
+        return cls(
+            pairs,
+            settings.system_prompt,
+            settings.encoding,
+            settings.delimiter,
+            system_column=settings.system_column,
+            allow_empty_prompts=settings.allow_empty_prompts,
+            assistant_turns=settings.assistant_turns,
+        )
 
     def renamed(self, record: dict) -> dict:
         """The record with our keys. What has a key of its own is moved, a part of something else is copied."""
@@ -67,7 +89,7 @@ def columns_to_check(names: Iterable[str], form: RecordForm) -> set[str]:
     """Those that may have a part in the prompt, and that records may have besides the ones that are given."""
     used = "".join(name for _, name in form.columns)
     given = {name for name in names if name.lower() in KNOWN or may_be_option(name) or name in used}
-    return {*given, *KNOWN, *_SYSTEM, *_OF_TEMPLATE}
+    return {*given, *KNOWN, *_SYSTEM, *_OF_TEMPLATE, TASK_INDEX}
 
 
 def with_prompt(record: dict, form: RecordForm = RecordForm()) -> dict:
@@ -88,6 +110,8 @@ def read(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     of_answer = {own_answer: record[own_answer]} if own_answer in record.keys() - {*CHATS, *PROMPT_KEYS} else {}
     try:
         record = form.renamed(record)
+        if form.allow_empty_prompts and not has_prompt(record):
+            record = {**record, "messages": [{"role": "user", "content": ""}]}
         is_text = any(key == "text" for key, _ in form.columns)
         reading = as_it_is(record) if is_text else read_form(record)
         tools = {key: without_nulls(parsed(record[key])) for key in _OF_TEMPLATE if record.get(key)}
@@ -101,15 +125,24 @@ def read(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     others |= _tests_of(record)
     if isinstance(prompt, str):
         return {"text": prompt, **_with_answer(others, reading)}, reading
-    if not prompt[-1]["content"].strip() and prompt[-1]["role"] == "user":
+    if not prompt[-1]["content"].strip() and prompt[-1]["role"] == "user" and not form.allow_empty_prompts:
         raise ValueError("the question is empty; write it, or leave the record out")
     if form.replaced_system_prompt and prompt[0] == {"role": "system", "content": form.replaced_system_prompt}:
         prompt = prompt[1:]
-    system = next((record[key] for key in _SYSTEM if isinstance(record.get(key), str)), "") or form.system_prompt
+    system_keys = _SYSTEM if form.system_column else ()
+    system = next((record[key] for key in system_keys if isinstance(record.get(key), str)), "") or form.system_prompt
     if system and prompt[0]["role"] != "system":
         prompt = [{"role": "system", "content": system}, *prompt]
-        reading = replace(reading, columns=(*(key for key in _SYSTEM if record.get(key) == system), *reading.columns))
+        reading = replace(
+            reading, columns=(*(key for key in system_keys if record.get(key) == system), *reading.columns)
+        )
     return {"messages": prompt, **_with_answer(others, reading), **tools}, reading
+
+
+def is_empty_prompt(record: dict) -> bool:
+    """Whether a record from `with_prompt` leaves its task to the environment."""
+    last = record["messages"][-1] if "messages" in record else {}
+    return last.get("role") == "user" and not last["content"].strip()
 
 
 def answer_to_learn(record: dict, reading: Reading) -> str:
@@ -118,6 +151,8 @@ def answer_to_learn(record: dict, reading: Reading) -> str:
     Raises:
         ValueError: if that is no text, with the fix.
     """
+    if reading.ends_in_call:
+        raise ValueError("the chat ends in a tool call, which is not a text to learn; train on it with --rollouts")
     given = reading.response, whole_answer(record), record.get("answer")
     answer = next(each for each in given if each is not MISSING)
     if isinstance(answer, list) and answer:  # several that are all right

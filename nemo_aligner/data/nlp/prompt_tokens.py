@@ -2,11 +2,13 @@
 
 import functools
 
-import jinja2
 import torch
 from sentencepiece import SentencePieceProcessor
 from transformers import PreTrainedTokenizerBase
 
+from nemo_aligner.chat.messages import tools_of
+from nemo_aligner.chat.template import has_chat_template, template_of
+from nemo_aligner.chat.tokens import encode
 from nemo_aligner.device import current_device
 from nemo_aligner.errors import ConfigError
 
@@ -21,13 +23,9 @@ def prompt_ids(text: str, tokenizer) -> list[int]:
     Args:
         tokenizer: the policy's, in NeMo's wrapper, whose `text_to_ids` adds no begin token.
     """
-    ids, begin_ids = list(tokenizer.text_to_ids(text)), _begin_ids(tokenizer)
+    ids, begin_ids = encode(text, tokenizer), _begin_ids(tokenizer)
     has_begun = ids[: len(begin_ids)] == begin_ids
     return ids if has_begun or not ids else [*begin_ids, *ids]
-
-
-def has_chat_template(tokenizer) -> bool:
-    return getattr(getattr(tokenizer, "tokenizer", None), "chat_template", None) is not None
 
 
 def text_of_record(record: dict, tokenizer) -> str:
@@ -47,20 +45,7 @@ def text_of_record(record: dict, tokenizer) -> str:
             "or set model.data.columns.text to the key that has them, or to a text with it, such as "
             "'Question: {question}\\nAnswer:'"
         )
-    messages, options = record["messages"], record.get("chat_template_kwargs") or {}
-    tools = record.get("tools") if _are_tools(record.get("tools")) else None
-    try:
-        return tokenizer.tokenizer.apply_chat_template(
-            messages, **{**options, "tools": tools, "tokenize": False, "add_generation_prompt": True}
-        )
-    except (jinja2.TemplateError, TypeError) as error:
-        roles = [message["role"] for message in messages]
-        raise ConfigError(f"the model's chat template refuses a chat of {roles}: {error}") from None
-
-
-def _are_tools(value) -> bool:
-    """A column of that name may have something else."""
-    return isinstance(value, list) and bool(value) and all(isinstance(tool, dict) for tool in value)
+    return template_of(tokenizer).render(record["messages"], tools_of(record), record.get("chat_template_kwargs"))
 
 
 def beginning_in_words(tokenizer) -> str:

@@ -2,11 +2,21 @@
 
 import copy
 import functools
+import json
 from collections.abc import Iterable, Iterator
 from itertools import islice
+from pathlib import Path
 
 from nemo_aligner.data.files.records import RecordFile
-from nemo_aligner.data.nlp.prompt_records import RecordForm, answer_to_learn, columns_to_check, read, with_prompt
+from nemo_aligner.data.nlp.prompt_records import (
+    TASK_INDEX,
+    RecordForm,
+    answer_to_learn,
+    columns_to_check,
+    is_empty_prompt,
+    read,
+    with_prompt,
+)
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
@@ -109,6 +119,14 @@ def _of_prompts(records: RecordFile, form: RecordForm) -> RecordFile:
 
 def _prompt(record: dict, records: RecordFile, row: int, form: RecordForm) -> dict:
     try:
-        return with_prompt(record, form)
+        record = with_prompt(record, form)
     except ValueError as error:
         raise ConfigError(f"{records.place(row)}: {error}") from None
+    # The environment makes up a task for each row, so empty prompts are not duplicates of each other.
+    return {TASK_INDEX: row, **record} if is_empty_prompt(record) else record
+
+
+def write_empty_prompts(path: str | Path, count: int) -> None:
+    """Write a prompt file for an environment whose `reset` gives the whole task."""
+    rows = ({"messages": [{"role": "user", "content": ""}], TASK_INDEX: row} for row in range(count))
+    Path(path).write_text("".join(json.dumps(row) + "\n" for row in rows))

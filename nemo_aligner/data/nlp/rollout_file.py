@@ -5,10 +5,14 @@ import json
 import re
 from dataclasses import replace
 
+from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.data.files.records import RecordFile
-from nemo_aligner.data.nlp.chats import is_chat
+from nemo_aligner.data.nlp.chats import as_chat, is_chat
 from nemo_aligner.data.nlp.columns import MISSING, has, parsed, value_of
-from nemo_aligner.data.nlp.prompt_records import RecordForm, answer_to_learn, read
+from nemo_aligner.data.nlp.prompt_forms import answer_text, chat_column, has_reference_answer
+from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm, answer_to_learn, read
+from nemo_aligner.data.nlp.tool_datasets import with_standard_columns
+from nemo_aligner.data.nlp.transcripts import Transcript, split_transcript
 from nemo_aligner.errors import ConfigError
 
 _LARGEST = 3.4e38  # of float32
@@ -26,8 +30,8 @@ class RolloutFile:
     together. Optional are `reward` or `score` (default 1; null: could not be judged),
     `finished` (default true) and `response_tokens`. `model.data.columns` may give each of them another name.
 
-    Where the chat goes on behind its last question with calls of tools, all of that is the response: under `messages`
-    in its rollout.
+    A response that is more than one text, with tool calls, reasoning or several turns, is a transcript: its rollout has
+    `messages` (see `Transcript.turns`), its `place` in the file, and `is_sampled` if this library has sampled it.
 
     Raises:
         ConfigError: one line with the file, the line and the fix.
@@ -52,7 +56,9 @@ def _records(file: RecordFile, form: RecordForm) -> list[dict]:
         except ValueError as error:
             raise ConfigError(f"{file.place(row)}: {error}") from None
         record |= fields.get("opening") or {}  # of an episode, beside the record of its prompt
-        prompt = json.dumps([record.get("text"), record.get("messages")])
+        if "messages" in rollout:
+            rollout["place"] = file.place(row)
+        prompt = json.dumps([record.get(key) for key in PROMPT_KEYS], default=str)
         by_prompt.setdefault(prompt, {**record, "rollouts": []})["rollouts"].append(rollout)
     if all(rollout["reward"] is None for record in by_prompt.values() for rollout in record["rollouts"]):
         raise ConfigError(f"{file.source}: no response has a reward; `megatron-rs score` adds them")
@@ -68,22 +74,29 @@ def read_response(fields: dict, form: RecordForm, may_be_answer: bool = False) -
     Raises:
         ValueError: with the fix, without the place.
     """
-    fields_of_line = fields
+    is_sampled = isinstance(fields.get("record"), dict)
+    sampled_turns = fields.get("messages") if is_sampled else None
     fields, of_response = _apart(fields, form)
+    form = replace(form, columns=(), allow_empty_prompts=form.allow_empty_prompts or is_sampled)
+    fields = fields if is_sampled else with_standard_columns(fields)
     is_text = isinstance(fields.get("prompt"), str) and not is_chat(fields["prompt"])
     if is_text and not {"text", "messages"} & fields.keys():
         fields["text"] = fields.pop("prompt")
-    record, reading = read(fields, replace(form, columns=()))
     response = of_response.get("response", of_response.get("completion"))
+    transcript = _transcript(fields, sampled_turns or response, form.assistant_turns == "all", is_sampled)
+    if transcript is not None:
+        others = {key: value for key, value in fields.items() if key not in (chat_column(fields), "tools")}
+        fields = {**others, "messages": transcript.prompt, **({"tools": transcript.tools} if transcript.tools else {})}
+        if not isinstance(response, str):
+            response = answer_text(next(each for each in reversed(transcript.turns) if each["role"] == "assistant"))
+    record, reading = read(fields, form)
     if response is None:
         response = None if reading.response is MISSING else reading.response
         if response is None and may_be_answer and not {"response", "completion"} & of_response.keys():
             response = answer_to_learn(record, reading)
         if "answer" not in fields:
             record.pop("answer", None)  # which is that of this line alone
-    episode = fields_of_line.get("messages") if "record" in fields_of_line and "messages" in record else None
-    if not episode and response == reading.response:
-        record, episode = _with_calls(record, response)
+    is_transcript = transcript is not None and (bool(sampled_turns) or not transcript.is_plain_answer)
     if isinstance(response, list) and len(response) == 1 and isinstance(response[0], dict):
         response = response[0].get("content")
     if not isinstance(response, str):
@@ -97,22 +110,25 @@ def read_response(fields: dict, form: RecordForm, may_be_answer: bool = False) -
         "reward": _reward(of_response),
         "finished": finished or finished == "",  # the cell of a table may be empty
         "response_tokens": parsed(of_response.get("response_tokens")) or None,
-        **({"messages": episode} if episode else {}),
+        **({"messages": transcript.turns, "is_sampled": is_sampled} if transcript and is_transcript else {}),
     }
 
 
-def _with_calls(record: dict, response: object) -> tuple[dict, list[dict]]:
-    """The record with a chat up to its last question, and what follows, if that has to do with tools."""
-    messages = record.get("messages", [])
-    end = len(messages) - next((number for number, each in enumerate(reversed(messages)) if _is_question(each)), 0)
-    if not (messages[end:] or record.get("tools")):
-        return record, []
-    return {**record, "messages": messages[:end]}, [*messages[end:], {"role": "assistant", "content": response}]
-
-
-def _is_question(message: dict) -> bool:
-    """Not what a tool has returned, which some models know as the user's words."""
-    return message["role"] == "user" and not str(message["content"]).lstrip().startswith("<tool_response>")
+def _transcript(fields: dict, response: object, all_turns: bool, is_sampled: bool) -> Transcript | None:
+    """The line's chat, followed by `response` (messages, a text or None); None if it has no turns to split."""
+    column = chat_column(fields)
+    if column is None:
+        return None
+    chat, tools, completion = as_chat(fields[column]), tools_of({"tools": parsed(fields.get("tools"))}), []
+    if isinstance(response, (list, dict)) and response:
+        completion = as_chat(response)
+    elif isinstance(response, str) and (all_turns or tools) and not is_sampled and chat[-1]["role"] != "assistant":
+        completion = [{"role": "assistant", "content": response}]
+    elif response is not None or (chat[-1]["role"] != "assistant" and has_reference_answer(fields, column)):
+        return None
+    if column == "prompt" and chat[-1]["role"] == "assistant":
+        return None  # which `read` explains
+    return split_transcript(chat, completion, tools, all_turns and not is_sampled)
 
 
 def _apart(fields: dict, form: RecordForm) -> tuple[dict, dict]:
@@ -142,5 +158,5 @@ def _reward(fields: dict) -> float | None:
         is_number = _NUMBER.fullmatch(reward) and not re.search(r",\d{3}$", reward)
         reward = float(reward.replace(",", ".")) if is_number else _IN_WORDS.get(reward.lower(), reward.strip() or None)
     if reward is not None and not (isinstance(reward, (int, float)) and abs(reward) <= _LARGEST):
-        raise ValueError(f'"{key}" is {reward!r:.40}; make it a number, or null if the response could not be judged')
+        raise ValueError(f'"{key}" is {reward!r:.40}; make it a number, or null if the response could not be scored')
     return None if reward is None else float(reward)

@@ -18,7 +18,8 @@ from pydantic.dataclasses import dataclass
 from nemo_aligner.errors import one_line
 from nemo_aligner.rewards.graders.answers import after_thinking
 from nemo_aligner.rewards.graders.grader import Grader
-from nemo_aligner.rewards.refusals import Refused, verdict_on
+from nemo_aligner.rewards.refusals import verdict_on
+from nemo_aligner.workers.failure import failed
 
 _QUESTION = "How well does the response do what the request asks for?"
 _INSTRUCTIONS = """\
@@ -89,7 +90,7 @@ class ModelJudge(Grader):
                 ) from None
         except (openai.APIStatusError, NoRating) as error:
             is_page = isinstance(error, NotTheJudge)
-            is_busy = isinstance(verdict_on(error), Refused)
+            is_busy = failed(verdict_on(error), "busy")
             if is_page and (not is_busy or error.response is None or self._way_around_proxy):
                 raise ValueError(f"url={self.url}: {error}") from None
             if not is_busy:

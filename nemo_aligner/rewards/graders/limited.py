@@ -1,56 +1,49 @@
-"""Judges answers that may take forever or all memory: a huge power, a pattern that goes back and forth without end."""
+"""Time and memory limits for grading an answer, which may be a huge power or make a pattern backtrack without end."""
 
-import multiprocessing
+import contextlib
 import resource
 import signal
 from collections.abc import Callable, Sequence
 
 import psutil
 
-_SECONDS = 5.0  # of processor time
-_WAIT = 60.0  # seconds until that is had, on a busy machine
-_MEMORY = 4 * 2**30  # bytes of address space, beside this process's own
+from nemo_aligner.workers.failure import Failure
+from nemo_aligner.workers.pool import WorkerPool
+from nemo_aligner.workers.service import Service
+
+_SECONDS = 5.0  # of CPU time
+_WAIT = 60.0  # seconds of wall time, for a busy machine
+_MEMORY = 4 * 2**30  # bytes of address space, in addition to what this process has
 
 
 def judge_each(judge: Callable[..., float], rows: Sequence[tuple]) -> list[float]:
-    """`judge(*row)` for each row; 0 for one that takes more than 5 seconds of processor time, or dies.
-
-    It runs in a fork of this process, which is replaced when it is lost.
-    """
-    values = []
-    while len(values) < len(rows):
-        receiver, sender = multiprocessing.Pipe(duplex=False)
-        process = multiprocessing.get_context("fork").Process(target=_judge, args=(judge, rows[len(values) :], sender))
-        process.start()
-        sender.close()
-        try:
-            while len(values) < len(rows):
-                if not receiver.poll(_WAIT):
-                    raise TimeoutError
-                values.append(receiver.recv())
-        except (EOFError, TimeoutError):
-            values.append(0.0)
-        finally:
-            process.kill()
-            process.join()
-            receiver.close()
-    failed = next((value for value in values if isinstance(value, Exception)), None)
-    if failed is not None:
-        raise failed
+    """`judge(*row)` for each row, in a fork of this process; 0 for a row that exceeds a limit or crashes it."""
+    values, worker = [], None
+    with contextlib.closing(WorkerPool(_LimitedGrader(judge, rows))) as pool:
+        for index in range(len(rows)):
+            if worker is None or not worker.is_alive:
+                worker = pool.fork()
+            value = pool.call(worker, "grade", index, timeout_s=_WAIT)
+            if isinstance(value, Exception):
+                raise value
+            values.append(0.0 if isinstance(value, Failure) else value)
     return values
 
 
-def _judge(judge: Callable, rows: Sequence[tuple], sender) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGPROF, signal.SIG_DFL)  # ends the process, also within a single long computation
-    memory = psutil.Process().memory_info().vms + _MEMORY
-    resource.setrlimit(resource.RLIMIT_AS, (memory, memory))
-    for row in rows:
+class _LimitedGrader(Service):
+    def __init__(self, judge: Callable[..., float], rows: Sequence[tuple]):
+        self._judge, self._rows, self._has_limits = judge, rows, False
+
+    def grade(self, index: int) -> float | Exception:
+        if not self._has_limits:
+            signal.signal(signal.SIGPROF, signal.SIG_DFL)  # ends the process even inside one long computation
+            memory = psutil.Process().memory_info().vms + _MEMORY
+            resource.setrlimit(resource.RLIMIT_AS, (memory, memory))
+            self._has_limits = True
         signal.setitimer(signal.ITIMER_PROF, _SECONDS)
         try:
-            value = judge(*row)
+            return self._judge(*self._rows[index])
         except (MemoryError, RecursionError):
-            value = 0.0
+            return 0.0
         except Exception as error:
-            value = error
-        sender.send(value)
+            return error

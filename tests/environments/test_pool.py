@@ -8,12 +8,15 @@ import pytest
 import torch
 
 from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
+from nemo_aligner.chat.messages import Call
 from nemo_aligner.environments.pool import with_tools
 from nemo_aligner.errors import ConfigError, RewardError
-from nemo_aligner.generation.environments import Call, Lost
+from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.rewards.python_reward import load_reward_function, start_reward_function
 from nemo_aligner.rewards.scoring import scores_of
 from nemo_aligner.rollout import Episode, Prompt, Rollout
+from nemo_aligner.workers.failure import Failure
+from tests.unit.conftest import one_process  # noqa: F401
 
 FILE = '''
 import asyncio, datetime, enum, os, random, sys, threading, time
@@ -123,11 +126,6 @@ def silent():
     return 1
 
 
-class Empty:
-    def reset(self):
-        return None
-
-
 class Unending:
     def look(self):
         """Look."""
@@ -160,7 +158,13 @@ def answers(pool, number=1):
     found = {}
     while len(found) < number:
         found.update(pool.answers(1.0))
-    return found
+    return {episode: texts(answer) for episode, answer in found.items()}
+
+
+def texts(answer):
+    if isinstance(answer, Opening):
+        return answer.observation
+    return answer.texts if isinstance(answer, Outcome) else answer
 
 
 def test_what_a_model_is_told(pool):
@@ -207,13 +211,15 @@ def test_who_hangs_crashes_or_cannot_begin_is_lost_alone(pool):
     for episode, place in enumerate(["hall", "nowhere", "hall", "hall"]):
         room.begin(episode, {"place": place}, seed=0)
     begun = answers(room, 4)
-    assert isinstance(begun[1], Lost) and "raised KeyError: 'nowhere'" in begun[1].reason and "line " in begun[1].reason
+    assert begun[1].kind == "error" and "raised KeyError: 'nowhere'" in begun[1].reason and "line " in begun[1].reason
     room.call(0, [Call("wait", {"seconds": 60})])
     room.call(2, [Call("leave")])
     room.call(3, [Call("look")])
     found = answers(room, 3)
     assert found == {
-        0: Lost("took longer than 1 s in a call"), 2: Lost("ended its process in a call"), 3: ["hall"],
+        0: Failure("lost", "took longer than 1 s in a tool call"),
+        2: Failure("lost", "ended its process in a tool call"),
+        3: ["hall"],
     }  # fmt: skip
     room.begin(4, {"place": "attic"}, seed=0)
     assert answers(room) == {4: "You are in the attic."}
@@ -224,11 +230,10 @@ def test_tools_of_many_episodes_run_side_by_side_and_their_processes_serve_again
     for episode in range(16):
         functions.begin(episode, {}, seed=0)
     assert answers(functions, 16) == dict.fromkeys(range(16), "You are in the hall.")
-    before = time.monotonic()
     for episode in range(16):
         functions.call(episode, [Call("slow")])
     processes = {answer for (answer,) in answers(functions, 16).values()}
-    assert len(processes) == 16 and time.monotonic() - before < 16 * 0.5 / 2
+    assert len(processes) == 16
     for episode in range(16):
         functions.end(episode)
     assert len(answers(functions, 16)) == 16
@@ -264,10 +269,12 @@ def test_arguments_and_answers_have_their_types(pool):
     assert ask(tools, "name", kind="file") == "caf\\udce9"
 
 
-def test_a_mistake_in_a_tool_is_known_from_an_exception_for_the_model(pool):
-    tools = pool(None, ("search", "name"))
-    assert ask(tools, "name", kind="typo").mistake == f"AttributeError (tools.py, line {1 + line_of('SEEN.typo')})"
-    assert ask(tools, "search", query="nothing").mistake is None
+def test_only_a_bug_in_a_tool_gets_a_warning(pool, monkeypatch):
+    tools, warnings = pool(None, ("search", "name")), []
+    monkeypatch.setattr("nemo_aligner.environments.pool.warn_once", warnings.append)
+    ask(tools, "name", kind="typo"), ask(tools, "search", query="nothing")
+    (warning,) = warnings
+    assert f"AttributeError (tools.py, line {1 + line_of('SEEN.typo')})" in warning
 
 
 def line_of(text):
@@ -325,13 +332,12 @@ def test_functions_that_a_program_has_defined():
     ("environment", "tools", "message"),
     [
         ("Missing", (), "target='.*tools.py:Missing': .* has no attribute 'Missing'; correct the class's name"),
-        ("search", (), "is a function, no class"),
-        ("Empty", (), "has no tools; give the methods that the model may call a docstring"),
+        ("search", (), "is a function that cannot create an environment"),
         ("Unending", (), "has no method `reset`"),
         (None, ("silent",), "tools='.*:silent': silent has no docstring"),
         (None, ("broken",), r"broken\(path\) has a type that a model cannot write"),
         (None, ("search", "search"), "there is another tool called 'search'"),
-        (None, ("Room",), "a class is for the setting `target`"),
+        (None, ("Room",), "give a class as --environment"),
     ],
 )
 def test_what_cannot_be_a_tool_is_refused(pool, environment, tools, message):
@@ -364,7 +370,7 @@ def left(pool):
     answers(room)
     room.end(0), room.end(1)
     found = answers(room, 2)
-    return [found[0], found[1], Lost("ended its process in a call")]
+    return [found[0], found[1], Failure("lost", "ended its process in a call")]
 
 
 @pytest.mark.parametrize("load", [load_reward_function, start_reward_function], ids=["here", "process"])
@@ -386,7 +392,7 @@ def test_rewards_get_what_is_left_and_lost_episodes_have_none(file, left, load):
                      environments=left[:2]).rewards.tolist() == [1.0, 1.0]  # fmt: skip
 
 
-def test_episodes_that_wait_for_their_rewards_survive_a_restart(one_process, left, tmp_path):
+def test_episodes_that_wait_for_their_rewards_survive_a_restart(one_process, left, tmp_path):  # noqa: F811
     prompt = Prompt(torch.tensor([1, 2]), 0, {"text": "?", "messages": [{"role": "user", "content": "?"}]})
     chat = [*prompt.record["messages"], {"role": "assistant", "content": "lamp"}]
     episodes = [

@@ -1,0 +1,223 @@
+"""The formats in which model families write tool calls.
+
+A parser reads each call to its own end instead of splitting at tags, because arguments may contain the tags.
+"""
+
+import ast
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from nemo_aligner.chat.messages import Call, as_call
+
+# The JSON schema of each parameter of each tool. XML formats need it to tell the string "7" from the number.
+Parameters = Mapping[str, Mapping[str, Any]]
+
+_JSON = json.JSONDecoder(strict=False)  # models put line breaks into strings
+_NEXT_VALUE = re.compile(r'[\s,;]*(?=\{\s*"|\[\s*\{)')
+_CONSTANTS = {"true": True, "false": False, "null": None}
+_MAX_ENDS = 16  # occurrences of a closing tag that are tried as the end of one call
+
+
+@dataclass(frozen=True)
+class CallFormat:
+    """
+    Attributes:
+        begin: matches what precedes a call, or a list of calls.
+        end: what follows it; optional where the message ends.
+        read: takes the text after `begin`; returns the calls and the number of characters that they take up.
+        write: formats calls for a model whose chat template does not.
+        separator: joins calls if the chat template accepts only one per message.
+    """
+
+    begin: re.Pattern
+    end: str
+    read: Callable[[str, str, Parameters], tuple[list[Call], int]]
+    write: Callable[[Sequence[Call]], str] | None = None
+    separator: str = "\n"
+
+    def parse(self, text: str, parameters: Parameters | None = None) -> tuple[str, list[Call]]:
+        """Split an assistant message, without its reasoning, into its text and its calls.
+
+        Raises:
+            ValueError: with what is wrong with a call.
+        """
+        parameters = parameters or {}
+        texts, calls, rest = [], [], text
+        while (found := self._find(rest, parameters)) is not None:
+            texts.append(rest[: found.start()])
+            try:
+                new, length = self.read(rest[found.end() :], self.end, parameters)
+            except (RecursionError, MemoryError):
+                raise ValueError("it is nested too deeply") from None
+            calls += new
+            rest = rest[found.end() + length :].lstrip()
+            if rest and not rest.startswith(self.end):
+                raise ValueError(f"{self.end} is missing after it")
+            rest = rest.removeprefix(self.end)
+        return "\n".join(filter(None, map(str.strip, [*texts, rest]))) if calls else text, calls
+
+    def _find(self, text: str, parameters: Parameters) -> re.Match | None:
+        """JSON without a marker is a call if it begins the message or names a known tool."""
+        for found in self.begin.finditer(text):
+            name = found.groupdict().get("name")
+            if name is None or name in parameters or not text[: found.start()].strip():
+                return found
+        return None
+
+
+def parameters_of(tools: Iterable[Mapping]) -> Parameters:
+    functions = [tool.get("function", tool) for tool in tools]
+    return {each["name"]: (each.get("parameters") or {}).get("properties") or {} for each in functions}
+
+
+def _possible_ends(text: str, end: str) -> Iterator[int]:
+    if end:
+        yield from [found.start() for found in re.finditer(re.escape(end), text)][:_MAX_ENDS]
+    yield len(text)
+
+
+def _read_json(text: str, end: str, _: Parameters) -> tuple[list[Call], int]:
+    """One or several JSON values in a row, each a call or a list of calls."""
+    calls: list[Call] = []
+    position = len(text) - len(text.lstrip())
+    if position == len(text) or (end and text.startswith(end, position)):
+        raise ValueError("it is empty")
+    while True:
+        try:
+            value, position = _JSON.raw_decode(text, position)
+        except json.JSONDecodeError as error:
+            value, position = _read_literal(text, position, end, f"it is not valid JSON: {error}")
+        calls += [as_call(each) for each in (value if isinstance(value, list) else [value])]
+        if (following := _NEXT_VALUE.match(text, position)) is None:
+            break
+        position = following.end()
+    if not calls:
+        raise ValueError("it is empty")
+    return calls, position
+
+
+def _read_literal(text: str, start: int, end: str, problem: str) -> tuple[Any, int]:
+    """Hermes 2 and its datasets write calls as Python dicts."""
+    for stop in _possible_ends(text, end):
+        try:
+            return _literal(ast.parse(text[start:stop].strip(), mode="eval").body), stop
+        except (SyntaxError, ValueError):
+            continue
+    raise ValueError(problem)
+
+
+_NAMED_CALL = re.compile(r"\s*([\w.-]+)\s*(?:\[CALL_ID\](\w+))?\s*(?:\[ARGS\])?\s*(?=\{)")
+
+
+def _read_mistral(text: str, end: str, parameters: Parameters) -> tuple[list[Call], int]:
+    """A JSON list, or in models since 2025 a name followed by its arguments."""
+    found = _NAMED_CALL.match(text)
+    if found is None:
+        return _read_json(text, end, parameters)
+    try:
+        arguments, position = _JSON.raw_decode(text, found.end())
+    except json.JSONDecodeError as error:
+        raise ValueError(f"it is not valid JSON: {error}") from None
+    return [as_call({"name": found[1], "arguments": arguments, "id": found[2]})], position
+
+
+def _read_python(text: str, end: str, _: Parameters) -> tuple[list[Call], int]:
+    """A line `name(argument=value)` for each call."""
+    for stop in _possible_ends(text, end):
+        try:
+            lines = ast.parse(text[:stop].strip()).body
+        except SyntaxError:
+            continue
+        if not lines:
+            raise ValueError("it is empty")
+        return [_python_call(line) for line in lines], stop
+    raise ValueError("it is not name(argument=value)")
+
+
+def _python_call(line: ast.stmt) -> Call:
+    call = line.value if isinstance(line, ast.Expr) else None
+    if not isinstance(call, ast.Call) or call.args or any(each.arg is None for each in call.keywords):
+        raise ValueError("it is not name(argument=value)")
+    arguments = {each.arg: _literal(each.value) for each in call.keywords}
+    return as_call({"name": ast.unparse(call.func), "arguments": arguments})
+
+
+class _JsonConstants(ast.NodeTransformer):
+    def visit_Name(self, node: ast.Name) -> ast.expr:
+        return ast.Constant(_CONSTANTS[node.id]) if node.id in _CONSTANTS else node
+
+
+def _literal(value: ast.expr) -> Any:
+    try:
+        return ast.literal_eval(_JsonConstants().visit(value))
+    except (TypeError, ValueError):
+        raise ValueError(f"{ast.unparse(value)} is not a literal value") from None
+
+
+_FUNCTION = re.compile(r"\s*<function=([^>\n]+)>")
+_PARAMETER = re.compile(r"\s*<parameter=([^>\n]+)>\n?(.*?)\n?</parameter>(?=\s*(?:<parameter=|</function>))", re.DOTALL)
+_FUNCTION_END = re.compile(r"\s*</function>")
+
+
+def _read_xml(text: str, _: str, parameters: Parameters) -> tuple[list[Call], int]:
+    """`<function=name>` around a `<parameter=name>` for each argument."""
+    function = _FUNCTION.match(text)
+    if function is None:
+        raise ValueError("it does not begin with <function=name>")
+    name, position, arguments = function[1].strip(), function.end(), {}
+    while (found := _PARAMETER.match(text, position)) is not None:
+        arguments[found[1]] = _typed(found[2], parameters.get(name, {}).get(found[1]))
+        position = found.end()
+    closed = _FUNCTION_END.match(text, position)
+    if closed is None:
+        raise ValueError("a </parameter> or </function> is missing")
+    return [as_call({"name": name, "arguments": arguments})], closed.end()
+
+
+def _typed(text: str, schema: Any) -> Any:
+    """The value of an argument that is written without quotes."""
+    types = set()
+    for option in [schema, *schema.get("anyOf", ())] if isinstance(schema, dict) else ():
+        kind = option.get("type", [])
+        types.update(kind if isinstance(kind, list) else [kind])
+    if "string" in types and not ("null" in types and text in ("null", "None")):
+        return text
+    try:
+        return _JSON.decode(text)
+    except ValueError:
+        pass
+    try:
+        return ast.literal_eval(text.strip())  # templates print True and None as Python does
+    except (SyntaxError, TypeError, ValueError):
+        return text
+
+
+def _as_json(call: Call) -> str:
+    return json.dumps({"name": call.name, "arguments": call.arguments}, ensure_ascii=False)
+
+
+def _write_tagged(calls: Sequence[Call]) -> str:
+    return "\n".join(f"<tool_call>\n{_as_json(call)}\n</tool_call>" for call in calls)
+
+
+def _write_list(calls: Sequence[Call]) -> str:
+    return f"<|tool_call|>[{', '.join(map(_as_json, calls))}]"
+
+
+_BARE_CALL = re.compile(
+    r"(?:<\|python_tag\|>\s*)?"
+    r'(?=\{\s*(?:"type"\s*:\s*"function"\s*,\s*)?"name"\s*:\s*"(?P<name>[^"]*)"\s*,\s*"(?:parameters|arguments)")'
+)
+
+# Qwen, Hermes, SmolLM3, EXAONE 4, Granite 4
+HERMES = CallFormat(re.compile("<tool_call>"), "</tool_call>", _read_json, _write_tagged)
+QWEN_XML = CallFormat(re.compile("<tool_call>"), "</tool_call>", _read_xml)  # Qwen3-Coder, Qwen3.5, Nemotron 3
+MISTRAL = CallFormat(re.compile(r"\[TOOL_CALLS\]"), "", _read_mistral)
+GRANITE = CallFormat(re.compile(r"<\|tool_call\|>"), "", _read_json, _write_list)
+PHI = replace(GRANITE, end="<|/tool_call|>", write=lambda calls: f"{_write_list(calls)}<|/tool_call|>")
+OLMO = CallFormat(re.compile("<function_calls>"), "</function_calls>", _read_python)
+LLAMA = CallFormat(_BARE_CALL, "", _read_json, separator="; ")
+FORMATS = (HERMES, QWEN_XML, MISTRAL, PHI, GRANITE, OLMO, LLAMA)

@@ -1,0 +1,148 @@
+"""Tool calls and reasoning in chat messages, independent of any model's format."""
+
+import json
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+_MAX_DEPTH = 64  # of nested arguments; pickle and deepcopy recurse
+
+
+@dataclass(frozen=True)
+class Call:
+    """A tool call. `id` is empty until `numbered` or `with_call_ids` has assigned one."""
+
+    name: str
+    arguments: dict[str, Any] = field(default_factory=dict)
+    id: str = ""
+
+
+@dataclass(frozen=True)
+class ThinkTags:
+    """The text before and after a model's reasoning, including whitespace."""
+
+    open: str = "<think>\n"
+    close: str = "\n</think>\n\n"
+
+    def split(self, text: str, is_open: bool = False) -> tuple[str, str]:
+        """Split `text` after its leading reasoning block; the first part is empty if there is none.
+
+        Args:
+            is_open: the prompt has opened the block.
+        """
+        if not (is_open or text.lstrip().startswith(self.open.strip())):
+            return "", text
+        answer = text.partition(self.close.strip())[2].lstrip("\n")
+        return text[: len(text) - len(answer)], answer
+
+    def inside(self, block: str) -> str:
+        """The reasoning in a block from `split`."""
+        return block.strip().removeprefix(self.open.strip()).removesuffix(self.close.strip()).strip()
+
+    def prefill(self, prompt: str) -> str:
+        """The end of a prompt that opens a reasoning block, or holds an empty one; "" if it has neither."""
+        before = prompt.rstrip().removesuffix(self.close.strip()).rstrip()
+        return prompt[len(before) - len(self.open.strip()) :] if before.endswith(self.open.strip()) else ""
+
+    def is_open(self, prefill: str) -> bool:
+        return bool(prefill) and self.close.strip() not in prefill
+
+
+def as_call(value: Any) -> Call:
+    """Read a call as a model writes it in JSON, or as a message stores it.
+
+    Raises:
+        ValueError: with what is wrong.
+    """
+    outer = value if isinstance(value, dict) else {}
+    function = outer.get("function", outer)
+    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        raise ValueError('it is not {"name": ..., "arguments": {...}}')
+    if function.keys() - {"name", "id", "type"} and not function.keys() & {"arguments", "parameters"}:
+        raise ValueError('its arguments are not under "arguments"')
+    arguments = function.get("arguments", function.get("parameters")) or {}
+    if isinstance(arguments, str):
+        try:
+            arguments = json.loads(arguments, strict=False)
+        except json.JSONDecodeError as error:
+            raise ValueError(f"its arguments are not valid JSON: {error}") from None
+    if not isinstance(arguments, dict):
+        raise ValueError("its arguments have no names")
+    call_id = outer.get("id")
+    return Call(*_as_json([function["name"], arguments]), id=call_id if isinstance(call_id, str) else "")
+
+
+def _as_json(values: list) -> tuple[str, dict]:
+    """A name and arguments as plain JSON values, which workers, logs and tokenizers can all take."""
+    if _depth(values) > _MAX_DEPTH:
+        raise ValueError("its arguments are nested too deeply")
+    try:
+        name, arguments = json.loads(json.dumps(values, ensure_ascii=False).encode())
+    except (TypeError, UnicodeEncodeError) as error:
+        raise ValueError(f"its arguments are not JSON values: {error}") from None
+    return name, arguments
+
+
+def _depth(value: Any) -> int:
+    depth, level = 0, [value]
+    while level:
+        lists = [each.values() if isinstance(each, dict) else each for each in level if isinstance(each, (dict, list))]
+        depth, level = depth + 1, [inner for each in lists for inner in each]
+    return depth
+
+
+def tools_of(record: Mapping) -> list[dict]:
+    """The tool schemas in a record's column `tools`; none if that column holds something else."""
+    tools = record.get("tools")
+    if not isinstance(tools, list) or not all(isinstance(tool, dict) for tool in tools):
+        return []
+    functions = [tool.get("function", tool) for tool in tools]
+    return tools if all(isinstance(each, dict) and "name" in each for each in functions) else []
+
+
+def calls_of(message: Mapping) -> list[Call]:
+    """A message's tool calls; raises a ValueError for a malformed one."""
+    try:
+        return [as_call(call) for call in message.get("tool_calls") or ()]
+    except ValueError as error:
+        raise ValueError(f"a tool call is malformed: {error}") from None
+
+
+def assistant_message(content: str, calls: Sequence[Call] = ()) -> dict:
+    """A message in OpenAI's format, with the arguments as objects, as chat templates take it."""
+    tool_calls = [
+        {"id": call.id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}
+        for call in calls
+    ]
+    return {"role": "assistant", "content": content, **({"tool_calls": tool_calls} if calls else {})}
+
+
+def tool_message(call: Call, content: str) -> dict:
+    return {"role": "tool", "content": content, "name": call.name, "tool_call_id": call.id}
+
+
+def is_portable_id(call_id: str) -> bool:
+    """Mistral's templates accept only nine letters and digits."""
+    return len(call_id) == 9 and call_id.isascii() and call_id.isalnum()
+
+
+def numbered(calls: Iterable[Call], first: int = 1) -> list[Call]:
+    """The calls with distinct ids that every template accepts."""
+    return [replace(call, id=f"call{number % 100_000:05}") for number, call in enumerate(calls, first)]
+
+
+def with_call_ids(messages: Iterable[dict]) -> list[dict]:
+    """Give every call an id, and every tool result the id and name of its call; existing ones are kept."""
+    linked, num_calls = [], 0
+    unanswered: deque[Call] = deque()
+    for message in messages:
+        if calls := calls_of(message):
+            calls = [call if call.id else new for call, new in zip(calls, numbered(calls, num_calls + 1), strict=True)]
+            message = {**message, "tool_calls": assistant_message("", calls)["tool_calls"]}
+            unanswered, num_calls = deque(calls), num_calls + len(calls)
+        elif message["role"] == "tool":
+            call = unanswered.popleft() if unanswered else numbered([Call("tool")])[0]
+            message = {**tool_message(call, ""), **message}
+        linked.append(message)
+    return linked

@@ -1,0 +1,303 @@
+"""Renders structured messages and tools with a model's chat template.
+
+A template does not declare what it supports, so that is found by rendering marker strings. Whatever it would drop or
+refuse, such as tools, calls or tool results, is written into the text of ordinary messages instead.
+"""
+
+import functools
+import hashlib
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from itertools import groupby
+from typing import Any
+
+from nemo_aligner.chat.call_formats import FORMATS, GRANITE, HERMES, PHI, CallFormat
+from nemo_aligner.chat.messages import (
+    Call,
+    ThinkTags,
+    assistant_message,
+    calls_of,
+    is_portable_id,
+    numbered,
+    tool_message,
+    with_call_ids,
+)
+from nemo_aligner.chat.tokens import as_plain_text, control_tokens, end_tokens
+from nemo_aligner.errors import ConfigError
+
+MARK, _OTHER_MARK = "mark7315", "mark2946"
+QUESTION = {"role": "user", "content": "question7315"}
+_CALL, _OTHER_CALL = numbered([Call(MARK, {"a": "b"})] * 2)
+_TOOL = {
+    "type": "function",
+    "function": {"name": MARK, "description": "", "parameters": {"type": "object", "properties": {}}},
+}
+_INSTRUCTIONS = """You can call these functions:
+<tools>
+{tools}
+</tools>
+To call one, write its name and its arguments in this form, and nothing behind it:
+<tool_call>
+{{"name": "...", "arguments": {{...}}}}
+</tool_call>"""
+
+# Puts tools where a template finds them; returns arguments of `apply_chat_template`.
+_Placement = Callable[[list[dict], Sequence[dict]], dict[str, Any]]
+
+
+def _as_tools(messages: list[dict], tools: Sequence[dict]) -> dict[str, Any]:
+    return {"conversation": messages, "tools": list(tools)}
+
+
+def _as_xml_tools(messages: list[dict], tools: Sequence[dict]) -> dict[str, Any]:
+    return {"conversation": messages, "xml_tools": list(tools)}  # SmolLM3
+
+
+def _as_system_field(messages: list[dict], tools: Sequence[dict]) -> dict[str, Any]:
+    has_system = messages[0]["role"] == "system"
+    system = messages[0] if has_system else {"role": "system", "content": ""}
+    listed = json.dumps([tool.get("function", tool) for tool in tools], ensure_ascii=False)  # Phi-4-mini
+    return {"conversation": [{**system, "tools": listed}, *messages[has_system:]]}
+
+
+def _as_instructions(messages: list[dict], tools: Sequence[dict], role: str) -> dict[str, Any]:
+    listed = "\n".join(json.dumps(tool.get("function", tool), ensure_ascii=False) for tool in tools)
+    instructions = _INSTRUCTIONS.format(tools=listed)
+    index = next((index for index, message in enumerate(messages) if message["role"] == role), None)
+    if index is None:
+        return {"conversation": [{"role": role, "content": instructions}, *messages]}
+    extended = {**messages[index], "content": f"{instructions}\n\n{messages[index]['content']}"}
+    return {"conversation": [*messages[:index], extended, *messages[index + 1 :]]}
+
+
+_IN_TEXT = (functools.partial(_as_instructions, role="system"), functools.partial(_as_instructions, role="user"))
+_PLACEMENTS: tuple[_Placement, ...] = (_as_tools, _as_xml_tools, _as_system_field, *_IN_TEXT)
+
+
+class ChatTemplate:
+    """The chat template of a tokenizer in NeMo's wrapper. Get it from `template_of`, which caches it."""
+
+    def __init__(self, tokenizer: Any):
+        self._wrapper, self._tokenizer = tokenizer, tokenizer.tokenizer
+
+    @cached_property
+    def ends(self) -> dict[str, int]:
+        """The ids of the model's end tokens, by name."""
+        return end_tokens(self._wrapper)
+
+    def render(
+        self,
+        messages: Sequence[dict],
+        tools: Sequence[dict] = (),
+        options: Mapping | None = None,
+        add_generation_prompt: bool = True,
+    ) -> str:
+        """The text of a chat. Tokenize it with `tokens.encode`, which keeps token names in tool results as text.
+
+        Args:
+            options: a prompt's `chat_template_kwargs`.
+
+        Raises:
+            ConfigError: if the template refuses the chat, or a tool call is malformed.
+        """
+        uses_tools = bool(tools) or any(each.get("tool_calls") or each["role"] == "tool" for each in messages)
+        chat = self._adapted(messages) if uses_tools else list(messages)
+        arguments = self._placement(chat, tools) if tools else {"conversation": chat}
+        return self._apply({**(options or {}), "tools": None, **arguments}, uses_tools, add_generation_prompt)
+
+    def as_plain_text(self, message: dict) -> dict:
+        """A message from a tool or an environment, marked so that it cannot contain control tokens."""
+        return as_plain_text(message, self._control_tokens)
+
+    def turn_text(self, prompt: str, whole: str) -> str | None:
+        """What a template wrote for an assistant turn, without its end; None if it does not continue the prompt.
+
+        Args:
+            prompt: a rendered chat that ends with `QUESTION` and the generation prompt.
+            whole: the same chat with the turn. A reasoning block that the prompt begins counts as part of the turn.
+        """
+        header = prompt.rpartition(QUESTION["content"])[2]
+        header = header.removesuffix(self.think.prefill(header))
+        text = whole.partition(QUESTION["content"])[2]
+        if not text.startswith(header.rstrip()):
+            return None
+        text = text[len(header) :] if text.startswith(header) else text[len(header.rstrip()) :]
+        if self.end_id is None:
+            return text.removesuffix(self._after_answer)
+        return text[: self.find_end(text)]
+
+    def find_end(self, text: str, start: int = 0) -> int | None:
+        """The position of the first end token."""
+        return min((index for end in self.ends if (index := text.find(end, start)) >= 0), default=None)
+
+    @cached_property
+    def end_id(self) -> int | None:
+        """The end token that the template writes after an assistant message; None if it writes none."""
+        text = self._after_answer.lstrip()
+        return next((token for name, token in self.ends.items() if text.startswith(name)), None)
+
+    @cached_property
+    def think(self) -> ThinkTags:
+        """How the template writes `reasoning_content`; <think> tags if it does not."""
+        message = {**assistant_message(MARK), "reasoning_content": _OTHER_MARK}
+        prompt = self._probe([QUESTION], add_generation_prompt=True).rpartition(QUESTION["content"])[2]
+        text = self._probe([QUESTION, message]).partition(QUESTION["content"])[2]
+        header = prompt.removesuffix(ThinkTags().prefill(prompt))
+        before, _, after = text.removeprefix(header).partition(_OTHER_MARK)
+        between = after.partition(MARK)[0]
+        is_shown = text.startswith(header) and before.strip() and between.strip()
+        return ThinkTags(before, between) if is_shown else ThinkTags()
+
+    @cached_property
+    def call_format(self) -> CallFormat | None:
+        """None if the template writes calls in a format that is not among ours."""
+        if self._placement in _IN_TEXT:
+            return HERMES
+        if not self._writes_calls:
+            if self._placement is _as_system_field or PHI.end in self._source:
+                return PHI
+            return HERMES if HERMES.begin.search(self._source) else GRANITE
+        text = self._calls_as_rendered([_CALL])
+        for call_format in FORMATS:
+            try:
+                content, calls = call_format.parse(text)
+            except ValueError:
+                continue
+            if not content and [(call.name, call.arguments) for call in calls] == [(_CALL.name, _CALL.arguments)]:
+                return call_format
+        return None
+
+    def calls_text(self, calls: Sequence[Call]) -> str:
+        """The calls of one message as the model writes them."""
+        call_format = self.call_format
+        if call_format is not None and call_format.write is not None and not self._writes_calls:
+            return call_format.write(calls)
+        groups = [calls] if self._writes_parallel_calls else [[call] for call in calls]
+        return (call_format or HERMES).separator.join(map(self._calls_as_rendered, groups))
+
+    def _calls_as_rendered(self, calls: Sequence[Call]) -> str:
+        whole = self._probe([QUESTION, assistant_message("", [self._with_accepted_id(call) for call in calls])], True)
+        text = self.turn_text(self._probe([QUESTION], add_generation_prompt=True), whole)
+        return self.think.split(text or "")[1].strip()
+
+    def _adapted(self, messages: Sequence[dict]) -> list[dict]:
+        """The messages in a form of which the template shows everything."""
+        try:
+            messages = with_call_ids(messages)
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
+        adapted = []
+        for role, group in groupby(messages, key=lambda message: message["role"]):
+            if role == "tool":
+                adapted += self._adapted_results([self.as_plain_text(message) for message in group])
+            else:
+                adapted += map(self._adapted_calls, group)
+        return adapted
+
+    def _adapted_calls(self, message: dict) -> dict:
+        calls = [self._with_accepted_id(call) for call in calls_of(message)]
+        if not calls:
+            return message
+        if self._writes_calls and (len(calls) == 1 or self._writes_parallel_calls):
+            return {**message, **assistant_message(message["content"], calls)}
+        content = "\n".join(filter(None, [message["content"], self.calls_text(calls)]))
+        return {**{key: message[key] for key in message if key != "tool_calls"}, "content": content}
+
+    def _adapted_results(self, results: list[dict]) -> list[dict]:
+        if self._result_role is None:
+            texts = [f"<tool_response>\n{result['content']}\n</tool_response>" for result in results]
+            return [{"role": "user", "content": "\n".join(texts)}]
+        return [
+            {**result, "role": self._result_role, "tool_call_id": self._accepted_id(result["tool_call_id"])}
+            for result in results
+        ]
+
+    def _with_accepted_id(self, call: Call) -> Call:
+        return replace(call, id=self._accepted_id(call.id))
+
+    def _accepted_id(self, call_id: object) -> str:
+        if is_portable_id(str(call_id)) or self._accepts_any_id:
+            return str(call_id)
+        return hashlib.sha256(str(call_id).encode()).hexdigest()[:9]
+
+    @cached_property
+    def _placement(self) -> _Placement:
+        for placement in _PLACEMENTS:
+            try:
+                if MARK in self._apply(placement([QUESTION], [_TOOL]), uses_tools=True):
+                    return placement
+            except ConfigError:
+                continue
+        raise ConfigError("the model's chat template shows neither tools nor user messages, so it cannot use tools")
+
+    @cached_property
+    def _writes_calls(self) -> bool:
+        return self._placement not in _IN_TEXT and MARK in self._probe([QUESTION, assistant_message("", [_CALL])], True)
+
+    @cached_property
+    def _writes_parallel_calls(self) -> bool:
+        calls = [_CALL, replace(_OTHER_CALL, name=_OTHER_MARK)]
+        return _OTHER_MARK in self._probe([QUESTION, assistant_message("", calls)], True)
+
+    @cached_property
+    def _accepts_any_id(self) -> bool:
+        return bool(self._probe([QUESTION, assistant_message("", [replace(_CALL, id="1")])], True))
+
+    @cached_property
+    def _result_role(self) -> str | None:
+        """None if tool results have to be written as user messages."""
+        if self._placement in _IN_TEXT:
+            return None
+        for role in ("tool", "ipython", "environment", "tool_response"):
+            result = {**tool_message(_CALL, _OTHER_MARK), "role": role}
+            if _OTHER_MARK in self._probe([QUESTION, assistant_message("", [_CALL]), result], True):
+                return role
+        return None
+
+    @cached_property
+    def _after_answer(self) -> str:
+        return self._probe([QUESTION, assistant_message(MARK)]).partition(MARK)[2]
+
+    @cached_property
+    def _source(self) -> str:
+        return str(self._tokenizer.chat_template)
+
+    @cached_property
+    def _control_tokens(self) -> list[str]:
+        return control_tokens(self._wrapper, f"{self._source} <tool_response> </tool_response>")
+
+    def _probe(self, messages: list[dict], uses_tools: bool = False, add_generation_prompt: bool = False) -> str:
+        """Render messages as they are; "" if the template refuses them."""
+        try:
+            return self._apply({"conversation": messages}, uses_tools, add_generation_prompt)
+        except ConfigError:
+            return ""
+
+    def _apply(self, arguments: dict[str, Any], uses_tools: bool, add_generation_prompt: bool = True) -> str:
+        templates = self._tokenizer.chat_template
+        if uses_tools and isinstance(templates, dict) and "tool_use" in templates:
+            arguments = {**arguments, "tools": arguments.get("tools") or []}  # a list selects that template
+        keywords = {**arguments, "tokenize": False, "add_generation_prompt": add_generation_prompt}
+        messages = keywords.pop("conversation")
+        try:
+            return self._tokenizer.apply_chat_template(messages, **keywords)
+        except Exception as error:  # a template is a program, and can raise anything
+            roles = [message["role"] for message in messages]
+            raise ConfigError(f"the model's chat template refuses a chat of {roles}: {error}") from None
+
+
+def has_chat_template(tokenizer: Any) -> bool:
+    return getattr(getattr(tokenizer, "tokenizer", None), "chat_template", None) is not None
+
+
+def template_of(tokenizer: Any) -> ChatTemplate:
+    """The cached `ChatTemplate` of a tokenizer that `has_chat_template`."""
+    return _template_of(tokenizer, str(tokenizer.tokenizer.chat_template), tuple(getattr(tokenizer, "end_ids", ())))
+
+
+@functools.lru_cache(maxsize=8)
+def _template_of(tokenizer: Any, *_: object) -> ChatTemplate:
+    """The other arguments are cache keys: a program may change a tokenizer's template."""
+    return ChatTemplate(tokenizer)

@@ -1,0 +1,64 @@
+"""Control tokens: which ones end generation, and how untrusted text that spells one out stays text."""
+
+import functools
+import re
+from collections.abc import Iterable
+from typing import Any
+
+# A Unicode noncharacter, inserted into the name of a control token. Templates may print it as an escape sequence.
+_BREAK = "\ufdd0"
+_BREAKS = re.compile(r"\ufdd0|\\ufdd0")
+_TAG = re.compile(r"<.+>|\[.+\]")
+
+
+def model_end_ids(tokenizer: Any) -> set[int]:
+    """The tokens with which the model itself ends a response.
+
+    Besides the tokenizer's EOS token, these are `tokenizer.end_ids`, where the model's generation config is known.
+    """
+    return {tokenizer.eos_id, *getattr(tokenizer, "end_ids", ())}
+
+
+@functools.lru_cache(maxsize=8)
+def added_tokens(tokenizer: Any) -> dict[int, Any]:
+    """The tokens that a Hugging Face tokenizer matches by name, by id; none for other tokenizers."""
+    return dict(getattr(getattr(tokenizer, "tokenizer", None), "added_tokens_decoder", {}))
+
+
+def end_tokens(tokenizer: Any) -> dict[str, int]:
+    """The ids of the model's end tokens, by the names under which they appear in a chat template."""
+    added = added_tokens(tokenizer)
+    return {added[token].content: token for token in model_end_ids(tokenizer) if token in added}
+
+
+def control_tokens(tokenizer: Any, template: str) -> list[str]:
+    """The names of the special tokens, and of added tags that the chat template uses, such as <tool_response>."""
+    return [
+        token.content
+        for token in added_tokens(tokenizer).values()
+        if token.special or (_TAG.fullmatch(token.content) and token.content in template)
+    ]
+
+
+def as_plain_text(value: Any, names: Iterable[str]) -> Any:
+    """A string, or the strings in a JSON value, marked so that `encode` spells out these tokens."""
+    if isinstance(value, dict):
+        return {as_plain_text(key, names): as_plain_text(inner, names) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [as_plain_text(inner, names) for inner in value]
+    if isinstance(value, str):
+        for name in names:
+            value = value.replace(name, f"{name[0]}{_BREAK}{name[1:]}")
+    return value
+
+
+def encode(text: str, tokenizer: Any) -> list[int]:
+    """Token ids of `text`, without a begin token. Names marked by `as_plain_text` become ordinary tokens."""
+    first, *others = _BREAKS.split(text)
+    return [*tokenizer.text_to_ids(first), *(token for part in others for token in encode_after("\n", part, tokenizer))]
+
+
+def encode_after(before: str, text: str, tokenizer: Any) -> list[int]:
+    """Token ids of `text` where it follows `before`: some tokenizers add a space at the start of a text."""
+    start, whole = encode(before, tokenizer), encode(before + text, tokenizer)
+    return whole[len(start) :] if whole[: len(start)] == start else encode(text, tokenizer)

@@ -1,0 +1,109 @@
+"""Splits a conversation into its prompt and the turns to train on.
+
+All functions raise ValueError with the problem and its fix, without the place in the file.
+"""
+
+from dataclasses import dataclass
+
+from nemo_aligner.chat.messages import with_call_ids
+from nemo_aligner.data.nlp.tool_datasets import without_hermes_markup
+
+_REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
+_RESULT_ROLES = ("function", "ipython", "environment")
+_IS_COMPLETION = "<begins the completion>"  # a temporary key, since cleaning up changes the positions of messages
+
+
+@dataclass(frozen=True)
+class Transcript:
+    """
+    Attributes:
+        prompt: the messages before the first assistant turn to train on.
+        turns: all later ones. The assistant's are trained on, unless they have `weight` 0.
+        tools: JSON schemas.
+    """
+
+    prompt: list[dict]
+    turns: list[dict]
+    tools: list[dict]
+
+    @property
+    def is_plain_answer(self) -> bool:
+        """Whether a single text says all about the response."""
+        only_text = len(self.turns) == 1 and not self.turns[0].keys() & {"tool_calls", "reasoning_content", "weight"}
+        return only_text and not self.tools
+
+
+def split_transcript(chat: list[dict], completion: list[dict], tools: list[dict], all_turns: bool) -> Transcript | None:
+    """None if the assistant never answers.
+
+    Args:
+        completion: the response, if the data has it apart from the chat.
+        all_turns: train on every assistant turn, as a chat with weights asks for. Otherwise, on `completion`, or on
+            those after the last user message that is answered.
+    """
+    marked = [{**message, _IS_COMPLETION: True} for message in completion[:1]]
+    messages, tools = without_hermes_markup([*map(_standard, [*chat, *marked, *completion[1:]])], tools)
+    messages = with_call_ids(_merged(messages))
+    first = next((index for index, message in enumerate(messages) if message.pop(_IS_COMPLETION, False)), None)
+    questions = [index for index, message in enumerate(messages) if message["role"] == "user"]
+    answers = [index for index, message in enumerate(messages) if message["role"] == "assistant" and _says(message)]
+    answers = [index for index in answers if index > min(questions, default=0)]
+    if not answers:
+        return None
+    if all_turns or any("weight" in message for message in chat):
+        first = answers[0]
+    elif first is None:
+        last_question = max((index for index in questions if index < answers[-1]), default=0)
+        first = next(index for index in answers if index > last_question)
+    else:
+        first = next((index for index in range(first, len(messages)) if messages[index]["role"] == "assistant"), None)
+        if first is None:
+            raise ValueError("the completion has no assistant message; add the response to train on")
+    end = len(messages) if completion else answers[-1] + 1
+    return Transcript(messages[:first], [_weighted(message) for message in messages[first:end]], tools)
+
+
+def is_trained(message: dict) -> bool:
+    """Whether a message of `Transcript.turns` is trained on."""
+    return message["role"] == "assistant" and message.get("weight") != 0
+
+
+def _says(message: dict) -> bool:
+    return bool(message["content"].strip() or message.get("tool_calls") or message.get("reasoning_content"))
+
+
+def _standard(message: dict) -> dict:
+    if message["role"] in _RESULT_ROLES:
+        return {**message, "role": "tool"}
+    if message["role"] != "assistant":
+        return dict(message)
+    reasoning = next((message[key] for key in _REASONING_KEYS if isinstance(message.get(key), str)), "")
+    others = {key: value for key, value in message.items() if key not in _REASONING_KEYS}
+    return {**others, "reasoning_content": reasoning} if reasoning.strip() else others
+
+
+def _weighted(message: dict) -> dict:
+    if message["role"] != "assistant":
+        return message
+    if message.get("weight", 1) not in (0, 1):
+        raise ValueError(f'a message has "weight": {message["weight"]!r}; make it 0 (not trained on) or 1')
+    return message if _says(message) else {**message, "weight": 0}
+
+
+def _merged(messages: list[dict]) -> list[dict]:
+    """Join consecutive assistant messages: a model cannot start a second turn by itself."""
+    merged: list[dict] = []
+    for message in messages:
+        last = merged[-1] if merged else {}
+        if not (last.get("role") == message["role"] == "assistant") or last.get("weight", 1) != message.get(
+            "weight", 1
+        ):
+            merged.append(message)
+            continue
+        joined = {**last, **message}
+        for key in joined.keys() & {"content", "reasoning_content"}:
+            joined[key] = "\n\n".join(filter(None, [last.get(key), message.get(key)]))
+        if "tool_calls" in joined:
+            joined["tool_calls"] = [*last.get("tool_calls", ()), *message.get("tool_calls", ())]
+        merged[-1] = joined
+    return merged

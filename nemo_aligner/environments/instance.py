@@ -1,0 +1,153 @@
+"""An instance of the user's environment class: its tools and the methods that the trainer calls."""
+
+import gc
+import inspect
+import json
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from pydantic_core import PydanticSerializationError, to_jsonable_python
+
+from nemo_aligner.environments.user_tools import Tool, function_tool, public_methods
+from nemo_aligner.errors import one_line
+from nemo_aligner.log import log
+from nemo_aligner.rewards.arguments import wait_for
+from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.workers.failure import describe, location
+
+_HOOKS = ("is_done", "reply_to", "close")
+
+
+class Instance:
+    """Wraps what `factory()` returns. Any of its methods may be asynchronous.
+
+    Attributes:
+        tools: its public methods with a docstring.
+        replies: it has `reply_to(text)`, which answers assistant messages that call no tool.
+        can_end: it can end an episode.
+        has_reward: it has `get_reward()`.
+
+    Raises:
+        ConfigError: if it has no `reset`, or a method cannot be a tool.
+    """
+
+    def __init__(self, source: Source, factory: Callable[[], Any]):
+        self._source, self.environment = source, settled(factory())
+        self._methods = public_methods(type(self.environment))
+        try:
+            if not callable(getattr(self.environment, "reset", None)):
+                raise source.error("has no method `reset`, which begins an episode", "add one")
+            self.tools: list[Tool] = [
+                function_tool(source, getattr(self.environment, name), name)
+                for name, is_documented in self._methods.items()
+                if is_documented
+            ]
+        except BaseException:
+            self.close()
+            raise
+        self.replies = self._is_hook("reply_to", "text")
+        self._has_is_done = self._is_hook("is_done")
+        self.can_end = self.replies or self._has_is_done
+        self.has_reward = self._accepts("get_reward")
+
+    def _accepts(self, name: str, *arguments: object) -> bool:
+        """Whether the class has a method that can be called with these arguments."""
+        if not callable(getattr(type(self.environment), name, None)):
+            return False
+        try:
+            inspect.signature(getattr(self.environment, name)).bind(*arguments)
+        except (TypeError, ValueError):
+            return False
+        return True
+
+    def _is_hook(self, name: str, *arguments: object) -> bool:
+        return not self._methods.get(name) and self._accepts(name, *arguments)
+
+    def warnings(self) -> list[str]:
+        """Signs that a docstring is missing, or is there by mistake."""
+        kind = type(self.environment).__name__
+        found = [
+            f"{kind}.{name} has a docstring, so it is a tool and only the model calls it; remove the docstring if the "
+            "trainer should call it"
+            for name, arguments in (("is_done", ()), ("reply_to", ("text",)))
+            if self._methods.get(name) and self._accepts(name, *arguments)
+        ]
+        undocumented = [name for name in self._methods if name not in _HOOKS]
+        if undocumented and not (self.tools or self.replies):
+            found.append(f"{kind} has no tools; to make {', '.join(undocumented)} callable, add docstrings")
+        return found
+
+    def reset(self, record: Mapping) -> str | None:
+        """Call `reset` with the columns that it takes. As in TRL, the chat is also passed as `prompt`."""
+        columns = {"prompt": record["messages"], **record} if "messages" in record else record
+        parameters = inspect.signature(self.environment.reset).parameters
+        takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+        accepted = {key: value for key, value in columns.items() if takes_all or key in parameters}
+        return as_text(settled(self.environment.reset(**accepted)))
+
+    def reply_to(self, text: str) -> str | None:
+        return as_text(settled(self.environment.reply_to(text)))
+
+    @property
+    def is_done(self) -> bool:
+        return self._has_is_done and bool(settled(self.environment.is_done()))
+
+    @property
+    def is_marked_done(self) -> bool:
+        return getattr(self.environment, "done", None) is True
+
+    def reward(self) -> float | str | None:
+        """What `get_reward` returns, or why it failed; None if there is no reward."""
+        if not self.has_reward:
+            return None
+        try:
+            value = settled(self.environment.get_reward())
+        except (Exception, SystemExit) as error:
+            return f"{describe(error)} in get_reward{location(error)}"
+        try:
+            if value is None or (not isinstance(value, str) and math.isfinite(value)):
+                return None if value is None else float(value)
+        except (TypeError, ValueError, OverflowError):
+            pass
+        return f"got {one_line(repr(value), 80)} from get_reward, which is not a finite number"
+
+    def close(self) -> None:
+        """Call `close` if there is one, and drop the instance so that its finalizers run."""
+        try:
+            if self._accepts("close"):
+                settled(self.environment.close())
+        except Exception as error:
+            log.warning(f"{self._source.target}: close {describe(error)}{location(error)}")
+        self.environment, self.tools = None, []
+        gc.collect()
+
+
+def settled(value: Any) -> Any:
+    """The result of a call that may have been asynchronous."""
+    return wait_for(value) if inspect.iscoroutine(value) else value
+
+
+def as_text(value: Any) -> str | None:
+    """A result as the model reads it: text as it is, content blocks joined, anything else as JSON."""
+    if value is None:
+        return None
+    if isinstance(value, list) and value and all(map(_is_content_block, value)):
+        value = "\n".join(block["text"] if block["type"] == "text" else "[image omitted]" for block in value)
+    try:
+        value = to_jsonable_python(value, fallback=_plain)
+        text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    except (PydanticSerializationError, TypeError, ValueError):
+        text = str(value)
+    # File names and a model's JSON can contain lone surrogates, which tokenizers reject.
+    return str(text).encode(errors="backslashreplace").decode()
+
+
+def _is_content_block(value: object) -> bool:
+    if not isinstance(value, dict) or value.get("type") not in ("text", "image"):
+        return False
+    return value.keys() == {"type", value["type"]} and isinstance(value.get("text", ""), str)
+
+
+def _plain(value: Any) -> Any:
+    return value.tolist() if hasattr(value, "tolist") else str(value)

@@ -1,0 +1,102 @@
+"""Tools of a Model Context Protocol (MCP) server, through the official SDK (the extra `mcp`)."""
+
+import contextlib
+import functools
+import os
+import shlex
+from typing import Any
+
+from nemo_aligner.environments.user_tools import Tool
+from nemo_aligner.rewards.find_function import Source
+
+PREFIX = "mcp:"
+_URL = ("http://", "https://")
+
+
+def is_mcp(target: object) -> bool:
+    """Whether an entry of `tools` names a server: "mcp:COMMAND", "mcp:URL" or just the URL."""
+    return isinstance(target, str) and target.startswith((PREFIX, *_URL))
+
+
+class ToolError(Exception):
+    """The server reported that a call failed."""
+
+
+class McpServer:
+    """One session with a server, opened on first use. A server given as a command is started for each session.
+
+    Raises:
+        ConfigError: if the SDK is not installed, or the command is malformed.
+    """
+
+    def __init__(self, source: Source):
+        try:
+            import mcp
+        except ImportError:
+            raise source.error("MCP servers need the package mcp", "pip install 'nemo_aligner[mcp]'") from None
+        self.source, target = source, source.target.removeprefix(PREFIX).strip()
+        self._server: Any = target
+        if not target.startswith(_URL):
+            try:
+                command, *arguments = shlex.split(target)
+            except ValueError:
+                raise source.error("is not a command", 'write "mcp:python server.py" or "mcp:URL"') from None
+            self._server = mcp.StdioServerParameters(command=command, args=arguments, env=dict(os.environ))
+        self._stack = contextlib.ExitStack()
+        self._session: tuple[Any, Any] | None = None
+
+    def schemas(self) -> list[dict]:
+        """The server's tools in the format that chat templates take; ends the session.
+
+        Raises:
+            ConfigError: if the server cannot be reached or has no tools.
+        """
+        try:
+            pages = [self._request("list_tools")]
+            while pages[-1].next_cursor is not None:
+                pages.append(self._request("list_tools", cursor=pages[-1].next_cursor))
+        except Exception as error:
+            cause: Any = error
+            while getattr(cause, "exceptions", None):  # the SDK wraps errors in exception groups
+                cause = cause.exceptions[0]
+            problem = f"cannot list the MCP server's tools ({type(cause).__name__}: {cause})"
+            raise self.source.error(problem, "check that the command runs, or that the server is up") from None
+        finally:
+            self.close()
+        functions = [
+            {"name": tool.name, "description": tool.description or "", "parameters": tool.input_schema}
+            for page in pages
+            for tool in page.tools
+        ]
+        if not functions:
+            raise self.source.error("the MCP server has no tools", "name another server")
+        return [{"type": "function", "function": function} for function in functions]
+
+    def tool(self, schema: dict) -> Tool:
+        """The tool for one of `schemas()`."""
+        return Tool(schema, functools.partial(self._call, schema["function"]["name"]))
+
+    def close(self) -> None:
+        """End the session, if there is one."""
+        self._session = None
+        self._stack.close()
+
+    def _call(self, name: str, arguments: dict[str, Any]) -> Any:
+        result = self._request("call_tool", name, arguments)
+        blocks = [getattr(block, "resource", block) for block in result.content]
+        text = "\n".join(getattr(block, "text", "[non-text content omitted]") for block in blocks)
+        if result.is_error:
+            raise ToolError(text)
+        return text if blocks else result.structured_content
+
+    def _request(self, method: str, *arguments: object, **keywords: object) -> Any:
+        if self._session is None:
+            import anyio.from_thread
+            import mcp
+
+            with contextlib.ExitStack() as stack:
+                portal = stack.enter_context(anyio.from_thread.start_blocking_portal())
+                client = stack.enter_context(portal.wrap_async_context_manager(mcp.Client(self._server)))
+                self._session, self._stack = (portal, client), stack.pop_all()
+        portal, client = self._session
+        return portal.call(functools.partial(getattr(client, method), *arguments, **keywords))

@@ -1,0 +1,79 @@
+"""Starts a worker in a new interpreter: its environment variables and its output. Imports neither torch nor NeMo."""
+
+import codecs
+import os
+import subprocess
+import sys
+from collections.abc import Mapping
+from io import BufferedReader
+from threading import Thread
+
+from nemo_aligner.new_process import python
+
+_LAST_LINES_S = 1.0  # for printing what an ended process has written
+_OF_THE_JOB = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_", "TORCHELASTIC_")
+
+
+class SpawnedProcess:
+    """Runs `service.main` in its own session, so that Ctrl-C reaches only this process, which then stops the worker.
+
+    Args:
+        variables: environment variables to add to those of this process.
+    """
+
+    def __init__(self, connection_fd: int, lifeline: int, variables: Mapping[str, str]):
+        fds = (connection_fd, lifeline)
+        # Terminal output goes through this process, which may be showing a progress line.
+        relayed = [name for name in ("stdout", "stderr") if (stream := getattr(sys, name)) and stream.isatty()]
+        self._process = subprocess.Popen(
+            python(f"from nemo_aligner.workers.service import main; main{fds}"),
+            pass_fds=fds,
+            env={**_worker_environment(), **variables},
+            start_new_session=True,
+            stdout=subprocess.PIPE if "stdout" in relayed else None,
+            stderr=subprocess.PIPE if "stderr" in relayed else None,
+        )
+        self.pid = self._process.pid
+        self._relays = [
+            Thread(target=_relay, args=(getattr(self._process, name), name), daemon=True) for name in relayed
+        ]
+        for relay in self._relays:
+            relay.start()
+
+    def wait(self) -> int:
+        """The exit code; negative for a signal."""
+        code = self._process.wait()
+        for relay in self._relays:
+            relay.join(_LAST_LINES_S)
+        return code
+
+
+def _relay(output: BufferedReader, stream: str) -> None:
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    while part := output.read1(2**16):
+        getattr(sys, stream).write(decoder.decode(part))
+
+
+def place_on_node() -> int:
+    """The number of this process among those of a job on this machine."""
+    return int(os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID") or 0)
+
+
+def environment_outside_the_job() -> dict[str, str]:
+    """This process's, without its place in a distributed job."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(_OF_THE_JOB)}
+
+
+def _worker_environment() -> dict[str, str]:
+    """This process's, without its place in a distributed job, and with its own GPU as the first one.
+
+    So `cuda` means the same GPU in both, and libraries that join a job when they find one, such as accelerate, do not.
+    """
+    own = environment_outside_the_job()
+    own.setdefault("PYTHONUNBUFFERED", "1")  # so that what it prints appears at once, also through a pipe
+    cuda = getattr(sys.modules.get("torch"), "cuda", None)  # before it is there, only the first process comes here
+    if cuda is not None and cuda.device_count() > 1:
+        place = cuda.current_device() if cuda.is_initialized() else place_on_node()
+        names = own.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(cuda.device_count())))).split(",")
+        own["CUDA_VISIBLE_DEVICES"] = ",".join([names[place], *names[:place], *names[place + 1 :]])
+    return own

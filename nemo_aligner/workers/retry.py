@@ -1,0 +1,108 @@
+"""The retry policy for user code and the services that it calls.
+
+| `Failure.kind` | one input | a batch |
+| --- | --- | --- |
+| busy | retried with exponential backoff, or after the delay that the service asked for | retried in halves |
+| lost, rejected | not retried | each input is tried alone, so that only the culprits fail |
+| error | not retried | not retried |
+"""
+
+import itertools
+import random
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+from nemo_aligner.log import log
+from nemo_aligner.workers.failure import Failure, failed
+
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
+MAX_SERVER_ERRORS = 8  # for one input, while the service answers others
+
+T = TypeVar("T")
+
+
+def pause_s(failures: Iterable[Failure], num_retries: int) -> float:
+    """The delay before the next attempt, after `num_retries` retries without progress."""
+    requested = max(failure.retry_after_s for failure in failures)
+    return requested + random.uniform(0, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(num_retries, 32)))
+
+
+def retry(attempt: Callable[[], T | Failure], total_s: float) -> T | Failure:
+    """Call `attempt` until its result is not a "busy" failure, or the next pause would end after `total_s` seconds."""
+    deadline, retries = time.monotonic() + total_s, itertools.count()
+    while True:
+        result = attempt()
+        if not (isinstance(result, Failure) and result.kind == "busy" and _sleep([result], next(retries), deadline)):
+            return result
+
+
+def retry_batch(
+    attempt: Callable[[list[int], float], list | Failure], size: int, total_s: float, subject: str
+) -> list | Failure:
+    """Get a value for each of `size` inputs within `total_s` seconds. Values that have arrived are kept.
+
+    Args:
+        attempt: takes the indices of some inputs and the seconds left. Returns a value or `Failure` for each, or one
+            `Failure` for the whole call.
+        subject: what is called, for a warning.
+
+    Returns:
+        A value or `Failure` for each input; or the first "error" failure of a whole call.
+    """
+    batch = _Batch(attempt, size, time.monotonic() + total_s)
+    calls, num_retries = [list(range(size))], 0
+    while True:
+        remaining = [later for rows in calls for later in batch.run(rows)]
+        if batch.error is not None:
+            return batch.error
+        num_retries = num_retries + 1 if remaining == calls else 0
+        calls = batch.worth_retrying(remaining)
+        failures = [batch.values[row] for rows in calls for row in rows]
+        if failures and num_retries == 1:
+            log.warning(f"{subject} {failures[0].reason}; retrying for up to {total_s:.0f} s")
+        if not (failures and _sleep(failures, num_retries, batch.deadline)):
+            return batch.values
+
+
+class _Batch:
+    def __init__(self, attempt: Callable[[list[int], float], list | Failure], size: int, deadline: float):
+        self._attempt, self.deadline = attempt, deadline
+        self.values: list[Any] = [Failure("busy", "was not called")] * size
+        self.error: Failure | None = None
+        self._num_server_errors = [0] * size
+
+    def run(self, rows: list[int]) -> list[list[int]]:
+        """Make one call and store its values; returns the calls to make later."""
+        if self.error is not None:
+            return []
+        left_s = self.deadline - time.monotonic()
+        result = self._attempt(rows, left_s) if left_s > 0 else Failure("lost", "was not called, as no time was left")
+        if isinstance(result, Failure) and result.kind == "error":
+            self.error = result
+            return []
+        if failed(result, "lost", "rejected") and len(rows) > 1:
+            return [later for row in rows for later in self.run([row])]
+        for row, value in zip(rows, [result] * len(rows) if isinstance(result, Failure) else result, strict=True):
+            self.values[row] = value
+            self._num_server_errors[row] += isinstance(value, Failure) and value.is_server_error
+        busy = [row for row in rows if failed(self.values[row], "busy")]
+        # A call that sends many requests at once may never have all of them accepted.
+        middle = len(busy) // 2 if isinstance(result, Failure) else 0
+        return [half for half in (busy[:middle], busy[middle:]) if half]
+
+    def worth_retrying(self, calls: list[list[int]]) -> list[list[int]]:
+        """Leave out the inputs on which a working service keeps failing."""
+        if all(failed(value, "busy", "lost") for value in self.values):
+            return calls
+        calls = [[row for row in rows if self._num_server_errors[row] < MAX_SERVER_ERRORS] for rows in calls]
+        return [rows for rows in calls if rows]
+
+
+def _sleep(failures: list[Failure], num_retries: int, deadline: float) -> bool:
+    """Pause before a retry; False, without a pause, if it would pass the deadline."""
+    seconds = pause_s(failures, num_retries)
+    if time.monotonic() + seconds >= deadline:
+        return False
+    time.sleep(seconds)
+    return True

@@ -1,0 +1,128 @@
+"""The main loop of a worker process. Imports neither torch nor NeMo.
+
+User code runs in the main thread, so signals and process pools work as they do in a script.
+"""
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from multiprocessing.connection import Connection
+from multiprocessing.reduction import recv_handle
+from typing import Any, NoReturn
+
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.workers.failure import Failure, describe, location
+
+FORK, STOP = "<fork>", "<stop>"  # requests that the loop handles itself
+
+
+class Service:
+    """The object whose methods a worker runs on request.
+
+    Attributes:
+        close_timeout_s: time for `close` when the worker is stopped; with 0, the worker is killed at once.
+    """
+
+    close_timeout_s = 0.0
+
+    def wait(self, connection: Connection) -> None:
+        """Called between requests; must return once `connection` is readable."""
+
+    def close(self) -> None:
+        """Release resources before the process exits."""
+
+
+class _Stopped(BaseException):
+    """Interrupts the running request. User code that catches `Exception` does not catch it."""
+
+
+def main(connection_fd: int, lifeline: int) -> NoReturn:
+    """Entry point of a spawned worker, whose first message is its service."""
+    os.set_inheritable(connection_fd, False)
+    connection = Connection(connection_fd)
+    try:
+        service = connection.recv()
+    except (EOFError, ConnectionError):
+        os._exit(0)
+    serve(service, connection, lifeline)
+
+
+def serve(service: Service, connection: Connection, lifeline: int) -> NoReturn:
+    """Answer requests until told to stop, then end this process and all that it has started.
+
+    Args:
+        lifeline: a file descriptor that reaches end of file when the pool's process has ended.
+    """
+    try:
+        if os.getpgrp() != os.getpid():
+            os.setpgid(0, 0)
+        # The pool detects a crash by end of file, so processes that user code forks must not keep the connection open.
+        os.register_at_fork(after_in_child=connection.close)
+        if service.close_timeout_s:
+            _stop_on_sigterm()
+        threading.Thread(target=_watch_lifeline, args=(lifeline, service.close_timeout_s), daemon=True).start()
+        with contextlib.suppress(EOFError, ConnectionError, _Stopped):
+            _answer_requests(service, connection, lifeline)
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        service.close()
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        with contextlib.suppress(OSError, ValueError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        if os.getpgrp() == os.getpid():
+            os.killpg(0, signal.SIGKILL)
+        os._exit(1)
+
+
+def _answer_requests(service: Service, connection: Connection, lifeline: int) -> None:
+    connection.send(os.getpid())
+    while True:
+        service.wait(connection)
+        method, arguments = connection.recv()
+        if method == STOP:
+            return
+        if method == FORK:
+            _fork(service, recv_handle(connection), lifeline)
+        else:
+            connection.send(_run(service, method, arguments))
+
+
+def _run(service: Service, method: str, arguments: tuple) -> Any:
+    try:
+        return getattr(service, method)(*arguments)
+    except ConfigError as error:
+        return error
+    except (Exception, SystemExit) as error:
+        return Failure("error", describe(error) + location(error))
+
+
+def _fork(service: Service, connection_fd: int, lifeline: int) -> None:
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the forked workers
+    if os.fork() == 0:
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        os.set_inheritable(connection_fd, False)
+        serve(service, Connection(connection_fd), lifeline)
+    os.close(connection_fd)
+
+
+def _stop_on_sigterm() -> None:
+    def stop(*_: object) -> NoReturn:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        raise _Stopped
+
+    signal.signal(signal.SIGTERM, stop)
+    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+
+
+def _watch_lifeline(lifeline: int, close_timeout_s: float) -> None:
+    os.read(lifeline, 1)
+    if close_timeout_s:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+        time.sleep(close_timeout_s)
+    os.killpg(0, signal.SIGKILL)
