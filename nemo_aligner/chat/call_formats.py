@@ -218,6 +218,7 @@ QWEN_XML = CallFormat(re.compile("<tool_call>"), "</tool_call>", _read_xml)  # Q
 MISTRAL = CallFormat(re.compile(r"\[TOOL_CALLS\]"), "", _read_mistral)
 GRANITE = CallFormat(re.compile(r"<\|tool_call\|>"), "", _read_json, _write_list)
 PHI = replace(GRANITE, end="<|/tool_call|>", write=lambda calls: f"{_write_list(calls)}<|/tool_call|>")
+NEMOTRON = CallFormat(re.compile("<TOOLCALL>"), "</TOOLCALL>", _read_json)  # Nemotron Nano 2
 OLMO = CallFormat(re.compile("<function_calls>"), "</function_calls>", _read_python)
 LLAMA = CallFormat(_BARE_CALL, "", _read_json, separator="; ")
-FORMATS = (HERMES, QWEN_XML, MISTRAL, PHI, GRANITE, OLMO, LLAMA)
+FORMATS = (HERMES, QWEN_XML, MISTRAL, PHI, GRANITE, NEMOTRON, OLMO, LLAMA)

@@ -13,6 +13,7 @@ from functools import cached_property
 from itertools import groupby
 from typing import Any
 
+from nemo_aligner.chat import harmony
 from nemo_aligner.chat.call_formats import FORMATS, GRANITE, HERMES, PHI, CallFormat
 from nemo_aligner.chat.messages import (
     Call,
@@ -26,6 +27,7 @@ from nemo_aligner.chat.messages import (
 )
 from nemo_aligner.chat.tokens import as_plain_text, control_tokens, end_tokens
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import warn_once
 
 MARK, _OTHER_MARK = "mark7315", "mark2946"
 QUESTION = {"role": "user", "content": "question7315"}
@@ -103,6 +105,7 @@ class ChatTemplate:
             ConfigError: if the template refuses the chat, or a tool call is malformed.
         """
         uses_tools = bool(tools) or any(each.get("tool_calls") or each["role"] == "tool" for each in messages)
+        messages = self._without_refused_system(messages)
         chat = self._adapted(messages) if uses_tools else list(messages)
         arguments = self._placement(chat, tools) if tools else {"conversation": chat}
         return self._apply({**(options or {}), "tools": None, **arguments}, uses_tools, add_generation_prompt)
@@ -129,18 +132,37 @@ class ChatTemplate:
         return text[: self.find_end(text)]
 
     def find_end(self, text: str, start: int = 0) -> int | None:
-        """The position of the first end token."""
-        return min((index for end in self.ends if (index := text.find(end, start)) >= 0), default=None)
+        """The position of the first token that ends an assistant message."""
+        ends = [*self.ends, harmony.END] if self.is_harmony else self.ends
+        return min((index for end in ends if (index := text.find(end, start)) >= 0), default=None)
 
     @cached_property
     def end_id(self) -> int | None:
         """The end token that the template writes after an assistant message; None if it writes none."""
-        text = self._after_answer.lstrip()
+        return self._end_at_start(self._after_answer.lstrip())
+
+    @cached_property
+    def call_end_id(self) -> int | None:
+        """The same after a tool call, where gpt-oss and OLMo 3 use another token."""
+        text = self.render([QUESTION, assistant_message("", [_CALL]), tool_message(_CALL, "?")]).partition(MARK)[2]
+        end = self.find_end(text)
+        return self.end_id if end is None else self._end_at_start(text[end:])
+
+    def _end_at_start(self, text: str) -> int | None:
         return next((token for name, token in self.ends.items() if text.startswith(name)), None)
+
+    @cached_property
+    def is_harmony(self) -> bool:
+        """Whether assistant turns have the format of `harmony.py`, in place of `think` and `call_format`."""
+        return harmony.CHANNEL in self._source and harmony.END_OF_CALL in self._source
 
     @cached_property
     def think(self) -> ThinkTags:
         """How the template writes `reasoning_content`; <think> tags if it does not."""
+        if self.is_harmony:
+            return ThinkTags()
+        if "[THINK]" in self._source:  # Mistral's templates take reasoning only as a content block
+            return ThinkTags("[THINK]", "[/THINK]")
         message = {**assistant_message(MARK), "reasoning_content": _OTHER_MARK}
         prompt = self._probe([QUESTION], add_generation_prompt=True).rpartition(QUESTION["content"])[2]
         text = self._probe([QUESTION, message]).partition(QUESTION["content"])[2]
@@ -182,6 +204,13 @@ class ChatTemplate:
         text = self.turn_text(self._probe([QUESTION], add_generation_prompt=True), whole)
         return self.think.split(text or "")[1].strip()
 
+    def _without_refused_system(self, messages: Sequence[dict]) -> Sequence[dict]:
+        if [message["role"] for message in messages[:2]] != ["system", "user"] or self._accepts_system:
+            return messages
+        warn_once("the chat template has no system role, so system messages are put before the first user message")
+        system, user, *others = messages
+        return [{**user, "content": f"{system['content']}\n\n{user['content']}"}, *others]
+
     def _adapted(self, messages: Sequence[dict]) -> list[dict]:
         """The messages in a form of which the template shows everything."""
         try:
@@ -202,6 +231,8 @@ class ChatTemplate:
             return message
         if self._writes_calls and (len(calls) == 1 or self._writes_parallel_calls):
             return {**message, **assistant_message(message["content"], calls)}
+        if self.is_harmony:
+            raise ConfigError("a message has several tool calls, but this model makes one per turn; split the message")
         content = "\n".join(filter(None, [message["content"], self.calls_text(calls)]))
         return {**{key: message[key] for key in message if key != "tool_calls"}, "content": content}
 
@@ -242,6 +273,10 @@ class ChatTemplate:
         return _OTHER_MARK in self._probe([QUESTION, assistant_message("", calls)], True)
 
     @cached_property
+    def _accepts_system(self) -> bool:
+        return bool(self._probe([{"role": "system", "content": MARK}, QUESTION])) or not self._probe([QUESTION])
+
+    @cached_property
     def _accepts_any_id(self) -> bool:
         return bool(self._probe([QUESTION, assistant_message("", [replace(_CALL, id="1")])], True))
 
@@ -276,16 +311,25 @@ class ChatTemplate:
             return ""
 
     def _apply(self, arguments: dict[str, Any], uses_tools: bool, add_generation_prompt: bool = True) -> str:
-        templates = self._tokenizer.chat_template
-        if uses_tools and isinstance(templates, dict) and "tool_use" in templates:
-            arguments = {**arguments, "tools": arguments.get("tools") or []}  # a list selects that template
         keywords = {**arguments, "tokenize": False, "add_generation_prompt": add_generation_prompt}
-        messages = keywords.pop("conversation")
+        messages, templates = keywords.pop("conversation"), self._tokenizer.chat_template
+        has_tool_template = isinstance(templates, dict) and "tool_use" in templates
+        if (uses_tools and has_tool_template) or self._needs_tool_list:
+            keywords["tools"] = keywords.get("tools") or []  # any list selects the template named tool_use
         try:
             return self._tokenizer.apply_chat_template(messages, **keywords)
         except Exception as error:  # a template is a program, and can raise anything
             roles = [message["role"] for message in messages]
             raise ConfigError(f"the model's chat template refuses a chat of {roles}: {error}") from None
+
+    @cached_property
+    def _needs_tool_list(self) -> bool:
+        """The template loops over `tools` without a check, as Hermes' does in GGUF files."""
+        try:
+            self._tokenizer.apply_chat_template([QUESTION], tokenize=False)
+        except Exception as error:
+            return isinstance(error, TypeError)
+        return False
 
 
 def has_chat_template(tokenizer: Any) -> bool:

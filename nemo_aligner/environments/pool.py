@@ -117,10 +117,10 @@ class EnvironmentPool(Environments):
                 f"a prompt has environment={name!r}", f"set that column to one of {list(self._descriptions)}"
             )
         known = [_name_of(tool) for tool in self._descriptions[name].tools]
-        for unknown in (each for each in _selected_tools(record) or () if each not in known):
+        for unknown in (each for each in self._selected_tools(record) or () if each not in known):
             raise ConfigError(
                 f"a prompt's column `tools` names {unknown!r}, but the available tools are {known}; add it with "
-                "--tools, or rename the column with --columns if it does not select tools"
+                "--tools, or correct the name"
             )
 
     def begun(self, record: Mapping) -> EnvironmentState | None:
@@ -205,7 +205,7 @@ class EnvironmentPool(Environments):
             episode, record, seed = self._queued.popleft()
             name = self._environment_of(record)
             slot = self._of_episode[episode] = self._free_slot(name)
-            slot.episode, slot.tool_names = episode, _selected_tools(record)
+            slot.episode, slot.tool_names = episode, self._selected_tools(record)
             columns = {key: value for key, value in record.items() if name is None or key != "environment"}
             retry_s = 0.0 if episode == _DRY_RUN else self._timeout_s / 2
             self._submit(slot, "begin", name, columns, seed, retry_s)
@@ -230,6 +230,16 @@ class EnvironmentPool(Environments):
         self._slots.pop(slot.worker, None)
         self._workers.stop(slot.worker)
 
+    def _selected_tools(self, record: Mapping) -> list[str] | None:
+        """The names in a prompt's column `tools`, a list of names or schemas; None if it selects no tools."""
+        if not isinstance(record.get("tools"), list):
+            return None
+        names, known = list(map(_name_of, record["tools"])), list(map(_name_of, self.tools))
+        if names and set(names).isdisjoint(known):  # such a column is data, as it was before it could select tools
+            warn_once(f"the column `tools` of some prompts names none of the tools {known}, so they get all of them")
+            return None
+        return names
+
     def _environment_of(self, record: Mapping) -> str | None:
         return None if None in self._descriptions else str(record.get("environment"))
 
@@ -239,13 +249,8 @@ def _is_taken(slot: _Slot) -> bool:
 
 
 def _name_of(tool: Mapping | str) -> str:
-    return str(tool.get("function", tool).get("name")) if isinstance(tool, Mapping) else str(tool)
-
-
-def _selected_tools(record: Mapping) -> list[str] | None:
-    """The names in a prompt's column `tools`, a list of names or schemas; None if it has no such list."""
-    tools = record.get("tools")
-    return [_name_of(tool) for tool in tools] if isinstance(tools, list) else None
+    function = tool.get("function", tool) if isinstance(tool, Mapping) else tool
+    return str(function.get("name") if isinstance(function, Mapping) else function)
 
 
 def pool_of(settings: EnvironmentSettings) -> EnvironmentPool | None:

@@ -3,6 +3,7 @@
 import functools
 from typing import Any
 
+from nemo_aligner.chat import harmony
 from nemo_aligner.chat.messages import ThinkTags
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.chat.tokens import as_plain_text, encode, end_tokens, model_end_ids
@@ -22,7 +23,7 @@ def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool =
     ends = end_tokens(tokenizer)
     for name in ends:
         response = response.rstrip().removesuffix(name) if response.rstrip().endswith(name) else response
-    response = as_plain_text(_after_prefill(prompt, response, is_finished), ends)
+    response = as_plain_text(_continuing(prompt, response, is_finished), ends)
     if not (prompt[-1:].isspace() or response[:1].isspace()) and _loses_blanks(tokenizer):
         response = f" {response}"
     before, whole = prompt_ids(prompt, tokenizer), prompt_ids(prompt + response, tokenizer)
@@ -31,13 +32,14 @@ def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool =
     return [*ids, _end_id(before, tokenizer)] if is_finished else ids
 
 
-def _after_prefill(prompt: str, response: str, is_finished: bool) -> str:
-    """The response without the part of its reasoning block that the prompt already has, and with that block closed."""
+def _continuing(prompt: str, response: str, is_finished: bool) -> str:
+    """The response as it continues the prompt, which may have begun a reasoning block or expect harmony's channels."""
     think = ThinkTags()
-    prefill = think.prefill(prompt)
+    prefill, (block, answer) = think.prefill(prompt), think.split(response)
+    if prompt.endswith(harmony.GENERATION_PROMPT) and harmony.CHANNEL not in response:
+        return harmony.write(think.inside(block), answer)
     if not prefill:
         return response
-    block, answer = think.split(response)
     if think.is_open(prefill):
         if block:
             return response.lstrip().removeprefix(think.open.strip()).removeprefix(prefill[len(think.open.strip()) :])
@@ -53,7 +55,7 @@ def _after_prefill(prompt: str, response: str, is_finished: bool) -> str:
 def _end_id(prompt: list[int], tokenizer: Any) -> int:
     """The template's end of turn, if the prompt uses it; else the last end token in the prompt; else EOS."""
     end_of_turn = template_of(tokenizer).end_id if has_chat_template(tokenizer) else None
-    if end_of_turn is not None and end_of_turn in prompt:
+    if end_of_turn is not None and (end_of_turn in prompt or template_of(tokenizer).is_harmony):
         return end_of_turn
     end_ids = model_end_ids(tokenizer)
     return next((token for token in reversed(prompt) if token in end_ids), tokenizer.eos_id)

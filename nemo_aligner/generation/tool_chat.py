@@ -11,8 +11,17 @@ from functools import cached_property
 from itertools import takewhile
 from typing import Any
 
+from nemo_aligner.chat import harmony
 from nemo_aligner.chat.call_formats import Parameters, parameters_of
-from nemo_aligner.chat.messages import Call, assistant_message, calls_of, is_portable_id, numbered, tool_message
+from nemo_aligner.chat.messages import (
+    Call,
+    ThinkTags,
+    assistant_message,
+    calls_of,
+    is_portable_id,
+    numbered,
+    tool_message,
+)
 from nemo_aligner.chat.template import MARK, QUESTION, has_chat_template, template_of
 from nemo_aligner.chat.tokens import as_plain_text, encode, encode_after, model_end_ids
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
@@ -84,7 +93,7 @@ class ToolChat:
         ids = {call.id for call in calls if is_portable_id(call.id)}
         calls = calls if len(ids) == len(calls) else numbered(calls)
         errors = {
-            call.id: f"There is no function {call.name!r}, only {', '.join(sorted(self._parameters))}"
+            call.id: f"There is no function {call.name!r}, only {', '.join(sorted(self._parameters)) or 'text'}"
             for call in calls
             if call.name not in self._parameters
         }
@@ -99,18 +108,13 @@ class ToolChat:
         Raises:
             ValueError: if no rendering of the message satisfies the invariant.
         """
-        think, calls = self._template.think, calls_of(message)
+        calls = calls_of(message)
         if calls:
             self._check_call_format()
-        content = message["content"]
-        has_block = think.close.strip() in content and not message.get("reasoning_content")
-        block, content = think.split(content, think.is_open(self._prefill)) if has_block else ("", content)
-        reasoning = (message.get("reasoning_content") or think.inside(block)).strip()
-        end_id = self._tokenizer.eos_id if self._template.end_id is None else self._template.end_id
+        reasoning, content = self._reasoning_and_content(message)
         tokens, problem = [], None
-        for empty_block, answer in self._renderings(content, calls):
-            text = self._reasoning_text(reasoning, empty_block) + answer
-            tokens = [*encode_after(self._generation_prompt, text, self._tokenizer), end_id]
+        for text in self._renderings(reasoning, content, calls):
+            tokens = [*encode_after(self._generation_prompt, text, self._tokenizer), self._end_id(calls)]
             problem = self._mismatch(tokens, reasoning, content, calls)
             if problem is None:
                 return tokens
@@ -148,7 +152,13 @@ class ToolChat:
             )
 
     def _check_call_format(self) -> None:
-        if self._template.call_format is None and not getattr(self._tokenizer.tokenizer, "response_template", None):
+        if self._template.is_harmony:
+            if harmony.END_OF_CALL not in self._template.ends:
+                raise ConfigError(
+                    f"generation does not stop at {harmony.END_OF_CALL}, which ends this model's tool calls; add its "
+                    "id to eos_token_id in the model's generation_config.json"
+                )
+        elif self._template.call_format is None and not getattr(self._tokenizer.tokenizer, "response_template", None):
             example = self._template.calls_text(numbered([Call("name", {"argument": "value"})]))
             raise ConfigError(
                 f"the model's chat template writes tool calls as {example!r}, which is not a supported format; add a "
@@ -174,6 +184,8 @@ class ToolChat:
 
     def _parse(self, text: str, parameters: Parameters) -> tuple[str, str, list[Call]]:
         """The reasoning block, the content and the calls. Without tools, or inside reasoning, nothing is a call."""
+        if self._template.is_harmony:
+            return harmony.parse(text)
         think, call_format = self._template.think, self._template.call_format if parameters else None
         thought, answer = think.split(text, think.is_open(self._prefill))
         if not parameters:
@@ -190,23 +202,45 @@ class ToolChat:
             raise ValueError(str(error)) from None
         return thought, message.get("content") or "", calls_of(message)
 
-    def _renderings(self, content: str, calls: list[Call]) -> Iterator[tuple[str, str]]:
-        """Candidates for a turn's text: an empty reasoning block, if the template writes one, and the rest.
+    def _reasoning_and_content(self, message: Mapping) -> tuple[str, str]:
+        """Reasoning has a field of its own, or begins the content in this model's tags or in <think> tags."""
+        content = message["content"]
+        if message.get("reasoning_content"):
+            return message["reasoning_content"].strip(), content
+        for think in (self._template.think, ThinkTags()):
+            if think.close.strip() in content:
+                block, answer = think.split(content, think.is_open(self._prefill))
+                return think.inside(block), answer
+        return "", content
+
+    def _end_id(self, calls: Sequence[Call]) -> int:
+        end_id = self._template.call_end_id if calls else self._template.end_id
+        return self._tokenizer.eos_id if end_id is None else end_id
+
+    def _renderings(self, reasoning: str, content: str, calls: list[Call]) -> Iterator[str]:
+        """Candidates for a turn's text, without its end token.
 
         The template's own comes first. The second serves templates that drop or alter the content next to a call.
         """
         template = self._template
-        message = as_plain_text(assistant_message(content, calls), template.ends)
+        reasoning, message = as_plain_text([reasoning, assistant_message(content, calls)], template.ends)
+        content, calls = message["content"], calls_of(message)
+        if template.is_harmony:
+            yield harmony.write(reasoning, content, calls)
+            return
         whole = template.render([*self._context, message], options=self._options, add_generation_prompt=False)
         block, answer = template.think.split(template.turn_text(self._prompt, whole) or "")
-        block = "" if template.think.inside(block) else block
-        yield block, answer
-        parts = [message["content"], template.calls_text(calls_of(message)) if calls else ""]
-        yield block, "\n".join(filter(None, parts))
+        start = self._reasoning_text(reasoning, "" if template.think.inside(block) else block)
+        yield start + answer
+        yield start + "\n".join(filter(None, [content, template.calls_text(calls) if calls else ""]))
 
     def _reasoning_text(self, reasoning: str, empty_block: str) -> str:
-        """The part of the reasoning block that the generation prompt has not written."""
-        think, reasoning = self._template.think, as_plain_text(reasoning, self._template.ends)
+        """The part of the reasoning block that the generation prompt has not written.
+
+        Args:
+            empty_block: what the template writes for a turn without reasoning.
+        """
+        think = self._template.think
         if think.is_open(self._prefill):
             if not reasoning and empty_block.startswith(self._prefill):
                 return empty_block.removeprefix(self._prefill)

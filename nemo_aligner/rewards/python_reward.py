@@ -48,6 +48,8 @@ from queue import SimpleQueue
 
 import torch
 
+from nemo_aligner.chat import harmony
+from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.errors import RewardError
@@ -99,6 +101,7 @@ def decode_rollouts(rollouts: Sequence[Rollout] | Mapping, tokenizer, end_string
     if isinstance(rollouts, Mapping):
         rollouts = RolloutBatch.of(rollouts).rollouts
     special_ids = set(getattr(getattr(tokenizer, "tokenizer", None), "all_special_ids", ()))
+    is_harmony = has_chat_template(tokenizer) and template_of(tokenizer).is_harmony
     columns = {name: [] for name in ("prompts", "responses", "raw_responses", "response_tokens", "finished")}
     for rollout in rollouts:
         tokens, all_behind = rollout.tokens.tolist(), rollout.response.tolist()
@@ -109,15 +112,27 @@ def decode_rollouts(rollouts: Sequence[Rollout] | Mapping, tokenizer, end_string
         else:
             text = tokenizer.ids_to_text(response)
         before_ending = response[:-1] if rollout.is_end else response
+        raw_text = _with_special_tokens(text, before_ending, special_ids, tokenizer)
+        if is_harmony:
+            text = _from_harmony(before_ending, tokenizer) or text
         question = prompt_text(rollout.prompt.record, rollout.before.tolist(), tokenizer)
         columns["prompts"].append(question if rollout.episode is None else ChatText(question, _opening(rollout)))
         columns["responses"].append(text if rollout.episode is None else ChatText(text, _completion(rollout, text)))
-        columns["raw_responses"].append(_with_special_tokens(text, before_ending, special_ids, tokenizer))
+        columns["raw_responses"].append(raw_text)
         columns["response_tokens"].append(all_behind)
         columns["finished"].append(rollout.is_end)
     if any(rollout.episode is not None for rollout in rollouts):
-        columns["environments"] = [rollout.episode.environment for rollout in rollouts]
+        columns["environments"] = [rollout.episode and rollout.episode.environment for rollout in rollouts]
     return columns
+
+
+def _from_harmony(ids: list[int], tokenizer) -> str | None:
+    """A response of gpt-oss with its reasoning as a <think> block; None if it has no channels or a malformed call."""
+    text = tokenizer.tokenizer.decode(ids, skip_special_tokens=False)
+    try:
+        return "".join(harmony.parse(text)[:2]) if harmony.CHANNEL in text else None
+    except ValueError:
+        return None
 
 
 def _opening(rollout: Rollout) -> list[dict]:

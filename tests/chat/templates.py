@@ -59,6 +59,15 @@ TEMPLATES = {
     "Gemma": "{% if messages[0].role == 'system' %}{{ raise_exception('no system') }}{% endif %}" + _PLAIN,
 }
 WITHOUT_THINKING = template(_TAGGED, before=_THINK, prefill="<think>\n\n</think>\n\n{{ '' }}")
+HARMONY = (
+    "{% if tools %}<|start|>developer<|message|>{{ tools | tojson }}<|end|>{% endif %}{% for m in messages %}"
+    "<|start|>{{ m.role }}{% if m.tool_calls %} to=functions.{{ m.tool_calls[0].function.name }}<|channel|>commentary"
+    "<|message|>{{ m.tool_calls[0].function.arguments | tojson }}<|call|>{% else %}"
+    "{{ '<|channel|>final' if m.role == 'assistant' }}<|message|>{{ m.content }}"
+    "{{ '<|return|>' if loop.last and not add_generation_prompt else '<|end|>' }}{% endif %}{% endfor %}"
+    "{% if add_generation_prompt %}<|start|>assistant{% endif %}"
+)
+_OF_HARMONY = ["<|start|>", "<|channel|>", "<|message|>", "<|end|>", "<|call|>", "<|return|>"]
 
 
 class ByteTokenizer:
@@ -69,7 +78,7 @@ class ByteTokenizer:
         backend = Tokenizer(models.BPE({letter: index for index, letter in enumerate(alphabet)}, []))
         backend.pre_tokenizer, backend.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
         self.tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<|eos|>")
-        self.tokenizer.add_tokens([END, *SPECIAL], special_tokens=True)
+        self.tokenizer.add_special_tokens({"extra_special_tokens": [END, *SPECIAL, *_OF_HARMONY]})
         self.tokenizer.add_tokens(TAGS)
         self.tokenizer.chat_template = chat_template
         self.eos_id, self.end_ids = self.tokenizer.eos_token_id, self.tokenizer.convert_tokens_to_ids(list(ends))
@@ -80,6 +89,9 @@ class ByteTokenizer:
 
     def ids_to_text(self, ids):
         return self.tokenizer.decode(ids, skip_special_tokens=True)
+
+    def ids_to_tokens(self, ids):
+        return self.tokenizer.convert_ids_to_tokens(ids)
 
     def decode(self, ids):
         return self.tokenizer.decode(ids)

@@ -3,13 +3,16 @@
 import random
 
 import pytest
+import torch
 
 from nemo_aligner.chat.messages import Call, ThinkTags, assistant_message, tool_message
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.tool_chat import ToolChat
-from tests.chat.templates import END, SPECIAL, TAGS, TEMPLATES, WITHOUT_THINKING, ByteTokenizer, template
+from nemo_aligner.rewards.python_reward import decode_rollouts
+from nemo_aligner.rollout import Prompt, Rollout
+from tests.chat.templates import END, HARMONY, SPECIAL, TAGS, TEMPLATES, WITHOUT_THINKING, ByteTokenizer, template
 
 PROPERTIES = {"text": {"type": "string"}, "number": {"type": "number"}, "flags": {"type": "object"}}
 TOOL = {"type": "function", "function": {"name": "add", "parameters": {"type": "object", "properties": PROPERTIES}}}
@@ -167,6 +170,35 @@ def test_an_unknown_format_is_parsed_by_the_models_response_template():
     chat = ToolChat(tokenizer, QUESTION, [TOOL])
     turn = chat.read(chat.write(assistant_message("Wait.", [ADD])))
     assert (turn.text, turn.calls) == ("Wait.", [ADD])
+
+
+def test_templates_that_refuse_a_system_message_or_need_a_tool_list():
+    messages = [{"role": "system", "content": "Be brief."}, *QUESTION]
+    text = text_of_record({"messages": messages}, ByteTokenizer(TEMPLATES["Gemma"]))
+    assert text == f"<|s|>user\nBe brief.\n\nWhat is 1 + 2?{END}<|s|>assistant\n"
+    chat, _ = chat_of("{% for tool in tools %}{% endfor %}" + TEMPLATES["Qwen2.5"])
+    assert chat.read(chat.write(assistant_message("", [ADD]))).calls == [ADD]
+
+
+def test_harmony():
+    chat, tokenizer = chat_of(HARMONY, ends=("<|return|>", "<|call|>"))
+    thought = "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant"
+    tokens = chat.write({**assistant_message("", [ADD]), "reasoning_content": "Hm."})
+    written = ' to=functions.add<|channel|>commentary json<|message|>{"number": 1}<|call|>'
+    sampled = '<|channel|>commentary to=functions.add <|constrain|>json<|message|>{"number": 1}<|call|>'
+    assert tokenizer.decode(tokens) == thought + written
+    assert chat.read(tokenizer.text_to_ids(thought + sampled)) == chat.read(tokens) and chat.read(tokens).calls == [ADD]
+    for message in (tool_message(ADD, "3"), {"role": "user", "content": "3"}):
+        expected = f"<|start|>{message['role']}<|message|>3<|end|><|start|>assistant"
+        assert tokenizer.decode(chat.continuation(tokens, [message])) == expected
+
+    prompt, text = text_of_record({"messages": QUESTION}, tokenizer), "<think>\nHm.\n</think>\n\nThree."
+    tokens = response_ids(prompt, text, tokenizer)
+    assert tokenizer.decode(tokens) == thought + "<|channel|>final<|message|>Three.<|return|>"
+    rollout = Rollout(Prompt(torch.tensor([1])), torch.tensor(tokens), is_end=True)
+    assert decode_rollouts([rollout], tokenizer)["responses"] == [text]
+    with pytest.raises(ValueError, match="one per turn"):
+        chat.write(assistant_message("", [ADD, ADD]))
 
 
 def test_unusable_templates_are_rejected():

@@ -6,13 +6,14 @@ import pytest
 import torch
 from transformers import LlamaForCausalLM
 
+from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.layers.packing import pack_batch, rows_of
 from nemo_aligner.rollout import RolloutBatch
 from nemo_aligner.workers.failure import Failure
 from tests import conversing
-from tests.conversing import END_IDS, NUM_TURNS, Echo, needs_of, prompts
+from tests.conversing import END_IDS, NUM_TURNS, TOOL, Echo, needs_of, prompts
 from tests.tiny import END, load_actor
 
 NUM_NEW_TOKENS = 12
@@ -121,6 +122,63 @@ def test_episodes_that_are_not_needed_are_broken_off(converse, patience):
     episodes = converse(environments, needs, on_ended=judge)
     assert {each.prompt.index for each in episodes} == set(range(5)) and len(episodes) < 5 * 8
     assert {0} == {min(each.number for each in episodes if each.prompt.index == index) for index in range(5)}
+
+
+class Game(Echo):
+    """Responds with `outcomes` in turn, to calls and to text."""
+
+    def __init__(self, opening, *outcomes):
+        super().__init__()
+        self._opening, self._outcomes, self._left = opening, outcomes, {}
+
+    def begin(self, episode, record, seed):
+        self.seeds[episode], self._left[episode] = seed, iter(self._outcomes)
+        self._ask(episode, self._opening)
+
+    def call(self, episode, calls):
+        self._ask(episode, next(self._left[episode]))
+
+    reply = call
+
+
+def test_an_environment_ends_an_episode_even_in_the_last_turn(converse):
+    game = Game(Opening(tools=[TOOL], can_end=True), Outcome(["no"]), Outcome(["won"], is_done=True))
+    game.max_turns = 2
+    won = [each for each in converse(game, needs_of(prompts())) if each.is_end]
+    assert won and all(len(each.turns) == 2 and each.turns[-1][1] == len(each.response) for each in won)
+    assert {each.episode.messages[-1]["content"] for each in won} == {"won"}
+
+
+def test_turns_after_the_game_is_over_are_cut_off(converse):
+    game = Game(Opening(tools=[TOOL]), *[Outcome(["won"], is_marked_done=True)] * NUM_TURNS)
+    won = [each for each in converse(game, needs_of(prompts())) if each.is_end]
+    assert won and all(each.turns == [(0, len(each.response))] for each in won)
+
+
+def test_a_text_environment_answers_as_the_user(converse, actor, monkeypatch):
+    monkeypatch.setattr(conversing, "Talking", conversing.ToolChat)
+    game = Game(Opening("Guess.", replies=True, can_end=True), Outcome(["Higher."]), Outcome(is_done=True))
+    won = [each for each in converse(game, needs_of(prompts())) if each.is_end]
+    assert won
+    for each in won:
+        assert [message["role"] for message in each.episode.messages] == ["user", "assistant"] * 2
+        assert actor.tokenizer.tokenizer.decode(each.before).endswith(f"\n\nGuess.{END}assistant: ")
+        between = actor.tokenizer.tokenizer.decode(each.response[each.turns[0][1] : each.turns[1][0]])
+        assert between.removeprefix(END) == f"user: Higher.{END}assistant: "
+
+
+def test_an_environment_is_kept_until_its_episode_is_scored(converse):
+    environments, unscored = Echo(), []
+    environments.keep_alive, environments.num_at_once = True, 3
+
+    def score_when_asked(stream, ended):
+        unscored.extend(ended)
+        assert len(environments.seeds) - len(environments.dropped) <= 3
+        assert len(environments.dropped) <= len(environments.seeds) - len(unscored)
+        while stream.is_waiting and unscored:
+            unscored.pop().reward = 1.0
+
+    assert len(converse(environments, needs_of(prompts(2)), on_ended=score_when_asked)) == 8
 
 
 def test_a_batch_trains_on_the_models_own_tokens(converse, actor):

@@ -66,11 +66,11 @@ def test_a_row_of_a_table_has_its_other_columns():
 @pytest.mark.parametrize(
     ("prompts", "error", "message"),
     [
-        ("one", TypeError, r"prompts are a list, also a single one: \[prompt\]"),
-        ({"train": ["one"]}, TypeError, r"prompts are a list, .*; of several splits, name one of \['train'\]"),
+        ("one", TypeError, r"prompts must be a list, even for a single one: \[prompt\]"),
+        ({"train": ["one"]}, TypeError, r"prompts must be a list, .*; of several splits, name one of \['train'\]"),
         (pd.Series(["one", None]), ConfigError, "^prompt 2 of 2 cannot be used: it is None"),
         (pd.Series([1, 2]), ConfigError, "^prompt 1 of 2 cannot be used: it is 1, not a question"),
-        (CHATS[0], ConfigError, "a single message; a chat is a list of messages within the list of prompts"),
+        (CHATS[0], ConfigError, "a single message; pass each chat as a list of messages inside the list of prompts"),
         (pd.DataFrame({"a": ["one"]}), ConfigError, r"no prompt among the keys \['a'\]; call it question,"),
     ],
 )
@@ -82,8 +82,8 @@ def test_what_holds_no_prompts(prompts, error, message):
 def test_responses():
     assert texts_of(pd.Series(["a", "b"], index=[7, 9]), 2) == ["a", "b"]
     for responses, message in (
-        ("a", r"responses are a list, also a single one: \[response\]"),
-        (["a"], "1 responses to 2 prompts; give one to each"),
+        ("a", r"responses must be a list, even for a single one: \[response\]"),
+        (["a"], "1 responses for 2 prompts; give one per prompt"),
         (["a", ["b"]], r"response 2 of 2 is \['b'\], not a text"),
         (pd.Series([5, 9]), "response 1 of 2 is 5, not a text"),
     ):

@@ -184,7 +184,7 @@ REFUSED = [
         {},
         "the answer 0 is none of the options under A, B, C; write its letter, or, if these are no options, name",
     ),
-    ({"messages": [A]}, {}, "nothing but the assistant's messages"),
+    ({"messages": [A]}, {}, "only assistant messages"),
     ({"messages": [{"role": "user", "content": " "}]}, {}, "the question is empty"),
     ({"messages": '[{"role": "user", "content": "cut o'}, {}, "looks like a chat, but is not valid JSON"),
     ({"messages": "a" * (LONGEST + 1)}, {}, "a prompt of 10,000,001 characters; the longest may have 10,000,000"),
@@ -230,7 +230,8 @@ def test_prompts_without_an_answer_among_others_are_said(tmp_path, log_lines):
     assert len(PromptFile(str(path))) == 3
     (line,) = log_lines
     assert line.endswith(
-        "table.csv, line 4: no answer, as in 1 of 3 prompts; take out what is no question, such as a row of totals"
+        "table.csv, line 4: no answer, as in 1 of 3 prompts; remove rows that are not questions, "
+        "such as a row of totals"
     )
 
 

@@ -53,7 +53,7 @@ BROKEN = [
     (b'{"text": "a"}\n{"prompt": [{"role": "user", "content": [{"type": "image"}]}]}\n', "has parts of type ['image']"),
     (
         b'{"text": "a"}\n{"prompt": [{"role": "user", "content": "b"}, {"role": "assistant", "content": "c"}]}\n',
-        "line 2: the chat ends with the assistant's answer; leave",
+        "line 2: the chat ends with the assistant's answer; remove",
     ),
 ]
 

@@ -46,7 +46,7 @@ def texts_of(responses: Iterable, num_prompts: int) -> list[str]:
     """
     texts = _listed(responses, "responses")
     if len(texts) != num_prompts:
-        raise TypeError(f"{len(texts)} responses to {num_prompts} prompts; give one to each")
+        raise TypeError(f"{len(texts)} responses for {num_prompts} prompts; give one per prompt")
     if not texts:
         raise ValueError("there is no response to learn from")
     for number, text in enumerate(texts, 1):
@@ -59,7 +59,7 @@ def _listed(values: Iterable, what: str) -> list:
     """The values, of a table its rows as dicts."""
     if isinstance(values, (str, Mapping)):
         advice = f"; of several splits, name one of {[*values]}" if isinstance(values, Mapping) else ""
-        raise TypeError(f"{what} are a list, also a single one: [{what.removesuffix('s')}]{advice}")
+        raise TypeError(f"{what} must be a list, even for a single one: [{what.removesuffix('s')}]{advice}")
     rows = values.to_dict("records") if isinstance(values, pd.DataFrame) else values
     return [
         {str(key): _value(value) for key, value in row.items()} if isinstance(row, (dict, pd.Series)) else _value(row)
@@ -82,7 +82,7 @@ def _record(prompt, tokenizer) -> dict:
     elif not isinstance(prompt, dict):
         raise ValueError(f"it is {prompt!r:.40}, not a question, a chat or a record")
     elif prompt.keys() == {"role", "content"}:
-        raise ValueError("it is a single message; a chat is a list of messages within the list of prompts")
+        raise ValueError("it is a single message; pass each chat as a list of messages inside the list of prompts")
     else:
         may_be_empty = has_prompt(prompt) or not prompt or "environment" in prompt
         record = with_prompt(prompt, RecordForm(allow_empty_prompts=may_be_empty))

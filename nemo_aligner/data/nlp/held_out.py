@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from omegaconf import DictConfig
 
-from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, TASK_INDEX, RecordForm, is_empty_prompt
+from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, TASK_INDEX, RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.log import log
@@ -28,7 +28,7 @@ def content_of(record: dict, system_prompt: str | None = None) -> str:
     """What tells its prompt from others; `system_prompt` is the one that all chats without their own have got."""
     record = _bare(record, system_prompt)
     keys = [key for key in PROMPT_KEYS if key != "text" or "messages" not in record]  # then that is the chat, rendered
-    keys += [TASK_INDEX] if is_empty_prompt(record) else []
+    keys += [TASK_INDEX] if TASK_INDEX in record else []
     return _ENCODER.encode({key: record.get(key) for key in keys})
 
 
@@ -127,8 +127,8 @@ class KeptPrompts:
             splits = [_split_of_earlier(data.splits_string, len(files[0]), self._num_trained)]
         elif is_of_earlier_version and self._num_trained != sum(len(split[0]) for split in splits):
             log.warning(
-                f"{', '.join(file.path for file in files)}: changed since an earlier version began this run, and did "
-                "not note what it held out, which may be trained on from here on; bring them back, or begin another run"
+                f"{', '.join(file.path for file in files)}: changed since the run began. The release that started it "
+                "did not record the validation set, which may now be trained on; restore the files, or start a new run"
             )
         chosen = [[(file, rows) for rows in split] for file, split in zip(files, splits, strict=True)]
         prompt = DataSettings.view(data).system_prompt
@@ -146,8 +146,8 @@ class KeptPrompts:
         if before == now:
             return chosen
         log.warning(
-            f"{', '.join(file.path for file in files)}: changed since the run began; the prompts that were held out "
-            f"then stay so (they are in {self._folder}), and all others are trained on"
+            f"{', '.join(file.path for file in files)}: changed since the run began; the original validation set "
+            f"(in {self._folder}) stays held out, and all other prompts are trained on"
         )
         held_out = np.array([digest for digests in before for digest in digests], np.uint64)
         trained = [np.flatnonzero(~np.isin(digests_of(file, 0, prompt), held_out)) for file in files]
@@ -182,8 +182,8 @@ class KeptPrompts:
         if not changed:
             return whole
         log.warning(
-            f"{', '.join(changed)}: changed since the run began, which still validates on the prompts of then (they "
-            f"are in {self._folder}), and does not train on them"
+            f"{', '.join(changed)}: changed since the run began; it keeps its original validation set (in "
+            f"{self._folder}) and does not train on it"
         )
         digests = [np.empty(0, np.uint64)]
         for key, (name, number) in held_out.items():

@@ -35,7 +35,7 @@ def responses_in_words(path: str, form: RecordForm) -> str:
     reward = "no reward" if given["reward"] is None else f"reward {given['reward']:g}"
     names = {*map(str.lower, RecordFile(path, form.encoding, form.delimiter).columns), *dict(form.columns)}
     if not names & {"reward", "score"}:
-        reward += " like all, as no column has rewards"
+        reward += " for all lines, as there is no reward column"
     return (
         f"such as {one_line(text, 70)!r}, answered by {one_line(given['response'], 70)!r}, {reward}{_turns(file, form)}"
     )

@@ -142,7 +142,7 @@ def _of_chat(known: dict, key: str) -> Reading:
     messages = as_chat(known[key])
     if key == "prompt" and messages[-1]["role"] == "assistant":
         raise ValueError(
-            "the chat ends with the assistant's answer; leave that message out, or have it taken for the right answer "
+            "the chat ends with the assistant's answer; remove that message, or use it as the reference answer "
             "with model.data.columns={messages: prompt}"
         )
     ends_in_call = "tool_calls" in messages[-1]
@@ -160,7 +160,7 @@ def _without_answer(messages: list[dict]) -> tuple[list[dict], object]:
     while end and messages[end - 1]["role"] == "assistant":
         end -= 1
     if end == 0:
-        raise ValueError("the chat has nothing but the assistant's messages; it needs one of the user")
+        raise ValueError("the chat has only assistant messages; add a user message")
     last = [answer_text(each) for each in messages[end:]]
     answer = "\n\n".join(last)
     return messages[:end], answer if answer.strip() else MISSING  # some leave an empty message for the model

@@ -29,7 +29,7 @@ LONGEST = 10_000_000  # characters of a prompt
 _SYSTEM = ("system", "system_prompt")
 _OF_TEMPLATE = ("tools", "chat_template_kwargs")  # columns that chat templates ask for
 PROMPT_KEYS = ("text", "messages", *_OF_TEMPLATE)  # what determines the prompt
-TASK_INDEX = "task_index"  # tells empty prompts apart
+TASK_INDEX = "_task_index"  # tells apart equal prompts for which an environment makes different tasks
 
 
 @dataclass(frozen=True)
@@ -126,7 +126,7 @@ def read(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     if isinstance(prompt, str):
         return {"text": prompt, **_with_answer(others, reading)}, reading
     if not prompt[-1]["content"].strip() and prompt[-1]["role"] == "user" and not form.allow_empty_prompts:
-        raise ValueError("the question is empty; write it, or leave the record out")
+        raise ValueError("the question is empty; write it, or remove the record")
     if form.replaced_system_prompt and prompt[0] == {"role": "system", "content": form.replaced_system_prompt}:
         prompt = prompt[1:]
     system_keys = _SYSTEM if form.system_column else ()
@@ -137,12 +137,6 @@ def read(record: dict, form: RecordForm) -> tuple[dict, Reading]:
             reading, columns=(*(key for key in system_keys if record.get(key) == system), *reading.columns)
         )
     return {"messages": prompt, **_with_answer(others, reading), **tools}, reading
-
-
-def is_empty_prompt(record: dict) -> bool:
-    """Whether a record from `with_prompt` leaves its task to the environment."""
-    last = record["messages"][-1] if "messages" in record else {}
-    return last.get("role") == "user" and not last["content"].strip()
 
 
 def answer_to_learn(record: dict, reading: Reading) -> str:
@@ -165,7 +159,7 @@ def answer_to_learn(record: dict, reading: Reading) -> str:
         found = "" if answer is None else f", and the answer is {one_line(repr(answer), 60)}"
         others = [key for key, value in record.items() if isinstance(value, str) and key not in reading.columns]
         raise ValueError(
-            f'no text under "response" or "answer"{found}; put there what the model is to write, or name its key, such '
+            f'no text under "response" or "answer"{found}; put the target text there, or name its column, such '
             f"as 'model.data.columns={{answer: {others[0] if others else '...'}}}'"
         )
     return answer

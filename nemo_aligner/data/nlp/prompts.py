@@ -13,7 +13,6 @@ from nemo_aligner.data.nlp.prompt_records import (
     RecordForm,
     answer_to_learn,
     columns_to_check,
-    is_empty_prompt,
     read,
     with_prompt,
 )
@@ -21,6 +20,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
 _AS_IT_IS = RecordForm()
+_NUM_COMPARED = 100  # rows, to see whether all have the same prompt
 
 
 class PromptFile:
@@ -36,12 +36,15 @@ class PromptFile:
         self.path, self._form = path, form
         self._records = RecordFile(path, form.encoding, form.delimiter)
         _check(self._records, form)
+        first = islice(self._records, _NUM_COMPARED) if form.allow_empty_prompts else ()
+        chats = [_prompt(record, self._records, row, form).get("messages") for row, record in enumerate(first)]
+        self._has_one_prompt = len(chats) > 1 and chats[0] is not None and chats.count(chats[0]) == len(chats)
 
     def __len__(self) -> int:
         return len(self._records)
 
     def __getitem__(self, row: int) -> dict:
-        return _prompt(self._records[row], self._records, row, self._form)
+        return self._prompt(self._records[row], row)
 
     def __iter__(self) -> Iterator[dict]:
         return self.read(range(len(self)))
@@ -56,7 +59,15 @@ class PromptFile:
         """The prompts with these numbers; faster than one after the other."""
         rows = list(map(int, rows))
         for row, record in zip(rows, self._records.read(rows), strict=True):
-            yield _prompt(record, self._records, row, self._form)
+            yield self._prompt(record, row)
+
+    def _prompt(self, record: dict, row: int) -> dict:
+        """If the environment gives the task, rows with equal prompts are not duplicates."""
+        record = _prompt(record, self._records, row, self._form)
+        is_empty = self._form.allow_empty_prompts and "messages" in record and not record["messages"][-1]["content"]
+        if not (is_empty or self._has_one_prompt):
+            return record
+        return {TASK_INDEX: f"{Path(self.path).name}:{row}", **record}
 
     def check_answers(self) -> None:
         """Refuse a file of which a record has no text to learn as the answer, of those that opening checks."""
@@ -108,7 +119,7 @@ def _check(records: RecordFile, form: RecordForm) -> None:
     if 0 < len(without_answer) < len(rows):
         log.warning(
             f"{records.place(without_answer[0])}: no answer, as in {len(without_answer)} of {len(rows)} prompts; "
-            "take out what is no question, such as a row of totals"
+            "remove rows that are not questions, such as a row of totals"
         )
 
 
@@ -119,11 +130,9 @@ def _of_prompts(records: RecordFile, form: RecordForm) -> RecordFile:
 
 def _prompt(record: dict, records: RecordFile, row: int, form: RecordForm) -> dict:
     try:
-        record = with_prompt(record, form)
+        return with_prompt(record, form)
     except ValueError as error:
         raise ConfigError(f"{records.place(row)}: {error}") from None
-    # The environment makes up a task for each row, so empty prompts are not duplicates of each other.
-    return {TASK_INDEX: row, **record} if is_empty_prompt(record) else record
 
 
 def write_empty_prompts(path: str | Path, count: int) -> None:
