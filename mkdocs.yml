@@ -22,6 +22,7 @@ nav:
   - prompts.md
   - models.md
   - training.md
+  - datasets.md
   - many_gpus.md
   - python.md
   - coming_from.md

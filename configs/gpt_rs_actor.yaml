@@ -8,63 +8,62 @@ defaults:
   - optional tp_overlap@model.ub_tp_comm_overlap_cfg:
   - _self_
 
-trainer: # machines, and the loop
-  num_nodes: 8 # machines
-  devices: 8 # GPUs of each machine, or processes on the CPU
+trainer: # hardware and the training loop
+  num_nodes: 8 # number of nodes
+  devices: 8 # GPUs per node, or CPU processes
   accelerator: gpu # cpu: run on the CPU; training there needs precision 32 and optim.name adamw
   precision: bf16 # bf16 or 32
-  logger: false # exp_manager makes the loggers
-  enable_checkpointing: false # exp_manager sees to checkpoints
-  use_distributed_sampler: false # prompts are shared out by the library itself
-  max_epochs: ${.rs.max_epochs} # length of the learning-rate schedule; must stay so
-  max_steps: ${.rs.max_steps} # length of the learning-rate schedule; must stay so
-  max_time: null # ignored; exp_manager.max_time_per_run is for that, days:hours:minutes:seconds in quotes
+  logger: false # must be false: exp_manager creates the loggers
+  enable_checkpointing: false # must be false: exp_manager handles checkpoints
+  use_distributed_sampler: false # not needed: the library shards the prompts itself
+  max_epochs: ${.rs.max_epochs} # derived from trainer.rs.max_epochs; do not override
+  max_steps: ${.rs.max_steps} # derived from trainer.rs.max_steps; do not override
+  max_time: null # ignored; use exp_manager.max_time_per_run instead; days:hours:minutes:seconds in quotes
 
-  rs: # the loop
-    max_epochs: 1 # passes over the prompts
-    max_steps: -1 # maximum number of RS steps, beside model.rs.sft_steps; -1: as many as the epochs have
+  rs: # the training loop
+    max_epochs: 1 # number of passes over the training set
+    max_steps: -1 # maximum number of RS steps, not counting model.rs.sft_steps; -1: limited by max_epochs
     val_check_interval: 10 # RS steps between validations; 0: never validate
     val_at_start: true # also validate before the first step, unless val_check_interval is 0
     # RS steps between checkpoints, a multiple of val_check_interval; 0: one at the end
     save_interval: ${.val_check_interval}
-    stop_at_reward: null # end the run once the held-out prompts have this mean reward
-    patience: null # end the run after so many validations in a row without a new highest mean reward
-    best_can_resume: true # the best checkpoint is one to go on from, too; False: its model alone, a third of the size
+    stop_at_reward: null # early stopping: end the run at this mean validation reward
+    patience: null # early stopping: end the run after this many validations without improvement
+    best_can_resume: true # the best checkpoint includes the optimizer state; False: only weights, a third of the size
     report: true # write <log dir>/report.html at each validation and at the end
-    # true: trace one RS step, after one warm-up step, into <log dir>/profile; 2 to 5: number of steps; more make files
-    # that no viewer opens
+    # true: trace one RS step, after one warm-up step, into <log dir>/profile; 2 to 5: trace that many steps
     profile: false
     gradient_clip_val: 1.0 # maximum 2-norm of the gradient; null or 0: no clipping
-    model_gbs: ${model.global_batch_size} # must stay so
-    model_mbs: ${model.micro_batch_size} # must stay so
+    model_gbs: ${model.global_batch_size} # derived from model.global_batch_size; do not override
+    model_mbs: ${model.micro_batch_size} # derived from model.micro_batch_size; do not override
     rollout_batch_seq_length: null # minimum padded width of training rows, to keep shapes constant
 
 exp_manager: # the run's folder, logs and checkpoints
   explicit_log_dir: /results # the run's folder
   exp_dir: null # with explicit_log_dir=null: the run's folder is in <exp_dir>/<name>
-  name: megatron_gpt_rs_actor # of the trained model's archive
-  resume_if_exists: true # go on from the last checkpoint in the run's folder
-  resume_ignore_no_checkpoint: true # begin a new run if there is none
-  resume_from_checkpoint: null # the path of a checkpoint
+  name: megatron_gpt_rs_actor # file name of the trained model's archive
+  resume_if_exists: true # resume from the last checkpoint in the run's folder
+  resume_ignore_no_checkpoint: true # start a new run if there is no checkpoint
+  resume_from_checkpoint: null # path of a checkpoint to resume from
   max_time_per_run: null # save a checkpoint and stop after this time, days:hours:minutes:seconds in quotes
-  create_wandb_logger: false # log to Weights & Biases, too
+  create_wandb_logger: false # also log to Weights & Biases
   log_tflops_per_sec_per_gpu: false # measures Lightning's training loop, which RS does not use
-  create_checkpoint_callback: true # without it, nothing is saved
+  create_checkpoint_callback: true # false: save no checkpoints and no model
 
   wandb_logger_kwargs:
-    project: nemo_aligner_rs # in Weights & Biases
-    name: gpt3_rs_2b # of the run there
+    project: nemo_aligner_rs # Weights & Biases project
+    name: gpt3_rs_2b # Weights & Biases run name
 
   checkpoint_callback_params:
-    monitor: val_global_rewards # the name of the metric that says which checkpoint is best
-    mode: max # whether a high or a low (min) value of monitor is good
-    save_top_k: 1 # how many of the best checkpoints are kept, beside the last one; -1: all
-    always_save_nemo: false # write an archive at each checkpoint, too
+    monitor: val_global_rewards # the name of the metric that ranks checkpoints
+    mode: max # whether a higher (max) or a lower (min) value of monitor is better
+    save_top_k: 1 # number of best checkpoints to keep, in addition to the last one; -1: all
+    always_save_nemo: false # also write a .nemo archive at each checkpoint
     save_nemo_on_train_end: true # writes <log dir>/checkpoints/<name>.nemo
     save_best_model: false # the final .nemo holds the best model, not the last
-    # without a slash
+    # name pattern of checkpoints, without a slash
     filename: megatron_gpt-{step}-{consumed_samples}-{rs_optimization_step}-{epoch}-{val_global_rewards:.3f}
-    # must stay so
+    # derived from the tensor and pipeline parallel sizes; do not override
     model_parallel_size: ${multiply:${model.tensor_model_parallel_size}, ${model.pipeline_model_parallel_size}}
 
 pretrained_checkpoint:
@@ -72,16 +71,16 @@ pretrained_checkpoint:
 
 remote_rm: # a reward server, used if neither model.rs.reward.target nor model.rs.rewards is set
   pad_to_length: ${model.encoder_seq_length} # tokens per row of a request; null: as many as its rollouts need
-  wait_for_server_s: 5 # seconds until the server has to be there
-  request_timeout_s: 600 # seconds for the first attempt, including queueing; doubled each time it was too short
-  retry_deadline_s: 3600 # seconds for which a request is repeated; then the run stops
+  wait_for_server_s: 5 # seconds to wait for the server to start
+  request_timeout_s: 600 # timeout in seconds for the first attempt, including queueing; doubled after each timeout
+  retry_deadline_s: 3600 # seconds to keep retrying a request; then the run stops
 
   reward_model:
     name: reward_model # the model's name on the server
     ip: localhost # a host name or IPv4 address
-    port: 5555 # that of the server
+    port: 5555 # the server's port
 
-model: # what is not listed here comes from the checkpoint's own config
+model: # keys that are not listed here come from the checkpoint's own config
   micro_batch_size: 1 # sequences per micro-batch on each replica; rs.training.packing may combine more
   global_batch_size: 64 # sequences per optimizer step, over all replicas
   encoder_seq_length: 4096 # context length, in tokens
@@ -159,38 +158,42 @@ model: # what is not listed here comes from the checkpoint's own config
 
   rs: # rejection sampling
     num_rollout_samples: 512 # prompts per RS step
-    num_rollouts_per_prompt: 4 # responses to each prompt, from which the best are chosen
-    top_n_rollouts: 1 # responses to a prompt that are trained on
-    # with accept.at_least: sample by need. Each prompt gets as many responses as it takes until top_n_rollouts are
-    # right, this many at most, instead of num_rollouts_per_prompt. The reward has to judge each response by itself
+    num_rollouts_per_prompt: 4 # responses to sample per prompt
+    top_n_rollouts: 1 # responses per prompt to train on
+    # sampling budget per prompt for adaptive sampling, in place of num_rollouts_per_prompt. Sampling stops once
+    # top_n_rollouts responses reach accept.at_least. The reward must score each response independently
     max_rollouts_per_prompt: null
-    sft_steps: 0 # steps at the beginning that learn the prompts' own answers instead (supervised fine-tuning)
+    sft_steps: 0 # SFT steps on the reference answers, before rejection sampling
     rollout_micro_batch_size: 8 # prompts per generation batch on each replica
     forward_micro_batch_size: ${.rollout_micro_batch_size} # has no effect
-    val_rollout_micro_batch_size: ${.rollout_micro_batch_size} # the same for validation
+    val_rollout_micro_batch_size: ${.rollout_micro_batch_size} # prompts per validation batch on each replica
     num_val_samples: ${.num_rollout_samples} # prompts per validation
     # more than 1: also report pass@1 and pass@k (a reward of 1 passes, or of accept.at_least)
     num_val_rollouts_per_prompt: 1
     offload_adam_states: true # keep a distributed optimizer's state in host memory while generating
-    # mean over all of its response tokens; micro_batch: mean of the micro-batches' means
+    # global_batch: mean over all response tokens; micro_batch: mean of the micro-batch means
     loss_normalization: global_batch
     # instead of reward, a weighted sum of several, each logged under its name: {<name>: {weight: 1.0, target: ...,
     # kwargs: ...}, <name>: {weight: 0.5, remote_rm: {...}}}. A remote_rm here is a section like the one above, or
     # "${remote_rm}" itself
     rewards: null
 
-    # a Python function, whose parameters name what it gets: prompts, responses (or completions), keys of the prompts,
-    # and more. For example: def reward(completions, answer, **kwargs)
+    # a built-in grader, or a Python function whose parameters name its inputs: prompts, responses (or completions),
+    # dataset columns and more. For example: def reward(completions, answer, **kwargs)
     reward:
-      target: null # package.module.function or path/to/file.py:function
+      target: null # a built-in grader such as math, package.module.function or path/to/file.py:function
       kwargs: null # constant keyword arguments of the function, {name: value}
-      # seconds for a call; then its responses are judged singly, and those that take as long are not judged
+      # timeout in seconds for one call. After it, the responses are scored one by one, and those that time out again
+      # stay unscored
       timeout_s: 600
-      first_timeout_s: 1200 # seconds for importing the function, and for its first call
-      total_timeout_s: 3600 # seconds for a batch, with all calls and pauses after a judge's service refused some
-      num_workers: 1 # processes on each replica that score micro-batches side by side
+      first_timeout_s: 1200 # timeout in seconds for importing the function, and for its first call
+      total_timeout_s: 3600 # time limit in seconds for one batch, including all retries
+      num_workers: 1 # reward worker processes per replica
+      # text: completions and prompts are strings that can also be indexed like a chat; messages: they are plain lists
+      # of messages, as in TRL
+      completions: text
 
-    environment: # tools that the model may call before it answers; only its own words are trained on
+    environment: # tools and environments for multi-turn episodes; only the model's own tokens are trained on
       # environment class, factory function, or dict of these by name: package.module.Name or path/to/file.py:Name
       target: null
       # standalone tools: package.module.function, path/to/file.py:one,two, or an MCP server as mcp:COMMAND or mcp:URL
@@ -202,25 +205,23 @@ model: # what is not listed here comes from the checkpoint's own config
       first_timeout_s: 1200.0 # timeout in seconds for importing the code and creating the first instance
       num_at_once: 256 # maximum concurrent episodes per replica; each has an environment instance in its own process
 
-    accept: # train only on right responses; prompts without one are skipped
-      # the lowest reward of a right response; null: train on the best responses to every prompt, however bad
+    accept: # train only on accepted responses; prompts without one are skipped
+      # acceptance threshold: the lowest reward to train on; null: train on each prompt's best responses, whatever their
+      # reward
       at_least: null
-      # if model.rs.rewards has several: which tells right from wrong; or, for several tasks, a list of these
-      reward: null
+      reward: null # with several model.rs.rewards: the one that the threshold applies to, or a list with one per task
 
-    selection: # which of the good responses are trained on
-      distinct: false # with top_n_rollouts > 1: equal responses to a prompt count as one
-      # with accept: skip prompts to which all responses are right, as there is little to learn; not with
-      # max_rollouts_per_prompt
+    selection: # how responses are selected for training
+      distinct: false # with top_n_rollouts > 1: deduplicate the responses to a prompt
+      # with accept: skip prompts whose responses are all correct, as in DAPO; not with max_rollouts_per_prompt
       skip_always_solved: false
-      # train on as many random responses instead, a control: what still improves, the reward did not teach; not with
-      # max_rollouts_per_prompt
+      # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false
       # raft: train on the best or the correct responses; maxrl, reinforce_rej: also penalize wrong responses, which
       # needs accept.at_least and top_n_rollouts of 2 or more
       method: raft
 
-    sampling_params: # how each token is drawn
+    sampling_params: # sampling parameters
       use_greedy: false # greedy decoding; only repetition_penalty still applies
       temperature: 1.0 # sampling temperature; for greedy decoding set use_greedy
       top_k: 0 # sample from the k most probable tokens; 0: off
@@ -235,7 +236,7 @@ model: # what is not listed here comes from the checkpoint's own config
       all_probs: false # ignored
       compute_logprob: false # ignored
 
-    val_sampling_params: # for validation alone; null: as in sampling_params
+    val_sampling_params: # sampling parameters for validation; null: as in sampling_params
       use_greedy: null # greedy decoding; only repetition_penalty still applies
       temperature: null # sampling temperature; for greedy decoding set use_greedy
       top_k: null # sample from the k most probable tokens; 0: off

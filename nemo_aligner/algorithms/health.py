@@ -9,23 +9,23 @@ from nemo_aligner.log import log, warn_once
 
 ALL_EQUAL = (
     "all responses of an RS step got the same reward, so none was better than another; if that goes on, check the "
-    "reward function and how hard the prompts are (said once; see train_rollouts/fraction_uniform_prompts)"
+    "reward function and how hard the prompts are (shown once; see train_rollouts/fraction_uniform_prompts)"
 )
 
 
 NOTHING_SOLVED = (
-    "no response of an RS step was right, so there is nothing to learn yet; if the prompts have answers, let the model "
-    "learn these first, or for longer: --sft-epochs 3 and another --run (in a script model.rs.sft_steps; said once)"
+    "no response of an RS step was correct, so there is nothing to train on; if the dataset has reference answers, "
+    "run SFT first, or for longer: --sft-epochs 3 and another --run (in a script, model.rs.sft_steps; shown once)"
 )
 
 
 OTHER_POLICY = (
-    "responses were sampled with other probabilities than they have in training; unless the model has dropout, that is "
-    "a fault: set model.rs.generation.backend=nemo and report it (said once; see train_optim/decoding_gap)"
+    "log-probabilities differ between sampling and training; unless the model has dropout, that is "
+    "a bug: set model.rs.generation.backend=nemo and report it (shown once; see train_optim/decoding_gap)"
 )
 TRUNCATED = (
     "the length limit truncated more than a quarter of a step's responses, and truncated responses are never accepted; "
-    "raise model.rs.length_params.max_length (said once; see train_rollouts/fraction_finished)"
+    "raise --max-length, or model.rs.length_params.max_length (shown once; see train_rollouts/fraction_finished)"
 )
 _LARGEST_GAP = 0.25  # nats per token, far more than rounding in bf16
 
@@ -92,6 +92,6 @@ class HealthWatch:
             if name in first and name in metrics
         ]
         log.warning(
-            f"the policy has collapsed: since step {began + 1}, train_rollouts/{', '.join(changes)}; go on from an "
+            f"the policy has collapsed: since step {began + 1}, train_rollouts/{', '.join(changes)}; resume from an "
             "earlier checkpoint with a lower model.optim.lr"
         )

@@ -80,7 +80,7 @@ class HeldOutWatch:
             best, change, error = fall
             log.warning(
                 f"the model has become worse since step {best.step}: reward {change:+.3f} ± {error:.3f} for the same "
-                f"held-out prompts; likely cause: {_likely_cause(best, validation, num_passes, lr)}"
+                f"validation prompts; likely cause: {_likely_cause(best, validation, num_passes, lr)}"
             )
 
     def reason_to_stop(self) -> str | None:
@@ -89,7 +89,7 @@ class HeldOutWatch:
             return None
         best, last = self._best(), self._validations[-1]
         if self._stop_at_reward is not None and last.reward >= self._stop_at_reward:
-            return f"held-out prompts have reached trainer.rs.stop_at_reward={self._stop_at_reward:g}"
+            return f"the validation reward has reached trainer.rs.stop_at_reward={self._stop_at_reward:g}"
         num_since = len(self._validations) - 1 - self._validations.index(best)
         if self._patience is not None and num_since >= self._patience:
             return f"no validation since step {best.step} was better (trainer.rs.patience={self._patience})"
@@ -113,7 +113,7 @@ class HeldOutWatch:
 
 def _likely_cause(best: Validation, now: Validation, num_passes: float, lr: float) -> str:
     if now.finished < best.finished - 0.1:
-        change = f"{1 - best.finished:.0%} of the responses were cut off then, {1 - now.finished:.0%} are now"
+        change = f"{1 - best.finished:.0%} of the responses were truncated then, {1 - now.finished:.0%} are now"
         return f"a learning rate that is too high (model.optim.lr={lr:g}), as {change}"
     if now.entropy < best.entropy / 2:
         change = f"its entropy has fallen from {best.entropy:.2f} to {now.entropy:.2f}"

@@ -88,6 +88,7 @@ class Judging:
         self.ended: list[Rollout] = []
         self._waiting: list[Rollout] = []
         self._of_batch: dict[int, list[Rollout]] = defaultdict(list)
+        self._requested: set[Rollout] = set()
         self._requests: list[tuple[list[Rollout], object]] = []
         self._judged: dict[Prompt, list[Rollout]] = defaultdict(list)
         self._accepted: dict[Prompt, list[Rollout]] = defaultdict(list)
@@ -112,9 +113,21 @@ class Judging:
             number, _ = self._place_of[rollout.prompt]
             batch = self._of_batch[number]
             batch.append(rollout)
-            if len(batch) == self._batch_sizes[number] and any(each.reward is None for each in batch):
-                asked = [each for each in batch if each.reward is None or not self._wanted.scores_each_once]
-                self._request(sorted(asked, key=self.place))
+            if len(batch) == self._batch_sizes[number]:
+                self._request_batch(batch)
+
+    def score_partial_batches(self) -> None:
+        """Request the rewards of all rollouts that have ended, unless a request is open already."""
+        if not self._requests:
+            for batch in self._of_batch.values():
+                self._request_batch(batch)
+
+    def _request_batch(self, batch: list[Rollout]) -> None:
+        new = [each for each in batch if each not in self._requested]
+        if any(each.reward is None for each in new):
+            self._requested.update(new)
+            asked = [each for each in new if each.reward is None or not self._wanted.scores_each_once]
+            self._request(sorted(asked, key=self.place))
 
     def place(self, rollout: Rollout) -> tuple[int, ...]:
         """By this a phase's rollouts are in order."""
@@ -207,7 +220,7 @@ def reward_failed(lost: list[tuple[Rollout, str]], how_many: str) -> RewardError
     for rollout, _ in lost:
         rollout.reward = None
     return RewardError(
-        f"{how_many} of this step's responses could not be judged, the first as the reward function {lost[0][1]}; the "
+        f"{how_many} of the responses could not be scored; for the first, the reward function {lost[0][1]}. The "
         "log names their prompts"
     )
 

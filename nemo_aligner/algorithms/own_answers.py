@@ -37,6 +37,6 @@ class OwnAnswers:
         elif len(ids) > self._max_length:
             warn_once(
                 f"some answers are longer than model.rs.length_params.max_length={self._max_length} tokens, where the "
-                "model's own responses are cut off; raise it"
+                "model's own responses are truncated; raise it"
             )
         return Rollout(prompt, torch.tensor(ids, dtype=torch.int64), is_end=fits)

@@ -9,7 +9,7 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.algorithms.selection import Acceptance, without_repetitions
-from nemo_aligner.distributed.collectives import rebalance_nd_tensor
+from nemo_aligner.distributed.collectives import over_ranks, rebalance_nd_tensor
 from nemo_aligner.report.scores import by_prompt
 from nemo_aligner.rollout import DETAIL_PREFIX, PART_PREFIX, Rollout
 
@@ -29,7 +29,10 @@ def rollout_table(
     weighted sum as `reward_<name>`. Numbers that a reward returned beside the score are in `reward/<name>`, NaN where
     there is none. Of a model with tools, there are also `turns` and `bad_calls`. The first rollout has been scored.
     """
-    kept, parts, has_tools = set(kept), list(rollouts[0].parts), rollouts[0].episode is not None
+    kept, parts = set(kept), list(rollouts[0].parts)
+    # A file of responses may mix transcripts with plain answers.
+    has_episodes = any(each.episode is not None for each in rollouts)
+    has_tools = bool(over_ranks("MAX", int(has_episodes), parallel_state.get_data_parallel_group()))
     details = _names_of_details(rollouts)
     columns = [
         "prompt", "number", "prompt_length", "response_length", "finished", "fit", "repeats", "logprob", "reward",
@@ -41,7 +44,7 @@ def rollout_table(
             each.prompt.index, each.number, len(each.prompt.tokens), each.num_sampled, each.is_end, each.is_fit,
             each not in originals, each.logprob, unknown if each.reward is None else each.reward, each in kept,
             unknown if acceptance is None else each.reward is not None and acceptance.passes(each),
-            *((len(each.own_parts), each.episode.num_bad_calls) if has_tools else ()),
+            *((len(each.own_parts), each.episode.num_bad_calls if each.episode else 0) if has_tools else ()),
             *(each.parts.get(name, unknown) for name in parts),
             *(each.details[name] if _is_number(each.details.get(name)) else unknown for name in details),
         ]

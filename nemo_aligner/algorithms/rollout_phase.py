@@ -143,7 +143,10 @@ class RolloutPhase:
             if stream.is_waiting or step % stream.steps_between_syncs == 0:
                 self.say(f"{judging.progress} {kind}")
                 self.sync(False)
-            if judging.is_eager and (stream.is_waiting or step % steps_between_judgements == 0):
+            if stream.awaits_rewards:
+                judging.score_partial_batches()
+            is_due = stream.is_waiting or step % steps_between_judgements == 0
+            if stream.awaits_rewards or (judging.is_eager and is_due):
                 stream.judge(judging.new_judgements(may_wait=stream.is_waiting))
 
     def _wait_for_rewards(self, judging: Judging, failure: RewardError | None) -> None:

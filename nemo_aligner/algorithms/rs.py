@@ -322,7 +322,7 @@ class RSTrainer(Position):
                 metrics["distance_from_start"] = self.starting_point.distance(rollouts, self._loss)
         if acceptance is not None:
             metrics.update(pass_metrics(table, num_rollouts))
-        note(f"held out   {held_out(metrics, self.held_out.first_reward)}")
+        note(f"validation {held_out(metrics, self.held_out.first_reward)}")
         self.report.log_rollouts("val", self.step, metrics, rollouts[0])
         num_passes = self.consumed_samples / self.train_dataloader.batch_sampler.total_samples
         self.held_out.look(Validation.of(self.step, table), num_passes, self.optimizer.param_groups[0]["lr"])
@@ -338,7 +338,7 @@ class RSTrainer(Position):
         """
         reason = self.held_out.reason_to_stop() if self.num_sft_steps < self.step < self.max_steps else None
         if reason is not None:
-            note(f"{self._place()} the run ends here: {reason}")
+            note(f"{self._place()} early stopping: {reason}")
             self.max_steps = self.step
         return reason is not None
 
@@ -451,8 +451,8 @@ class RSTrainer(Position):
         reason = f"{sum(trained_rows)} rollouts were accepted"
         if self.acceptance is None:
             reason = (
-                f"{sum(trained_rows)} of {num_rows} kept rollouts were fit for training (others were cut off, empty, "
-                "not judged, or of a prompt that was too long)"
+                f"{sum(trained_rows)} of {num_rows} kept rollouts were trainable (the others were truncated, empty, "
+                "unscored, or answered an over-long prompt)"
             )
         log.warning(
             f"RS step {self.step + 1}: {trained_rows.count(0)} of {num_steps} optimizer steps had nothing to train on "

@@ -22,13 +22,15 @@ TRACKED_TRAINER_KEYS = ("precision", "rs.gradient_clip_val")
 DROPOUTS = ("hidden_dropout", "attention_dropout", "ffn_dropout")
 TRACKED_KEYS = (
     *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
-    "data.seq_length", "data.columns", "data.system_prompt", "optim", "peft.peft_scheme",
+    "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
+    "peft.peft_scheme",
     *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.
 UNTRACKED_KEYS = {f"model.optim.{key}" for key in DISTRIBUTED_OPTIMIZER_KEYS if key != "grad_sync_dtype"}
 # Version 0.1.0 had these settings, but did not store them.
 NOT_STORED_BEFORE = {*(f"trainer.{key}" for key in TRACKED_TRAINER_KEYS), *(f"model.{key}" for key in DROPOUTS)}
+SYSTEM_COLUMN = "model.data.system_column"
 _DEFAULTS = {
     f"{path}.{name}": field.default
     for root, kind in (
@@ -75,6 +77,14 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
     return {key: value for key, value in settings.items() if ".remote_rm." not in key}
 
 
+def with_implicit_settings(stored: dict) -> dict:
+    """A checkpoint's settings, and those that its release had no key for.
+
+    Until release a7aec6e, the last that did not store the precision, a column `system` was ordinary data.
+    """
+    return {SYSTEM_COLUMN: False, **stored} if stored and "trainer.precision" not in stored else stored
+
+
 def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
     """Whether a run that resumes with the `stored` settings takes its prompts from the same files, split alike."""
     own = tracked_settings(model_cfg, None, 0)
@@ -96,7 +106,7 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
     if stored is None:
         return
     as_it_was = {**_DEFAULTS, **stored}  # version 0.1.0 had fewer settings, and stored none that was null
-    not_compared = UNTRACKED_KEYS | (NOT_STORED_BEFORE - stored.keys())
+    not_compared = UNTRACKED_KEYS | ({*NOT_STORED_BEFORE, SYSTEM_COLUMN} - stored.keys())
     changed = [key for key in {**stored, **own} if key not in not_compared and as_it_was.get(key) != own.get(key)]
     for key in changed:
         if key in IMMUTABLE_KEYS:

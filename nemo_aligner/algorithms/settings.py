@@ -25,11 +25,11 @@ def _as_in_training(section, others: ValidationInfo):
 class LoopSettings(OpenSection):
     """`trainer.rs`."""
 
-    max_epochs: PositiveInt = Field(examples=[1], description="passes over the prompts")
+    max_epochs: PositiveInt = Field(examples=[1], description="number of passes over the training set")
     max_steps: int = Field(
         -1,
         ge=-1,
-        description="maximum number of RS steps, beside model.rs.sft_steps; -1: as many as the epochs have",
+        description="maximum number of RS steps, not counting model.rs.sft_steps; -1: limited by max_epochs",
     )
     val_check_interval: int = Field(examples=[10], description="RS steps between validations; 0: never validate")
     # runs of the original had no first validation
@@ -40,14 +40,12 @@ class LoopSettings(OpenSection):
         examples=["${.val_check_interval}"],
         description="RS steps between checkpoints, a multiple of val_check_interval; 0: one at the end",
     )
-    stop_at_reward: float | None = Field(
-        None, description="end the run once the held-out prompts have this mean reward"
-    )
+    stop_at_reward: float | None = Field(None, description="early stopping: end the run at this mean validation reward")
     patience: PositiveInt | None = Field(
-        None, description="end the run after so many validations in a row without a new highest mean reward"
+        None, description="early stopping: end the run after this many validations without improvement"
     )
     best_can_resume: bool = Field(
-        True, description="the best checkpoint is one to go on from, too; False: its model alone, a third of the size"
+        True, description="the best checkpoint includes the optimizer state; False: only weights, a third of the size"
     )
     report: bool = Field(True, description="write <log dir>/report.html at each validation and at the end")
     profile: Annotated[int, BeforeValidator(lambda steps: int(steps) if steps is True else steps or 0)] = Field(
@@ -55,12 +53,18 @@ class LoopSettings(OpenSection):
         ge=0,
         le=5,
         examples=[False],
-        description="true: trace one RS step, after one warm-up step, into <log dir>/profile; 2 to 5: number of steps; "
-        "more make files that no viewer opens",
+        description="true: trace one RS step, after one warm-up step, into <log dir>/profile; 2 to 5: trace that "
+        "many steps",
     )
     gradient_clip_val: float | None = Field(1.0, description="maximum 2-norm of the gradient; null or 0: no clipping")
-    model_gbs: int | None = Field(None, examples=["${model.global_batch_size}"], description="must stay so")
-    model_mbs: int | None = Field(None, examples=["${model.micro_batch_size}"], description="must stay so")
+    model_gbs: int | None = Field(
+        None,
+        examples=["${model.global_batch_size}"],
+        description="derived from model.global_batch_size; do not override",
+    )
+    model_mbs: int | None = Field(
+        None, examples=["${model.micro_batch_size}"], description="derived from model.micro_batch_size; do not override"
+    )
     rollout_batch_seq_length: PositiveInt | None = Field(
         None, description="minimum padded width of training rows, to keep shapes constant"
     )
@@ -81,13 +85,12 @@ class AcceptSettings(Section):
 
     at_least: float | None = Field(
         None,
-        description="the lowest reward of a right response; null: train on the best responses to every prompt, however "
-        "bad",
+        description="acceptance threshold: the lowest reward to train on; null: train on each prompt's best responses, "
+        "whatever their reward",
     )
     reward: str | list[str] | None = Field(
         None,
-        description="if model.rs.rewards has several: which tells right from wrong; or, for several tasks, a list of "
-        "these",
+        description="with several model.rs.rewards: the one that the threshold applies to, or a list with one per task",
     )
 
 
@@ -95,16 +98,16 @@ class AcceptSettings(Section):
 class SelectionSettings(Section):
     """`selection`."""
 
-    distinct: bool = Field(False, description="with top_n_rollouts > 1: equal responses to a prompt count as one")
+    distinct: bool = Field(False, description="with top_n_rollouts > 1: deduplicate the responses to a prompt")
     skip_always_solved: bool = Field(
         False,
-        description="with accept: skip prompts to which all responses are right, as there is little to learn; not with "
+        description="with accept: skip prompts whose responses are all correct, as in DAPO; not with "
         "max_rollouts_per_prompt",
     )
     at_random: bool = Field(
         False,
-        description="train on as many random responses instead, a control: what still improves, the reward did not "
-        "teach; not with max_rollouts_per_prompt",
+        description="control experiment: train on the same number of randomly chosen responses; not "
+        "with max_rollouts_per_prompt",
     )
     method: Literal["raft", "maxrl", "reinforce_rej"] = Field(
         "raft",
@@ -118,19 +121,14 @@ class RSSettings(OpenSection):
     """`model.rs`. What is marked `exclude` does not affect results; checkpoints store the rest."""
 
     num_rollout_samples: PositiveInt = Field(examples=[512], description="prompts per RS step")
-    num_rollouts_per_prompt: PositiveInt = Field(
-        examples=[4], description="responses to each prompt, from which the best are chosen"
-    )
-    top_n_rollouts: PositiveInt = Field(examples=[1], description="responses to a prompt that are trained on")
+    num_rollouts_per_prompt: PositiveInt = Field(examples=[4], description="responses to sample per prompt")
+    top_n_rollouts: PositiveInt = Field(examples=[1], description="responses per prompt to train on")
     max_rollouts_per_prompt: PositiveInt | None = Field(
         None,
-        description="with accept.at_least: sample by need. Each prompt gets as many responses as it takes until "
-        "top_n_rollouts are right, this many at most, instead of num_rollouts_per_prompt. The reward has to judge each "
-        "response by itself",
+        description="sampling budget per prompt for adaptive sampling, in place of num_rollouts_per_prompt. Sampling "
+        "stops once top_n_rollouts responses reach accept.at_least. The reward must score each response independently",
     )
-    sft_steps: NonNegativeInt = Field(
-        0, description="steps at the beginning that learn the prompts' own answers instead (supervised fine-tuning)"
-    )
+    sft_steps: NonNegativeInt = Field(0, description="SFT steps on the reference answers, before rejection sampling")
     rollout_micro_batch_size: PositiveInt = Field(
         exclude=True, examples=[8], description="prompts per generation batch on each replica"
     )
@@ -138,7 +136,10 @@ class RSSettings(OpenSection):
         exclude=True, examples=["${.rollout_micro_batch_size}"], description="has no effect"
     )
     val_rollout_micro_batch_size: PositiveInt | None = Field(
-        None, exclude=True, examples=["${.rollout_micro_batch_size}"], description="the same for validation"
+        None,
+        exclude=True,
+        examples=["${.rollout_micro_batch_size}"],
+        description="prompts per validation batch on each replica",
     )
     num_val_samples: PositiveInt = Field(
         exclude=True, examples=["${.num_rollout_samples}"], description="prompts per validation"
@@ -155,12 +156,12 @@ class RSSettings(OpenSection):
     )
     loss_normalization: Literal["global_batch", "micro_batch"] = Field(
         "global_batch",
-        description="mean over all of its response tokens; micro_batch: mean of the micro-batches' means",
+        description="global_batch: mean over all response tokens; micro_batch: mean of the micro-batch means",
     )
     reward: Annotated[RewardFunction, NULL_IS_EMPTY] = Field(
         RewardFunction(),
-        description="a Python function, whose parameters name what it gets: prompts, responses (or completions), keys "
-        "of the prompts, and more. For example: def reward(completions, answer, **kwargs)",
+        description="a built-in grader, or a Python function whose parameters name its inputs: prompts, responses "
+        "(or completions), dataset columns and more. For example: def reward(completions, answer, **kwargs)",
     )
     rewards: dict[str, WeightedReward] | None = Field(
         None,
@@ -171,21 +172,21 @@ class RSSettings(OpenSection):
     )
     environment: Annotated[EnvironmentSettings, NULL_IS_EMPTY] = Field(
         EnvironmentSettings(),
-        description="tools that the model may call before it answers; only its own words are trained on",
+        description="tools and environments for multi-turn episodes; only the model's own tokens are trained on",
     )
     accept: Annotated[AcceptSettings, NULL_IS_EMPTY] = Field(
-        AcceptSettings(), description="train only on right responses; prompts without one are skipped"
+        AcceptSettings(), description="train only on accepted responses; prompts without one are skipped"
     )
     selection: Annotated[SelectionSettings, NULL_IS_EMPTY] = Field(
-        SelectionSettings(), description="which of the good responses are trained on"
+        SelectionSettings(), description="how responses are selected for training"
     )
-    sampling_params: SamplingSettings = Field(description="how each token is drawn")
+    sampling_params: SamplingSettings = Field(description="sampling parameters")
     val_sampling_params: Annotated[SamplingParams, BeforeValidator(_as_in_training)] = Field(
         None,
         validate_default=True,
         exclude=True,
         examples=[None],
-        description="for validation alone; null: as in sampling_params",
+        description="sampling parameters for validation; null: as in sampling_params",
     )
     length_params: LengthSettings
     generation: Annotated[GenerationSettings, NULL_IS_EMPTY] = Field(GenerationSettings(), exclude=True)
@@ -215,19 +216,19 @@ class RSSettings(OpenSection):
             (f"accept.reward={reward}", reward, "accept.at_least: what it must reach", accepts),
             (f"accept.reward={reward}", reward, f"to be {one_of}", {*asked} <= {*names}),
             (f"accept.at_least={at_least}", accepts and len(names) > 1, f"accept.reward, {one_of}", reward),
-            (by_need, most, "accept.at_least: the reward of a right response", accepts),
+            (by_need, most, "accept.at_least: the reward of a correct response", accepts),
             (by_need, most, "sampling_params.use_greedy=False: greedy responses are all alike", not is_greedy),
             (by_need, most, f"to be at least top_n_rollouts={self.top_n_rollouts}", (most or 0) >= self.top_n_rollouts),
             (
                 "selection.skip_always_solved",
                 selection.skip_always_solved,
-                "accept.at_least: the reward of a right response",
+                "accept.at_least: the reward of a correct response",
                 accepts,
             ),
             (
                 "environment",
                 self.environment.is_in_use,
-                "generation.backend=engine, which goes on behind a tool's answer",
+                "generation.backend=engine, which supports tool calls",
                 self.generation.backend == "engine",
             ),
             (

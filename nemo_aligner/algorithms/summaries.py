@@ -20,7 +20,7 @@ def trained(metrics: dict, num_prompts: int, loss: float) -> str:
     if "skipped_prompts" in metrics:
         parts.append(f"solved {num_prompts - metrics['skipped_prompts']} of {num_prompts} prompts")
     else:
-        parts.append(f"of the kept {metrics['selected_rewards_mean']:6.3f}")
+        parts.append(f"selected {metrics['selected_rewards_mean']:6.3f}")
     return "   ".join([*parts, *_unjudged(metrics), f"loss {loss:.3f}"])
 
 
@@ -43,7 +43,7 @@ def held_out(metrics: dict, first_reward: float | None) -> str:
 
 
 def _unjudged(metrics: dict) -> list[str]:
-    return [f"not judged {metrics['fraction_unjudged']:.0%}"] if metrics["fraction_unjudged"] > 0 else []
+    return [f"unscored {metrics['fraction_unjudged']:.0%}"] if metrics["fraction_unjudged"] > 0 else []
 
 
 def _parts(metrics: dict) -> str:

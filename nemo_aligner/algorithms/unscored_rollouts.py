@@ -61,7 +61,9 @@ class UnscoredRollouts:
         return f"; the rollouts are in {path}; the same command started again scores them first"
 
     def _write(self, path: Path, rollouts: Sequence[Rollout]) -> None:
-        kept = [_as_dict(each) for each in rollouts if not _needs_live_environment(each)]
+        kept = [
+            _as_dict(each) for each in rollouts if not needs_live_environment(each.episode and each.episode.environment)
+        ]
         save_whole({"made_with": self.made_with, "responses": [kept]}, path)
 
     def is_pending(self, split: str, step: int) -> bool:
@@ -148,9 +150,8 @@ class UnscoredRollouts:
         return self.folder / f"unscored_{split}_step{step}_rank{self.rank}.pt"
 
 
-def _needs_live_environment(rollout: Rollout) -> bool:
+def needs_live_environment(state: object) -> bool:
     """Its environment ends with this process, so the next start has to sample the episode again."""
-    state = rollout.episode and rollout.episode.environment
     return isinstance(state, EnvironmentState) and state.live_address is not None
 
 
@@ -192,18 +193,23 @@ def _as_rollout(prompt: Prompt, stored: dict) -> Rollout:
     return Rollout(prompt, **given, episode=episode)
 
 
+def environment_as_plain(environment: object) -> tuple[str, dict | None]:
+    """An episode's `environment` in a form that `torch.load` reads without running code."""
+    return ("", None) if environment is None else (type(environment).__name__, asdict(environment))
+
+
+def environment_from_plain(plain: tuple[str, dict | None]) -> EnvironmentState | Failure | None:
+    kind, fields = plain
+    if kind == "EnvironmentState":
+        return EnvironmentState(**{**fields, "source": Source(**fields["source"])})
+    if kind == "Lost":  # of release 6c3a2ab
+        return Failure("lost", **fields)
+    return Failure(**fields) if kind else None
+
+
 def _plain(episode: Episode) -> dict:
-    """As `torch.load` reads it without running code."""
-    environment = episode.environment
-    kind = "" if environment is None else type(environment).__name__
-    return {**vars(episode), "environment": (kind, None if environment is None else asdict(environment))}
+    return {**vars(episode), "environment": environment_as_plain(episode.environment)}
 
 
 def _episode(stored: dict) -> Episode:
-    kind, fields = stored["environment"]
-    if kind == "EnvironmentState":
-        fields = {**fields, "source": Source(**fields["source"])}
-    if kind == "Lost":  # of release 6c3a2ab
-        kind, fields = "Failure", {**fields, "kind": "lost"}
-    kinds = {"Failure": Failure, "EnvironmentState": EnvironmentState}
-    return Episode(**{**stored, "environment": kinds[kind](**fields) if kind else None})
+    return Episode(**{**stored, "environment": environment_from_plain(stored["environment"])})

@@ -9,7 +9,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.commands.train import complete_settings
+from nemo_aligner.commands.train import check_responses, complete_settings
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.hub import local_model
@@ -52,6 +52,7 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
         print(f"# {line}".rstrip())
     check_rs_config(resolved, has_archive=False)
     check_user_code(resolved, user_code, str(model))
+    check_responses(request, resolved, model)
     check_room(resolved)
 
 

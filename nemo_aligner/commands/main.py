@@ -3,7 +3,8 @@
 import subprocess
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
+from urllib.parse import urlsplit
 
 import typer
 
@@ -20,6 +21,10 @@ app = typer.Typer(
 )
 command = partial(app.command, cls=CommandWithPointers)
 _TAKES_SETTINGS = {"ignore_unknown_options": False, "allow_extra_args": True}
+_APPLY_TO_FILES = {
+    "model", "output", "output_format", "keep", "min_reward", "reward", "columns", "system_prompt", "encoding",
+    "delimiter",
+}  # fmt: skip
 
 
 def _print_version(is_asked: bool) -> None:
@@ -169,10 +174,93 @@ def train(
         train(request, user_code, output)
 
 
-@command()
+def _check_source(context: typer.Context, given: str) -> str:
+    """A file of responses has its own prompts, so it makes --prompts optional."""
+    from nemo_aligner.data.files.sources import is_data_file
+
+    if is_data_file(given):
+        context.default_map = {"prompts": [given]}
+    return given
+
+
+@command(
+    epilog="Example: megatron-rs generate http://localhost:8000/v1 --prompts gsm8k.jsonl --reward math --keep 2 "
+    "--max-length 1024 --output sft.parquet"
+)
+def generate(
+    context: typer.Context,
+    model: Annotated[
+        str,
+        typer.Argument(
+            callback=_check_source,
+            is_eager=True,
+            help=f"{options.MODEL}; {options.ENDPOINT}; or a file of scored responses, without --prompts",
+        ),
+    ],
+    prompts: options.Prompts,
+    output: Annotated[
+        Path, OUTPUT(dir_okay=False, help="File to write: JSON Lines, or Parquet if it ends in .parquet")
+    ],
+    output_format: Annotated[
+        Literal["rollouts", "sft", "preference"] | None,
+        OUTPUT(
+            "--format",
+            help="rollouts: every response. sft: chats with the kept responses. preference: chosen/rejected pairs "
+            "(default: sft with --keep or --min-reward, otherwise rollouts)",
+        ),
+    ] = None,
+    columns: options.Columns = None,
+    system_prompt: options.SystemPrompt = None,
+    encoding: options.Encoding = None,
+    delimiter: options.Delimiter = None,
+    reward: options.OptionalReward = None,
+    kwargs: options.Kwargs = None,
+    timeout: options.Timeout = None,
+    min_reward: options.MinReward = None,
+    n: options.Samples = 1,
+    keep: options.Keep = None,
+    max_length: options.MaxLength = 256,
+    temperature: options.Temperature = 1.0,
+    top_p: options.TopP = None,
+    end: options.End = None,
+    seed: options.Seed = 0,
+    environment: options.Environment = None,
+    tools: options.Tools = None,
+    max_turns: options.MaxTurns = 8,
+    tools_timeout: options.ToolsTimeout = 60,
+    devices: options.Devices = None,
+    tensor_parallel: options.TensorParallel = None,
+    concurrency: options.Concurrency = 16,
+    api_key_env: options.ApiKeyEnv = "OPENAI_API_KEY",
+) -> None:
+    """Sample responses, and build an SFT or preference dataset from the accepted ones.
+
+    If the command is interrupted, run it again: it continues from the saved responses.
+    """
+    from nemo_aligner.commands.offline_request import generate_settings
+    from nemo_aligner.data.files.sources import is_data_file
+    from nemo_aligner.run.command_line import exit_on_config_error
+
+    given, is_file = _given_flags(context), is_data_file(model)
+    for name in sorted(given.keys() - _APPLY_TO_FILES) if is_file else ():
+        flag = next(parameter.opts[0] for parameter in context.command.params if parameter.name == name)
+        raise typer.BadParameter(f"{flag} does not apply to a file of responses, as nothing is sampled")
+    with exit_on_config_error():
+        settings = generate_settings(context.params, "n" in given, is_file)
+    _prepare_sources([model])
+    from nemo_aligner.commands import generation
+
+    (generation.select if is_file else generation.generate)(model, settings, output)
+
+
+@command(
+    epilog="Example: megatron-rs evaluate Qwen/Qwen2.5-0.5B-Instruct runs/rs --prompts test.jsonl --reward math -n 4"
+)
 def evaluate(
+    context: typer.Context,
     models: Annotated[
-        list[str], typer.Argument(help=f"{options.MODEL}; or responses that an earlier evaluation has kept")
+        list[str],
+        typer.Argument(help=f"{options.MODEL}; {options.ENDPOINT}; or a file of responses. The first is the baseline"),
     ],
     prompts: options.Prompts,
     reward: options.Reward,
@@ -185,66 +273,42 @@ def evaluate(
     n: options.Samples = 1,
     max_length: options.MaxLength = 256,
     temperature: options.Temperature = 1.0,
+    top_p: options.TopP = None,
     end: options.End = None,
+    seed: options.Seed = 0,
     environment: options.Environment = None,
     tools: options.Tools = None,
     max_turns: options.MaxTurns = 8,
     tools_timeout: options.ToolsTimeout = 60,
-    seed: options.Seed = 0,
+    devices: options.Devices = None,
+    tensor_parallel: options.TensorParallel = None,
+    concurrency: options.Concurrency = 16,
+    api_key_env: options.ApiKeyEnv = "OPENAI_API_KEY",
     output: Annotated[
-        Path | None, typer.Option(help="new folder for the responses and a page; if not given, runs/evaluation")
+        Path | None,
+        OUTPUT(
+            help="Folder for the responses and the report; an unfinished one is continued (default: runs/evaluation)"
+        ),
     ] = None,
 ) -> None:
-    """Compare models, prompt by prompt, by the rewards of their responses."""
+    """Score models on the same prompts, and report paired differences with standard errors."""
+    from nemo_aligner.commands.offline_request import evaluate_settings
     from nemo_aligner.data.files.sources import is_data_file
+    from nemo_aligner.run.command_line import exit_on_config_error
 
-    for model in models:
-        if not is_data_file(model):
-            _fetch(model)
+    with exit_on_config_error():
+        settings = evaluate_settings(context.params, samples=not all(map(is_data_file, models)))
+    _prepare_sources(models)
     from nemo_aligner.commands import evaluation
 
-    sampling = _sampling(n, max_length, temperature, end, seed)
-    data = {"columns": columns, "system_prompt": system_prompt, "encoding": encoding, "delimiter": delimiter}
-    named = {"environment": environment, "tools": tools or [], "max_turns": max_turns, "timeout_s": tools_timeout}
-    evaluation.evaluate(models, prompts, data, reward, kwargs or [], sampling, timeout, output, named)
+    evaluation.evaluate(models, settings, output)
 
 
-@command()
-def generate(
-    model: options.Model,
-    prompts: options.Prompts,
-    output: Annotated[Path, typer.Option(help="file to write, JSON Lines")],
-    columns: options.Columns = None,
-    system_prompt: options.SystemPrompt = None,
-    encoding: options.Encoding = None,
-    delimiter: options.Delimiter = None,
-    n: options.Samples = 1,
-    max_length: options.MaxLength = 256,
-    temperature: options.Temperature = 1.0,
-    end: options.End = None,
-    environment: options.Environment = None,
-    tools: options.Tools = None,
-    max_turns: options.MaxTurns = 8,
-    tools_timeout: options.ToolsTimeout = 60,
-    seed: options.Seed = 0,
-) -> None:
-    """Write responses to a file."""
-    _fetch(model)
-    from nemo_aligner.commands import rollouts
-
-    sampling = _sampling(n, max_length, temperature, end, seed)
-    data = {"columns": columns, "system_prompt": system_prompt, "encoding": encoding, "delimiter": delimiter}
-    named = {"environment": environment, "tools": tools or [], "max_turns": max_turns, "timeout_s": tools_timeout}
-    rollouts.generate(model, prompts, data, output, sampling, named)
-
-
-@command()
+@command(epilog="Example: megatron-rs score responses.jsonl --reward exact_match --kwargs '{normalize: true}'")
 def score(
+    context: typer.Context,
     rollouts_file: Annotated[
-        Path,
-        typer.Argument(
-            exists=True, dir_okay=False, help="JSON Lines file of responses, such as `generate` or a run writes"
-        ),
+        Path, typer.Argument(exists=True, dir_okay=False, help="JSON Lines file of responses, such as generate writes")
     ],
     reward: options.Reward,
     kwargs: options.Kwargs = None,
@@ -254,10 +318,14 @@ def score(
     delimiter: options.Delimiter = None,
 ) -> None:
     """Score a file of responses in place, adding or replacing their rewards."""
-    from nemo_aligner.commands import rollouts
+    from nemo_aligner.commands.offline_request import form_of, rewards_of
+    from nemo_aligner.run.command_line import exit_on_config_error
 
-    data = {"columns": columns, "encoding": encoding, "delimiter": delimiter}
-    rollouts.score_file(rollouts_file, reward, kwargs, data, timeout)
+    with exit_on_config_error():
+        rewards, form = rewards_of(context.params), form_of(context.params)
+    from nemo_aligner.commands.scoring import score_file
+
+    score_file(rollouts_file, rewards, form)
 
 
 @command(context_settings=_TAKES_SETTINGS)
@@ -386,10 +454,14 @@ def _settings(context: typer.Context) -> list[str]:
     return context.args
 
 
-def _sampling(n: int, max_length: int, temperature: float, end: list[str] | None, seed: int) -> dict:
-    """Arguments of `MegatronGPTRSModel.sample`."""
-    from nemo_aligner.run.typed_text import with_escapes_read
+def _prepare_sources(models: list[str]) -> None:
+    """Check URLs and download models, before the slow imports."""
+    from nemo_aligner.data.files.sources import is_data_file
+    from nemo_aligner.offline.settings import is_endpoint
 
-    how = {"use_greedy": True} if temperature == 0 else {"temperature": temperature}
-    end_strings = list(map(with_escapes_read, end or []))
-    return {"n": n, "max_length": max_length, "end_strings": end_strings, "seed": seed, **how}
+    for model in models:
+        if is_endpoint(model):
+            if "@" in urlsplit(model).netloc or urlsplit(model).query:  # the URL is written to logs and reports
+                raise typer.BadParameter("a URL must have no credentials or query; pass the key with --api-key-env")
+        elif not is_data_file(model):
+            _fetch(model)

@@ -10,12 +10,13 @@ import typer
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.names import GRADERS
 
-DATA, REWARD, SAMPLING, TRAINING, TOOLS, HARDWARE, OUTPUT = (
+DATA, REWARD, SAMPLING, TRAINING, TOOLS, HARDWARE, SERVER, OUTPUT = (
     partial(typer.Option, rich_help_panel=title)
-    for title in ("Data", "Reward", "Sampling", "Training", "Tools", "Hardware", "Output")
+    for title in ("Data", "Reward", "Sampling", "Training", "Tools", "Hardware", "Endpoint", "Output")
 )
 
 MODEL = "A name on the Hugging Face hub, a Hugging Face folder, a GGUF file, a .nemo archive or a run's folder"
+ENDPOINT = "an OpenAI-compatible endpoint, as http://host:8000/v1 or URL#model-name"
 TOKENIZER = "a folder with the tokenizer, or a name on the Hugging Face hub"
 FUNCTION = "path/to/file.py:function or package.module.function"
 _FILES = "a file (JSON Lines, CSV, Parquet, ...), folder, glob pattern or Hugging Face dataset; may be repeated"
@@ -87,12 +88,35 @@ TopP = Annotated[float | None, SAMPLING(min=0, max=1, help="Nucleus sampling pro
 End = Annotated[list[str] | None, SAMPLING(help=r"Stop string, with \n for a newline; may be repeated")]
 Seed = Annotated[int, SAMPLING(min=0, help=SEED)]
 
+
+def _make_reward_optional(context: typer.Context, environment: str | None) -> str | None:
+    """An environment may have a reward of its own."""
+    if environment is not None and context.command.name == "evaluate":
+        from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+
+        context.default_map = {"reward": [ENVIRONMENT_REWARD]}
+    return environment
+
+
 Environment = Annotated[
-    str | None, TOOLS(help="Environment class whose methods are tools: path/to/file.py:Class or package.module.Class")
+    str | None,
+    TOOLS(
+        is_eager=True,
+        callback=_make_reward_optional,
+        help="Environment class whose methods are tools: path/to/file.py:Class or package.module.Class",
+    ),
 ]
-Tools = Annotated[list[str] | None, TOOLS(help=f"Function that the model can call: {FUNCTION}; may be repeated")]
+Tools = Annotated[
+    list[str] | None,
+    TOOLS(
+        help=f"Function that the model can call ({FUNCTION}), or an MCP server (mcp:COMMAND, mcp:URL); may be repeated"
+    ),
+]
 MaxTurns = Annotated[int, TOOLS(min=1, help=MAX_TURNS)]
 ToolsTimeout = Annotated[float, TOOLS(min=0.1, help=TOOLS_TIMEOUT)]
 
 Devices = Annotated[int | None, HARDWARE(min=1, help="GPUs per node, or CPU processes (default: all GPUs, or 1)")]
 TensorParallel = Annotated[int | None, HARDWARE(min=1, help="Tensor-parallel size: GPUs that share each layer")]
+
+Concurrency = Annotated[int, SERVER(min=1, help="Maximum number of requests in flight")]
+ApiKeyEnv = Annotated[str, SERVER(metavar="NAME", help="Environment variable that holds the API key")]

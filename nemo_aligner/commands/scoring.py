@@ -1,65 +1,72 @@
-"""Rewards outside a run: of responses that were just sampled, or that a file has."""
+"""Rewards for a file of responses: the command `score`, and files in place of models in `evaluate`."""
 
-import contextlib
+import gzip
 import hashlib
 import json
-import math
 import os
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 
+import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
+
+# isort: split
+import pandas as pd
+
 from nemo_aligner.data.files.records import RecordFile
+from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.arguments import check_records
-from nemo_aligner.rewards.find_function import names_of
-from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits
-from nemo_aligner.rewards.names import full_target
-from nemo_aligner.rewards.python_reward import start_reward_function
-from nemo_aligner.rewards.scoring import scores_of
+from nemo_aligner.offline.lines import as_json, or_null
+from nemo_aligner.offline.scorer import reward_functions, score_lines
+from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.report.scores import by_prompt, with_error
+from nemo_aligner.rewards.arguments import OF_A_RUN
+from nemo_aligner.rewards.function_process import FunctionProcess
+from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.rewards.weighted_sum import total
 from nemo_aligner.rollout import PART_PREFIX
-from nemo_aligner.run.command_line import reward_kwargs
-from nemo_aligner.terminal import console
+from nemo_aligner.run.command_line import exit_on_config_error
+from nemo_aligner.run.reward_errors import exit_on_reward_error
+from nemo_aligner.terminal import console, counting
 
-ENVIRONMENT = "environment"  # of a response that was just sampled, what rewards get of it
 # Responses in a call of a reward function: few at first, more as long as a call takes a small part of its time.
 _FEWEST, _MOST, _SMALL_PART = 8, 256, 0.05
 
 
-@contextlib.contextmanager
-def reward_functions(
-    targets: Sequence[str],
-    kwargs: Sequence[str],
-    timeout_s: float | None,
-    records: Sequence[tuple[str, dict]],
-    given: Collection[str] = (),
-) -> Iterator[dict[str, FunctionProcess]]:
-    """Context manager in which reward functions run, each in a process of its own; gives them by name.
+@exit_on_config_error()
+@exit_on_reward_error()
+def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
+    """Write the rewards into a JSON Lines file, which is replaced once all are known.
 
-    Args:
-        targets: as `model.rs.reward.target`.
-        kwargs: of the first, the second and so on, as YAML.
-        timeout_s: seconds for a call, as `model.rs.reward.timeout_s`; the other limits are at least as long.
-        records: of the prompts, each with its place; a function that could not score the responses to them is refused.
-        given: see `RewardFunction.problem_with`.
+    If a reward fails, the next call continues after the responses that were scored.
     """
-    all_settings = reward_kwargs(kwargs, len(targets))
-    limits = TimeLimits()
-    if timeout_s is not None:
-        limits = TimeLimits(max(limits.first_call, timeout_s), timeout_s, max(limits.total, 2 * timeout_s))
-    functions = {}
-    try:
-        for (name, target), settings in zip(names_of(targets).items(), all_settings, strict=True):
-            functions[name] = start_reward_function(full_target(target), settings, "reward", limits, len(targets) > 1)
-        named = {f"--reward {target}": of.signature for target, of in zip(targets, functions.values(), strict=True)}
-        check_records(named, records, given=given)
-        yield functions
-    finally:
-        for function in functions.values():
-            function.close()
+    kept = path.with_name(f".rewards-{path.name}")
+    open_file = _open_json_lines(path)
+    lines, responses = read_responses(path, form)
+    places = [(response["place"], response["record"]) for response in responses]
+    given = OF_A_RUN if all(response["step"] is not None for response in responses) else ()
+    with reward_functions(rewards, places, given) as functions:
+        check_columns(responses, functions)
+        if rewards.is_vote:
+            check_grouped(path, responses)
+        add_rewards(lines, continued(kept, responses, functions))
+    replace_lines(path, lines, open_file)
+    kept.unlink(missing_ok=True)
+    console.print(f"{len(lines)} responses: {_means(lines)}")
+
+
+def check_grouped(path: Path, responses: Sequence[Mapping]) -> None:
+    """Raise ConfigError unless the responses to each prompt are adjacent, so that they are scored in one call."""
+    prompts = [prompt for prompt, _ in groupby(map(_prompt_of, responses))]
+    if len(set(prompts)) < len(prompts):
+        raise ConfigError(f"{path}: majority_vote needs the responses to a prompt on adjacent lines; sort the file")
+
+
+def _prompt_of(response: Mapping) -> tuple:
+    return response.get("step"), response.get("prompt_index"), content_of(response["record"])
 
 
 def rewards_of(responses: Sequence[Mapping], functions: Mapping[str, FunctionProcess]) -> Iterator[dict]:
@@ -69,20 +76,26 @@ def rewards_of(responses: Sequence[Mapping], functions: Mapping[str, FunctionPro
         responses: each with `prompt`, `response`, `raw_response`, `response_tokens`, `finished`, `record` and, if it is
             of a run, its `step`.
     """
+    is_vote = any(
+        function.signature.description.startswith(GRADERS["majority_vote"]) for function in functions.values()
+    )
     first, size = 0, _FEWEST
     while first < len(responses):
-        before, part = time.monotonic(), responses[first : first + size]
-        parts = {name: _scores(function, part) for name, function in functions.items()}
+        end = min(len(responses), first + size)
+        while is_vote and end < len(responses) and _prompt_of(responses[end]) == _prompt_of(responses[end - 1]):
+            end += 1
+        before, part = time.monotonic(), responses[first:end]
+        parts = {name: score_lines(function, part) for name, function in functions.items()}
         if len(parts) == 1:
             ((_, scores),), parts = parts.items(), {}
         else:
             scores = total({name: (1.0, of_function) for name, of_function in parts.items()})
         unjudged = {row: {"unjudged": reason} for row, reason in {**scores.unjudged, **scores.lost}.items()}
         for row, reward in enumerate(scores.rewards.tolist()):
-            named = {f"{PART_PREFIX}{name}": _or_null(of.rewards[row].item()) for name, of in parts.items()}
+            named = {f"{PART_PREFIX}{name}": or_null(of.rewards[row].item()) for name, of in parts.items()}
             details = {**scores.details[row], **unjudged.get(row, {})}
-            yield {"reward": _or_null(reward), **named, **({"details": details} if details else {})}
-        first += size
+            yield {"reward": or_null(reward), **named, **({"details": details} if details else {})}
+        first = end
         if time.monotonic() - before < _SMALL_PART * min(function.limits.call for function in functions.values()):
             size = min(2 * size, _MOST)
 
@@ -145,19 +158,42 @@ def check_columns(responses: Sequence[Mapping], functions: Mapping[str, Function
             )
 
 
-def _scores(function: FunctionProcess, part: Sequence[Mapping]):
-    return scores_of(
-        function,
-        [response["prompt"] for response in part],
-        [response["response"] for response in part],
-        raw_responses=[response["raw_response"] or response["response"] for response in part],
-        response_tokens=[response["response_tokens"] for response in part],
-        records=[response["record"] for response in part],
-        finished=[response["finished"] for response in part],
-        step=[response.get("step") for response in part],
-        environments=[response[ENVIRONMENT] for response in part] if ENVIRONMENT in part[0] else None,
-    )
+def replace_lines(path: Path, lines: Sequence[dict], open_file: Callable = open) -> None:
+    """Replace a file atomically."""
+    partial = path.with_name(f".partial-{path.name}")
+    with open_file(partial, "wt", encoding="utf-8", errors="backslashreplace") as file:
+        file.writelines(map(as_json, lines))
+    partial.replace(path)
 
 
-def _or_null(reward: float) -> float | None:
-    return None if math.isnan(reward) else reward
+def _open_json_lines(path: Path) -> Callable:
+    """What opens the file to be written in the same form."""
+    with open(path, "rb") as file:
+        open_file = gzip.open if file.read(2) == b"\x1f\x8b" else open
+    try:
+        with open_file(path, "rb") as file:
+            head = file.read(1000).replace(b"\0", b"")  # UTF-16 has one beside each ASCII character
+        is_table = not head.lstrip(b"\xef\xbb\xbf\xff\xfe \t\r\n").startswith(b"{")
+    except (OSError, EOFError):
+        is_table = False  # RecordFile has the words for a damaged file
+    if is_table:
+        raise ConfigError(f"{path}: rewards can only be written into JSON Lines; save the responses in that format")
+    return open_file
+
+
+def add_rewards(lines: Sequence[dict], rewards: Iterator[dict]) -> None:
+    """Complete the lines, in place of what an earlier reward may have left there."""
+    for line, of_line in zip(lines, counting(rewards, "scoring", len(lines)), strict=True):
+        for name in [name for name in line if name == "details" or name.startswith(PART_PREFIX)]:
+            del line[name]
+        line.update(of_line)
+
+
+def _means(lines: Sequence[dict]) -> str:
+    """Of the rewards, with their standard errors, over the responses that were judged."""
+    rewards = dict.fromkeys(name for line in lines for name in line if name.startswith("reward"))
+    table = pd.DataFrame([[line.get(name) for name in rewards] for line in lines], columns=list(rewards), dtype=float)
+    table["prompt"] = [line.get("prompt_index", row) for row, line in enumerate(lines)]
+    unjudged = table.reward.isna().mean()
+    means = [f"{name} {with_error(*by_prompt(table, name))}" for name in rewards]
+    return ", ".join([*means, *([f"unscored {unjudged:.0%}"] if unjudged else [])])

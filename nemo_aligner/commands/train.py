@@ -22,8 +22,12 @@ from nemo_aligner.commands.train_settings import (
     refitted_batches,
     take,
 )
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.generation.given_responses import GivenRollouts
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.run.command_line import exit_on_config_error
@@ -57,6 +61,7 @@ def train(request: TrainRequest, user_code: UserCode, output: Path | None = None
     archive = archive_for_run(request.model, folder)
     cfg, state = complete_settings(request, archive, load_checkpoint_model_config(str(archive)))
     if is_first:
+        check_responses(request, cfg, archive)
         if (earlier := _earlier_settings(folder)) is not None:
             _check_earlier_run(folder, earlier, cfg)
         file = _settings_file(folder)
@@ -106,6 +111,16 @@ def complete_settings(request: TrainRequest, archive: Path, stored: DictConfig) 
     if data.sft_epochs and cfg.model.rs.sft_steps == 0:
         raise ConfigError(f"{folder} holds a run that started without --sft-epochs; give another --run")
     return cfg, state
+
+
+def check_responses(request: TrainRequest, cfg: DictConfig, model: Path) -> None:
+    """With --rollouts, raise ConfigError for a transcript that the model's chat template cannot reproduce."""
+    for path in request.data.trained if cfg.model.data.data_impl == "rollouts" else ():
+        file = RolloutFile(path, RecordForm.of(cfg.model.data))
+        records = (file[row] for row in range(len(file)))
+        transcripts = [each for each in records if any(given.get("messages") for given in each["rollouts"])]
+        if transcripts:
+            GivenRollouts(load_tokenizer(model), cfg.model.data.seq_length).check(transcripts)
 
 
 def _make_place(path: Path) -> None:

@@ -4,14 +4,17 @@ Imports neither torch nor NeMo.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from huggingface_hub.utils import WeakFileLock
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from nemo_aligner.commands.other_names import pointer
+from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.find_function import names_of
 from nemo_aligner.rewards.names import full_target, is_majority_vote
 from nemo_aligner.run.command_line import configuration, mapping, read_config_file, reward_kwargs
@@ -19,7 +22,7 @@ from nemo_aligner.run.typed_text import with_escapes_read
 from nemo_aligner.settings import leaves, misspelt
 
 SAMPLES_PER_KEPT = 32  # the default budget of adaptive sampling
-PRETRAINED = "pretrained_checkpoint.restore_from_path"
+_NUM_EMPTY_PROMPTS = 4096
 
 # Flags that set one key each.
 _KEYS = {
@@ -136,8 +139,28 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
             given.append(key)
     _set_rewards(cfg, flags)
     request = TrainRequest(cfg, tuple(given), model, data, folder)
+    if cfg.model.rs.environment.target and cfg.model.data.data_impl != "rollouts":
+        request = _completed_by_environment(request)
     _check_inputs(request)
     return request
+
+
+def _completed_by_environment(request: TrainRequest) -> TrainRequest:
+    """An environment may give the reward, and the task: then the prompts are empty, or there are none."""
+    if not request.has_reward:
+        request.cfg.model.rs.reward.target = ENVIRONMENT_REWARD
+    if "model.data.allow_empty_prompts" not in request.given:
+        request.cfg.model.data.allow_empty_prompts = True
+    if request.data.trained:
+        return request
+    path = request.folder.with_name(f"{request.folder.name}_prompts.jsonl")
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with WeakFileLock(f"{path}.lock"):  # other ranks do the same
+            if not path.exists():
+                write_empty_prompts(f"{path}.partial", _NUM_EMPTY_PROMPTS)
+                Path(f"{path}.partial").rename(path)
+    return replace(request, data=replace(request.data, trained=[str(path)]))
 
 
 def _flag_settings(flags: Mapping[str, Any]) -> Iterator[tuple[str, str, object]]:

@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 
+import joblib
 import numpy as np
 import torch
 from omegaconf import DictConfig, OmegaConf
@@ -17,7 +18,7 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.device import lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from nemo_aligner.rewards.names import built_in_threshold, is_majority_vote
+from nemo_aligner.rewards.names import built_in_threshold, full_target, is_majority_vote, short_name
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.launcher import started_layout
 from nemo_aligner.run.memory import RECOMPUTED, fits_streamed, memory_of_run, memory_there, on_host, tokens_at_a_time
@@ -28,6 +29,7 @@ _PER_PROMPT = 8  # responses
 _STEPS = 20
 _MOST_HELD_OUT = 128
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
+_MOST_GRADER_WORKERS = 8  # for each replica
 _PACK_SIZES = (4096, 8192, 16384)  # tokens
 
 Choices = Iterable[tuple[str, object]]  # keys of the configuration with their values
@@ -71,8 +73,8 @@ def _warn_of_trained_prompts(data: Data, cfg: DictConfig) -> None:
     count = int(np.isin(measured, trained).sum())
     if count:
         log.warning(
-            f"{count} of the {len(measured)} prompts of --validation are trained on, too, which says little of others; "
-            "take them out of one of the files"
+            f"{count} of the {len(measured)} validation prompts are also in the training set, which inflates "
+            "the score; remove them from one of the files"
         )
 
 
@@ -109,7 +111,7 @@ def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
     if data.validation:
         if is_split:
             raise ConfigError(
-                "--validation has all prompts to measure on; leave out model.data.held_out and splits_string"
+                "--validation is the whole validation set; leave out model.data.held_out and splits_string"
             )
         yield "model.data.data_prefix", _by_split(data.trained, data.validation)
     else:
@@ -197,6 +199,10 @@ def refitted_batches(cfg: DictConfig) -> Choices:
 def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
     if (threshold := built_in_threshold(rs.reward.target)) is not None:
         yield "model.rs.accept.at_least", threshold
+        if num_gpus := torch.cuda.device_count():  # on a CPU, the cores are busy sampling
+            is_parallel = short_name(full_target(rs.reward.target)) == "python_tests"  # within each call
+            cores = joblib.cpu_count() // num_gpus - 1
+            yield "model.rs.reward.num_workers", 1 if is_parallel else max(1, min(_MOST_GRADER_WORKERS, cores))
         if is_majority_vote(rs.reward.target):  # a single response has no majority
             yield "model.rs.num_val_rollouts_per_prompt", rs.num_rollouts_per_prompt
             return

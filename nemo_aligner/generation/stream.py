@@ -30,6 +30,11 @@ class RolloutStream(ABC):
         return False
 
     @property
+    def awaits_rewards(self) -> bool:
+        """Whether it can go on only once the rollouts that have ended are scored, even those of partial batches."""
+        return False
+
+    @property
     def has_few_left(self) -> bool:
         """Whether the memory of most of them is free."""
         return False

@@ -4,7 +4,8 @@ The client of servers is imported when one is configured: it takes half a second
 servers can do without.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
 from omegaconf import DictConfig
@@ -26,14 +27,18 @@ PROBE_S = 5.0
 
 
 def build_reward(
-    cfg: DictConfig, tokenizer, start: Callable[[RewardSource], FunctionProcess] = RewardSource.start
+    cfg: DictConfig,
+    tokenizer,
+    sources: Mapping[str, RewardSource] | None = None,
+    start: Callable[[RewardSource], FunctionProcess] = RewardSource.start,
 ) -> "PythonRewardModel | RemoteGPTRMClient | WeightedSum":
     """Connect to servers, load functions. Collective over all ranks.
 
     Args:
+        sources: by default, those that `cfg` names.
         start: returns the first process of a function, such as one that has already been tried.
     """
-    sources = reward_sources(cfg)
+    sources = reward_sources(cfg) if sources is None else sources
     end_strings = cfg.model.rs.sampling_params.end_strings
     rewards = {name: _build(source, tokenizer, end_strings, start) for name, source in sources.items()}
     if "" in sources:
@@ -48,7 +53,8 @@ def _build(source: RewardSource, tokenizer, end_strings, start) -> "PythonReward
         return RemoteGPTRMClient(source.remote_rm)
     functions = [start(source)]
     if is_replica_source():
-        functions += [source.start() for _ in range(1, source.num_workers)]
+        with ThreadPoolExecutor(source.num_workers) as threads:  # each spends seconds on its imports
+            functions += threads.map(RewardSource.start, [source] * (source.num_workers - 1))
     else:
         functions[0].close()  # this rank scores nothing
     return PythonRewardModel(functions, tokenizer, end_strings)

@@ -43,7 +43,9 @@ def full_target(target: str) -> str:
 
 
 def short_name(target: str) -> str:
-    """The short name of a built-in grader; any other target is returned unchanged."""
+    """The short name of a built-in reward; any other target is returned unchanged."""
+    if target.endswith(".environment_state.environment_reward"):
+        return "the environment's get_reward"
     return next((name for name, path in GRADERS.items() if path == target), target)
 
 

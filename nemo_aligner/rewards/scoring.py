@@ -205,11 +205,11 @@ def _read(values, num_rows: int, name_row: Callable[[int], str]) -> Scores:
             except ValueError as error:
                 raise RewardError(f"the reward function returned {error} for {name_row(row)}") from None
     for row, reason in scores.lost.items():
-        log.warning(f"not judged, as the reward function {reason}: {name_row(row)}")
+        log.warning(f"unscored, as the reward function {reason}: {name_row(row)}")
     if scores.unjudged:
         row, reason = next(iter(scores.unjudged.items()))
         count = f", and {len(scores.unjudged) - 1} more of {num_rows}" if len(scores.unjudged) > 1 else ""
-        log.warning(f"not judged, as the reward function {reason}: {name_row(row)}{count}")
+        log.warning(f"unscored, as the reward function {reason}: {name_row(row)}{count}")
     return scores
 
 

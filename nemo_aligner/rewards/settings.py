@@ -1,6 +1,6 @@
 """The sections that say where rewards come from, and a reward model's server."""
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, PositiveInt
 from pydantic.dataclasses import dataclass
@@ -13,18 +13,20 @@ from nemo_aligner.settings import Section
 class FunctionSettings(Section):
     """A Python function, and how long its process may take; `reward` of its server."""
 
-    target: str | None = Field(None, description="package.module.function or path/to/file.py:function")
+    target: str | None = Field(
+        None, description="a built-in grader such as math, package.module.function or path/to/file.py:function"
+    )
     kwargs: dict[str, Any] | None = Field(None, description="constant keyword arguments of the function, {name: value}")
     timeout_s: float = Field(
         600,
         gt=0,
-        description="seconds for a call; then its responses are judged singly, and those that take as long are not "
-        "judged",
+        description="timeout in seconds for one call. After it, the responses are scored one by one, and those that "
+        "time out again stay unscored",
     )
-    first_timeout_s: float = Field(1200, gt=0, description="seconds for importing the function, and for its first call")
-    total_timeout_s: float = Field(
-        3600, gt=0, description="seconds for a batch, with all calls and pauses after a judge's service refused some"
+    first_timeout_s: float = Field(
+        1200, gt=0, description="timeout in seconds for importing the function, and for its first call"
     )
+    total_timeout_s: float = Field(3600, gt=0, description="time limit in seconds for one batch, including all retries")
 
     def __post_init__(self):
         if self.target is None and self.kwargs is not None:
@@ -35,7 +37,12 @@ class FunctionSettings(Section):
 class RewardFunction(FunctionSettings):
     """`model.rs.reward`."""
 
-    num_workers: PositiveInt = Field(1, description="processes on each replica that score micro-batches side by side")
+    num_workers: PositiveInt = Field(1, description="reward worker processes per replica")
+    completions: Literal["text", "messages"] = Field(
+        "text",
+        description="text: completions and prompts are strings that can also be indexed like a chat; messages: they "
+        "are plain lists of messages, as in TRL",
+    )
 
 
 @dataclass(frozen=True)
@@ -44,7 +51,7 @@ class ServerAddress(Section):
 
     name: str = Field(pattern=r"^[^\s/]+$", examples=["reward_model"], description="the model's name on the server")
     ip: str = Field(pattern=r"^[\w.-]+$", examples=["localhost"], description="a host name or IPv4 address")
-    port: int = Field(gt=0, lt=2**16, examples=[5555], description="that of the server")
+    port: int = Field(gt=0, lt=2**16, examples=[5555], description="the server's port")
 
 
 @dataclass(frozen=True)
@@ -59,15 +66,15 @@ class RemoteSettings(Section):
     )
     # the default suits the original's files, for jobs that start both at once
     wait_for_server_s: float = Field(
-        INIT_TIMEOUT_S, gt=0, examples=[5], description="seconds until the server has to be there"
+        INIT_TIMEOUT_S, gt=0, examples=[5], description="seconds to wait for the server to start"
     )
     request_timeout_s: float = Field(
         REQUEST_TIMEOUT_S,
         gt=0,
-        description="seconds for the first attempt, including queueing; doubled each time it was too short",
+        description="timeout in seconds for the first attempt, including queueing; doubled after each timeout",
     )
     retry_deadline_s: float = Field(
-        RETRY_DEADLINE_S, gt=0, description="seconds for which a request is repeated; then the run stops"
+        RETRY_DEADLINE_S, gt=0, description="seconds to keep retrying a request; then the run stops"
     )
 
 

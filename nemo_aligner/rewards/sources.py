@@ -4,6 +4,8 @@ from dataclasses import dataclass
 
 from omegaconf import DictConfig
 
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.find_function import names_of
 from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, start_reward_function
 from nemo_aligner.rewards.names import full_target
 
@@ -24,11 +26,14 @@ class RewardSource:
     first_timeout_s: float = TimeLimits.first_call
     timeout_s: float = TimeLimits.call
     total_timeout_s: float = TimeLimits.total
+    completions: str = "text"
 
     def start(self) -> FunctionProcess:
         """A process of the function's own."""
         limits = TimeLimits(self.first_timeout_s, self.timeout_s, self.total_timeout_s)
-        return start_reward_function(full_target(self.target), self.kwargs, self.key, limits, self.key != ONLY)
+        return start_reward_function(
+            full_target(self.target), self.kwargs, self.key, limits, self.key != ONLY, self.completions
+        )
 
 
 def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
@@ -41,3 +46,11 @@ def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
         return {"": RewardSource(ONLY, "remote_rm", **entry)}
     keys = {name: f"model.rs.rewards.{name}" for name in rs.rewards}
     return {name: RewardSource(key, f"{key}.remote_rm", **rs.rewards[name]) for name, key in keys.items()}
+
+
+def with_environment_reward(sources: dict[str, RewardSource], weight: float) -> dict[str, RewardSource]:
+    """The sources and, under the name "environment", what the environment's `get_reward` returns."""
+    if not sources or weight == 0 or any(source.target == ENVIRONMENT_REWARD for source in sources.values()):
+        return sources
+    named = {name or next(iter(names_of([each.target or "server"]))): each for name, each in sources.items()}
+    return {**named, "environment": RewardSource("model.rs.environment", "", ENVIRONMENT_REWARD, weight=weight)}

@@ -76,7 +76,7 @@ def _check_chats(records: Records) -> None:
 def try_function(
     name: str,
     function: FunctionProcess,
-    records: Records,
+    records: Iterable[tuple[str, dict]],
     tokenize: Tokenize | None = None,
     step: int | None = 0,
     begun: Begun | None = None,

@@ -12,7 +12,7 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, PRETRAINED, UNTRACKED_KEYS
+from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, PRETRAINED, UNTRACKED_KEYS, with_implicit_settings
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.log import log
 from nemo_aligner.run.command_line import CONFIGS
@@ -42,7 +42,7 @@ def continue_settings(cfg: DictConfig, given: Sequence[str] | None = None) -> li
     checkpoint = None if given is None else _checkpoint_to_resume(cfg)
     if checkpoint is None:
         return []
-    stored = read_run_state(checkpoint).get("settings") or {}
+    stored = with_implicit_settings(read_run_state(checkpoint).get("settings") or {})
     if any(key.startswith(_REWARDS) for key in given):
         given = [*given, "model.rs.reward", "model.rs.rewards"]
     sections = tuple(f"{key}." for key in given)

@@ -2,6 +2,8 @@
 
 import os
 
+from nemo_aligner.errors import ConfigError
+
 
 def is_first_process() -> bool:
     """Whether this process has global rank 0, or no launcher has started it."""
@@ -11,14 +13,27 @@ def is_first_process() -> bool:
 
 
 def started_layout() -> tuple[int, int] | None:
-    """Nodes, and processes per node, that torchrun or srun has started; None if neither has."""
+    """Nodes, and processes per node, that torchrun or srun has started; None if neither has.
+
+    Raises:
+        ConfigError: if SLURM was not told the number of tasks per node.
+    """
     if "LOCAL_WORLD_SIZE" in os.environ:
         per_node = int(os.environ["LOCAL_WORLD_SIZE"])
         return int(os.environ["WORLD_SIZE"]) // per_node, per_node
     if _is_slurm_task():
-        num_nodes = int(os.environ.get("SLURM_NNODES") or 1)
-        return num_nodes, int(os.environ["SLURM_NTASKS"]) // num_nodes
+        num_nodes, num_tasks = _number("SLURM_NNODES") or 1, _number("SLURM_NTASKS")
+        if num_tasks > 1 and "SLURM_NTASKS_PER_NODE" not in os.environ:
+            raise ConfigError(f"SLURM's --ntasks={num_tasks} is not supported by Lightning; use --ntasks-per-node")
+        return num_nodes, num_tasks // num_nodes
     return None
+
+
+def ignore_slurm_without_tasks() -> None:
+    """In a batch script without srun, or as a single task, let Lightning start a process for each GPU."""
+    is_in_step = "SLURM_STEP_ID" in os.environ or "SLURM_STEPID" in os.environ
+    if _is_slurm_task() and (_number("SLURM_NTASKS") == 1 or not is_in_step):
+        os.environ["SLURM_JOB_NAME"] = "bash"  # Lightning's documented switch
 
 
 def _is_slurm_task() -> bool:

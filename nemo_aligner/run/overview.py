@@ -4,7 +4,7 @@ import os
 import shutil
 import sys
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import torch
@@ -22,13 +22,20 @@ from nemo_aligner.report.best_step import best_checkpoint, best_in_words
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.rewards.names import short_name
-from nemo_aligner.rewards.sources import reward_sources
+from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.run.settings import RunSettings
 
 
-def tell_beginning(cfg: DictConfig, settings: RunSettings, model, trainer: RSTrainer, log_dir: Path) -> None:
+def tell_beginning(
+    cfg: DictConfig,
+    settings: RunSettings,
+    sources: Mapping[str, RewardSource],
+    model,
+    trainer: RSTrainer,
+    log_dir: Path,
+) -> None:
     """Print the banner. Collective over all ranks."""
-    rs, sources, max_rollouts = settings.model.rs, reward_sources(cfg), trainer.max_rollouts_per_prompt
+    rs, max_rollouts = settings.model.rs, trainer.max_rollouts_per_prompt
     size = _millions(model.parameters())
     name = Path(settings.pretrained_checkpoint.restore_from_path).stem
     each_step = f"{rs.num_rollout_samples} prompts"

@@ -15,15 +15,15 @@ from nemo_aligner.settings import OpenSection, left_out, without_effect
 
 Duration = Annotated[str, Field(pattern=r"^\d+:\d+:\d+:\d+$")]
 _DAYS = "days:hours:minutes:seconds in quotes"
-_OURS = "the library sets it: leave it out"
+_OURS = "set by the library; leave it out"
 
 
 @dataclass(frozen=True, kw_only=True)
 class MachineSettings(OpenSection):
     """What the section `trainer` of every script has."""
 
-    num_nodes: PositiveInt = Field(examples=[8], description="machines")
-    devices: PositiveInt = Field(examples=[8], description="GPUs of each machine, or processes on the CPU")
+    num_nodes: PositiveInt = Field(examples=[8], description="number of nodes")
+    devices: PositiveInt = Field(examples=[8], description="GPUs per node, or CPU processes")
     accelerator: Literal["gpu", "cpu"] = Field(
         examples=["gpu"], description="cpu: run on the CPU; training there needs precision 32 and optim.name adamw"
     )
@@ -33,24 +33,26 @@ class MachineSettings(OpenSection):
 class TrainerSettings(MachineSettings):
     """`trainer`. Lightning's loop, loggers and checkpoints are unused."""
 
-    rs: LoopSettings = Field(description="the loop")  # before those that refer to it
+    rs: LoopSettings = Field(description="the training loop")  # before those that refer to it
     precision: Literal["bf16", "bf16-mixed", 32, "32", "32-true"] = Field(examples=["bf16"], description="bf16 or 32")
-    logger: Literal[False] = Field(examples=[False], description="exp_manager makes the loggers")
-    enable_checkpointing: Literal[False] = Field(examples=[False], description="exp_manager sees to checkpoints")
-    use_distributed_sampler: Any = Field(False, description="prompts are shared out by the library itself")
+    logger: Literal[False] = Field(examples=[False], description="must be false: exp_manager creates the loggers")
+    enable_checkpointing: Literal[False] = Field(
+        examples=[False], description="must be false: exp_manager handles checkpoints"
+    )
+    use_distributed_sampler: Any = Field(False, description="not needed: the library shards the prompts itself")
     max_epochs: int = Field(
         examples=["${.rs.max_epochs}"],
-        description="length of the learning-rate schedule; must stay so",
+        description="derived from trainer.rs.max_epochs; do not override",
     )
     max_steps: int = Field(
         examples=["${.rs.max_steps}"],
-        description="length of the learning-rate schedule; must stay so",
+        description="derived from trainer.rs.max_steps; do not override",
     )
-    fast_dev_run: Literal[False] = left_out(False, description="it would train on nothing")
+    fast_dev_run: Literal[False] = left_out(False, description="not supported")
     strategy: None = left_out(None, description=_OURS)
     plugins: None = left_out(None, description=_OURS)
     callbacks: None = left_out(None, description=_OURS)
-    max_time: Duration | None = without_effect(None, description=f"exp_manager.max_time_per_run is for that, {_DAYS}")
+    max_time: Duration | None = without_effect(None, description=f"use exp_manager.max_time_per_run instead; {_DAYS}")
     gradient_clip_val: Any = without_effect(None, examples=[])
     val_check_interval: Any = without_effect(None, examples=[])
     accumulate_grad_batches: Any = without_effect(1, examples=[])
@@ -61,42 +63,46 @@ class CheckpointSettings(OpenSection):
     """`exp_manager.checkpoint_callback_params`."""
 
     monitor: str = Field(
-        "val_global_rewards", min_length=1, description="the name of the metric that says which checkpoint is best"
+        "val_global_rewards", min_length=1, description="the name of the metric that ranks checkpoints"
     )
-    mode: Literal["min", "max"] = Field("max", description="whether a high or a low (min) value of monitor is good")
+    mode: Literal["min", "max"] = Field(
+        "max", description="whether a higher (max) or a lower (min) value of monitor is better"
+    )
     save_top_k: int = Field(
-        1, ge=-1, description="how many of the best checkpoints are kept, beside the last one; -1: all"
+        1, ge=-1, description="number of best checkpoints to keep, in addition to the last one; -1: all"
     )
-    always_save_nemo: Any = Field(False, description="write an archive at each checkpoint, too")
+    always_save_nemo: Any = Field(False, description="also write a .nemo archive at each checkpoint")
     save_nemo_on_train_end: Any = Field(False, examples=[True], description="writes <log dir>/checkpoints/<name>.nemo")
     save_best_model: bool = Field(False, description="the final .nemo holds the best model, not the last")
     filename: str | None = Field(
         None,
         pattern="^[^/]*$",
         examples=["megatron_gpt-{step}-{consumed_samples}-{rs_optimization_step}-{epoch}-{val_global_rewards:.3f}"],
-        description="without a slash",
+        description="name pattern of checkpoints, without a slash",
     )
     model_parallel_size: Any = Field(
         None,
         examples=["${multiply:${model.tensor_model_parallel_size}, ${model.pipeline_model_parallel_size}}"],
-        description="must stay so",
+        description="derived from the tensor and pipeline parallel sizes; do not override",
     )
-    save_weights_only: Literal[False] = left_out(False, description="a run could not go on from such checkpoints")
+    save_weights_only: Literal[False] = left_out(
+        False, description="not supported: a run could not resume from such checkpoints"
+    )
 
 
 @dataclass(frozen=True)
 class AverageSettings(OpenSection):
     """`exp_manager.ema`."""
 
-    enable: Literal[False] = left_out(False, description="averages of weights are not supported")
+    enable: Literal[False] = left_out(False, description="an exponential moving average of weights is not supported")
 
 
 @dataclass(frozen=True)
 class WandbSettings(OpenSection):
     """`exp_manager.wandb_logger_kwargs`."""
 
-    project: Any = Field(None, examples=["nemo_aligner_rs"], description="in Weights & Biases")
-    name: Any = Field(None, examples=["gpt3_rs_2b"], description="of the run there")
+    project: Any = Field(None, examples=["nemo_aligner_rs"], description="Weights & Biases project")
+    name: Any = Field(None, examples=["gpt3_rs_2b"], description="Weights & Biases run name")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,19 +111,21 @@ class ExpManagerSettings(OpenSection):
 
     explicit_log_dir: Any = Field(None, examples=["/results"], description="the run's folder")
     exp_dir: Any = Field(None, description="with explicit_log_dir=null: the run's folder is in <exp_dir>/<name>")
-    name: Any = Field(None, examples=["megatron_gpt_rs_actor"], description="of the trained model's archive")
+    name: Any = Field(None, examples=["megatron_gpt_rs_actor"], description="file name of the trained model's archive")
     resume_if_exists: Any = Field(
-        False, examples=[True], description="go on from the last checkpoint in the run's folder"
+        False, examples=[True], description="resume from the last checkpoint in the run's folder"
     )
-    resume_ignore_no_checkpoint: Any = Field(False, examples=[True], description="begin a new run if there is none")
-    resume_from_checkpoint: str | None = Field(None, description="the path of a checkpoint")
+    resume_ignore_no_checkpoint: Any = Field(
+        False, examples=[True], description="start a new run if there is no checkpoint"
+    )
+    resume_from_checkpoint: str | None = Field(None, description="path of a checkpoint to resume from")
     max_time_per_run: Duration | None = Field(None, description=f"save a checkpoint and stop after this time, {_DAYS}")
-    create_wandb_logger: bool | None = Field(False, description="log to Weights & Biases, too")
+    create_wandb_logger: bool | None = Field(False, description="also log to Weights & Biases")
     create_early_stopping_callback: Any = without_effect(False, examples=[])
     log_tflops_per_sec_per_gpu: Any = Field(
         True, examples=[False], description="measures Lightning's training loop, which RS does not use"
     )
-    create_checkpoint_callback: Any = Field(True, description="without it, nothing is saved")
+    create_checkpoint_callback: Any = Field(True, description="false: save no checkpoints and no model")
     wandb_logger_kwargs: WandbSettings | Any = None
     checkpoint_callback_params: CheckpointSettings = CheckpointSettings()
     ema: AverageSettings = left_out(AverageSettings())
@@ -153,13 +161,13 @@ class RunSettings(OpenSection):
     """Everything. The section of a reward server is checked if it is in use."""
 
     # before those that refer to it; pydantic takes fields with a description first
-    trainer: TrainerSettings = Field(description="machines, and the loop")
+    trainer: TrainerSettings = Field(description="hardware and the training loop")
     exp_manager: ExpManagerSettings = Field(description="the run's folder, logs and checkpoints")
     pretrained_checkpoint: PretrainedSettings = PretrainedSettings()
     remote_rm: RemoteSettings | Any = Field(
         None, description="a reward server, used if neither model.rs.reward.target nor model.rs.rewards is set"
     )
-    model: ActorSettings = Field(description="what is not listed here comes from the checkpoint's own config")
+    model: ActorSettings = Field(description="keys that are not listed here come from the checkpoint's own config")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -22,13 +22,13 @@ def model_of_run(run: Path) -> Path:
     """
     best = best_checkpoint(run)
     if best is not None:
-        note(f"model      {run}: its best on held-out prompts, after step {read_run_state(best)['step']}")
+        note(f"model      {run}: its best checkpoint in validation, from step {read_run_state(best)['step']}")
         return best
     archives = sorted((run / "checkpoints").glob("*.nemo"), key=lambda path: path.stat().st_mtime)
     last = newest_complete_checkpoint(run / "checkpoints", settles=False) or next(reversed(archives), None)
     if last is None:
         raise ConfigError(f"{run}: this run has not saved a model yet")
-    note(f"model      {run}: its last, {last.name}, as it has kept none as the best")
+    note(f"model      {run}: its last checkpoint, {last.name}; it has no best one")
     return last
 
 
@@ -51,12 +51,12 @@ def beginning_of(checkpoint: Path) -> Path:
     """The archive that the run of a checkpoint began with. The run may have been moved since, with what it has kept."""
     began_with = read_run_state(checkpoint).get("settings", {}).get(PRETRAINED)
     if began_with is None:
-        raise ConfigError(f"{checkpoint} does not say what its run began with; give the run's .nemo archive instead")
+        raise ConfigError(f"{checkpoint} does not name its base model; give the run's .nemo archive instead")
     kept = kept_for(checkpoint.absolute().parents[1]).rglob(Path(began_with).name)
     found = next((path for path in (Path(began_with), *kept) if path.exists()), None)
     if found is None:
         raise ConfigError(
-            f"{checkpoint} needs {began_with}, with which its run began, for the tokenizer; put it there, or give the "
+            f"{checkpoint} needs {began_with}, its base model, for the tokenizer; put it there, or give the "
             "run's .nemo archive instead"
         )
     return found

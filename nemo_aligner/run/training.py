@@ -29,7 +29,6 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_from_nemo
 from nemo_aligner.rewards.build import build_reward
-from nemo_aligner.rewards.sources import reward_sources
 from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.memory import check_room
@@ -90,7 +89,7 @@ def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = No
 
     records = list(first_scored_records(cfg.model.data, NUM_CHECKED_RECORDS))
     functions = user_code.try_out(cfg, records, tokenize)
-    check_references(functions, first_scored_records(cfg.model.data, None), len(reward_sources(cfg)))
+    check_references(functions, first_scored_records(cfg.model.data, None), len(user_code.reward_sources(cfg)))
     warn_of_hidden_keys(functions, records)
 
 
@@ -122,7 +121,8 @@ def _train(cfg: DictConfig, settings: RunSettings, user_code: UserCode) -> bool:
         repeat_curves(trainer.loggers, log_dir)
     logger.log_hyperparams(OmegaConf.to_container(cfg))
 
-    rm = user_code.enter_context(closing(build_reward(cfg, model.tokenizer, user_code.function)))
+    sources = user_code.reward_sources(cfg)
+    rm = user_code.enter_context(closing(build_reward(cfg, model.tokenizer, sources, user_code.function)))
     model.environments = user_code.tools(cfg)
     if not is_replica_source():
         user_code.close_tools()  # this rank calls none
@@ -143,7 +143,7 @@ def _train(cfg: DictConfig, settings: RunSettings, user_code: UserCode) -> bool:
     )
     if resumed_state is not None:
         rs_trainer.load_state_dict(resumed_state)
-    tell_beginning(cfg, settings, model, rs_trainer, log_dir)
+    tell_beginning(cfg, settings, sources, model, rs_trainer, log_dir)
     rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():

@@ -7,9 +7,11 @@ from omegaconf import DictConfig
 
 from nemo_aligner.environments.pool import EnvironmentPool, pool_of
 from nemo_aligner.environments.settings import KEY, EnvironmentSettings
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.function_process import FunctionProcess
-from nemo_aligner.rewards.sources import RewardSource, reward_sources
+from nemo_aligner.rewards.sources import RewardSource, reward_sources, with_environment_reward
 from nemo_aligner.rewards.trial import Records, Tokenize, try_functions
 
 # Of each file, for a user's function: a later prompt without a key that it needs stops the run when it is scored.
@@ -44,10 +46,19 @@ class UserCode(contextlib.ExitStack):
             self._tools = settings, pool_of(settings)
         return self._tools[1]
 
+    def reward_sources(self, cfg: DictConfig) -> dict[str, RewardSource]:
+        """The configured rewards, and the environment's own if it has one."""
+        sources, tools = reward_sources(cfg), self.tools(cfg)
+        if tools is None or not tools.has_reward:
+            if any(source.target == ENVIRONMENT_REWARD for source in sources.values()):
+                raise ConfigError("there is no reward: give --reward, or an --environment with a get_reward method")
+            return sources
+        return with_environment_reward(sources, EnvironmentSettings.view(cfg.model.rs.environment).reward_weight)
+
     def close_tools(self) -> None:
         """End the tools' processes; the pool's attributes stay readable."""
         pool = self._tools and self._tools[1]
-        if pool is not None and not pool.is_closed:
+        if pool is not None:
             pool.close()
 
     def try_out(
@@ -61,9 +72,14 @@ class UserCode(contextlib.ExitStack):
         Raises:
             ConfigError: one line with the function, the place and the fix.
         """
-        sources, tools = reward_sources(cfg).values(), self.tools(cfg)
+        sources, tools = self.reward_sources(cfg).values(), self.tools(cfg)
         functions = {f"{each.key}.target={each.target!r}": self.function(each) for each in sources if each.target}
+        if tools is not None:
+            for _, record in records:
+                tools.check(record)
         try_functions(functions, records, len(sources), tokenize, None if tools is None else tools.begun)
+        if tools is not None:
+            tools.keep_alive = any(function.signature.reads_environments for function in functions.values())
         return functions
 
 

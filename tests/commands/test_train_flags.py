@@ -9,6 +9,7 @@ from omegaconf import OmegaConf
 from typer.testing import CliRunner
 
 from nemo_aligner import terminal
+from nemo_aligner.algorithms.run_settings import with_implicit_settings
 from nemo_aligner.commands.main import app
 from nemo_aligner.package_info import __version__
 from nemo_aligner.rewards.names import GRADERS
@@ -87,6 +88,12 @@ def test_first_guesses_get_a_pointer(invoke, arguments, message):
     assert result.exit_code == 2 and message in result.output
 
 
+def test_a_run_of_release_a7aec6e_keeps_its_system_column_as_data():
+    old, newer = {"model.seed": 1}, {"model.seed": 1, "trainer.precision": 32}
+    assert with_implicit_settings(old)["model.data.system_column"] is False
+    assert with_implicit_settings(newer) == newer
+
+
 def test_version(invoke):
     assert invoke("--version").output == f"megatron-rs {__version__}\n"
 
@@ -101,7 +108,7 @@ def test_validation_starts_no_process(files, monkeypatch):  # noqa: F811
 def test_the_first_task_of_another_node_is_not_first(monkeypatch):
     for name in ("RANK", "LOCAL_RANK", "NODE_RANK", "LOCAL_WORLD_SIZE"):
         monkeypatch.delenv(name, raising=False)
-    for name, value in {"SLURM_NTASKS": 8, "SLURM_NNODES": 2, "SLURM_PROCID": 4, "SLURM_LOCALID": 0}.items():
+    for name, value in {"SLURM_NTASKS": 8, "SLURM_NNODES": 2, "SLURM_PROCID": 4, "SLURM_NTASKS_PER_NODE": 4}.items():
         monkeypatch.setenv(name, str(value))
     assert not is_first_process() and started_layout() == (2, 4)
     monkeypatch.setenv("SLURM_PROCID", "0")

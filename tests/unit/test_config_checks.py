@@ -15,7 +15,6 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import OmegaConf
 
 from nemo_aligner.algorithms.settings import LoopSettings, RSSettings
-from nemo_aligner.commands.main import _sampling
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.models.misspelt_keys import warn_of_misspelt_keys
@@ -23,7 +22,7 @@ from nemo_aligner.run.command_line import check_command_line, configuration
 from nemo_aligner.run.config_checks import check_machine, check_rs_config
 from nemo_aligner.run.serving import serve_model
 from nemo_aligner.run.settings import FunctionServerRun, MachineSettings, ModelServerRun, RunSettings, check_settings
-from nemo_aligner.run.typed_text import read_escapes
+from nemo_aligner.run.typed_text import read_escapes, with_escapes_read
 from nemo_aligner.settings import OpenSection, sections
 from tests.unit.working_config import CONFIGS, config, refusal
 
@@ -86,7 +85,7 @@ def test_new_lines_that_are_typed_for_the_command():
     cfg = configuration("gpt_rs_actor", [r'model.rs.sampling_params.end_strings=["\n","\\boxed"]'])
     assert cfg.model.rs.sampling_params.end_strings == ["\n", r"\boxed"]
     assert configuration("inference_python_reward", [r'end_strings=["\n\n"]']).end_strings == ["\n\n"]
-    assert _sampling(1, 1, 1.0, [r"\n", "x"], 0)["end_strings"] == ["\n", "x"]
+    assert [with_escapes_read(text) for text in (r"\n", "x")] == ["\n", "x"]
 
 
 @pytest.mark.parametrize(
@@ -209,8 +208,8 @@ def test_a_word_is_no_section(files, section):
             "exp_manager.checkpoint_callback_params.filename='{step}/x'",
             "filename='{step}/x' must match",
         ),
-        ("+exp_manager.ema.enable=True", "exp_manager.ema.enable=True must be False .averages"),
-        ("exp_manager.resume_from_checkpoint=3", "resume_from_checkpoint=3 must be a string .the path of a checkpoint"),
+        ("+exp_manager.ema.enable=True", "exp_manager.ema.enable=True must be False .an exponential"),
+        ("exp_manager.resume_from_checkpoint=3", "resume_from_checkpoint=3 must be a string .path of a checkpoint"),
         ("+model.dist_ckpt_format=foo", "model.dist_ckpt_format='foo' must be 'zarr' or 'torch_dist'"),
         (
             "+model.position_embedding_type=foo",
@@ -222,7 +221,7 @@ def test_a_word_is_no_section(files, section):
         ("+model.optim.sched.max_steps=a", "model.optim.sched.max_steps='a' must be a whole number"),
         ("trainer.max_epochs=abc", "trainer.max_epochs='abc' must be a whole number"),
         ("+trainer.fast_dev_run=True", "trainer.fast_dev_run=True must be False"),
-        ("+trainer.strategy=ddp", "trainer.strategy='ddp' must be null .the library sets it"),
+        ("+trainer.strategy=ddp", "trainer.strategy='ddp' must be null .set by the library"),
         ("model.seed=4294967296", "model.seed=4294967296 must be less than 4294967296"),
         ("model.data.reset_attention_mask=word", "model.data.reset_attention_mask='word' must be true or false"),
         ("model.optim.sched=null", "model.optim.sched=None must be a section with keys"),
@@ -492,7 +491,7 @@ def test_keys_of_a_subclass_are_warned_of(files, monkeypatch):
         (["trainer.rs.profile=yes please"], ["trainer.rs.profile='yes please'", "true"]),
         (["model.rs.generation.max_rows_in_flight=0"], ["model.rs.generation.max_rows_in_flight=0", "greater than 0"]),
         (["model.rs.training.packing=1"], ["model.rs.training.packing=1", "true or false"]),
-        (["model.rs.training.max_tokens_per_pack=0"], ["max_tokens_per_pack=0 must be greater than 0", "null"]),
+        (["model.rs.training.max_tokens_per_pack=0"], ["max_tokens_per_pack=0 must be greater than 0", "token budget"]),
         (
             ["model.rs.training.max_tokens_per_pack=8192", "model.rs.training.packing=False"],
             ["model.rs.training.max_tokens_per_pack needs packing=True"],
@@ -506,14 +505,14 @@ def test_keys_of_a_subclass_are_warned_of(files, monkeypatch):
             [f"model.rs.{key}" for key in ("training.stream_adam_states=True", "offload_adam_states=False")],
             ["stream_adam_states=True needs a distributed optimizer as model.optim.name"],
         ),
-        (["trainer.rs.max_steps=-5"], ["trainer.rs.max_steps=-5", "-1: as many"]),
+        (["trainer.rs.max_steps=-5"], ["trainer.rs.max_steps=-5", "-1: limited by"]),
         (["trainer.rs.max_epochs=-1"], ["trainer.rs.max_epochs=-1", "greater than 0"]),
         (["trainer.accelerator=tpu"], ["trainer.accelerator='tpu' must be 'gpu' or 'cpu'"]),
         (["+trainer.device=5"], ["trainer.device is not a known key; did you mean trainer.devices?"]),
         (["trainer.rs.model_gbs=4"], ["trainer.rs.model_gbs=4 needs to be model.global_batch_size=8"]),
         (["model.optim.name=adamww"], ["model.optim.name=adamww must be one of", "adamw,"]),
         (["model.optim.sched.name=foo"], ["model.optim.sched.name=foo must be one of", "CosineAnnealing,"]),
-        (["model.optim.betas=0.9"], ["model.optim.betas=0.9 must be a list (two numbers, of AdamW)"]),
+        (["model.optim.betas=0.9"], ["model.optim.betas=0.9 must be a list (AdamW betas)"]),
         (["exp_manager.checkpoint_callback_params.monitor=null"], ["monitor=None must be a string (the name"]),
         (["exp_manager.checkpoint_callback_params.mode=most"], ["mode='most' must be 'min' or 'max'"]),
         (["model.rs.sampling_params.temperature=1e-45"], ["temperature=1e-45", "use_greedy"]),
@@ -551,7 +550,7 @@ def test_transformer_engine_s_attention_reads_no_mask(files, monkeypatch):
 def test_a_window_is_a_pair_of_numbers(files):
     for window in ("[3,0]", "[-1,0]", "null"):
         check_rs_config(config(f"+model.window_size={window}"))
-    assert refusal("+model.window_size=3").startswith("model.window_size=3 must be a list (how many")
+    assert refusal("+model.window_size=3").startswith("model.window_size=3 must be a list (sliding")
 
 
 def test_keys_of_the_model_that_look_like_slips_of_the_pen(monkeypatch):

@@ -57,7 +57,7 @@ def test_the_best_checkpoint_is_that_of_the_metric_that_the_run_ranks_by(tmp_pat
 @pytest.mark.parametrize(
     ("last", "num_passes", "cause"),
     [
-        ({"finished": 0.5, "entropy": 0.1}, 5, "0% of the responses were cut off then, 50% are now"),
+        ({"finished": 0.5, "entropy": 0.1}, 5, "0% of the responses were truncated then, 50% are now"),
         ({"finished": 1.0, "entropy": 0.1}, 5, "its entropy has fallen from 1.00 to 0.10"),
         ({"finished": 1.0, "entropy": 0.9}, 5, "too few prompts, as it has been trained 5 times on each"),
         ({"finished": 1.0, "entropy": 0.9}, 1, "a learning rate that is too high (model.optim.lr=1e-05)"),
@@ -74,7 +74,7 @@ def test_a_run_that_gets_worse_says_so_once_with_the_likely_cause(log_lines, las
         watch.look(Validation(step, worse, **last), num_passes, 1e-5)
     (line,) = log_lines
     assert line.startswith(
-        "the model has become worse since step 2: reward -0.475 ± 0.025 for the same held-out prompts"
+        "the model has become worse since step 2: reward -0.475 ± 0.025 for the same validation prompts"
     )
     assert cause in line
     watch.look(Validation(10, rollouts(1.0, 1.0, 1.0, 1.0), finished=1.0), num_passes, 1e-5)

@@ -164,14 +164,14 @@ def test_a_judge_that_is_busy_is_not_asked_by_those_that_wait(server):
 @pytest.mark.parametrize(
     ("kind", "settings", "message"),
     [
-        ("reasoning", {"model": "x"}, "model=x: the judge has no such model, but judge:latest$"),
-        ("v2", {}, r"url=\S+/v2: no judge answers there \(.*404.*\); most addresses end in /v1"),
-        ("portal", {}, r"url=\S+: a web page answers in the judge's place, 'Sign in'$"),
-        ("firewall", {}, r"url=\S+: a web page answers in the judge's place, 'Blocked'$"),
+        ("reasoning", {"model": "x"}, "model=x: the server has no such model; it has judge:latest$"),
+        ("v2", {}, r"url=\S+/v2: no OpenAI-compatible API there \(.*404.*\); most URLs end in /v1"),
+        ("portal", {}, r"url=\S+: the reply is a web page, 'Sign in'$"),
+        ("firewall", {}, r"url=\S+: the reply is a web page, 'Blocked'$"),
         (
             "no_template",
             {},
-            "model=judge: the judge turns even a short request away: .*provide a chat template",
+            "model=judge: the server rejects even a short request: .*provide a chat template",
         ),
     ],
 )
@@ -183,5 +183,5 @@ def test_a_setting_with_which_nothing_could_be_rated_is_refused_at_once(server, 
 def test_a_proxy_in_the_way_is_named(server, monkeypatch):
     proxy = f"http://127.0.0.1:{server.server_port}"
     monkeypatch.setenv("http_proxy", proxy)
-    with pytest.raises(ConfigError, match=f"place, .* or the proxy {proxy} is in the way: add judge.test"):
+    with pytest.raises(ConfigError, match=f"web page, .* or the proxy {proxy} is in the way: add judge.test"):
         ModelJudge.of({"url": "http://judge.test/v1", "model": "judge"}, "kwargs")

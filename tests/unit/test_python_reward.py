@@ -378,9 +378,7 @@ def test_what_could_not_be_judged_and_what_a_reward_does_not_apply_to_are_told_a
     monkeypatch.setattr(log, "warning", shown.append)
     scores = scores_of(lambda *args, **columns: [None, ValueError("no rating")], PROMPTS, RESPONSES, **COLUMNS)
     assert scores.rewards.isnan().all() and scores.unjudged == {1: "raised ValueError: no rating"} and not scores.lost
-    assert shown[0].startswith(
-        "not judged, as the reward function raised ValueError: no rating: row 1 of 2, prompt 'two"
-    )
+    assert shown[0].startswith("unscored, as the reward function raised ValueError: no rating: row 1 of 2, prompt 'two")
 
 
 def test_an_empty_batch_is_not_sent_to_the_function():

@@ -214,7 +214,7 @@ def test_only_the_response_over_which_it_is_lost_is_not_judged(start, monkeypatc
     assert rewards_of(process, RESPONSES[:2]) == (LENGTHS[:2], {})
     assert rewards_of(process) == ([1.0, 4.0, None, 6.0], {2: reason})
     (line,) = warnings
-    assert line.startswith(f"not judged, as the reward function {reason}: row 2 of 4, prompt 'prompt 2'")
+    assert line.startswith(f"unscored, as the reward function {reason}: row 2 of 4, prompt 'prompt 2'")
     assert rewards_of(process, RESPONSES[:2]) == (LENGTHS[:2], {})
 
 
@@ -358,7 +358,7 @@ def test_a_run_stops_when_much_cannot_be_judged_and_scores_it_later(start, one_p
     Path("neighbour.py").write_text("import os\n\ndef length(text):\n    os._exit(3)\n")
     rm = PythonRewardModel([start("light")], Tokenizer())
     trainer = make_trainer(rm=rm, rollout_dir=tmp_path)
-    with pytest.raises(RewardError, match=r"^100% of this step's responses could not be judged, the first as the .*3;"):
+    with pytest.raises(RewardError, match=r"^100% of the responses could not be scored; for the first, the .*3\."):
         trainer.fit()
     rm.close()
     kept = torch.load(tmp_path / "unscored_train_step0_rank0.pt", weights_only=True)["responses"]

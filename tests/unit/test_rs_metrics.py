@@ -166,7 +166,7 @@ FIRST = {"global_rewards": 0.2, "global_rewards_stderr": 0.05, "entropy": 1.2, "
     "later, said",
     [
         ({"entropy": 0.2, "global_rewards": 0.05}, "global_rewards from 0.20 to 0.05, entropy from 1.20 to 0.20, fr"),
-        ({"fraction_finished": 0.3}, "fraction_finished from 0.80 to 0.30; go on"),
+        ({"fraction_finished": 0.3}, "fraction_finished from 0.80 to 0.30; resume"),
         ({"entropy": 0.2, "global_rewards": 0.21}, None),  # it is sure, and may well be right
         ({"entropy": 0.4, "global_rewards": 0.05}, None),
         ({"global_rewards": 0.0}, None),  # harder prompts
@@ -254,7 +254,7 @@ def test_by_need_a_reward_that_is_down_ends_the_step_soon():
     answers = {index: ([50, EOS],) for index in range(4)}
     model = FakeModel(answers, accept={"at_least": 40}, max_rollouts_per_prompt=32)
     trainer = make_trainer(prompts=((1,),) * 4, g=4, gbs=4, model=model, rm=DeadReward())
-    with pytest.raises(RewardError, match=r"responses could not be judged, the first as the .* was refused"):
+    with pytest.raises(RewardError, match=r"responses could not be scored; for the first, the .* was refused"):
         trainer.fit()
     assert trainer.rollout_phase.rm.num_asked <= 32  # of 128
 

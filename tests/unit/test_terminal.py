@@ -72,10 +72,11 @@ def check(lines: list[str], num_printed: int) -> None:
     names = [line[:10].strip() for line in shown]
     first = next(number for number, name in enumerate(names) if name.startswith("step"))
     assert names[:first] == [
-        "settings", "model", "prompts", "read as", "reward", "each step", "trains on", "optimizer", "folder", "held out"
+        "settings", "model", "prompts", "read as", "reward", "each step", "trains on", "optimizer", "folder",
+        "validation",
     ]  # fmt: skip
-    assert re.fullmatch(r"step 1/2   reward  \d\.\d+   of the kept  \d\.\d+   loss \d\.\d+", shown[first])
-    assert re.fullmatch(r"held out    \d\.\d+ ± \d\.\d+   [+-]\d\.\d+ since the start", shown[first + 2])
+    assert re.fullmatch(r"step 1/2   reward  \d\.\d+   selected  \d\.\d+   loss \d\.\d+", shown[first])
+    assert re.fullmatch(r"validation  \d\.\d+ ± \d\.\d+   [+-]\d\.\d+ since the start", shown[first + 2])
     assert shown[first + 3] == "2 held-out prompts, steps 0 and 2; means ± standard errors"
     assert "model      run/checkpoints/run.nemo" in shown[first:] and names[-3:] == ["report", "model", "next"]
 

@@ -50,7 +50,7 @@ def test_all_prompts_of_a_file_to_measure_on_are_used(chosen):
     cfg = chosen(Data(["train.jsonl"], ["val.jsonl"]))
     assert count_split_prompts(cfg.model.data, 1) == (40, 11)
     assert cfg.model.rs.num_val_samples >= 11 and cfg.model.data.held_out is None
-    with pytest.raises(ConfigError, match="--validation has all prompts to measure on"):
+    with pytest.raises(ConfigError, match="--validation is the whole validation set"):
         chosen(Data(["train.jsonl"], ["val.jsonl"]), "model.data.held_out=3")
 
 
@@ -62,7 +62,7 @@ def test_prompts_that_are_both_learned_and_measured_are_counted(chosen, monkeypa
     assert warnings == []
     Path("both.jsonl").write_text(Path("val.jsonl").read_text() + '{"text": "train 3", "answer": "b"}\n')
     chosen(Data(["train.jsonl"], ["both.jsonl"]), f"model.data.data_impl={impl}")
-    assert warnings[0].startswith("1 of the 12 prompts of --validation are trained on, too")
+    assert warnings[0].startswith("1 of the 12 validation prompts are also in the training set")
 
 
 def test_responses_to_learn_from_can_be_measured_on_prompts(chosen):

@@ -45,7 +45,8 @@ from nemo_aligner.layers.packed_forward import packed_forward, unsupported_by_pa
 from nemo_aligner.layers.packing import Pack, pack_batch, rows_of
 from nemo_aligner.layers.spec import fuses_all_layers
 from nemo_aligner.log import log, warn_once
-from nemo_aligner.models.nlp.gpt.direct_use import DirectUse
+from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
+from nemo_aligner.models.nlp.gpt import direct_use
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
 from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, fill_missing_keys, switch_off_O2_in_float32
 from nemo_aligner.models.nlp.gpt.lora import adapter_state, sharded_adapters
@@ -62,7 +63,7 @@ from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rollout import Prompt, RolloutBatch, sequence_weights
 
 
-class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, DirectUse):
+class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenerativeInterface):
     """A Megatron GPT model for rejection sampling. `cfg` is the `model` section of the run's configuration.
 
     Raises:
@@ -487,6 +488,9 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, DirectUse):
         """
         self._sampling_key = (self._settings.seed, *key)
         self._num_rows_sampled = 0
+
+    respond, sample, learn = direct_use.respond, direct_use.sample, direct_use.learn
+    sampling = direct_use.sampling
 
     def generate(self, inputs, length_params, sampling_params=None, *, strategy=None):
         """NeMo's `generate`, except that texts begin like the prompts of a dataset, whatever `add_BOS` says."""

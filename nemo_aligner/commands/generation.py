@@ -1,0 +1,93 @@
+"""`megatron-rs generate`: responses, SFT data or preference pairs."""
+
+from pathlib import Path
+
+import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
+
+# isort: split
+from nemo_aligner.commands.interruptions import ending_in_one_line
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.offline.dataset import Tally, write_dataset
+from nemo_aligner.offline.job import Job, say
+from nemo_aligner.offline.scored_file import groups_of_file
+from nemo_aligner.offline.settings import OfflineSettings, Selection, is_endpoint
+from nemo_aligner.run.launcher import is_first_process
+from nemo_aligner.run.run_lock import hold_log_dir
+
+
+@ending_in_one_line()
+def generate(model: str, settings: OfflineSettings, output: Path) -> None:
+    """Sample from a model or an endpoint. The work is saved in `<output>.partial` until `output` is complete."""
+    folder, selection = output.with_name(f"{output.name}.partial"), settings.selection
+    is_dataset = selection.format != "rollouts"
+    rollouts = (
+        output.with_name(f"{output.name.removesuffix('.gz').rsplit('.', 1)[0]}.rollouts.jsonl")
+        if is_dataset
+        else output
+    )
+    if is_endpoint(model) and not is_first_process():
+        return
+    if not folder.exists():
+        _check_new(output, rollouts)
+    with Job(settings, [model]) as job:
+        hold_log_dir(folder, "--output")
+        with job.all_ranks():
+            sampler = job.sampler(model, folder)
+            job.sample(model, sampler)
+        if not is_first_process():
+            return
+        tally = job.write(sampler, rollouts, output if is_dataset else None)
+    if tally.num_responses == 0:
+        sampler.work.remove()
+        raise ConfigError("no prompt got a response, for the reasons above")
+    say(f"rollouts   {rollouts}: {_responses_in_words(tally, settings)}")
+    if is_dataset:
+        _report_examples(tally, selection, output, "raise -n: the same command then reuses the saved responses")
+    sampler.work.remove()
+
+
+@ending_in_one_line()
+def select(path: str, settings: OfflineSettings, output: Path) -> None:
+    """Build a dataset from a file of scored responses."""
+    if not is_first_process():
+        return
+    _check_new(output)
+    try:
+        output.parent.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"{output.parent} cannot be made ({error.strerror}); give another --output") from None
+    tally = write_dataset(groups_of_file(path, settings.form), settings.selection, None, output)
+    if tally.num_unscored == tally.num_responses:
+        raise ConfigError(f"{path}: no response has a reward; add them with `megatron-rs score`")
+    say(f"rollouts   {path}: {_responses_in_words(tally, settings)}")
+    _report_examples(tally, settings.selection, output, "sample more responses")
+
+
+def _check_new(*paths: Path) -> None:
+    for path in filter(Path.exists, paths):
+        raise ConfigError(f"{path} exists; give another --output, or remove it")
+
+
+def _responses_in_words(tally: Tally, settings: OfflineSettings) -> str:
+    parts = [f"{tally.num_responses:,} responses to {tally.num_prompts:,} prompts"]
+    is_scored = tally.num_unscored < tally.num_responses
+    if is_scored and not settings.selection.is_adaptive:  # stopping at the first success biases the mean
+        parts.append(f"mean reward {tally.mean_reward}")
+    if tally.num_truncated:
+        parts.append(f"{tally.num_truncated:,} truncated (see --max-length)")
+    if tally.num_unscored:
+        parts.append(f"{tally.num_unscored:,} without a reward" if is_scored else "`megatron-rs score` adds rewards")
+    return ", ".join(parts)
+
+
+def _report_examples(tally: Tally, selection: Selection, output: Path, remedy: str) -> None:
+    kind = "SFT examples" if selection.format == "sft" else "preference pairs"
+    if tally.num_examples == 0:
+        lacking = "an accepted response" if selection.format == "sft" else "both a chosen and a rejected response"
+        raise ConfigError(
+            f"no {kind} were written: no prompt has {lacking}; check --reward and --min-reward, or {remedy}"
+        )
+    share = f"{tally.num_solved:,} of {tally.num_prompts:,} prompts"
+    say(f"dataset    {output}: {tally.num_examples:,} {kind}, from {share}")
+    if tally.num_unrewarded and selection.min_reward is None:
+        say(f"warning: {tally.num_unrewarded:,} examples have a reward of 0 or less; --min-reward leaves them out")

@@ -1,0 +1,1 @@
+"""Sampling without training: datasets and evaluations, from a local model or an endpoint."""

@@ -1,0 +1,95 @@
+"""Writes the responses of a job, or the examples that are selected from them, and counts both."""
+
+import contextlib
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+
+from nemo_aligner.offline.lines import SKIPPED, Line
+from nemo_aligner.offline.selecting import examples, identity
+from nemo_aligner.offline.settings import Selection
+from nemo_aligner.offline.writing import Seen, writing
+from nemo_aligner.report.scores import with_error
+
+_MOST_REASONS = 5  # a server's messages may all differ
+
+
+@dataclass
+class Tally:
+    """Counts of what was written.
+
+    Attributes:
+        skipped: how many prompts or requests got no response, by reason.
+        num_solved: prompts with at least one example.
+        num_unrewarded: examples with a reward of 0 or less.
+    """
+
+    num_prompts: int = 0
+    num_responses: int = 0
+    num_truncated: int = 0
+    num_unscored: int = 0
+    num_examples: int = 0
+    num_solved: int = 0
+    num_unrewarded: int = 0
+    skipped: Counter[str] = field(default_factory=Counter)
+    _num_means: int = 0
+    _sum: float = 0.0
+    _sum_of_squares: float = 0.0
+
+    def add_responses(self, lines: Sequence[Line]) -> list[Line]:
+        """Count the lines of one prompt; returns those that are responses."""
+        for reason in {line[SKIPPED] for line in lines if SKIPPED in line}:
+            is_listed = reason in self.skipped or len(self.skipped) < _MOST_REASONS
+            self.skipped[reason if is_listed else "for other reasons"] += 1
+        responses = [line for line in lines if SKIPPED not in line]
+        rewards = [line["reward"] for line in responses if line["reward"] is not None]
+        self.num_prompts += 1
+        self.num_responses += len(responses)
+        self.num_truncated += sum(not line["finished"] for line in responses)
+        self.num_unscored += len(responses) - len(rewards)
+        if rewards:
+            self._num_means += 1
+            self._sum += fmean(rewards)
+            self._sum_of_squares += fmean(rewards) ** 2
+        return responses
+
+    @property
+    def mean_reward(self) -> str:
+        """The mean over prompts, with its standard error."""
+        count = max(1, self._num_means)
+        variance = max(0.0, self._sum_of_squares - self._sum**2 / count) / max(1, count - 1)
+        return with_error(self._sum / count, math.sqrt(round(variance, 12) / count))
+
+    def skipped_in_words(self) -> Iterator[str]:
+        return (f"{count} of {self.num_prompts} prompts {reason}" for reason, count in self.skipped.items())
+
+
+def write_dataset(
+    groups: Iterable[Sequence[Line]], selection: Selection, rollouts: Path | None, dataset: Path | None
+) -> Tally:
+    """Write all responses to `rollouts`, and the selected examples, without duplicates, to `dataset`.
+
+    Args:
+        groups: the lines of each prompt.
+    """
+    tally = Tally()
+    with contextlib.ExitStack() as stack:
+        seen = stack.enter_context(contextlib.closing(Seen()))
+        write_example = stack.enter_context(writing(dataset)) if dataset else None
+        write_response = stack.enter_context(writing(rollouts)) if rollouts else None
+        for group in groups:
+            responses = tally.add_responses(group)
+            if write_response is not None:
+                for line in responses:
+                    write_response(line)
+            if write_example is not None:
+                rows = list(examples(responses, selection))
+                tally.num_solved += bool(rows)
+                for row in (row for row in rows if seen.add(identity(row))):
+                    write_example(row)
+                    tally.num_examples += 1
+                    tally.num_unrewarded += row.get("reward", 1) <= 0
+    return tally

@@ -1,0 +1,162 @@
+"""An offline job: the dataset, the scorer and the tools that its settings name, and sampling from its models."""
+
+import contextlib
+import shutil
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+from nemo_aligner.data.nlp.in_words import prompts_in_words
+from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
+from nemo_aligner.environments.pool import having_tools
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.offline.dataset import Tally, write_dataset
+from nemo_aligner.offline.journal import WorkFolder
+from nemo_aligner.offline.prompts import PromptSet
+from nemo_aligner.offline.ranks import work_alone
+from nemo_aligner.offline.sampler import Sampler
+from nemo_aligner.offline.scorer import reward_functions
+from nemo_aligner.offline.settings import OfflineSettings, Rewards, is_endpoint
+from nemo_aligner.offline.sources import RolloutSource
+from nemo_aligner.rewards.arguments import OF_TOOLS
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.trial import try_function
+from nemo_aligner.run.launcher import is_first_process
+from nemo_aligner.terminal import console, counting, waiting
+
+
+def say(line: str) -> None:
+    """Print a line once per job."""
+    if is_first_process():
+        console.print(line, soft_wrap=True)
+
+
+class Job(contextlib.ExitStack):
+    """Owns the processes of the rewards and tools until its context is left.
+
+    Args:
+        models: all that will be sampled from. They, the prompts and the user's code are checked before any is loaded.
+
+    Raises:
+        ConfigError: one line with the option or file and the fix.
+    """
+
+    def __init__(self, settings: OfflineSettings, models: Sequence[str]):
+        super().__init__()
+        self.settings, self._has_local_model = settings, not all(map(is_endpoint, models))
+        self.prompts = PromptSet(settings.prompts, settings.form)
+        for file in self.prompts.files:
+            say(f"prompts    {len(file)}: {prompts_in_words(file.path, settings.form)}")
+        with contextlib.ExitStack() as stack:
+            self.tools = stack.enter_context(having_tools(**asdict(settings.tools)))
+            given = () if self.tools is None else OF_TOOLS
+            self.functions = stack.enter_context(reward_functions(self._rewards(), self.prompts.with_places(), given))
+            if models:
+                self._try_user_code()
+            self._endpoints = {
+                model: stack.enter_context(contextlib.closing(self._connect(model)))
+                for model in models
+                if is_endpoint(model) and is_first_process()
+            }
+            self.enter_context(stack.pop_all())
+
+    def _rewards(self) -> Rewards:
+        """Those of the settings, and the environment's own if it has one."""
+        rewards, has_own = self.settings.rewards, self.tools is not None and self.tools.has_reward
+        if ENVIRONMENT_REWARD not in rewards.targets:
+            return replace(rewards, targets=[*rewards.targets, ENVIRONMENT_REWARD]) if has_own else rewards
+        if not has_own:
+            raise ConfigError("there is no reward: give --reward, or an --environment with a get_reward method")
+        return rewards
+
+    def _try_user_code(self) -> None:
+        begun = None if self.tools is None else self.tools.begun
+        if self.tools is not None:
+            for _, record in self.prompts.with_places():
+                self.tools.check(record)
+            self.tools.begun(self.prompts.read(range(1))[0])
+        for name, function in self.functions.items():
+            try_function(f"--reward {name}", function, self.prompts.with_places(), step=None, begun=begun)
+        if self.tools is not None:
+            self.tools.keep_alive = any(each.signature.reads_environments for each in self.functions.values())
+
+    def _connect(self, url: str) -> Any:
+        from nemo_aligner.offline.endpoint import Endpoint
+
+        for name, function in self.functions.items():
+            if "response_tokens" in function.signature.named:
+                raise ConfigError(f"--reward {name} takes token ids, which an endpoint does not return")
+        return Endpoint(
+            url, self.settings.sampling, self.settings.resources, self.tools, self.prompts.read(range(1))[0]
+        )
+
+    @contextlib.contextmanager
+    def all_ranks(self) -> Iterator[None]:
+        """Context manager for the part that all processes run: sampling from local models."""
+        with end_all_ranks_on_error():
+            if self._has_local_model:
+                with waiting("loading"):
+                    from nemo_aligner.offline.local_model import join_job
+
+                    join_job(self.settings.resources)
+            yield
+
+    def sampler(self, model: str, folder: Path) -> Sampler:
+        """The job of one model in a work folder. For a local model, collective within `all_ranks`."""
+        if is_endpoint(model):
+            work_alone()
+        settings, tools = self.settings, self.tools
+        sampled_with = {
+            "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
+            **{name.replace("_", " "): value for name, value in asdict(settings.form).items()},
+            **{f"--{name.replace('_', '-')}": value for name, value in asdict(settings.sampling).items()},
+            "environment": tools and [tools.description, tools.max_turns],
+        }
+        reward: list[object] = [(name, function.signature.description) for name, function in self.functions.items()]
+        if settings.rewards.is_vote:
+            reward.append(settings.selection.num_samples)
+        work = WorkFolder(folder, reward, settings.selection)
+        return Sampler(work, self.prompts, settings.selection, self.functions, sampled_with)
+
+    def sample(self, model: str, sampler: Sampler) -> None:
+        """Sample and score what the work folder lacks; the model is loaded only if there is anything."""
+        if sampler.work.has_responses:
+            say(f"continues  {sampler.work.path}")
+        if not sampler.pending:
+            return
+        with contextlib.ExitStack() as stack:
+            source: RolloutSource = self._endpoints.get(model) or self._load(model, sampler.work.path, stack)
+            sampler.run(source)
+        if is_first_process():
+            shutil.rmtree(sampler.work.path / "model_pretrained", ignore_errors=True)
+
+    def _load(self, model: str, folder: Path, stack: contextlib.ExitStack) -> RolloutSource:
+        from nemo_aligner.offline.local_model import local_model
+        from nemo_aligner.run.pretrained import archive_for_run
+
+        archive, settings = archive_for_run(model, folder / "model"), self.settings
+        with waiting(f"loading {model}"):
+            return stack.enter_context(local_model(archive, settings.sampling, settings.resources, self.tools))
+
+    def write(self, sampler: Sampler, rollouts: Path | None, dataset: Path | None = None) -> Tally:
+        """Write what the work folder has, as `write_dataset` does, and report skipped prompts and token usage."""
+        usage: Counter[str] = Counter()
+        groups = counting(sampler.groups(lambda line: usage.update(line.get("usage"))), "writing", len(self.prompts))
+        tally = write_dataset(groups, self.settings.selection, rollouts, dataset)
+        for line in tally.skipped_in_words():
+            say(line)
+        if usage:
+            say(f"tokens     {usage['prompt_tokens']:,} prompt and {usage['completion_tokens']:,} completion tokens")
+        return tally
+
+
+def _version_of(model: str) -> str:
+    """With the time of the last change of a local model, so that a job never mixes two of its versions."""
+    path = Path(model)
+    if not path.exists():
+        return model
+    folder = path / "checkpoints" if (path / "checkpoints").is_dir() else path
+    changed = max(file.stat().st_mtime for file in (folder.iterdir() if path.is_dir() else [path]))
+    return f"{path.resolve()}, modified at {changed:.0f}"

@@ -1,0 +1,134 @@
+"""A local model as the source of rollouts, on all ranks of a job."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+import torch
+from megatron.core import parallel_state
+from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy
+from omegaconf import DictConfig
+from pytorch_lightning import Trainer
+
+from nemo_aligner.algorithms.rollout_log import opening_of
+from nemo_aligner.compat import cpu
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
+from nemo_aligner.device import current_device, gpu_memory, lacks_bf16
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.generation.environments import Environments
+from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
+from nemo_aligner.models.restore import load_checkpoint_model_config
+from nemo_aligner.offline.lines import ENVIRONMENT, Line, response_line
+from nemo_aligner.offline.settings import Resources, Sampling
+from nemo_aligner.rewards.python_reward import decode_rollouts
+from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.run.launcher import ignore_slurm_without_tasks, started_layout
+from nemo_aligner.run.memory import num_parameters
+from nemo_aligner.run.policy import load_policy
+from nemo_aligner.run.quiet_terminal import show_only_notes
+from nemo_aligner.settings import check_multiple
+
+_SHARE_OF_WEIGHTS = 0.7  # of a GPU's memory at most; the rest is for the KV cache
+_COLUMNS = {
+    "prompt": "prompts", "response": "responses", "raw_response": "raw_responses",
+    "response_tokens": "response_tokens", "finished": "finished",
+}  # fmt: skip
+
+
+def layout_of(resources: Resources) -> tuple[int, int]:
+    """Nodes, and processes per node. Raises ConfigError if the flags contradict the machine or the launcher."""
+    num_gpus, started = torch.cuda.device_count(), started_layout()
+    num_nodes, per_node = started or (1, resources.devices or max(1, num_gpus))
+    if resources.devices not in (None, per_node):
+        raise ConfigError(f"--devices {resources.devices}, but the launcher started {per_node} processes per node")
+    if 0 < num_gpus < per_node:
+        raise ConfigError(f"{per_node} processes per node need as many GPUs, but this node has {num_gpus}")
+    check_multiple(
+        {"the number of processes": num_nodes * per_node}, {"--tensor-parallel": resources.tensor_parallel or 1}
+    )
+    return num_nodes, per_node
+
+
+def join_job(resources: Resources) -> None:
+    """Start the other processes, unless a launcher has, and connect all of them. Does nothing for one process."""
+    show_only_notes()
+    ignore_slurm_without_tasks()
+    num_nodes, per_node = layout_of(resources)
+    if num_nodes * per_node == 1:
+        return
+    if current_device().type == "cpu":
+        cpu.enable()
+    machine = {"accelerator": current_device().type, "num_nodes": num_nodes, "devices": per_node}
+    trainer = Trainer(strategy=NLPDDPStrategy(), logger=False, enable_checkpointing=False, **machine)
+    trainer.strategy.launcher.launch(lambda: None, trainer=trainer)
+    trainer.strategy.setup_environment()
+
+
+def tensor_parallel_size(stored: DictConfig, resources: Resources) -> int:
+    """As given, or the smallest size at which the weights leave room for the KV cache."""
+    heads = stored.get("num_query_groups") or stored.num_attention_heads
+    if resources.tensor_parallel is not None:
+        check_multiple({"the model's key-value heads": heads}, {"--tensor-parallel": resources.tensor_parallel})
+        return resources.tensor_parallel
+    if current_device().type == "cpu":
+        return 1
+    _, per_node = layout_of(resources)
+    sizes = [size for size in range(1, per_node + 1) if per_node % size == heads % size == 0]
+    num_bytes = num_parameters(stored) * (4 if lacks_bf16() else 2)
+    return next((size for size in sizes if num_bytes <= size * _SHARE_OF_WEIGHTS * gpu_memory(0)), sizes[-1])
+
+
+@contextlib.contextmanager
+def local_model(
+    archive: Path, sampling: Sampling, resources: Resources, tools: Environments | None
+) -> Iterator["LocalModel"]:
+    """Context manager in which the model is loaded and ready to sample. Collective over the job."""
+    num_nodes, per_node = layout_of(resources)
+    size = tensor_parallel_size(load_checkpoint_model_config(str(archive)), resources)
+    if parallel_state.is_initialized() and parallel_state.get_tensor_model_parallel_world_size() != size:
+        parallel_state.destroy_model_parallel()  # of the previous model
+    policy = load_policy(
+        archive,
+        f"trainer.num_nodes={num_nodes}",
+        f"trainer.devices={per_node}",
+        f"model.tensor_model_parallel_size={size}",
+        f"model.global_batch_size={num_nodes * per_node}",
+    )
+    with torch.no_grad(), policy.sampling(sampling.max_length, sampling.seed, tools, sampling.params):
+        yield LocalModel(policy, sampling)
+
+
+class LocalModel:
+    """A `RolloutSource` on a policy that is in inference mode."""
+
+    def __init__(self, policy: MegatronGPTRSModel, sampling: Sampling):
+        self._policy, self._end_strings = policy, sampling.end_strings
+        self.tokenizer, self._longest = policy.tokenizer, policy.longest_prompt(sampling.max_length)
+        self._needs: Mapping[Prompt, Need] = {}
+
+    def prompt(self, index: int, record: dict) -> Prompt | str:
+        text = text_of_record(record, self.tokenizer)
+        tokens = prompt_ids(text, self.tokenizer)
+        if not 1 <= len(tokens) <= self._longest:
+            return f"are left out: they are empty, or longer than the {self._longest} tokens that the model can read"
+        return Prompt(torch.tensor(tokens), index, {**record, "text": text})
+
+    def begin_rollouts(
+        self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], check: Callable[[], object]
+    ) -> RolloutStream:
+        self._needs = needs
+        return self._policy.begin_rollouts(batches, needs, check)
+
+    def line_of(self, rollout: Rollout) -> Line | None:
+        if not self._needs[rollout.prompt].includes(rollout.number):
+            return None
+        texts = decode_rollouts([rollout], self.tokenizer, self._end_strings)
+        response = {key: texts[column][0] for key, column in _COLUMNS.items()}
+        line = response_line(rollout.prompt.index, rollout.number, response, rollout.prompt.record)
+        if rollout.episode is not None:
+            line |= {"messages": response["response"].messages, "opening": opening_of(rollout)}
+            line |= {ENVIRONMENT: rollout.episode.environment}
+            line |= {} if rollout.episode.is_well_formed else {"well_formed": False}
+        return line

@@ -1,0 +1,34 @@
+"""Several prompt files as one dataset that is read piece by piece."""
+
+from collections.abc import Iterator, Sequence
+
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.prompts import PromptFile
+
+_ROWS_AT_ONCE = 4096
+
+
+class PromptSet:
+    """The records of the files, numbered from 0. Raises ConfigError as `PromptFile` does."""
+
+    def __init__(self, paths: Sequence[str], form: RecordForm):
+        self.files = [PromptFile(path, form) for path in paths]
+
+    def __len__(self) -> int:
+        return sum(map(len, self.files))
+
+    def read(self, rows: range) -> dict[int, dict]:
+        """The records with these consecutive numbers."""
+        records: list[dict] = []
+        first = 0
+        for file in self.files:
+            records += file.read(range(max(0, rows.start - first), min(len(file), rows.stop - first)))
+            first += len(file)
+        return dict(zip(rows, records, strict=True))
+
+    def with_places(self) -> Iterator[tuple[str, dict]]:
+        """All records, each with its place for messages."""
+        for file in self.files:
+            for start in range(0, len(file), _ROWS_AT_ONCE):
+                records = file.read(range(start, min(len(file), start + _ROWS_AT_ONCE)))
+                yield from ((f"{file.path}, prompt {row}", record) for row, record in enumerate(records, start + 1))

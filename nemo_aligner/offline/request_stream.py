@@ -1,0 +1,93 @@
+"""Rollouts that coroutines produce concurrently, as a `RolloutStream`."""
+
+import asyncio
+from collections.abc import Callable, Collection, Coroutine, Mapping
+from functools import partial
+
+from nemo_aligner.generation.need import Judgement, Need
+from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.models.rounds import Request
+from nemo_aligner.offline.endpoint_episodes import AsyncEnvironments
+from nemo_aligner.rollout import Prompt, Rollout
+
+_STEP_S = 0.02  # the longest that a step waits for a response
+
+
+class RequestStream(RolloutStream):
+    """The event loop runs only within `step`, so there is no second thread.
+
+    A request that has been sent is not cancelled when it turns out to be surplus: it is paid for, and counted.
+
+    Args:
+        respond: samples the rollout of a prompt with a number.
+        concurrency: the maximum number of rollouts under way.
+    """
+
+    steps_between_syncs = 16
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        needs: Mapping[Prompt, Need],
+        respond: Callable[[Prompt, int], Coroutine[None, None, Rollout]],
+        concurrency: int,
+        environments: AsyncEnvironments | None = None,
+    ):
+        self._loop, self._needs, self._respond, self._concurrency = loop, needs, respond, concurrency
+        self._environments = environments
+        self._tasks: set[asyncio.Task[Rollout]] = set()
+        self._error: BaseException | None = None
+        self._has_judgements = False  # those of saved responses come first, and may make requests unnecessary
+        self._open = dict(needs)  # the prompts that may still send a request
+        for prompt, need in needs.items():
+            need.begin(partial(Request, prompt))
+
+    @property
+    def is_done(self) -> bool:
+        return not (self._tasks or self._error or any(need.rows or need.may_grow for need in self._open.values()))
+
+    @property
+    def is_waiting(self) -> bool:
+        return not self._tasks and self._error is None and (self.awaits_rewards or self._next_prompt() is None)
+
+    @property
+    def awaits_rewards(self) -> bool:
+        return self._environments is not None and not self._tasks and not self._has_room()
+
+    def step(self) -> list[Rollout]:
+        if self._error is not None:
+            raise self._error
+        while self._has_judgements and self._has_room() and (prompt := self._next_prompt()) is not None:
+            self._tasks.add(self._loop.create_task(self._respond(prompt, self._needs[prompt].rows.popleft().number)))
+        if not self._tasks:
+            return []
+        waiting = asyncio.wait(self._tasks, timeout=_STEP_S, return_when=asyncio.FIRST_COMPLETED)
+        done, self._tasks = self._loop.run_until_complete(waiting)
+        if self._environments is not None:
+            self._environments.deliver()
+        self._error = next(filter(None, [task.exception() for task in done]), None)  # after the others are saved
+        return [task.result() for task in done if task.exception() is None]
+
+    def judge(self, judgements: Collection[Judgement]) -> None:
+        self._has_judgements = True
+        for prompt, judged, accepted in judgements:
+            self._needs[prompt].judge([each.number for each in judged], [each.number for each in accepted])
+
+    def _has_room(self) -> bool:
+        if self._environments is None:
+            return len(self._tasks) < self._concurrency
+        return len(self._tasks) < min(self._concurrency, self._environments.capacity(self._needs))
+
+    def _next_prompt(self) -> Prompt | None:
+        """The first whose next response is certainly needed, or else the one with the fewest open before it."""
+        finished, best = [], None
+        for prompt, need in self._open.items():
+            if not (need.rows or need.may_grow):
+                finished.append(prompt)
+            elif need.rows and (best is None or need.num_undecided < self._needs[best].num_undecided):
+                best = prompt
+                if need.num_undecided == 0:
+                    break
+        for prompt in finished:
+            del self._open[prompt]
+        return best

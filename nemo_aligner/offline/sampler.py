@@ -1,0 +1,125 @@
+"""Drives the rollout phase of training over a whole prompt set, one chunk per replica at a time."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from megatron.core import parallel_state
+
+from nemo_aligner.algorithms.judging import Wanted
+from nemo_aligner.algorithms.rollout_phase import RolloutPhase
+from nemo_aligner.algorithms.step_clock import StepClock
+from nemo_aligner.distributed.termination import TerminationWatch
+from nemo_aligner.offline.journal import ChunkStore, WorkFolder
+from nemo_aligner.offline.lines import SKIPPED, Line
+from nemo_aligner.offline.prompts import PromptSet
+from nemo_aligner.offline.ranks import from_first_process, world_size
+from nemo_aligner.offline.scorer import Functions, scorer_of
+from nemo_aligner.offline.selecting import first_wanted, num_wanted, without_surplus
+from nemo_aligner.offline.settings import Selection
+from nemo_aligner.offline.sources import RolloutSource
+from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.terminal import ProgressLine
+
+# Large enough that the engine is rarely draining, small enough for the host's memory.
+RESPONSES_PER_CHUNK = 4096
+_RESPONSES_PER_REWARD_CALL = 64
+_SAMPLES_PER_WANTED = 4  # what adaptive sampling is expected to take, for sizing chunks
+
+
+class Sampler:
+    """Samples and scores what a work folder lacks. Creating it and `run` are collective over the job.
+
+    Args:
+        sampled_with: what the responses depend on besides the prompts, by the names that messages use.
+
+    Attributes:
+        pending: the chunks that are not complete.
+
+    Raises:
+        ConfigError: if the folder has responses that were sampled with other settings.
+    """
+
+    def __init__(
+        self,
+        work: WorkFolder,
+        prompts: PromptSet,
+        selection: Selection,
+        functions: Functions,
+        sampled_with: Mapping[str, object],
+    ):
+        self.work, self._prompts, self._selection, self._functions = work, prompts, selection, functions
+        self._per_prompt = selection.num_samples
+        if selection.is_adaptive:
+            self._per_prompt = min(self._per_prompt, _SAMPLES_PER_WANTED * num_wanted(selection))
+        most, num_ranks = max(1, RESPONSES_PER_CHUNK // self._per_prompt), world_size()
+        num_chunks = -(-len(prompts) // (most * num_ranks)) * num_ranks  # the same number for each rank
+        identity = {"prompt file": [file.fingerprint for file in prompts.files], **sampled_with}
+        self._chunk_size: int = from_first_process(lambda: work.open(identity, -(-len(prompts) // num_chunks)))
+        self._chunks = range(-(-len(prompts) // self._chunk_size))
+        self.pending: list[int] = from_first_process(
+            lambda: [chunk for chunk in self._chunks if not work.done_file(chunk).exists()]
+        )
+        self._store: ChunkStore
+
+    def run(self, source: RolloutSource) -> None:
+        """Complete the pending chunks.
+
+        Raises:
+            RewardError, StopRequested: on every rank; everything that was sampled or scored is saved.
+        """
+        replica, num_replicas = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
+        progress, termination = ProgressLine(torch.distributed.get_rank() == 0, "prompt"), TerminationWatch()
+        scorer = scorer_of(self._functions, lambda rollout: self._store.lines[rollout])
+        phase = RolloutPhase(source, scorer, termination.sync, progress.say, StepClock())
+        num_done = len(self._prompts) - sum(len(self._rows(chunk)) for chunk in self.pending)
+        with (
+            contextlib.closing(scorer) if scorer else contextlib.nullcontext(),
+            termination.watching(),
+            progress.running(len(self._prompts), num_done),
+        ):
+            for start in range(0, len(self.pending), num_replicas):
+                chunks = self.pending[start : start + num_replicas]
+                self._run_chunk(phase, source, chunks[replica] if replica < len(chunks) else len(self._chunks))
+                progress.advance(sum(len(self._rows(chunk)) for chunk in chunks))
+        torch.distributed.barrier()
+
+    def groups(self, on_line: Callable[[Line], object] = lambda line: None) -> Iterator[Sequence[Line]]:
+        """The saved lines of each prompt, in order. Local.
+
+        Args:
+            on_line: sees every line, including the surplus of adaptive sampling, which is left out.
+        """
+        for chunk in self._chunks:
+            for group in self.work.groups(chunk, self._prompts.read(self._rows(chunk))):
+                for line in group:
+                    on_line(line)
+                yield without_surplus(group, self._selection)
+
+    def _rows(self, chunk: int) -> range:
+        return range(len(self._prompts))[chunk * self._chunk_size : (chunk + 1) * self._chunk_size]
+
+    def _run_chunk(self, phase: RolloutPhase, source: RolloutSource, chunk: int) -> None:
+        """A chunk after the last one is empty: its replica only waits for the others."""
+        records = self._prompts.read(self._rows(chunk))
+        self._store = ChunkStore(self.work, chunk, records, source.line_of)
+        found: dict[int, Any] = {index: source.prompt(index, record) for index, record in records.items()}
+        reasons = {index: reason for index, reason in found.items() if not isinstance(reason, Prompt)}
+        self._store.add_lines({"prompt_index": index, "number": 0, SKIPPED: reasons[index]} for index in reasons)
+        prompts = [prompt for index, prompt in found.items() if index not in reasons]
+        size = max(1, _RESPONSES_PER_REWARD_CALL // self._per_prompt)
+        phase.timer.start()
+        phase.run([prompts[first : first + size] for first in range(0, len(prompts), size)], self._wanted, self._store)
+
+    @property
+    def _wanted(self) -> Wanted:
+        selection = self._selection
+        if not selection.is_adaptive:
+            return Wanted(selection.num_samples, scores_each_once=True)
+        return Wanted(self._per_prompt, self._accept, num_wanted(selection), selection.num_samples, True)
+
+    def _accept(self, rollouts: list[Rollout]) -> list[Rollout]:
+        wanted = first_wanted([self._store.lines[rollout] for rollout in rollouts], self._selection)
+        numbers = {line["number"] for line in wanted}
+        return [rollout for rollout in rollouts if rollout.number in numbers]

@@ -1,0 +1,95 @@
+"""Reward functions that score responses as text, so they need no tokenizer."""
+
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from nemo_aligner.distributed.agreement import is_replica_source
+from nemo_aligner.offline.lines import ENVIRONMENT, Line
+from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.rewards.arguments import check_records
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.find_function import names_of
+from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, start_reward_function
+from nemo_aligner.rewards.names import full_target
+from nemo_aligner.rewards.python_reward import PythonRewardFuture
+from nemo_aligner.rewards.scoring import Scores, scores_of
+from nemo_aligner.rewards.trl import ChatText
+from nemo_aligner.rewards.weighted_sum import WeightedSum
+from nemo_aligner.rollout import Rollout, RolloutBatch
+from nemo_aligner.run.command_line import reward_kwargs
+
+Functions = Mapping[str, FunctionProcess]
+
+
+@contextlib.contextmanager
+def reward_functions(
+    rewards: Rewards, records: Iterable[tuple[str, dict]], given: Collection[str] = ()
+) -> Iterator[Functions]:
+    """Context manager in which each reward function runs in a process of its own; gives them by name.
+
+    Args:
+        records: the prompts, each with its place.
+        given: see `RewardFunction.problem_with`.
+
+    Raises:
+        ConfigError: if a function cannot be loaded, or could not score the responses to one of the prompts.
+    """
+    named, limits = names_of(rewards.targets).items(), TimeLimits()
+    targets = {"environment" if target == ENVIRONMENT_REWARD else name: target for name, target in named}
+    if (seconds := rewards.timeout_s) is not None:
+        limits = TimeLimits(max(limits.first_call, seconds), seconds, max(limits.total, 2 * seconds))
+    with contextlib.ExitStack() as stack:
+        functions = {}
+        for (name, target), kwargs in zip(targets.items(), reward_kwargs(rewards.kwargs, len(targets)), strict=True):
+            functions[name] = start_reward_function(full_target(target), kwargs, "reward", limits, len(targets) > 1)
+            stack.callback(functions[name].close)
+        if functions:
+            signatures = {f"--reward {targets[name]}": function.signature for name, function in functions.items()}
+            check_records(signatures, records, given=given)
+        yield functions
+
+
+def score_lines(function: FunctionProcess, lines: Sequence[Mapping]) -> Scores:
+    """Call one reward function. Raises RewardError as `scores_of` does."""
+    return scores_of(
+        function,
+        [_as_chat(line["prompt"], line.get("opening", {}).get("messages")) for line in lines],
+        [_as_chat(line["response"], line.get("messages")) for line in lines],
+        raw_responses=[line["raw_response"] or line["response"] for line in lines],
+        response_tokens=[line["response_tokens"] for line in lines],
+        records=[line["record"] for line in lines],
+        finished=[line["finished"] for line in lines],
+        step=[line.get("step") for line in lines],
+        environments=[line[ENVIRONMENT] for line in lines] if ENVIRONMENT in lines[0] else None,
+    )
+
+
+def _as_chat(text: str, messages: Sequence[Mapping] | None) -> str:
+    return ChatText(text, messages) if messages else text
+
+
+class LineScorer:
+    """Scores the lines of rollouts with one function, in a thread: a reward as `RolloutPhase` takes it."""
+
+    def __init__(self, function: FunctionProcess, line_of: Callable[[Rollout], Line]):
+        self.description = function.signature.description
+        self._function, self._line_of = function, line_of
+        self._executor = ThreadPoolExecutor(1, "reward")
+
+    def infer_rm(self, batch: RolloutBatch) -> PythonRewardFuture:
+        """Start scoring and return at once."""
+        if not is_replica_source():
+            return PythonRewardFuture(None)
+        lines = list(map(self._line_of, batch.rollouts))
+        return PythonRewardFuture(self._executor.submit(score_lines, self._function, lines))
+
+    def close(self) -> None:
+        """Drop pending calls."""
+        self._executor.shutdown(wait=False, cancel_futures=True)
+
+
+def scorer_of(functions: Functions, line_of: Callable[[Rollout], Line]) -> LineScorer | WeightedSum | None:
+    """The sum of the functions; None if there are none."""
+    scorers = {name: (1.0, LineScorer(function, line_of)) for name, function in functions.items()}
+    return WeightedSum(scorers) if len(scorers) > 1 else next((scorer for _, scorer in scorers.values()), None)

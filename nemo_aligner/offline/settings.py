@@ -1,0 +1,102 @@
+"""The immutable settings of `generate` and `evaluate`. Imports neither torch nor NeMo."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.rewards.names import is_majority_vote
+
+Format = Literal["rollouts", "sft", "preference"]
+
+
+@dataclass(frozen=True)
+class Sampling:
+    """How each response is drawn. Saved responses are reused only with equal values."""
+
+    max_length: int = 256
+    temperature: float = 1.0  # 0 is greedy decoding
+    top_p: float | None = None
+    end_strings: Sequence[str] = ()
+    seed: int = 0
+
+    @property
+    def params(self) -> dict[str, Any]:
+        """As keys of `model.rs.sampling_params`."""
+        params: dict[str, Any] = {"use_greedy": True} if self.temperature == 0 else {"temperature": self.temperature}
+        return {"end_strings": [*self.end_strings], **params, **({} if self.top_p is None else {"top_p": self.top_p})}
+
+
+@dataclass(frozen=True)
+class Selection:
+    """How many responses a prompt gets, and which of them are written.
+
+    Attributes:
+        num_samples: per prompt; with adaptive sampling, the budget.
+        keep: the first `keep` accepted responses are kept. None keeps the best one.
+        min_reward: the acceptance threshold; None accepts any reward.
+        is_adaptive: sampling stops as soon as a prompt has enough responses to keep.
+    """
+
+    num_samples: int = 1
+    keep: int | None = None
+    min_reward: float | None = None
+    format: Format = "rollouts"
+    is_adaptive: bool = False
+
+
+@dataclass(frozen=True)
+class Rewards:
+    """The values of `--reward`, `--kwargs` (YAML) and `--timeout`."""
+
+    targets: Sequence[str] = ()
+    kwargs: Sequence[str] = ()
+    timeout_s: float | None = None
+
+    @property
+    def is_vote(self) -> bool:
+        """Whether a response's reward depends on the other responses to its prompt."""
+        return any(map(is_majority_vote, self.targets))
+
+
+@dataclass(frozen=True)
+class Tools:
+    """The arguments of `having_tools`."""
+
+    environment: str | None = None
+    tools: Sequence[str] = ()
+    max_turns: int = 8
+    timeout_s: float = 60
+
+
+@dataclass(frozen=True)
+class Resources:
+    """What determines speed, but not results. None is chosen automatically.
+
+    Attributes:
+        concurrency: requests in flight to an endpoint.
+        api_key_env: the name of the environment variable with the endpoint's key.
+    """
+
+    devices: int | None = None
+    tensor_parallel: int | None = None
+    concurrency: int = 16
+    api_key_env: str = "OPENAI_API_KEY"
+
+
+@dataclass(frozen=True)
+class OfflineSettings:
+    """Everything but the model and the output."""
+
+    prompts: Sequence[str]
+    form: RecordForm
+    sampling: Sampling = Sampling()
+    selection: Selection = Selection()
+    rewards: Rewards = Rewards()
+    tools: Tools = Tools()
+    resources: Resources = Resources()
+
+
+def is_endpoint(model: str) -> bool:
+    """Whether a model is given as the URL of an OpenAI-compatible server."""
+    return model.startswith(("http://", "https://"))

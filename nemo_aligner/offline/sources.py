@@ -1,0 +1,24 @@
+"""What the sampler asks for responses."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol
+
+from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.offline.lines import Line
+from nemo_aligner.rollout import Prompt, Rollout
+
+
+class RolloutSource(Protocol):
+    """A local model or an endpoint. A response depends only on the seed, its prompt's index and its own number."""
+
+    def prompt(self, index: int, record: dict) -> Prompt | str:
+        """The prompt of a record, or why it is left out, in words that continue "3 of 10 prompts"."""
+
+    def begin_rollouts(
+        self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], check: Callable[[], object]
+    ) -> RolloutStream:
+        """As `AlignableGenerativeInterface.begin_rollouts`."""
+
+    def line_of(self, rollout: Rollout) -> Line | None:
+        """The line of a rollout that its stream has just returned; None if it was cancelled before its end."""

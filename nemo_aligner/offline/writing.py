@@ -1,0 +1,102 @@
+"""Output files that appear complete or not at all, written in constant memory."""
+
+import contextlib
+import gzip
+import hashlib
+import json
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from nemo_aligner.offline.lines import as_json
+
+_ROWS_PER_GROUP = 1024
+
+
+@contextlib.contextmanager
+def writing(path: Path) -> Iterator[Callable[[Mapping], object]]:
+    """Context manager that gives a function to write a row: Parquet or gzip by the suffix, otherwise JSON Lines.
+
+    The file is written only if there are rows.
+    """
+    lines, table = (path.with_name(f".{kind}-{path.name}") for kind in ("partial", "table"))
+    open_file: Callable = gzip.open if path.suffix == ".gz" else open
+    num_rows = 0
+
+    def write(row: Mapping) -> None:
+        nonlocal num_rows
+        num_rows += 1
+        file.write(as_json(row))
+
+    try:
+        with open_file(lines, "wt", encoding="utf-8", errors="backslashreplace") as file:
+            yield write
+        if num_rows and path.suffix == ".parquet":
+            _as_parquet(lines, table)
+            table.replace(path)
+        elif num_rows:
+            lines.replace(path)
+    finally:
+        lines.unlink(missing_ok=True)
+        table.unlink(missing_ok=True)
+
+
+def _as_parquet(source: Path, target: Path) -> None:
+    """A column whose values differ in structure gets Arrow's JSON type, which `datasets` decodes.
+
+    A struct would give every tool call the arguments of all others, as nulls.
+    """
+    types: dict[str, pa.DataType] = {}
+    for rows in _batches(source):
+        for name in dict.fromkeys(name for row in rows for name in row):
+            known, found = types.get(name, pa.null()), _exact_type([row.get(name) for row in rows])
+            kinds = {known, found} - {pa.null()}
+            types[name] = pa.json_() if len(kinds) > 1 else next(iter(kinds), pa.null())
+    with pq.ParquetWriter(target, pa.schema(types)) as writer:
+        for rows in _batches(source):
+            writer.write_table(pa.table({name: _column(rows, name, kind) for name, kind in types.items()}))
+
+
+def _batches(path: Path) -> Iterator[list[dict]]:
+    with open(path, "rb") as file:
+        while rows := list(map(json.loads, islice(file, _ROWS_PER_GROUP))):
+            yield rows
+
+
+def _exact_type(values: list) -> pa.DataType:
+    try:
+        array = pa.array(values)
+    except (pa.ArrowException, OverflowError, UnicodeEncodeError):
+        return pa.json_()
+    is_exact = json.dumps(array.to_pylist(), sort_keys=True) == json.dumps(values, sort_keys=True)
+    return array.type if is_exact and "struct<>" not in str(array.type) else pa.json_()  # Parquet has no empty struct
+
+
+def _column(rows: list[dict], name: str, kind: pa.DataType) -> pa.Array:
+    values = [row.get(name) for row in rows]
+    if kind == pa.json_():
+        values = [None if value is None else json.dumps(value) for value in values]
+    return pa.array(values, kind)
+
+
+def text_digest(text: str) -> bytes:
+    return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=16).digest()
+
+
+class Seen:
+    """A set of texts in a temporary database, which spills to disk."""
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect("")
+        self._database.execute("CREATE TABLE seen (digest BLOB PRIMARY KEY) WITHOUT ROWID")
+
+    def add(self, text: str) -> bool:
+        """Returns whether it is new."""
+        return self._database.execute("INSERT OR IGNORE INTO seen VALUES (?)", (text_digest(text),)).rowcount == 1
+
+    def close(self) -> None:
+        self._database.close()

@@ -1,0 +1,103 @@
+"""A working directory with prompts and rewards, and a mock of an OpenAI-compatible server."""
+
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from nemo_aligner.commands.main import app
+
+REWARDS = """
+from pathlib import Path
+
+def even(responses, answer):
+    with open("scored", "a") as file:
+        file.writelines(f"{prompt} {response}\\n" for prompt, response in zip(answer, responses))
+    if Path("broken").exists() and any(prompt >= 3 for prompt in answer):
+        raise ValueError("broken")
+    return [float(response.isdecimal() and int(response) % 2 == 0) for response in responses]
+
+def length(responses):
+    return [len(response) % 3 / 2 for response in responses]
+"""
+
+
+def read(path) -> list[dict]:
+    return [json.loads(line) for line in Path(path).read_text().splitlines()]
+
+
+def write(path, rows) -> None:
+    Path(path).write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def reply(content, finish_reason="stop", **message):
+    choice = {
+        "index": 0,
+        "finish_reason": finish_reason,
+        "message": {"role": "assistant", "content": content, **message},
+    }
+    return 200, {"choices": [choice], "usage": {"prompt_tokens": 10, "completion_tokens": 3}}
+
+
+def seeded(request):
+    return reply(str(request["seed"] % 1000))
+
+
+class _Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self._send(200, {"data": [{"id": name} for name in self.server.models]})
+
+    def do_POST(self):
+        server, request = self.server, json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if "seed" not in request:  # the check at the start
+            return self._send(*server.greet(request))
+        with server.lock:
+            server.requests.append({**request, "key": self.headers["Authorization"], "path": self.path})
+            server.in_flight += 1
+            server.most_in_flight = max(server.most_in_flight, server.in_flight)
+        answer = server.answer(request)
+        with server.lock:
+            server.in_flight -= 1
+        self._send(*answer)
+
+    def _send(self, status, body):
+        content = json.dumps(body).encode()
+        self.send_response(status)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    def log_message(self, *args):
+        pass
+
+
+@pytest.fixture
+def server():
+    """Set `answer`, a function from a request to a status and a body."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as mock:
+        mock.requests, mock.lock, mock.in_flight, mock.most_in_flight = [], threading.Lock(), 0, 0
+        mock.answer, mock.greet, mock.models = seeded, lambda request: reply("OK"), ["teacher"]
+        mock.url = f"http://127.0.0.1:{mock.server_port}/v1"
+        threading.Thread(target=mock.serve_forever, args=(0.02,), daemon=True).start()
+        yield mock
+        mock.shutdown()
+
+
+@pytest.fixture
+def cli(tmp_path, monkeypatch):
+    """Runs `megatron-rs` with the words of its arguments; checks the exit code and returns the output."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "300")
+    Path("mine.py").write_text(REWARDS)
+    write("chats.jsonl", [{"question": f"q{number}", "answer": number} for number in range(6)])
+
+    def run(*arguments, code=0) -> str:
+        result = CliRunner().invoke(app, " ".join(map(str, arguments)).split(), catch_exceptions=False)
+        assert result.exit_code == code, result.output
+        return result.output
+
+    return run
