@@ -22,6 +22,10 @@ class ToolError(Exception):
     """The server reported that a call failed."""
 
 
+class McpUnavailable(Exception):
+    """No session could be opened. That is not the model's doing, so it ends the episode."""
+
+
 class McpServer:
     """One session with a server, opened on first use. A server given as a command is started for each session.
 
@@ -56,10 +60,7 @@ class McpServer:
             while pages[-1].next_cursor is not None:
                 pages.append(self._request("list_tools", cursor=pages[-1].next_cursor))
         except Exception as error:
-            cause: Any = error
-            while getattr(cause, "exceptions", None):  # the SDK wraps errors in exception groups
-                cause = cause.exceptions[0]
-            problem = f"cannot list the MCP server's tools ({type(cause).__name__}: {cause})"
+            problem = f"cannot list the MCP server's tools ({_innermost(error)})"
             raise self.source.error(problem, "check that the command runs, or that the server is up") from None
         finally:
             self.close()
@@ -90,13 +91,26 @@ class McpServer:
         return text if blocks else result.structured_content
 
     def _request(self, method: str, *arguments: object, **keywords: object) -> Any:
-        if self._session is None:
-            import anyio.from_thread
-            import mcp
+        portal, client = self._session or self._connect()
+        return portal.call(functools.partial(getattr(client, method), *arguments, **keywords))
 
+    def _connect(self) -> tuple[Any, Any]:
+        """The SDK is asynchronous, so the session lives in a thread with an event loop."""
+        import anyio.from_thread
+        import mcp
+
+        try:
             with contextlib.ExitStack() as stack:
                 portal = stack.enter_context(anyio.from_thread.start_blocking_portal())
                 client = stack.enter_context(portal.wrap_async_context_manager(mcp.Client(self._server)))
                 self._session, self._stack = (portal, client), stack.pop_all()
-        portal, client = self._session
-        return portal.call(functools.partial(getattr(client, method), *arguments, **keywords))
+        except Exception as error:
+            raise McpUnavailable(_innermost(error)) from None
+        return self._session
+
+
+def _innermost(error: Any) -> str:
+    """The SDK wraps errors in exception groups."""
+    while getattr(error, "exceptions", None):
+        error = error.exceptions[0]
+    return str(error) if isinstance(error, McpUnavailable) else f"{type(error).__name__}: {error}"

@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection
 
 from nemo_aligner.chat.messages import Call
 from nemo_aligner.environments.instance import Instance, as_text, settled
-from nemo_aligner.environments.mcp_tools import McpServer, is_mcp
+from nemo_aligner.environments.mcp_tools import McpServer, McpUnavailable, is_mcp
 from nemo_aligner.environments.user_tools import Tool, function_tool, warm_up
 from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.rewards.arguments import wait_for
@@ -127,6 +127,8 @@ class EnvironmentService(Service):
                 continue
             try:
                 texts.append(as_text(settled(self._tools[call.name].run(call.arguments))) or "")
+            except McpUnavailable:
+                raise
             except (Exception, SystemExit) as error:
                 texts.append(as_text(f"{type(error).__name__}: {error}") or "")
                 if isinstance(error, _BUGS) and location(error):

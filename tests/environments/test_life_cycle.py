@@ -241,5 +241,8 @@ def test_each_episode_has_its_own_mcp_session(closing):
         *sums, error = ask(pool, "call", [Call("add", {"number": number}) for number in (2, 3, "x")]).texts
         assert sums == ["2", "5"] and error.startswith("ToolError")
         ask(pool, "end")
+    Path("server.py").write_text("")
+    ask(pool, "begin", CHAT, 0)
+    assert "McpUnavailable" in ask(pool, "call", [Call("add", {"number": 1})]).reason
     with pytest.raises(ConfigError, match="cannot list the MCP server's tools"):
         with_tools(None, "mcp:./no-such-server")
