@@ -25,8 +25,10 @@ nav:
   - datasets.md
   - many_gpus.md
   - python.md
+  - reference.md
   - coming_from.md
   - how_it_works.md
+  - benchmarks.md
   - settings.md
   - troubleshooting.md
 validation: { omitted_files: warn, unrecognized_links: warn, anchors: warn }
