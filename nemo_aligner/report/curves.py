@@ -10,7 +10,8 @@ from nemo_aligner.report.run_files import reward_names
 from nemo_aligner.report.scores import by_prompt
 
 BLUE, ORANGE, GREEN, GRAY = "#1f77b4", "#e07b00", "#2a9461", "#8c8c8c"  # to be told apart on white and on black
-_SPLITS = {"training": "train", "held out": "val"}
+_SPLITS = {"training": "train", "validation": "val"}
+_PERCENT = {"tickformat": ".0%", "range": [-0.04, 1.04]}  # with room for markers at 0 and 100 %
 # Phases that take next to no time are left out.
 LEAST_SHARE = 0.01
 
@@ -37,31 +38,31 @@ def _curves(
     loss = metrics.get("train_optim/loss", pd.Series(dtype=float))
     loss = loss[loss != 0]  # of a batch without anything to train on
     if len(loss):
-        explanation = "of the responses that it learns from: nats per token, before each optimizer step"
-        yield "Loss", explanation, _lines({"loss": loss}).update_xaxes(title="optimizer steps done")
+        explanation = "Negative log-likelihood per trained token, times any sequence weights"
+        yield "Loss", explanation, _lines({"loss": loss}).update_xaxes(title="optimizer step")
     health = {
         "entropy": metrics.get("train_rollouts/entropy"),
-        "distance from the start": metrics.get("val_rollouts/distance_from_start"),
+        "KL from the initial model": metrics.get("val_rollouts/distance_from_start"),
     }
     health = {name: series for name, series in health.items() if series is not None}
     if health:
-        explanation = "nats per token: how varied its responses are, and how far they are from those of the start (KL)"
-        yield "The policy", explanation, _lines(health)
+        explanation = "Nats per token"
+        yield "Entropy and KL divergence", explanation, _lines(health)
     phases = {name.removeprefix("timers/phase_"): of for name, of in metrics.items() if name.startswith("timers/phase")}
     total = phases.pop("total", None)
     if total is not None:
         phases = {name: _of_weights(of) for name, of in phases.items() if of.sum() > LEAST_SHARE * total.sum()}
-        yield "Time of a step", "by phases", _bars(phases)
+        yield "Step time", "Seconds per phase", _bars(phases)
         if len(train) and "rollout" in phases and "train_rollouts/tokens" in metrics:
             speed = metrics["train_rollouts/tokens"] / phases["rollout"]
-            explanation = "of all replicas; lower where few responses are needed, as fewer are generated side by side"
-            yield "Speed of generation", explanation, _lines({"tokens/s": speed.dropna()})
+            explanation = "Summed over all replicas; lower when few sequences run concurrently"
+            yield "Generation speed", explanation, _lines({"tokens/s": speed.dropna()})
 
 
 def _of_rollouts(
     train: pd.DataFrame, heldout: pd.DataFrame, metrics: Mapping[str, pd.Series], num_comparable: int | None
 ) -> Iterator[tuple]:
-    explanation = "means; held out with standard errors" if len(heldout) else "means"
+    explanation = "Mean; validation with standard errors" if len(heldout) else "Mean"
     for name in reward_names(train if len(train) else heldout):
         title = "Reward" if name == "reward" else f"Reward: {name.removeprefix('reward_')}"
         yield title, explanation, _rewards(name, train, heldout, num_comparable)
@@ -69,19 +70,27 @@ def _of_rollouts(
     for name in sorted({name.partition("/")[2] for name in metrics if name.startswith(returned)}):
         series = {label: metrics.get(f"{split}_rollouts/{name}") for label, split in _SPLITS.items()}
         title = f"Reward: {name.removeprefix('reward/')}"
-        yield title, "returned beside it; means", _lines({label: of for label, of in series.items() if of is not None})
+        yield (
+            title,
+            "Mean of an extra value that the reward returns",
+            _lines({label: of for label, of in series.items() if of is not None}),
+        )
     solved = "train_rollouts/fraction_solved_prompts"
     if solved in metrics:
         series = {"solved": metrics[solved], "unsolved": 1 - metrics[solved]}
-        yield "Prompts", "with a right response, and without one", _stacked(series, "share of prompts", [BLUE, GRAY])
+        yield (
+            "Solved prompts",
+            "Prompts with an accepted response",
+            _stacked(series, "fraction of prompts", [BLUE, GRAY]),
+        )
     lengths = {name: of.groupby("step").num_tokens.mean() for name, of in _splits(train, heldout) if len(of)}
-    yield "Length of responses", "means, in tokens", _lines(lengths)
+    yield "Response length", "Mean, in tokens", _lines(lengths)
     ended = {name: of.groupby("step").finished.mean() for name, of in _splits(train, heldout) if len(of)}
-    yield "Finished responses", "those that were not cut off", _lines(ended, ".0%")
+    yield "Finished responses", "Responses that were not truncated", _lines(ended).update_yaxes(_PERCENT)
 
 
 def _splits(train: pd.DataFrame, heldout: pd.DataFrame) -> tuple:
-    return ("training", train), ("held out", heldout)
+    return ("training", train), ("validation", heldout)
 
 
 def _of_weights(times: pd.Series) -> pd.Series:
@@ -103,12 +112,12 @@ def _rewards(name: str, train: pd.DataFrame, heldout: pd.DataFrame, num_comparab
     if scores:
         means, errors = zip(*scores.values(), strict=True)
         style = {"mode": "markers", "marker_color": GREEN, "error_y_array": errors}
-        figure.add_scatter(x=list(scores), y=means, name="held out", **style)
+        figure.add_scatter(x=list(scores), y=means, name="validation", **style)
     return figure
 
 
-def _lines(series: Mapping[str, pd.Series], tickformat: str = "") -> go.Figure:
-    figure = _figure(yaxis_tickformat=tickformat)
+def _lines(series: Mapping[str, pd.Series]) -> go.Figure:
+    figure = _figure()
     for (name, values), color in zip(series.items(), (BLUE, GREEN), strict=False):
         mode = "lines+markers" if len(values) < 10 else "lines"
         figure.add_scatter(x=values.index, y=values, name=name, line_color=color, mode=mode)
@@ -134,6 +143,6 @@ def _figure(**layout) -> go.Figure:
     """Its curves are added by the caller."""
     legend = {"orientation": "h", "y": 1.0, "yanchor": "bottom", "x": 0}
     margin = {"l": 45, "r": 10, "t": 10, "b": 40}
-    layout = {"xaxis_title": "steps done", "showlegend": True, "hovermode": "x unified", **layout}
+    layout = {"xaxis_title": "step", "showlegend": True, "hovermode": "x unified", **layout}
     layout |= dict.fromkeys(("paper_bgcolor", "plot_bgcolor"), "rgba(0,0,0,0)")  # the page's own, light or dark
     return go.Figure(layout={"template": "simple_white", "height": 280, "legend": legend, "margin": margin, **layout})

@@ -99,6 +99,13 @@ def _num_comparable(cfg: dict) -> int | None:
     return rs.get("top_n_rollouts", 1) if rs.get("max_rollouts_per_prompt") else None
 
 
+def _lora(peft: dict) -> dict[str, str]:
+    if peft.get("peft_scheme") != "lora":
+        return {}
+    lora = peft["lora_tuning"]
+    return {"LoRA": f"rank {lora['adapter_dim']}, target modules {', '.join(lora['target_modules'])}"}
+
+
 def _settings(cfg: dict) -> dict[str, object]:
     """What the run was about."""
     if not cfg:
@@ -107,16 +114,16 @@ def _settings(cfg: dict) -> dict[str, object]:
     files = files["train"] if isinstance(files, dict) else files  # perhaps with weights between them
     files = ", ".join(Path(str(each)).name for each in files if isinstance(each, str))
     model = {"model": Path(cfg["pretrained_checkpoint"]["restore_from_path"]).name}
-    rate = {"learning rate": cfg["model"]["optim"]["lr"]}
+    training = {**_lora(cfg["model"].get("peft") or {}), "learning rate": cfg["model"]["optim"]["lr"]}
     if _has_given_responses(cfg):
-        return {**model, "responses": files, "each step": f"{rs['num_rollout_samples']} prompts", **rate}
+        return {**model, "responses": files, "each step": f"{rs['num_rollout_samples']} prompts", **training}
     reward, most = (rs.get("reward") or {}).get("target"), rs.get("max_rollouts_per_prompt")
     num_responses = f"up to {most}" if most else rs["num_rollouts_per_prompt"]
-    responses = f"{num_responses} responses to each, of up to {rs['length_params']['max_length']} tokens"
+    responses = f"{num_responses} responses per prompt, up to {rs['length_params']['max_length']} tokens"
     return {
         **model,
         "prompts": files,
         "reward": reward or ", ".join(rs.get("rewards") or ["from a server"]),
         "each step": f"{rs['num_rollout_samples']} prompts, {responses}",
-        **rate,
+        **training,
     }

@@ -14,20 +14,20 @@ MEASURED_PROMPTS, NUM_CHANGED = 100, 25
 NUM_STEPS, PROMPTS_OF_A_STEP, NUM_EXTREMES, NUM_UNSOLVED, NUM_RESPONSES = 8, 16, 10, 25, 16
 MAX_BYTES, LONGEST_TEXT, SHORTEST_TEXT, LONGEST_VALUE = 12_000_000, 4000, 50, 300
 
-OF_MEASURED = f"The first {MEASURED_PROMPTS} prompts that were measured on"
-OF_CHANGED = f", and the {NUM_CHANGED} whose mean reward rose most and the {NUM_CHANGED} whose fell most"
+OF_MEASURED = f"The first {MEASURED_PROMPTS} evaluated prompts"
+OF_CHANGED = f", and the {NUM_CHANGED} whose mean reward rose most and the {NUM_CHANGED} whose mean reward fell most"
 OF_TRAINING = (
-    f"Of the training, the first {PROMPTS_OF_A_STEP} prompts of {NUM_STEPS} steps, spread evenly over the run, the "
-    f"{NUM_EXTREMES} prompts with the highest and the {NUM_EXTREMES} with the lowest mean reward, and {NUM_UNSOLVED} "
-    f"prompts of which no response was ever trained on, those tried most often. "
+    f"From training: the first {PROMPTS_OF_A_STEP} prompts of {NUM_STEPS} evenly spaced steps, the "
+    f"{NUM_EXTREMES} prompts with the highest and the {NUM_EXTREMES} with the lowest mean reward, and the "
+    f"{NUM_UNSOLVED} most often sampled prompts that never had a response trained on. "
 )
-OF_TEXTS = "Of each prompt there are up to {} responses, and of a text up to {} characters, from its beginning and end."
+OF_TEXTS = "Each prompt shows up to {} responses. Each text shows up to {} characters, from its start and end."
 NONE = pd.DataFrame()
 FRAME = "\n\nEvery prompt begins with\n\n{}\n\nand ends with\n\n{}"
 
 
 def shown_prompts(
-    sampled: pd.DataFrame, measured: Mapping[str, pd.DataFrame], given: pd.DataFrame = NONE, place: str = "held out"
+    sampled: pd.DataFrame, measured: Mapping[str, pd.DataFrame], given: pd.DataFrame = NONE, place: str = "validation"
 ) -> tuple[list[dict], str]:
     """Prompts with their responses, ready for JSON, and the rule by which they were chosen, in words.
 
@@ -106,7 +106,7 @@ def _of_training(rollouts: pd.DataFrame, is_given: bool = False) -> pd.DataFrame
     group = list(zip(rollouts.step, rollouts.prompt, strict=True))
     taught = rollouts.groupby("prompt").trained_on.transform("any")
     rollouts = rollouts.assign(note=what_became(rollouts), group=group, is_unsolved=~taught, turn=0, num_turns=1)
-    place = "given responses" if is_given else "training, step " + (rollouts.step + 1).astype(str)
+    place = "SFT data" if is_given else "training, step " + (rollouts.step + 1).astype(str)
     rollouts = rollouts.assign(place=place, **_of_group(rollouts, "group"))
     shown = rollouts[rollouts.group.isin(_chosen(rollouts))]
     # those that were trained on come first among the few, which are then in their own order again
@@ -142,7 +142,7 @@ def what_became(rollouts: pd.DataFrame) -> np.ndarray:
     of_kept = rollouts.reward.where(rollouts.kept)
     lowest = of_kept.groupby([rollouts.step, rollouts.prompt]).transform("min").fillna(of_kept.min())
     reasons = {
-        "trained on": rollouts.trained_on, "not judged": rollouts.reward.isna(), "cut off": ~rollouts.finished,
+        "trained on": rollouts.trained_on, "unscored": rollouts.reward.isna(), "truncated": ~rollouts.finished,
         "empty": rollouts.kept, "reward too low": rollouts.reward < lowest,
     }  # fmt: skip
     return np.select(list(reasons.values()), list(reasons), "not needed")
@@ -150,7 +150,7 @@ def what_became(rollouts: pd.DataFrame) -> np.ndarray:
 
 def _prompt(rollouts: pd.DataFrame, longest: int) -> dict:
     first, by_turn = rollouts.iloc[0], rollouts.drop_duplicates("turn").set_index("turn")
-    kinds = ["in training"] if first.place.startswith("training") else [first.place] if first.place else []
+    kinds = ["training"] if first.place.startswith("training") else [first.place] if first.place else []
     return {
         "place": first.place,
         "kinds": [*kinds, *(["never trained on"] if first.is_unsolved else [])],

@@ -79,7 +79,7 @@ def test_what_became_of_a_rollout():
     rollouts = pd.DataFrame(
         [
             (0, 1.0, True, True, True, "trained on"), (0, 0.0, True, False, False, "reward too low"),
-            (0, 1.0, False, False, False, "cut off"), (0, float("nan"), True, False, False, "not judged"),
+            (0, 1.0, False, False, False, "truncated"), (0, float("nan"), True, False, False, "unscored"),
             (0, 1.0, True, True, False, "empty"), (1, 0.5, True, False, False, "reward too low"),
             (2, 1.0, True, True, True, "trained on"), (2, 1.0, True, False, False, "not needed"),
         ],
@@ -176,8 +176,8 @@ def test_the_page_in_a_browser(page, run):
     assert page.title() == run.name and page.locator(".curve svg.main-svg").count() > 0
     titles = page.locator(".curves h3").all_inner_texts()
     assert titles == [
-        "Reward", "Prompts", "Length of responses", "Finished responses", "Loss", "Time of a step",
-        "Speed of generation",
+        "Reward", "Solved prompts", "Response length", "Finished responses", "Loss", "Step time",
+        "Generation speed",
     ]  # fmt: skip
     assert page.evaluate("document.documentElement.scrollWidth") <= 390
     articles, count = page.locator("article"), page.locator("#count")
@@ -186,14 +186,14 @@ def test_the_page_in_a_browser(page, run):
 
     page.select_option("#kind", "never trained on")
     assert count.inner_text().startswith("3 of") and "What is 0?" in articles.first.inner_text()
-    page.select_option("#kind", "in training")
+    page.select_option("#kind", "training")
     page.fill("#search", "IN STEP 2, 1")
     assert count.inner_text().startswith("4 of")
     page.select_option("#order", "best")
     assert "mean reward 1" in articles.first.inner_text()
     page.select_option("#order", "worst")
     assert "mean reward 0" in articles.first.inner_text()
-    page.select_option("#kind", "held out")
+    page.select_option("#kind", "validation")
     page.fill("#search", "after step 3")
     page.select_option("#order", "gain")
     assert "mean reward 0 → reward 1" in articles.first.inner_text()
@@ -248,9 +248,9 @@ def test_a_run_on_given_responses_has_no_curves_of_its_own_responses(run):
     settings = {"model": model, "pretrained_checkpoint": {"restore_from_path": "a/b.nemo"}}
     (run / "hparams.yaml").write_text(json.dumps(settings))
     page = write_page(run).read_text()
-    assert re.findall("<h3>(.*)</h3>", page) == ["Loss", "Time of a step"] and "What it has changed" not in page
+    assert re.findall("<h3>(.*)</h3>", page) == ["Loss", "Step time"] and "Before and after training" not in page
     assert "model: b.nemo · responses: labelled.jsonl · each step: 4 prompts · learning rate: 1e-05" in page
-    assert page.count('"place": "given responses"') == 4  # once, although they are learned in three steps
+    assert page.count('"place": "SFT data"') == 4  # once, although they are learned in three steps
 
 
 def test_a_run_that_learned_answers_first(run):
@@ -260,7 +260,7 @@ def test_a_run_that_learned_answers_first(run):
     with SummaryWriter(run) as writer:
         writer.add_scalar("sft_rollouts/reward/brevity", 1.0, 0)
     page = write_page(run).read_text()
-    assert page.count('"its answer"') == 2 and "<option>given responses</option>" in page
+    assert page.count('"its answer"') == 2 and "<option>SFT data</option>" in page
     assert "<h3>Reward</h3>" in page and "brevity" not in page
 
 
@@ -289,3 +289,19 @@ def test_sampled_by_need_only_the_first_responses_to_each_prompt_are_compared(tm
     for num_comparable, label, mean in ((1, "first response to each prompt", 0.5), (None, "all responses", 1 / 9)):
         _, _, figure = next(curves(train, pd.DataFrame(), {}, num_comparable))
         assert (figure.data[0].name, figure.data[0].y[0]) == (label, pytest.approx(mean))
+
+
+def test_the_percentage_axis_is_fixed_when_no_response_finishes(tmp_path):
+    write_rollouts(tmp_path, "train", [{"finished": False}])
+    figures = {title: figure for title, _, figure in curves(read_rollouts(tmp_path, "train"), pd.DataFrame(), {})}
+    low, high = figures["Finished responses"].layout.yaxis.range
+    assert -0.1 < low <= 0 and 1 <= high < 1.1
+
+
+def test_the_report_says_when_lora_is_on(run):
+    peft = {"peft_scheme": "lora", "lora_tuning": {"adapter_dim": 8, "target_modules": ["all"]}}
+    model = {"rs": {"num_rollout_samples": 4}, "optim": {"lr": 1e-5}, "peft": peft}
+    model["data"] = {"data_impl": "rollouts", "data_prefix": ["labelled.jsonl"]}
+    settings = {"model": model, "pretrained_checkpoint": {"restore_from_path": "b.nemo"}}
+    (run / "hparams.yaml").write_text(json.dumps({**settings, "exp_manager": {}}))
+    assert "LoRA: rank 8, target modules all" in write_page(run).read_text()
