@@ -89,6 +89,14 @@ class HFFolder:
                 return tuple(weights.get_slice(stored).get_shape())
         return _load_torch_file(file)[stored].shape
 
+    def origin(self) -> dict[str, str | None]:
+        """The model's name and revision on the hub if the folder is in the hub's cache, else its absolute path."""
+        path = self.path.absolute()
+        kind, _, name = path.parent.parent.name.partition("--")
+        if kind == "models" and path.parent.name == "snapshots":
+            return {"name": name.replace("--", "/"), "revision": path.name}
+        return {"name": str(path).replace("${", "\\${"), "revision": None}  # OmegaConf would interpolate
+
     def tokenizer(self) -> PreTrainedTokenizerFast:
         return folder_tokenizer(self.path)
 

@@ -77,6 +77,8 @@ def convert(
     with tempfile.TemporaryDirectory(dir=output_path.parent) as folder:
         cfg = model_config(source.config, pack_tokenizer(tokenizer, folder, unusable), precision, dist_ckpt_format)
         cfg.hf_generation_config = source.generation_config
+        if isinstance(source, HFFolder):
+            cfg.hf_base_model = source.origin()
         destroy_num_microbatches_calculator()  # NeMo would enforce an earlier model's batch sizes
         model_class = MegatronGPTRewardModel if source.config.is_reward_model else ConvertedGPTModel
         model = model_class(cfg, cpu_trainer())

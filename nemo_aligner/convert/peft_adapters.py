@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import torch
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.convert.families import Family
 from nemo_aligner.convert.hf_to_nemo import PRECISIONS
@@ -39,7 +39,8 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": None,
+        "base_model_name_or_path": OmegaConf.select(cfg, "hf_base_model.name"),
+        "revision": OmegaConf.select(cfg, "hf_base_model.revision"),
         "r": lora.adapter_dim,
         "lora_alpha": lora.shapes["alpha"],
         "lora_dropout": lora.adapter_dropout,

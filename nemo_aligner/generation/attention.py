@@ -1,6 +1,6 @@
 """Prefill attention of packed prompts, and decode attention of each row's newest token to its KV cache.
 
-Both are called with a layer's number and its QKV projection, and write the new keys and values to the cache.
+Both are a `Context` of the forward pass, and write the new keys and values to the cache.
 
 Legend: M tokens, B rows, G key/value groups of this rank, X heads of a group (its queries, its key, its value), N heads
 of queries, T positions per row, D channels per head, A rotary angles of all kinds of layers.
@@ -12,10 +12,12 @@ import torch
 from nemo_aligner.generation.kv_cache import KVCache
 from nemo_aligner.generation.schedule import Prefill
 from nemo_aligner.layers.attend import attend_causally
+from nemo_aligner.layers.attention import Attention
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.decode_attention import in_pages, plan_attention
 from nemo_aligner.layers.heads import CachePlaces, angles_of_layer, prepare_heads
 from nemo_aligner.layers.packed_attention import PackedSequences, attention_of_heads
+from nemo_aligner.layers.sublayer import KVSpec
 from nemo_aligner.layers.weights import Weights
 from nemo_aligner.tensors import to_device_async
 
@@ -23,16 +25,17 @@ from nemo_aligner.tensors import to_device_async
 class _Attention:
     """`places`: each token's page in the cache, and its position in its row; int64 [M]."""
 
+    trains = False
+
     def __init__(self, weights: Weights, rope_T2A: torch.Tensor | None, cache: KVCache, *places: torch.Tensor):
         self.weights, self.cache, (self.page_M, self.position_M) = weights, cache, places
         self.rope_M2A = None if rope_T2A is None else rope_T2A[self.position_M]
 
-    def __call__(self, number: int, qkv_MGXD: torch.Tensor) -> torch.Tensor:
-        layer = self.weights.layers[number - self.weights.first_layer]
-        cached = self.cache.keys_LPGSD[number], self.cache.values_LPGSD[number]
+    def attend(self, layer: Attention, qkv_MGXD: torch.Tensor) -> tuple[torch.Tensor, None]:
+        cached = self.cache.keys_LPGSD[layer.cache_index], self.cache.values_LPGSD[layer.cache_index]
         rope_M2A = angles_of_layer(self.rope_M2A, layer.attention, self.weights.num_rotated)
         heads_MGXD = prepare_heads(qkv_MGXD, layer, rope_M2A, CachePlaces(*cached, self.page_M, self.position_M))
-        return self._attend(heads_MGXD, cached, layer.attention).flatten(1)
+        return self._attend(heads_MGXD, cached, layer.attention).flatten(1), None
 
 
 class PrefillAttention(_Attention):
@@ -66,7 +69,8 @@ class DecodeAttention(_Attention):
 
     def __init__(self, weights: Weights, rope_T2A: torch.Tensor | None, cache: KVCache, position_B: torch.Tensor):
         table_BN, keys_PGSD, self.planned = cache.table_RN[: len(position_B)], cache.keys_LPGSD[0], {}
-        for num_queries, window in {(layer.heads[1] - 2, layer.attention.window) for layer in weights.layers}:
+        layers = weights.with_cache(KVSpec)
+        for num_queries, window in {(layer.heads[1] - 2, layer.attention.window) for layer in layers}:
             page_B, self.planned[window] = plan_attention(position_B, table_BN, keys_PGSD, num_queries, window)
         super().__init__(weights, rope_T2A, cache, page_B, position_B)
 

@@ -28,6 +28,7 @@ from nemo_aligner.generation.schedule import MAX_PROMPTS_PER_PREFILL, Copy, Pref
 from nemo_aligner.layers.dispatch import has_kernels
 from nemo_aligner.layers.forward import forward, vocabulary_logits
 from nemo_aligner.layers.heads import cos_and_sin
+from nemo_aligner.layers.sublayer import KVSpec
 from nemo_aligner.layers.weights import Weights, find_weights_of_chunks
 from nemo_aligner.log import log
 from nemo_aligner.tensors import round_up, to_device_async
@@ -189,9 +190,8 @@ class Lane:
         is_again = request == last_request
         if not is_again:
             self._graphs = None  # they can no longer become valid, and their memory may be needed
-        weights, num_layers = self._weights[0], sum(len(weights.layers) for weights in self._weights)
-        num_groups, _, head_dim = weights.layers[0].heads
-        sizes = {"num_layers": num_layers, "num_groups": num_groups, "head_dim": head_dim}
+        weights, layers = self._weights[0], [layer for each in self._weights for layer in each.with_cache(KVSpec)]
+        sizes = {"num_layers": len(layers), **layers[0].cache._asdict()}
         bytes_per_page = page_size * bytes_per_position(**sizes, dtype=weights.dtype)
         memory = int(usable_memory(self._device) * share)
         fitting = min_over_ranks(memory // bytes_per_page) - 1  # and one for idle rows
@@ -309,7 +309,7 @@ class Lane:
         Each chunk fills its own layers of the pages, which a turn may use several times.
         """
         turn, weights, received, outputs = self.turn, self._weights[chunk], deque(received), []
-        layers = slice(weights.first_layer, weights.first_layer + len(weights.layers))
+        layers = weights.cache_layers(KVSpec) if turn.actions else None
         for action in turn.actions:
             if isinstance(action, Copy):
                 self._cache.copy_page_(action.page, action.source, action.length, layers)

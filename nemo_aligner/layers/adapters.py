@@ -1,4 +1,6 @@
-"""Where NeMo keeps the LoRA adapters of a layer."""
+"""LoRA (arXiv:2106.09685): the weights of an adapter, and where NeMo keeps them."""
+
+from dataclasses import dataclass
 
 import torch
 
@@ -11,9 +13,36 @@ LINEARS = {
 }
 
 
-def adapter_of(parent: torch.nn.Module, linear: str) -> torch.nn.Module | None:
-    """The adapter of a linear layer of attention or MLP, if it has one that is enabled."""
-    for name, module in getattr(parent, "adapter_layer", {}).items():
-        if LINEARS.get(name) == linear and parent.adapter_cfg[name]["enabled"]:
-            return module
-    return None
+@dataclass(frozen=True)
+class Lora:
+    """A tensor-parallel rank's shard of an adapter, which adds `scale * B A x` to a linear layer's output.
+
+    Attributes:
+        a: [rank, inputs]; split by inputs for a row-parallel layer, and by rank for a column-parallel one.
+        b: [outputs, rank]; always split by outputs.
+        input_dropout, output_dropout: probabilities; 0 outside training.
+    """
+
+    a: torch.Tensor
+    b: torch.Tensor
+    scale: float
+    input_dropout: float = 0.0
+    output_dropout: float = 0.0
+
+    @classmethod
+    def of(cls, adapter: torch.nn.Module) -> "Lora":
+        """From NeMo's `ParallelLinearAdapter`."""
+        dropout = adapter.dropout.p if adapter.dropout is not None and adapter.training else 0.0
+        dropouts = (dropout, 0.0) if adapter.dropout_position == "pre" else (0.0, dropout)
+        return cls(adapter.linear_in.weight, adapter.linear_out.weight, adapter.alpha / adapter.dim, *dropouts)
+
+
+def adapter_name(parent: torch.nn.Module, linear: str) -> str | None:
+    """The key in `parent.adapter_layer` of a linear layer's adapter, if it has one that is enabled."""
+    names = (name for name in getattr(parent, "adapter_layer", ()) if LINEARS.get(name) == linear)
+    return next((name for name in names if parent.adapter_cfg[name]["enabled"]), None)
+
+
+def lora_of(parent: torch.nn.Module, linear: str) -> Lora | None:
+    name = adapter_name(parent, linear)
+    return None if name is None else Lora.of(parent.adapter_layer[name])

@@ -8,7 +8,7 @@ rank; I inputs and O outputs of a matrix, R rank of its adapter.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 from megatron.core import parallel_state
@@ -23,7 +23,10 @@ from megatron.core.tensor_parallel import (
 from torch.nn import functional as F
 
 from nemo_aligner.layers.activation import Activation, activate
+from nemo_aligner.layers.adapters import Lora
 from nemo_aligner.layers.dispatch import with_kernel
+from nemo_aligner.layers.ops import Branch
+from nemo_aligner.layers.sublayer import Context, Mixer
 
 
 @dataclass(frozen=True)
@@ -31,11 +34,11 @@ class Linears:
     """The same linear layer of all experts: the weight [O, I] of each, and its LoRA adapter, if they have any."""
 
     weights: tuple[torch.Tensor, ...]
-    adapters: tuple[torch.nn.Module, ...] = ()
+    adapters: tuple[Lora, ...] = ()
 
 
 @dataclass(frozen=True)
-class Experts:
+class Experts(Mixer):
     """The router [E, H], and the experts that are on this rank.
 
     The weights of a token's `top_k` experts add up to one, or, if it `has_shares_of_all`, to their probability.
@@ -53,14 +56,13 @@ class Experts:
         """Whether other replicas have some of them."""
         return len(self.fc1.weights) < len(self.router)
 
-    @property
-    def matrices(self) -> tuple[torch.Tensor, ...]:
-        return self.router, *self.fc1.weights, *self.fc2.weights
-
-    def with_matrices(self, router: torch.Tensor, *others: torch.Tensor) -> "Experts":
-        """Without adapters."""
-        half = len(others) // 2
-        return replace(self, router=router, fc1=Linears(others[:half]), fc2=Linears(others[half:]))
+    def compute(self, x_MH: torch.Tensor, context: Context) -> torch.Tensor:
+        if context.trains:
+            return mixture(x_MH, self)
+        mixed_MH = mixture_in_parts(x_MH, self)
+        if parallel_state.get_tensor_model_parallel_world_size() == 1:
+            return mixed_MH
+        return reduce_from_tensor_model_parallel_region(Branch(mixed_MH).with_bias(mixed_MH.dtype))
 
 
 def mixture(hidden_MH: torch.Tensor, experts: Experts, sequence_parallel: bool = False) -> torch.Tensor:
@@ -121,30 +123,29 @@ def _outputs_of_all_ranks(x_CH: torch.Tensor, counts_E: torch.Tensor, experts: E
 
 def _outputs(x_CH: torch.Tensor, counts_E: torch.Tensor, experts: Experts) -> torch.Tensor:
     """Of rows in the order of their experts."""
-    activated_CF = activate(_linear(x_CH, counts_E, experts.fc1), experts.activation)
-    return _linear(activated_CF, counts_E, experts.fc2)
+    activated_CF = activate(_linear(x_CH, counts_E, experts.fc1, is_row_parallel=False), experts.activation)
+    return _linear(activated_CF, counts_E, experts.fc2, is_row_parallel=True)
 
 
-def _linear(x_CI: torch.Tensor, counts_E: torch.Tensor, linears: Linears) -> torch.Tensor:
+def _linear(x_CI: torch.Tensor, counts_E: torch.Tensor, linears: Linears, is_row_parallel: bool) -> torch.Tensor:
     y_CO = grouped_product(x_CI, counts_E, linears.weights)
-    return y_CO + _of_adapters(x_CI, counts_E, linears.adapters) if linears.adapters else y_CO
+    return y_CO + _of_adapters(x_CI, counts_E, linears.adapters, is_row_parallel) if linears.adapters else y_CO
 
 
-def _of_adapters(x_CI: torch.Tensor, counts_E: torch.Tensor, adapters: Sequence[torch.nn.Module]) -> torch.Tensor:
+def _of_adapters(
+    x_CI: torch.Tensor, counts_E: torch.Tensor, adapters: Sequence[Lora], is_row_parallel: bool
+) -> torch.Tensor:
     """This rank's part of what NeMo's `ParallelLinearAdapter`s compute, which would take a call for each expert."""
-    first, is_fc2 = adapters[0], adapters[0].input_is_parallel
-
-    def dropout(x: torch.Tensor, position: str) -> torch.Tensor:
-        return first.dropout(x) if first.dropout is not None and first.dropout_position == position else x
-
-    low_CR = grouped_product(dropout(x_CI, "pre"), counts_E, [each.linear_in.weight for each in adapters])
-    whole = reduce_from_tensor_model_parallel_region if is_fc2 else gather_from_tensor_model_parallel_region
+    first = adapters[0]
+    low_CR = grouped_product(F.dropout(x_CI, first.input_dropout), counts_E, [each.a for each in adapters])
+    whole = reduce_from_tensor_model_parallel_region if is_row_parallel else gather_from_tensor_model_parallel_region
     low_CR = copy_to_tensor_model_parallel_region(whole(low_CR))
-    y_CO = grouped_product(low_CR, counts_E, [each.linear_out.weight for each in adapters])
-    if is_fc2:  # each rank has some of the outputs, and what the ranks have is added up
-        before = parallel_state.get_tensor_model_parallel_rank() * y_CO.size(1)
-        y_CO = F.pad(y_CO, (before, first.linear_out.output_size - before - y_CO.size(1)))
-    return dropout(y_CO, "post") * (first.alpha / first.dim)
+    y_CO = grouped_product(low_CR, counts_E, [each.b for each in adapters])
+    if is_row_parallel:  # each rank has some of the outputs, and what the ranks have is added up
+        before = parallel_state.get_tensor_model_parallel_rank()
+        after = parallel_state.get_tensor_model_parallel_world_size() - before - 1
+        y_CO = F.pad(y_CO, (before * y_CO.size(1), after * y_CO.size(1)))
+    return F.dropout(y_CO, first.output_dropout) * first.scale
 
 
 @with_kernel

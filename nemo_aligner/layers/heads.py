@@ -7,7 +7,7 @@ of them that are rotated, P pages of S positions, Z partial sums of C columns.
 """
 
 import functools
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import torch
@@ -16,11 +16,25 @@ from nemo_aligner.layers.all_heads_norm import AllHeadsNorm, normalize_all_heads
 from nemo_aligner.layers.attend import level
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.dispatch import with_kernel
-from nemo_aligner.layers.norm import normalize
+from nemo_aligner.layers.norm import NormWeights, normalize
 from nemo_aligner.layers.ops import put_column_sums_, with_gradient
-from nemo_aligner.layers.weights import Layer
 
 _QUERIES, _KEYS = slice(None, -2), slice(-2, -1)
+
+
+@dataclass(frozen=True)
+class Heads:
+    """The heads of an attention layer on this tensor-parallel rank.
+
+    Attributes:
+        heads: (G, X, D), the shape of a token's QKV projection.
+        query_norm, key_norm: of single heads, or of all heads together; None without.
+    """
+
+    attention: AttentionOptions
+    heads: tuple[int, int, int]
+    query_norm: NormWeights | AllHeadsNorm | None = None
+    key_norm: NormWeights | AllHeadsNorm | None = None
 
 
 class CachePlaces(NamedTuple):
@@ -46,7 +60,7 @@ def cos_and_sin(angles_TA: torch.Tensor) -> torch.Tensor:
 
 @with_kernel
 def prepare_heads(
-    qkv_TGXD: torch.Tensor, layer: Layer, rope_T2A: torch.Tensor | None, cache: CachePlaces | None = None
+    qkv_TGXD: torch.Tensor, layer: Heads, rope_T2A: torch.Tensor | None, cache: CachePlaces | None = None
 ) -> torch.Tensor:
     """The heads [T, G, X, D] for attention; without norms, in place. Channel i is rotated with channel i + A."""
     if layer.query_norm and layer.key_norm:
@@ -67,7 +81,7 @@ def prepare_heads(
 
 @with_kernel
 def heads_gradient_(
-    grad_TGXD: torch.Tensor, qkv_TGXD: torch.Tensor, layer: Layer, rope_T2A: torch.Tensor | None,
+    grad_TGXD: torch.Tensor, qkv_TGXD: torch.Tensor, layer: Heads, rope_T2A: torch.Tensor | None,
     of_bias_ZC: torch.Tensor | None, *of_norms_ZC: torch.Tensor | None,
 ) -> None:  # fmt: skip
     """Backward of `prepare_heads`, in place. Sums for `ColumnSums`: the projection's bias, each norm's scale, shift."""
@@ -83,7 +97,7 @@ def heads_gradient_(
     put_column_sums_(of_bias_ZC, grad_TGXD)
 
 
-def _without_norms(layer: Layer) -> Layer:
+def _without_norms(layer: Heads) -> Heads:
     """The kernels lack some norms, but can do the rest."""
     return replace(layer, query_norm=None, key_norm=None)
 

@@ -1,5 +1,7 @@
 """The module that owns the parameters of a mixture of experts."""
 
+from dataclasses import replace
+
 import torch
 from megatron.core import parallel_state
 from megatron.core.models.gpt import GPTModel
@@ -7,7 +9,7 @@ from megatron.core.transformer.moe.moe_layer import MoELayer
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from nemo_aligner.layers.activation import activation_of
-from nemo_aligner.layers.adapters import adapter_of
+from nemo_aligner.layers.adapters import Lora, adapter_name
 from nemo_aligner.layers.experts import Experts, Linears, mixture
 
 
@@ -31,7 +33,8 @@ class MixtureOfExperts(MoELayer):
 
     def _linears(self, name: str) -> Linears:
         mlps = self.experts.local_experts
-        adapters = tuple(adapter_of(mlp, name) for mlp in mlps) if adapter_of(mlps[0], name) else ()
+        key = adapter_name(mlps[0], name)
+        adapters = () if key is None else tuple(Lora.of(mlp.adapter_layer[key]) for mlp in mlps)
         return Linears(tuple(getattr(mlp, name).weight for mlp in mlps), adapters)
 
     @torch.no_grad()
@@ -40,14 +43,9 @@ class MixtureOfExperts(MoELayer):
 
         Each replica then generates at its own pace, without waiting for the others in every layer.
         """
-        own, matrices = self.weights(), []
+        own = self.weights()
         if own.are_split:
-            group = parallel_state.get_expert_model_parallel_group()
-            for weights in (own.fc1.weights, own.fc2.weights):
-                all_EOI = weights[0].new_empty(len(own.router), *weights[0].shape)
-                torch.distributed.all_gather_into_tensor(all_EOI, torch.stack(weights), group)
-                matrices += all_EOI.unbind()
-            self._gathered = own.with_matrices(own.router, *matrices)
+            self._gathered = replace(own, fc1=_gathered(own.fc1), fc2=_gathered(own.fc2))
 
     def train(self, mode: bool = True) -> "MixtureOfExperts":
         self._gathered = None if mode else self._gathered
@@ -63,6 +61,13 @@ class MixtureOfExperts(MoELayer):
                 hook(module, ())
             for parameter in module.parameters(recurse=False):
                 parameter.data_ptr()
+
+
+def _gathered(own: Linears) -> Linears:
+    group = parallel_state.get_expert_model_parallel_group()
+    all_EOI = own.weights[0].new_empty(group.size() * len(own.weights), *own.weights[0].shape)
+    torch.distributed.all_gather_into_tensor(all_EOI, torch.stack(own.weights), group)
+    return Linears(all_EOI.unbind())
 
 
 def is_of_parallel_expert(parameter: torch.Tensor) -> bool:

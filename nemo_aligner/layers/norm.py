@@ -1,8 +1,21 @@
 """LayerNorm and RMSNorm, computed in float32 and returned in the input's dtype, for training and generation."""
 
+from dataclasses import dataclass
+
 import torch
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch.nn import functional as F
+
+
+@dataclass(frozen=True)
+class NormWeights:
+    """LayerNorm, or RMSNorm where `is_rms`; with `zero_centered` the weight is the scale minus one."""
+
+    weight: torch.Tensor
+    bias: torch.Tensor | None
+    eps: float
+    is_rms: bool
+    zero_centered: bool
 
 
 class Norm(torch.nn.Module):

@@ -15,9 +15,8 @@ import torch
 
 from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.dispatch import with_kernel
-from nemo_aligner.layers.norm import normalize
+from nemo_aligner.layers.norm import NormWeights, normalize
 from nemo_aligner.layers.weight_gradients import dummy_gradient
-from nemo_aligner.layers.weights import NormWeights
 
 # From the gradient of an operation's result to those of its inputs; it can be called once.
 Gradient = Callable[[torch.Tensor], Sequence[torch.Tensor]]

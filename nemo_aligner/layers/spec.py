@@ -18,7 +18,7 @@ from megatron.core.tensor_parallel import get_cuda_rng_tracker
 from megatron.core.tensor_parallel.layers import ColumnParallelLinear, RowParallelLinear
 from megatron.core.transformer.attention import SelfAttention, SelfAttentionSubmodules
 from megatron.core.transformer.enums import AttnMaskType
-from megatron.core.transformer.identity_op import IdentityOp
+from megatron.core.transformer.identity_op import IdentityFuncOp, IdentityOp
 from megatron.core.transformer.mlp import MLP, MLPSubmodules
 from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.spec_utils import ModuleSpec
@@ -27,6 +27,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.transformer_layer import TransformerLayer, TransformerLayerSubmodules
 from megatron.core.utils import make_viewless_tensor
 
+from nemo_aligner.layers.adapters import LINEARS
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
 from nemo_aligner.layers.attend import attend_causally, level
 from nemo_aligner.layers.config import attention_options, num_rotated_channels
@@ -137,25 +138,39 @@ def _joining(norm: Norm | None, scale: float | None, training: bool, fused: bool
 
 def can_fuse(layer: Layer, dtype: torch.dtype) -> bool:
     """Whether `fused_layer` computes the same as the layer's own modules, given hidden states of this dtype."""
-    config, attention, mlp = layer.config, layer.self_attention, layer.mlp
-    norms = (
-        layer.input_layernorm, layer.pre_mlp_layernorm, attention.q_layernorm, attention.k_layernorm,
-        layer.post_attention_norm, layer.post_mlp_norm,
-    )  # fmt: skip
-    # all experts are alike
-    dense = mlp.experts.local_experts[0] if _is_untouched(mlp, MixtureOfExperts) else mlp
+    config = layer.config
     return (
         not (config.sequence_parallel and parallel_state.get_tensor_model_parallel_world_size() > 1)
         and not (layer.training and (config.hidden_dropout or config.attention_dropout))
-        and not attention.checkpoint_core_attention
-        and dtype == attention.linear_qkv.weight.dtype
-        and not torch.is_autocast_enabled(attention.linear_qkv.weight.device.type)
-        and _is_untouched(attention, SelfAttention)
-        and _is_untouched(dense, MLP)
-        and _is_untouched(attention.core_attention, ScaledDotProductAttention)
-        and all(_is_untouched(norm, Norm, AllHeadsNorm, IdentityOp) for norm in norms if norm is not None)
-        and all(_is_untouched(linear, ColumnParallelLinear) for linear in (attention.linear_qkv, dense.linear_fc1))
-        and all(_is_untouched(linear, RowParallelLinear) for linear in (attention.linear_proj, dense.linear_fc2))
+        and not getattr(layer.self_attention, "checkpoint_core_attention", False)
+        and not torch.is_autocast_enabled(next(layer.parameters()).device.type)
+        and all(_can_replace(module, dtype) for module in layer.children())
+    )
+
+
+def _can_replace(module: torch.nn.Module, dtype: torch.dtype) -> bool:
+    """Whether a module and those in it compute what the fused layer expects: no subclasses, hooks or patches."""
+    kind = vars(type(module)).get("class_without_adapters", type(module))
+    if kind not in _FUSED_MODULES or _is_patched(module):
+        return False
+    if kind in (ColumnParallelLinear, RowParallelLinear):
+        return module.weight.dtype == dtype
+    if kind is MixtureOfExperts:  # all experts are alike
+        return _can_replace(module.experts.local_experts[0], dtype)
+    return all(
+        _can_replace_adapters(child, dtype) if name == "adapter_layer" else _can_replace(child, dtype)
+        for name, child in module.named_children()
+    )
+
+
+def _can_replace_adapters(adapters: torch.nn.ModuleDict, dtype: torch.dtype) -> bool:
+    return all(
+        name in LINEARS
+        and not _is_patched(adapter)
+        and not (adapter.training and adapter.dropout is not None)
+        and _can_replace(adapter.linear_in, dtype)
+        and _can_replace(adapter.linear_out, dtype)
+        for name, adapter in adapters.items()
     )
 
 
@@ -166,15 +181,20 @@ def fuses_all_layers(model: torch.nn.Module) -> bool:
     return not is_mixed and all(type(layer) is Layer and can_fuse(layer, dtype) for layer in model.decoder.layers)
 
 
-def _is_untouched(module: torch.nn.Module, *kinds: type) -> bool:
-    """Whether it is exactly of one of these classes, not a subclass as adapters create, without hooks and patches."""
-    return type(module) in kinds and not (
+def _is_patched(module: torch.nn.Module) -> bool:
+    return bool(
         "forward" in vars(module)
         or module._forward_hooks
         or module._forward_pre_hooks
         or module._backward_hooks
         or module._backward_pre_hooks
     )
+
+
+_FUSED_MODULES = {
+    SelfAttention, ScaledDotProductAttention, MLP, MixtureOfExperts, ColumnParallelLinear, RowParallelLinear, Norm,
+    AllHeadsNorm, IdentityOp, IdentityFuncOp,
+}  # fmt: skip
 
 
 def get_block_spec(config: TransformerConfig) -> TransformerBlockSubmodules:

@@ -188,6 +188,9 @@ def load_checkpoint_model_config(restore_path: str) -> DictConfig:
         cfg = checkpoint.config()
     if cfg.get("expert_model_parallel_size"):
         cfg.expert_model_parallel_size = 1
+    if "hf_base_model" in cfg and not str(cfg.get("target")).endswith(".ConvertedGPTModel"):
+        with open_dict(cfg):  # another class than the converter's wrote it, so its weights may have been trained
+            del cfg.hf_base_model
     return cfg
 
 

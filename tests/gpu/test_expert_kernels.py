@@ -6,6 +6,7 @@ They also run on a CPU, in Triton's interpreter: `TRITON_INTERPRET=1 pytest test
 import pytest
 import torch
 
+from nemo_aligner.layers.records import map_tensors
 from tests.gpu.conftest import INTERPRETED
 from tests.gpu.test_kernels import DEVICE, DTYPES, HALF, assert_close
 from tests.unit.test_experts import by_formula, random_experts, random_tokens
@@ -19,7 +20,7 @@ BOUND = {torch.float32: 1e-6, HALF: 6e-3}
 
 
 def on_device(experts, dtype):
-    return experts.with_matrices(*(matrix.to(DEVICE, dtype) for matrix in experts.matrices))
+    return map_tensors(experts, lambda matrix: matrix.to(DEVICE, dtype))
 
 
 @DTYPES

@@ -19,9 +19,9 @@ from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, advance_, pr
 from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.layers import ops
 from nemo_aligner.layers.activation import Activation, activate
+from nemo_aligner.layers.norm import NormWeights
 from nemo_aligner.layers.ops import Branch
 from nemo_aligner.layers.products import product, product_in_parts
-from nemo_aligner.layers.weights import NormWeights
 from tests.gpu.conftest import INTERPRETED
 
 triton_launch = pytest.importorskip("nemo_aligner.layers.kernels.launch")

@@ -11,6 +11,7 @@ from nemo_aligner.layers import fused_layer
 from nemo_aligner.layers import spec as layer_spec
 from nemo_aligner.layers.packed_attention import PackedSequences
 from tests.tiny import load_actor, save_gpt2_like
+from tests.unit.test_lora import adapted, randomize_
 
 LENGTHS = [5, 1, 9]
 # Relative float32 error from a different order of summation.
@@ -100,6 +101,26 @@ def test_output_and_gradients_are_those_of_the_modules(layer, calls):
     assert not calls
     assert_same(outcome(layer), expected)
     assert calls == [layer]
+
+
+def with_lora(path, **lora) -> torch.nn.Module:
+    actor = adapted(path, alpha=12, **lora)
+    randomize_(actor, scale=0.02)  # small, so that every expert is still chosen
+    return actor.model.decoder.layers[0].train()
+
+
+@pytest.mark.parametrize(("kind", "target"), [("gpt2", "all"), ("experts", "all"), ("scaled", "attention_dense")])
+def test_lora_is_fused_and_has_the_gradients_of_the_modules(tiny_hf, tmp_path, calls, kind, target):
+    layer = with_lora(save_gpt2_like(tiny_hf, tmp_path / "model.nemo", **MODELS[kind]), target_modules=[target])
+    expected = outcome(layer, TransformerLayer.forward)
+    assert all((expected[name] is not None) == ("adapter" in name) for name, _ in layer.named_parameters())
+    assert_same(outcome(layer), expected)
+    assert calls == [layer]
+
+
+def test_lora_dropout_is_left_to_the_modules(tiny_nemo):
+    layer = with_lora(tiny_nemo, adapter_dropout=0.1)
+    assert not layer_spec.can_fuse(layer, torch.float32) and layer_spec.can_fuse(layer.eval(), torch.float32)
 
 
 def test_parameters_that_are_not_trained_get_no_gradient(layer):

@@ -1,6 +1,5 @@
 """Norms and RoPE of a QKV projection, against their definitions in float64, with RoPE as a complex product."""
 
-import dataclasses
 from types import SimpleNamespace
 from unittest import mock
 
@@ -9,8 +8,8 @@ import torch
 
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
 from nemo_aligner.layers.config import AttentionOptions
-from nemo_aligner.layers.heads import cos_and_sin, heads_gradient_, prepare_heads
-from nemo_aligner.layers.weights import Layer, NormWeights
+from nemo_aligner.layers.heads import Heads, cos_and_sin, heads_gradient_, prepare_heads
+from nemo_aligner.layers.norm import NormWeights
 
 SHAPES = pytest.mark.parametrize(("G", "Q", "D", "A"), [(4, 1, 32, 16), (3, 3, 80, 12), (2, 4, 128, 0)])
 KINDS = pytest.mark.parametrize("kind", ["plain", "rms norm", "zero-centered", "layer norm", "all heads"])
@@ -21,7 +20,7 @@ def some_angles(num_tokens: int, A: int, device="cpu") -> torch.Tensor | None:
     return cos_and_sin(table).to(device)[:, :, A : 2 * A] if A else None
 
 
-def a_layer(G: int, Q: int, D: int, A: int, kind: str, dtype, device="cpu") -> Layer:
+def a_layer(G: int, Q: int, D: int, A: int, kind: str, dtype, device="cpu") -> Heads:
     generator = torch.Generator().manual_seed(2)
 
     def vector(size):
@@ -38,7 +37,7 @@ def a_layer(G: int, Q: int, D: int, A: int, kind: str, dtype, device="cpu") -> L
 
     known = {"heads": (G, Q + 2, D), "attention": AttentionOptions(level=(2 * A, 0.7) if 0 < 2 * A < D else None)}
     known |= {} if kind == "plain" else {"query_norm": norm(G * Q), "key_norm": norm(G)}
-    return Layer(**{field.name: known.get(field.name) for field in dataclasses.fields(Layer)})
+    return Heads(**known)
 
 
 def exact_heads(qkv, grad, layer, angles):

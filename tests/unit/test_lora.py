@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import shutil
 
 import pytest
 import torch
@@ -161,10 +162,22 @@ def test_peft_finds_the_same_adapters_in_an_exported_folder(tiny_hf, tiny_nemo, 
             with torch.no_grad():
                 weights[f"{module}.weight"].add_(config["lora_alpha"] / config["r"] * b @ a)
     assert modules == set(config["target_modules"]) and len(modules) == 7
+    assert (config["base_model_name_or_path"], config["revision"]) == (str(tiny_hf), None)
     assert config["layers_to_transform"] == (None if selection is None else [1, 3])
     with torch.no_grad():
         ours, theirs = logits(actor, random_tokens()), llama(random_tokens()).logits
     assert (ours - theirs).norm() <= 1e-5 * theirs.norm()
+
+
+def test_adapters_name_the_hub_model_unless_its_weights_were_trained_since(tiny_hf, tmp_path):
+    snapshot = shutil.copytree(tiny_hf, tmp_path / "models--some-lab--Tiny-1.5" / "snapshots" / "0123abc")
+    convert(snapshot, tmp_path / "base.nemo")
+    load_actor(tmp_path / "base.nemo").save_to(str(tmp_path / "trained.nemo"))
+    for name, expected in (("base", ("some-lab/Tiny-1.5", "0123abc")), ("trained", (None, None))):
+        adapted(tmp_path / f"{name}.nemo").save_to(str(tmp_path / "adapters.nemo"))
+        export_adapters(tmp_path / "adapters.nemo", tmp_path / name)
+        config = json.loads((tmp_path / name / "adapter_config.json").read_text())
+        assert (config["base_model_name_or_path"], config["revision"]) == expected
 
 
 def test_norms_of_heads_follow_the_adapters(tmp_path):

@@ -7,6 +7,8 @@ without these packages, and whose `MCoreSelfAttentionMixin` calls `q_layernorm`.
 
 import sys
 import types
+from collections.abc import Mapping
+from dataclasses import replace
 
 from omegaconf import DictConfig
 
@@ -23,6 +25,8 @@ def apply() -> None:
         peft_config.MCoreSelfAttentionMixin = mixins.MCoreSelfAttentionMixin
         peft_config.MCoreMLPMixin = mixins.MCoreMLPMixin
     _normalize_heads(peft_config.MCoreSelfAttentionMixin)
+    for mixin in (peft_config.MCoreSelfAttentionMixin, peft_config.MCoreMLPMixin):
+        mixin.class_without_adapters = mixin.__bases__[0]
 
 
 def _normalize_heads(attention: type) -> None:
@@ -39,22 +43,42 @@ def _normalize_heads(attention: type) -> None:
     attention.get_query_key_value_tensors = get_query_key_value_tensors
 
 
-def lora_config(cfg: DictConfig):
-    """NeMo's `LoraPEFTConfig`, in which each expert has the adapters of a dense MLP.
+def add_lora_(model, cfg: DictConfig, linears: Mapping[str, str]) -> None:
+    """NeMo's `add_adapter` for LoRA, with an adapter for every module that has the targeted layer, in its size.
 
-    NeMo would give each of E experts E adapters, and use one. Removal: with a NeMo that gives it one.
+    NeMo finds layers by their path and assumes one size for all. It would give each of E experts E adapters, and use
+    one. Removal: with a NeMo that wraps the linear layers themselves.
+
+    Args:
+        linears: name of an adapter -> the attribute of its linear layer.
     """
+    from megatron.core import parallel_state
+    from nemo.collections.nlp.parts.mixins.nlp_adapter_mixins import swap_mcore_mixin
     from nemo.collections.nlp.parts.peft_config import LoraPEFTConfig
 
-    num_experts, dense = cfg.get("num_moe_experts"), cfg.copy()
-    if num_experts:
+    def add_to(path, module, name, adapter_cfg, mixins):
+        linear = getattr(module, linears[name], None)
+        if linear is None:
+            return
+        shape = list(linear.weight.shape)
+        shape[adapter_cfg.input_is_parallel] *= parallel_state.get_tensor_model_parallel_world_size()
+        ((_, mixin),) = mixins[name]
+        swap_mcore_mixin(module, mixin)
+        module.add_adapter(
+            name=name,
+            cfg=replace(adapter_cfg, out_features=shape[0], in_features=shape[1]),
+            base_model_cfg=model.cfg,
+            model_parallel_config=model.model_parallel_config,
+        )
+
+    dense = cfg.copy()
+    if dense.get("num_moe_experts"):
         dense.num_moe_experts = None
-    config = LoraPEFTConfig(dense)
-    for places in config.name_key_to_mcore_mixins.values():
-        ((place, mixin),) = places
-        if place == "mlp" and num_experts:
-            places[:] = [(f"mlp.experts.local_experts.{number}", mixin) for number in range(num_experts)]
-    return config
+    model._check_and_add_adapter = add_to
+    try:
+        model.add_adapter(LoraPEFTConfig(dense))
+    finally:
+        del model._check_and_add_adapter
 
 
 def _import_mixins():

@@ -4,23 +4,20 @@ A program has all queries of a token, or its keys, or its values, as pairs of ch
 are not rotated are paired, too, with an angle of 0.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import triton
 import triton.language as tl
 
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
+from nemo_aligner.layers.heads import CachePlaces, Heads
 from nemo_aligner.layers.kernels.launch import early_launch, let_next_begin, wait_for_previous
 from nemo_aligner.layers.kernels.ops import programs_for_sums
-from nemo_aligner.layers.weights import Layer
-
-if TYPE_CHECKING:
-    from nemo_aligner.layers.heads import CachePlaces
 
 
 def prepare_heads(
-    qkv_TGXD: torch.Tensor, layer: Layer, rope_T2A: torch.Tensor | None, cache: "CachePlaces | None" = None
+    qkv_TGXD: torch.Tensor, layer: Heads, rope_T2A: torch.Tensor | None, cache: CachePlaces | None = None
 ) -> torch.Tensor:
     heads_TGXD = qkv_TGXD if layer.query_norm is None else torch.empty_like(qkv_TGXD)
     num_kinds = 2 + (cache is not None or heads_TGXD is not qkv_TGXD)
@@ -35,7 +32,7 @@ def prepare_heads(
 
 
 def heads_gradient_(
-    grad_TGXD: torch.Tensor, qkv_TGXD: torch.Tensor, layer: Layer, rope_T2A: torch.Tensor | None,
+    grad_TGXD: torch.Tensor, qkv_TGXD: torch.Tensor, layer: Heads, rope_T2A: torch.Tensor | None,
     of_bias_ZC: torch.Tensor | None, *of_norms_ZC: torch.Tensor | None,
 ) -> Any:  # fmt: skip
     if (options := _options(layer, rope_T2A)) is None:
@@ -46,7 +43,7 @@ def heads_gradient_(
     _gradient_kernel[grid](grad_TGXD, qkv_TGXD, *sums, len(grad_TGXD), stride, **options)
 
 
-def _options(layer: Layer, rope_T2A: torch.Tensor | None) -> dict[str, Any] | None:
+def _options(layer: Heads, rope_T2A: torch.Tensor | None) -> dict[str, Any] | None:
     """None for a LayerNorm, for a norm of heads that other ranks have, and for channels that make no pairs."""
     (num_groups, num_heads, head_dim), norm = layer.heads, layer.query_norm
     is_of_all = isinstance(norm, AllHeadsNorm)

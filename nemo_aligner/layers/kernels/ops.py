@@ -11,8 +11,8 @@ import triton.language as tl
 
 from nemo_aligner.layers.activation import Activation
 from nemo_aligner.layers.kernels.launch import early_launch, let_next_begin, wait_for_previous
+from nemo_aligner.layers.norm import NormWeights
 from nemo_aligner.layers.ops import Branch
-from nemo_aligner.layers.weights import NormWeights
 
 # ---- norms
 

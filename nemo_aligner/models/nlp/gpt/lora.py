@@ -21,7 +21,7 @@ from omegaconf import DictConfig
 
 from nemo_aligner.checkpoint.archive import naming, opened
 from nemo_aligner.checkpoint.weights import FILE, read_weights
-from nemo_aligner.compat.nemo.adapters import lora_config
+from nemo_aligner.compat.nemo.adapters import add_lora_
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.adapters import LINEARS
 from nemo_aligner.models.nlp.gpt.lora_settings import PEFT_KEY, check_is_lora
@@ -58,7 +58,7 @@ def add_adapters_(model, cfg: DictConfig, restore_from_path: str | None = None, 
     Raises:
         ConfigError: naming `key` and the archive, if it does not hold these adapters.
     """
-    model.add_adapter(lora_config(cfg))
+    add_lora_(model, cfg, LINEARS)
     is_first_stage = parallel_state.is_pipeline_first_stage(ignore_virtual=True)
     if cfg.get("activations_checkpoint_granularity") == "full" and is_first_stage:
         # Recomputation needs an input that requires a gradient; the output of a frozen embedding does not.

@@ -1,0 +1,39 @@
+"""Functions on weight records: frozen dataclasses whose fields are parameters, settings, other records or tuples."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import torch
+
+Record = TypeVar("Record")
+
+
+def tensors_of(record: Any) -> list[torch.Tensor]:
+    """All tensors in a record, in the order of its fields."""
+    tensors = []
+    for value in record if isinstance(record, tuple) else vars(record).values():
+        if isinstance(value, torch.Tensor):
+            tensors.append(value)
+        elif isinstance(value, torch.nn.Module):
+            tensors += value.parameters()
+        elif _is_container(value):
+            tensors += tensors_of(value)
+    return tensors
+
+
+def map_tensors(record: Record, function: Callable[[torch.Tensor], torch.Tensor]) -> Record:
+    """A copy of a record with `function` applied to each tensor. Modules in it stay as they are."""
+
+    def mapped(value: Any) -> Any:
+        if isinstance(value, torch.Tensor):
+            return function(value)
+        if isinstance(value, tuple):
+            return tuple(map(mapped, value))
+        return replace(value, **{key: mapped(x) for key, x in vars(value).items()}) if _is_container(value) else value
+
+    return mapped(record)
+
+
+def _is_container(value: Any) -> bool:
+    return isinstance(value, tuple) or hasattr(value, "__dataclass_fields__")

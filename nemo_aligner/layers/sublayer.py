@@ -1,0 +1,89 @@
+"""A model is a list of residual sublayers: `hidden + scale * post_norm(mixer(norm(hidden)))`.
+
+A mixer is a weight record (`records.py`) with a forward pass and a cache specification. The same forward pass serves
+training, prefill and decode. These differ in how a token reaches earlier tokens, which their `Context` provides.
+
+Legend: T tokens, H hidden size, G key/value groups, X heads of a group (its queries, its key, its value), D channels
+per head.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import torch
+
+from nemo_aligner.layers.gradients import Gradients, with_autograd
+from nemo_aligner.layers.norm import NormWeights
+
+if TYPE_CHECKING:
+    from nemo_aligner.layers.attention import Attention
+
+
+class KVSpec(NamedTuple):
+    """A mixer keeps a key and a value [G, D] of each token in the paged KV cache."""
+
+    num_groups: int
+    head_dim: int
+
+
+class InputGradient(NamedTuple):
+    """The gradient [T, H] of a mixer's input, and the rest of its backward pass, which needs the recomputed input."""
+
+    grad_TH: torch.Tensor
+    finish: Callable[[torch.Tensor], None] | None = None
+
+
+# Takes the gradient [T, H] of a mixer's output, which it must not overwrite. It can be called once.
+Backward = Callable[[torch.Tensor, Gradients], InputGradient]
+# From the gradient of attention's output [T, N * D] to that of the QKV projection [T, G, X, D], whose column sums go
+# to the last argument.
+AttentionBackward = Callable[[torch.Tensor, Gradients, torch.Tensor | None], torch.Tensor]
+
+
+class Context(Protocol):
+    """The sequences that the tokens of a forward pass belong to."""
+
+    trains: bool
+
+    def attend(self, layer: "Attention", qkv_TGXD: torch.Tensor) -> tuple[torch.Tensor, AttentionBackward | None]:
+        """Causal attention [T, N * D] of a QKV projection, which it may overwrite; in training, its backward pass."""
+
+
+class Mixer:
+    """Subclasses implement `compute`, which autograd differentiates, or `forward` with a backward pass of their own."""
+
+    @property
+    def cache(self) -> KVSpec | None:
+        """What it keeps of earlier tokens during generation."""
+        return None
+
+    @property
+    def output_bias(self) -> torch.Tensor | None:
+        """A bias [H] that `forward` leaves out, as the next norm's kernel adds it and computes its gradient."""
+        return None
+
+    @property
+    def vectors(self) -> list[torch.Tensor | None]:
+        """The other parameters whose gradients its backward pass writes to `Gradients.sums`."""
+        return []
+
+    def compute(self, x_TH: torch.Tensor, context: Context) -> torch.Tensor:
+        raise NotImplementedError
+
+    def forward(self, x_TH: torch.Tensor, context: Context) -> tuple[torch.Tensor, Backward | None]:
+        """The output [T, H] or its partial sums [Z, T, H]; and, if the context trains, the backward pass."""
+        if not context.trains:
+            return self.compute(x_TH, context), None
+        output_TH, backward = with_autograd(lambda x, mixer: mixer.compute(x, context), x_TH, self)
+        return output_TH, lambda grad_TH, gradients: InputGradient(backward(grad_TH, gradients))
+
+
+@dataclass(frozen=True)
+class Sublayer:
+    """Norms and the scale are None where a model has none."""
+
+    norm: NormWeights | None
+    mixer: Mixer
+    post_norm: NormWeights | None = None
+    scale: float | None = None
