@@ -25,6 +25,7 @@ from benchmarks.report import hardware
 from benchmarks.rollouts import random_actor
 from nemo_aligner import device
 from nemo_aligner.compat import cpu
+from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.rollout import Prompt
 
@@ -45,7 +46,16 @@ def settings_of(model_type: str, sizes: dict) -> dict:
     if "query_pre_attn_scalar" in kind().to_dict():
         sizes["query_pre_attn_scalar"] = sizes["hidden_size"] // sizes["num_attention_heads"]
     sizes["head_dim"] = sizes["hidden_size"] // sizes["num_attention_heads"]
-    return FAMILIES[model_type].settings(kind(**sizes).to_dict())
+    if model_type.startswith("qwen3_5"):
+        sizes |= {f"linear_num_{part}_heads": sizes["num_attention_heads"] for part in ("key", "value")}
+        sizes |= {f"linear_{part}_head_dim": sizes["head_dim"] for part in ("key", "value")}
+    if model_type == "nemotron_h":  # each of its layers is half of a Llama's
+        sizes |= {"hybrid_override_pattern": "M-M-M-*-" * (sizes["num_hidden_layers"] // 4)}
+        sizes |= {
+            "intermediate_size": 3 * sizes["moe_intermediate_size"],
+            "mamba_num_heads": sizes["hidden_size"] // 32,
+        }
+    return FAMILIES[model_type].settings(flat_values(kind(**sizes)))
 
 
 def seconds(phase: Callable[[object], None], actor) -> float:

@@ -35,10 +35,11 @@ def _adapt_nemo(_) -> None:
     from nemo_aligner.layers.config import GPTConfig, is_beyond_nemo
     from nemo_aligner.layers.customize import customize_
     from nemo_aligner.layers.norm import Norm
+    from nemo_aligner.layers.sharded_module import ShardedModule
     from nemo_aligner.layers.spec import get_block_spec
 
     gpt_settings.apply(GPTConfig, customize_)
-    no_transformer_engine.apply(get_block_spec, is_beyond_nemo, (Norm, AllHeadsNorm))
+    no_transformer_engine.apply(get_block_spec, is_beyond_nemo, (Norm, AllHeadsNorm, ShardedModule))
     resume.start_runs_in(starting_in)
 
 

@@ -23,6 +23,8 @@ SIZES = {
     "bos_token_id": 0, "eos_token_id": 0,
 }  # fmt: skip
 
+OFTEN_CONSTANT = ("bias", "q_norm.weight", "k_norm.weight", "linear_attn.norm.weight", "mixer.norm.weight", "mixer.D")
+
 
 def sizes_for(config_class) -> dict:
     """Those that the family has: a GPT-2 has no groups, for example."""
@@ -44,9 +46,12 @@ def save_tiny_llama(
     torch.manual_seed(seed)
     model = model_class(config_class(**{**sizes_for(config_class), **copy.deepcopy(config)}))
     with torch.no_grad():
-        for name, parameter in model.named_parameters():
-            if name.endswith(("bias", "q_norm.weight", "k_norm.weight")) or not parameter.any():
-                parameter.add_(0.3 * torch.randn_like(parameter))
+        choice_biases = [pair for pair in model.named_buffers() if pair[0].endswith("e_score_correction_bias")]
+        for name, parameter in (*model.named_parameters(), *choice_biases):
+            if name.endswith(("A_log", "dt_bias")):  # so that states last for some dozen tokens
+                parameter.normal_(-1.0, 0.5)
+            elif name.endswith(OFTEN_CONSTANT) or not parameter.any():
+                parameter.add_((0.05 if "e_score" in name else 0.3) * torch.randn_like(parameter))
     model.save_pretrained(folder)
     return folder
 

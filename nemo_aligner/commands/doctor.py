@@ -11,20 +11,19 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 import torch
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from nemo_aligner.commands.train_settings import for_machine, for_memory, take
-from nemo_aligner.convert.hf_source import source_config
 from nemo_aligner.device import lacks_bf16, triton_problem
-from nemo_aligner.errors import ConfigError
-from nemo_aligner.models.restore import load_checkpoint_model_config
+from nemo_aligner.layers.dispatch import linear_attention_problem
 from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.command_line import configuration, exit_on_config_error
 from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters, on_host
-from nemo_aligner.run.pretrained import is_archive
+from nemo_aligner.run.model_size import cache_sizes
+from nemo_aligner.run.pretrained_config import stored_config
 
 # Packages that may be missing, and what that costs.
 OPTIONAL = {
@@ -48,6 +47,8 @@ def report() -> Iterator[str]:
         yield _line("bf16", "not supported by this GPU: training uses float32, which needs more memory and time")
     slower = "on a GPU, plain PyTorch operations without CUDA graphs are used, which is much slower"
     yield _line("triton", "installed" if triton_problem() is None else f"{triton_problem()}: {slower}")
+    problem, slower = linear_attention_problem(), "on a GPU, Qwen3.5 and Nemotron-H are slower"
+    yield _line("fla-core", "installed" if problem is None else f"{problem}: {slower}")
     for name, cost in OPTIONAL.items():
         yield _line("apex" if name == APEX else name, "installed" if has_package(name) else f"missing: {cost}")
     lack = sandbox.missing()
@@ -57,8 +58,9 @@ def report() -> Iterator[str]:
 @exit_on_config_error()
 def report_on_model(model: Path) -> list[str]:
     """What training the model takes on this machine, with the settings that `megatron-rs train` would choose."""
-    config = _config_of(model)
+    config = stored_config(model)
     lines = [_line("model", f"{num_parameters(config) / 1e9:.2f} billion parameters")]
+    lines.append(_line("rollouts", _rollout_caches(config)))
     for scheme, name in (("none", "full fine-tuning"), ("lora", "LoRA")):
         cfg = configuration("gpt_rs_actor", [f"model.peft.peft_scheme={scheme}"])
         take(chain(for_machine(config), for_memory(config, cfg)), cfg)
@@ -78,17 +80,10 @@ def report_on_model(model: Path) -> list[str]:
     return lines
 
 
-def _config_of(model: Path) -> DictConfig:
-    """In NeMo's terms."""
-    if is_archive(model):
-        return load_checkpoint_model_config(str(model))
-    try:
-        source = source_config(model)
-    except ValueError as error:
-        raise ConfigError(str(error)) from error
-    context = source.hf.max_position_embeddings
-    more = {"override_vocab_size": source.hf.vocab_size, "encoder_seq_length": context}
-    return OmegaConf.create({**source.settings(), **more})
+def _rollout_caches(config: DictConfig) -> str:
+    of_token, of_sequence = cache_sizes(config)
+    states = f"; recurrent state: {4 * of_sequence / 2**20:,.1f} MiB per sequence" if of_sequence else ""
+    return f"KV cache: {2 * of_token / 2**10:,.1f} KiB per token in bf16{states}"
 
 
 def _line(name: str, state: str) -> str:

@@ -14,6 +14,7 @@ def flat_values(config: PreTrainedConfig) -> dict[str, Any]:
     `rope_theta` and `rope_scaling` describe the full-attention layers. `rope_scaling` is None without scaling.
     """
     values = {**config.to_dict(), **{alias: getattr(config, alias) for alias in config.attribute_map}}
+    values.setdefault("num_hidden_layers", config.num_hidden_layers)  # Nemotron-H derives it from its list of layers
     rope = values.get("rope_parameters")
     if not rope:
         return values

@@ -6,8 +6,9 @@ the table of models in the documentation are made from it; the tests run each th
 To add a relative of Llama, describe it here, and add a line to `tests/unit/test_families.py`.
 """
 
+import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from transformers.models.auto.modeling_auto import (
     MODEL_FOR_CAUSAL_LM_MAPPING_NAMES,
@@ -85,6 +86,11 @@ class Family:
         common_keys: those that nearly all families have.
         more: settings here that have to be calculated from config.json.
         tensors: modules that have other names than a Llama's, as in `name_map.MODULES`.
+        layer_types: the values that `layer_types` may have.
+        rope_keys: further keys that RoPE's parameters may have.
+        ignored: keys of config.json that affect nothing here, and are not exported.
+        neutral: keys of config.json of which only the listed values are supported.
+        has_fused_experts: it is published with one tensor for all experts of a layer, possibly in MXFP4.
     """
 
     model_type: str
@@ -98,6 +104,11 @@ class Family:
     common_keys: Mapping[str, str] = field(default_factory=lambda: KEYS)
     more: Callable[[Mapping], dict] = lambda hf: {}
     tensors: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    layer_types: tuple[str, ...] = ("full_attention", "sliding_attention")
+    rope_keys: tuple[str, ...] = ()
+    ignored: tuple[str, ...] = ()
+    neutral: Mapping[str, tuple] = field(default_factory=dict)
+    has_fused_experts: bool = False
 
     @property
     def architectures(self) -> list[str]:
@@ -220,6 +231,122 @@ def weights_of_experts(hf: Mapping) -> dict:
     return {"moe_router_pre_softmax": not hf["norm_topk_prob"]}
 
 
+def query_scaling_of_ministral(hf: Mapping) -> dict:
+    rope = hf["rope_scaling"] or {}
+    slope = rope.get("llama_4_scaling_beta")
+    return {"query_scaling": [slope, rope["original_max_position_embeddings"]] if slope else None}
+
+
+def layers_of_qwen_3_5(hf: Mapping) -> dict:
+    second = "moe" if hf.get("num_experts") else "mlp"
+    mixers = {"linear_attention": "recurrent", "full_attention": "attention"}
+    recurrence = {
+        "kind": "gated_delta", "num_groups": hf["linear_num_key_heads"], "num_heads": hf["linear_num_value_heads"],
+        "key_dim": hf["linear_key_head_dim"], "value_dim": hf["linear_value_head_dim"],
+        "conv_size": hf["linear_conv_kernel_dim"], "conv_bias": False,
+    }  # fmt: skip
+    return {"sublayers": [f"{mixers[kind]}+{second}" for kind in hf["layer_types"]], "recurrence": recurrence}
+
+
+QWEN_3_5 = Family(
+    "qwen3_5_text",
+    "Qwen3.5, 3.6 and 3.8, dense; the language model",
+    always={"layernorm_zero_centered_gamma": True, "qk_layernorm": True, "attention_gate": True},
+    options=("attention_bias", "partial_rotary_factor"),
+    kept=(
+        "layer_types", "linear_num_key_heads", "linear_num_value_heads", "linear_key_head_dim", "linear_value_head_dim",
+        "linear_conv_kernel_dim", "mamba_ssm_dtype",
+    ),
+    activations={"silu": ACTIVATIONS["silu"]},  # the convolution has it, too
+    more=layers_of_qwen_3_5,
+    tensors={
+        "recurrent": ("linear_attn",),
+        "recurrent.linear_qkv": tuple(f"linear_attn.in_proj_{part}" for part in ("qkv", "z", "b", "a")),
+        "recurrent.conv1d": ("linear_attn.conv1d",),
+        "recurrent.norm": ("linear_attn.norm",),
+        "recurrent.linear_proj": ("linear_attn.out_proj",),
+    },
+    layer_types=("full_attention", "linear_attention"),
+    rope_keys=("mrope_section", "mrope_interleaved"),  # for text, all three axes have the same position
+    ignored=("full_attention_interval", "mtp_num_hidden_layers", "mtp_use_dedicated_embeddings"),
+    neutral={"attn_output_gate": (True,), "output_gate_type": ("swish", "silu")},
+)  # fmt: skip
+
+# Older versions of transformers call the first two "mamba" and "attention".
+NEMOTRON_H_MIXERS = {
+    "linear_attention": "recurrent", "full_attention": "attention", "mlp": "mlp", "moe": "moe", "mamba": "recurrent",
+    "attention": "attention",
+}  # fmt: skip
+NEMOTRON_H_TENSORS = {
+    "embedding.word_embeddings": ("backbone.embeddings",),
+    "decoder.layers": ("backbone.layers",),
+    "decoder.final_layernorm": ("backbone.norm_f",),
+    "input_layernorm": ("norm",),
+    "pre_mlp_layernorm": ("norm",),
+    "self_attention.linear_qkv": ("mixer.q_proj", "mixer.k_proj", "mixer.v_proj"),
+    "self_attention.linear_proj": ("mixer.o_proj",),
+    "recurrent": ("mixer",),
+    "recurrent.linear_qkv": ("mixer.in_proj",),
+    "recurrent.conv1d": ("mixer.conv1d",),
+    "recurrent.norm": ("mixer.norm",),
+    "recurrent.linear_proj": ("mixer.out_proj",),
+    "mlp.linear_fc1": ("mixer.up_proj",),
+    "mlp.linear_fc2": ("mixer.down_proj",),
+    "mlp.router": ("mixer.gate",),
+    "mlp.experts.linear_fc1": ("mixer.experts.{expert}.up_proj",),
+    "mlp.experts.linear_fc2": ("mixer.experts.{expert}.down_proj",),
+    "mlp.shared_expert.linear_fc1": ("mixer.shared_experts.up_proj",),
+    "mlp.shared_expert.linear_fc2": ("mixer.shared_experts.down_proj",),
+    "mlp.to_latent": ("mixer.fc1_latent_proj",),
+    "mlp.from_latent": ("mixer.fc2_latent_proj",),
+}
+NEMOTRON_H_KEPT = (
+    "layers_block_type", "n_groups", "mamba_num_heads", "ssm_state_size", "mamba_head_dim", "conv_kernel",
+    "use_conv_bias", "n_routed_experts", "num_experts_per_tok", "norm_topk_prob", "moe_intermediate_size",
+    "moe_latent_size", "moe_shared_expert_intermediate_size", "n_group", "topk_group", "routed_scaling_factor",
+    # for other programs
+    "chunk_size", "expand", "time_step_min", "time_step_max", "time_step_floor", "mamba_ssm_cache_dtype",
+    "moe_shared_expert_overlap", "rescale_prenorm_residual", "use_mamba_kernels", "output_router_logits",
+)  # fmt: skip
+# Of multi-token prediction, which is left out, and copies of other keys that transformers does not read.
+NEMOTRON_H_IGNORED = (
+    "hybrid_override_pattern", "num_nextn_predict_layers", "mtp_layers_block_type", "mtp_hybrid_override_pattern",
+    "num_logits_to_keep", "norm_eps", "attention_head_dim", "mamba_state_dim", "mamba_num_groups", "num_query_groups",
+    "time_step_rank", "hidden_dropout",
+)  # fmt: skip
+
+
+def layers_of_nemotron_h(hf: Mapping) -> dict:
+    sublayers = [NEMOTRON_H_MIXERS[kind] for kind in hf["layers_block_type"]]
+    recurrence = {
+        "kind": "mamba2", "num_groups": hf["n_groups"], "num_heads": hf["mamba_num_heads"],
+        "key_dim": hf["ssm_state_size"], "value_dim": hf["mamba_head_dim"], "conv_size": hf["conv_kernel"],
+        "conv_bias": hf["use_conv_bias"],
+    }  # fmt: skip
+    experts = {
+        "num_moe_experts": hf["n_routed_experts"],
+        "moe_router_topk": hf["num_experts_per_tok"],
+        "moe_router_load_balancing_type": "none",
+        **weights_of_experts(hf),
+        "expert_ffn_size": hf["moe_intermediate_size"],
+        "expert_latent_size": hf["moe_latent_size"],
+        "shared_expert_size": hf["moe_shared_expert_intermediate_size"],
+        "sigmoid_routing": {
+            "num_groups": hf["n_group"], "top_groups": hf["topk_group"], "scale": hf["routed_scaling_factor"]
+        },
+    }  # fmt: skip
+    return {"sublayers": sublayers, "recurrence": recurrence, **(experts if "moe" in sublayers else {})}
+
+
+def biases_and_clamps_of_gpt_oss(hf: Mapping) -> dict:
+    clamps = [hf.get("swiglu_alpha", 1.702), hf.get("swiglu_limit", 7.0)]
+    return {"bias": True, "mlp_bias": True, "attention_bias": hf["attention_bias"], "clamped_swiglu": clamps}
+
+
+def without(keys: Mapping[str, str], *absent: str) -> dict[str, str]:
+    return {theirs: ours for theirs, ours in keys.items() if theirs not in absent}
+
+
 FAMILIES = {
     family.model_type: family
     for family in (
@@ -261,7 +388,7 @@ FAMILIES = {
         ),
         Family(
             "gemma3_text",
-            "Gemma 3; of those for images, the language model",
+            "Gemma 3; the language model",
             activation_key="hidden_activation",
             always={**GEMMA, "norms": "both", "qk_layernorm": True},
             options=("attention_bias", "sliding_window"),
@@ -367,6 +494,72 @@ FAMILIES = {
             keys=EXPERTS,
             kept=("norm_topk_prob", *HF_TRAINING_OF_EXPERTS),
             more=weights_of_experts,
+        ),
+        Family(
+            "ministral3",
+            "Ministral 3 and Devstral Small 2, in BF16; the language model",
+            options=("sliding_window",),
+            more=query_scaling_of_ministral,
+            rope_keys=("llama_4_scaling_beta", "original_max_position_embeddings", "max_position_embeddings"),
+        ),
+        QWEN_3_5,
+        replace(
+            QWEN_3_5,
+            model_type="qwen3_5_moe_text",
+            models="Qwen3.5 and 3.6 with experts, such as 35B-A3B; the language model",
+            always={
+                **QWEN_3_5.always,
+                "moe_router_load_balancing_type": "none",
+                "moe_router_pre_softmax": False,
+                "shared_expert_gate": True,
+            },
+            keys={
+                **EXPERTS,
+                "moe_intermediate_size": "ffn_hidden_size",
+                "shared_expert_intermediate_size": "shared_expert_size",
+            },
+            kept=(*QWEN_3_5.kept, *HF_TRAINING_OF_EXPERTS),
+            common_keys=without(KEYS, "intermediate_size"),
+            neutral={**QWEN_3_5.neutral, "norm_topk_prob": (True,)},
+        ),
+        Family(
+            "nemotron_h",
+            "Nemotron-H, Nemotron Nano 2, Nemotron 3, in BF16",
+            always={"position_embedding_type": "none", "rotary_base": 10000.0, "rope_scaling": None},
+            keys={"layer_norm_epsilon": "layernorm_epsilon"},
+            kept=NEMOTRON_H_KEPT,
+            activation_key="mlp_hidden_act",
+            activations={"relu2": ("squared-relu", False)},
+            common_keys=without(KEYS, "rms_norm_eps", "rope_theta", "rope_scaling"),
+            more=layers_of_nemotron_h,
+            tensors=NEMOTRON_H_TENSORS,
+            layer_types=tuple(NEMOTRON_H_MIXERS),
+            ignored=NEMOTRON_H_IGNORED,
+            neutral={"time_step_limit": ([0, math.inf], (0, math.inf), [0, {"__float__": "Infinity"}])},
+        ),
+        Family(
+            "gpt_oss",
+            "gpt-oss-20b and gpt-oss-120b, in MXFP4 or BF16",
+            always={
+                "moe_router_load_balancing_type": "none",
+                "moe_router_pre_softmax": False,
+                "router_bias": True,
+                "attention_sinks": True,
+            },
+            options=("attention_bias", "sliding_window"),
+            keys={"num_local_experts": "num_moe_experts", "num_experts_per_tok": "moe_router_topk"},
+            kept=("layer_types", "swiglu_alpha", "swiglu_limit", "initial_context_length", *HF_TRAINING_OF_EXPERTS),
+            activations={"silu": ACTIVATIONS["silu"]},
+            more=biases_and_clamps_of_gpt_oss,
+            tensors={
+                "self_attention.core_attention": ("self_attn",),
+                "mlp.router": ("mlp.router",),
+                # our names for one expert's part of the fused tensors
+                "mlp.experts.linear_fc1": ("mlp.experts.{expert}.transposed_gate_up_proj",),
+                "mlp.experts.linear_fc2": ("mlp.experts.{expert}.transposed_down_proj",),
+            },
+            ignored=("experts_per_token",),
+            has_fused_experts=True,
         ),
     )
 }

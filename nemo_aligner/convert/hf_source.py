@@ -12,7 +12,8 @@ from pathlib import Path
 import torch
 from transformers import PreTrainedTokenizerFast
 
-from nemo_aligner.convert.fused_experts import unfused
+from nemo_aligner.convert import mxfp4
+from nemo_aligner.convert.fused_experts import Index, is_fused, unfused, with_published_root
 from nemo_aligner.convert.gguf_metadata import config_of
 from nemo_aligner.convert.gguf_tokenizer import tokenizer_of
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
@@ -28,6 +29,9 @@ _TABLES = re.compile(r"(rotary_emb\.inv_freq|(^|\.)h\.\d+\.attn\.(masked_)?bias)
 # What formats of quantized weights have beside them, or in their place.
 _OF_QUANTIZED = re.compile(r"(^|[._])(qweight|qzeros|g_idx|scales?|scale_inv|SCB|packed|absmax|quant_\w+)(\.|$)")
 _TRAINABLE = ("F64", "F32", "F16", "BF16")  # safetensors' names
+# Hybrid models in bf16 have these in float32. Training in bf16 rounds them anyway, except for the router's bias, which
+# is float32 in every archive; they should not double an archive's size.
+_SMALL_FLOAT32 = re.compile(r"\.(A_log|dt_bias|linear_attn\.norm\.weight|mixer\.D|mixer\.gate\.\w+)$")
 
 
 class HFFolder:
@@ -47,22 +51,37 @@ class HFFolder:
         self.config = read_config(raw, path / "config.json")
         self.generation_config = _read_json(path / "generation_config.json")
         self._file_of = _weight_index(path)
-        self._stored_as = {name: name for name in self._file_of}
-        if text_config(raw) is not raw:
-            self._stored_as = _names_of_text_model(self._file_of)
+        names, family = [name for name in self._file_of if not name.startswith("mtp.")], self.config.family
+        if num_left := len(self._file_of) - len(names):
+            log.warning(f"{path}: {num_left} tensors for multi-token prediction are left out")
+        self._stored_as = {with_published_root(name, family): name for name in names}
+        # transformers saves Qwen3.5's language model alone with the names that it has next to the vision model
+        if text_config(raw) is not raw or any(name.startswith("model.language_model.") for name in names):
+            self._stored_as = _names_of_text_model(names)
             if raw.get("tie_word_embeddings") and "lm_head.weight" not in self._stored_as:
                 self.config.hf.tie_word_embeddings = True
-            num_left = len(self._file_of) - len(self._stored_as)
-            log.warning(f"{path}: converting its language model; {num_left} tensors for images are left out")
+            if num_left := len(names) - len(self._stored_as):
+                log.warning(f"{path}: converting its language model; {num_left} tensors for images are left out")
+        self._scales_of = self._take_mxfp4_pairs() if family.has_fused_experts else {}
         self._check_is_not_quantized()
         self._places = {
             part: (stored, index)
             for name, stored in self._stored_as.items()
-            for part, index in unfused(name, self._shape(stored) if name.endswith("_proj") else (), self.config.family)
+            for part, index in unfused(name, self._shape(stored) if is_fused(name) else (), family)
         }
         # A model that was saved without its head has shorter names.
-        first, _, _ = hf_names(EMBEDDING, self.config.family.tensors)[0].partition(".")
+        first, _, _ = hf_names(EMBEDDING, family.tensors)[0].partition(".")
         self._prefix = "" if any(name.startswith(f"{first}.") for name in self._stored_as) else f"{first}."
+
+    def _take_mxfp4_pairs(self) -> dict[str, str]:
+        """List tensors of blocks under the names that they have dequantized; returns the name of each one's scales."""
+        scales_of = {}
+        for name in [name.removesuffix(mxfp4.BLOCKS) for name in self._stored_as if name.endswith(mxfp4.BLOCKS)]:
+            if name + mxfp4.SCALES not in self._stored_as:
+                raise ValueError(f"{self.path}: the checkpoint has no tensor {name + mxfp4.SCALES!r}")
+            self._stored_as[name] = self._stored_as.pop(name + mxfp4.BLOCKS)
+            scales_of[self._stored_as[name]] = self._stored_as.pop(name + mxfp4.SCALES)
+        return scales_of
 
     def _check_is_not_quantized(self) -> None:
         """Not all programs that quantize a model say so in its config."""
@@ -109,6 +128,14 @@ class HFFolder:
         stored, index = self._places.get(name.removeprefix(self._prefix), (None, ()))
         if stored is None:
             raise ValueError(f"{self.path}: the checkpoint has no tensor {name!r}")
+        if stored not in self._scales_of:
+            return self._read(stored, index)
+        blocks, scales = self._read(stored, index), self._read(self._scales_of[stored], index)
+        if blocks.shape != (*scales.shape, 16) or scales.dim() != 2 or {blocks.dtype, scales.dtype} != {torch.uint8}:
+            raise ValueError(f"{self.path}: {stored!r} and its scales are not in MXFP4; copy the files again")
+        return mxfp4.dequantize(blocks, scales).t()
+
+    def _read(self, stored: str, index: Index) -> torch.Tensor:
         file = self.path / self._file_of[stored]
         if file.suffix == ".safetensors":
             with _opened_safetensors(file) as weights:
@@ -116,9 +143,11 @@ class HFFolder:
         return _load_torch_file(file)[stored][index]
 
     def precision(self) -> str:
-        """What holds its tensors exactly, if nothing more: "bf16" or "32"."""
+        """The smaller of "bf16" and "32" that holds its tensors exactly, apart from `_SMALL_FLOAT32`."""
+        exempt = {*self._scales_of, *self._scales_of.values()}
+        dtypes = {dtype for name, dtype in self._dtypes() if name not in exempt and not _SMALL_FLOAT32.search(name)}
         are_known = all(file.endswith(".safetensors") for file in self._file_of.values())
-        return "bf16" if are_known and {dtype for _, dtype in self._dtypes()} == {"BF16"} else "32"
+        return "bf16" if are_known and dtypes == {"BF16"} else "32"
 
     def tensors_beside(self, names: set[str]) -> list[str]:
         """Tensors of the folder that are not in `names`, except tables that follow from the config."""
@@ -282,7 +311,7 @@ def _names_of_text_model(names: Iterable[str]) -> dict[str, str]:
     found = {}
     for name in names:
         plain = re.sub(r"^(model\.language_model\.|language_model\.model\.)", "model.", name)
-        if plain != name or name in ("lm_head.weight", "language_model.lm_head.weight"):
+        if plain != name or name in ("lm_head.weight", "language_model.lm_head.weight", "score.weight"):
             found[plain.removeprefix("language_model.")] = name
     return found
 

@@ -19,16 +19,9 @@ from transformers import PreTrainedTokenizerFast
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
 from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source
-from nemo_aligner.convert.name_map import (
-    EMBEDDING,
-    OF_VOCABULARY,
-    has_queries,
-    hf_names,
-    num_heads_and_groups,
-    pack,
-    turned,
-)
+from nemo_aligner.convert.name_map import EMBEDDING, OF_VOCABULARY, hf_names, turned
 from nemo_aligner.convert.source_config import SourceConfig
+from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, pack_tokenizer
@@ -58,7 +51,7 @@ def convert(
 
     A language model becomes a GPT model, a sequence classifier a reward model. Tensors are read one at a time into the
     Megatron model, so memory holds one copy of the weights. `precision` ("32" or "bf16") is the dtype they are stored
-    in, None the smaller one that loses nothing; a reward model's head stays in float32. `tokenizer_path` is a folder
+    in, None that of the source's weights; a reward model's head stays in float32. `tokenizer_path` is a folder
     whose tokenizer replaces the source's.
 
     Raises:
@@ -207,19 +200,16 @@ def _head_config(source: SourceConfig) -> dict:
 
 @torch.no_grad()
 def _copy_weights(source: HFFolder | GGUFFile, gpt_model: torch.nn.Module) -> None:
-    hf, named_otherwise = source.config.hf, source.config.family.tensors
-    num_heads, num_groups = num_heads_and_groups(hf)
-    parameters = [
-        (name, hf_names(name, named_otherwise), parameter) for name, parameter in gpt_model.named_parameters()
-    ]
+    hf, tensor_map = source.config.hf, TensorMap(source.config.family, source.config.settings())
+    in_model = (*gpt_model.named_parameters(), *gpt_model.decoder.named_buffers("decoder"))
+    parameters = [(name, tensor_map.hf_names(name), parameter) for name, parameter in in_model]
     _check_all_are_taken(source, {hf_name for _, taken, _ in parameters for hf_name in taken})
     for name, taken, parameter in counting(parameters, "converting"):
         tensors = [turned(source.tensor(hf_name), hf_name) for hf_name in taken]
         for hf_name, tensor in zip(taken, tensors, strict=True):
             if not tensor.isfinite().all():
                 raise ValueError(f"{source.path}: the tensor {hf_name!r} has values that are NaN or infinite")
-        of_queries = num_heads if has_queries(name) else None
-        packed = pack(tensors, num_groups, of_queries) if tensors else torch.zeros_like(parameter)
+        packed = tensor_map.pack(name, tensors) if tensors else torch.zeros_like(parameter)
         if name in OF_VOCABULARY:
             _check_shape(source, taken[0], packed, (hf.vocab_size, *parameter.shape[1:]))
             parameter[: len(packed)], parameter[len(packed) :] = packed, 0

@@ -29,6 +29,9 @@ MODULES = {
     "mlp.linear_fc2": ("mlp.down_proj",),
     "post_mlp_norm": ("post_feedforward_layernorm",),
     "mlp.router": ("mlp.gate",),
+    "mlp.shared_expert.linear_fc1": ("mlp.shared_expert.gate_proj", "mlp.shared_expert.up_proj"),
+    "mlp.shared_expert.linear_fc2": ("mlp.shared_expert.down_proj",),
+    "mlp.shared_expert_gate": ("mlp.shared_expert_gate",),
     "mlp.experts.linear_fc1": ("mlp.experts.{expert}.gate_proj", "mlp.experts.{expert}.up_proj"),
     "mlp.experts.linear_fc2": ("mlp.experts.{expert}.down_proj",),
 }
@@ -66,8 +69,11 @@ def hf_names(megatron_name: str, named_otherwise: Mapping[str, tuple[str, ...]] 
 
 
 def turned(tensor: torch.Tensor, hf_name: str) -> torch.Tensor:
-    """A matrix [outputs, inputs] as GPT-2 stores it, [inputs, outputs], or back; any other tensor is returned as is."""
-    return tensor.t() if re.search(r"\.c_(attn|fc|proj)\.weight$", hf_name) else tensor
+    """A matrix [outputs, inputs] as GPT-2 and gpt-oss's experts store it, [inputs, outputs], or back.
+
+    Any other tensor is returned as is.
+    """
+    return tensor.t() if re.search(r"\.(c_attn|c_fc|c_proj|transposed_\w+)\.weight$", hf_name) else tensor
 
 
 def num_heads_and_groups(hf_config: PretrainedConfig) -> tuple[int, int]:

@@ -1,5 +1,6 @@
 """Exports `.nemo` archives of the supported families to Hugging Face folders, reward models included."""
 
+import functools
 import json
 import shutil
 import tempfile
@@ -22,12 +23,13 @@ from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.compat.transformers.configs import build_config
 from nemo_aligner.convert.config_values import ROPE_KEYS, flat_values
 from nemo_aligner.convert.families import COMMON, FAMILIES, KEPT, Family
-from nemo_aligner.convert.fused_experts import unfused
+from nemo_aligner.convert.fused_experts import fused_name, unfused, with_published_root
 from nemo_aligner.convert.hf_source import folder_tokenizer
 from nemo_aligner.convert.hf_to_nemo import PRECISIONS, check_tokenizer
 from nemo_aligner.convert.merge_lora import lora_updates
-from nemo_aligner.convert.name_map import OF_VOCABULARY, num_heads_and_groups, turned, unpacked
+from nemo_aligner.convert.name_map import OF_VOCABULARY, turned
 from nemo_aligner.convert.safetensors_files import write_sharded
+from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
@@ -96,7 +98,9 @@ def export(
         elif not _is_reward_model(cfg):
             GenerationConfig.from_model_config(config).save_pretrained(folder)
         stored = StoredTensors(archive.folder, cfg.num_layers, archive.where)
-        write_sharded(folder, _expected(config, family), config.dtype, _tensors(stored, config, family, updates))
+        shapes, tensors = _expected(config, family), _tensors(stored, cfg, config.vocab_size, family, updates)
+        in_float32 = {name for name in shapes if name.endswith(".e_score_correction_bias")}
+        write_sharded(folder, shapes, config.dtype, tensors, in_float32=in_float32)
         folder.replace(output_path)
 
 
@@ -241,9 +245,9 @@ def _expected(config: PretrainedConfig, family: Family) -> dict[str, torch.Size]
     with torch.device("meta"):
         model = (AutoModelForSequenceClassification if is_reward_model else AutoModelForCausalLM).from_config(config)
     shapes = {
-        part: tensor[index].shape
+        with_published_root(part, family): tensor[index].shape
         for name, tensor in model.state_dict().items()
-        for part, index in unfused(name, tensor.shape, family)
+        for part, index in ([(name, ())] if family.has_fused_experts else unfused(name, tensor.shape, family))
     }
     if config.tie_word_embeddings:
         shapes.pop("lm_head.weight", None)
@@ -251,29 +255,38 @@ def _expected(config: PretrainedConfig, family: Family) -> dict[str, torch.Size]
 
 
 def _tensors(
-    stored: StoredTensors, config: PretrainedConfig, family: Family, updates: Mapping[str, Callable[[], torch.Tensor]]
+    stored: StoredTensors,
+    cfg: DictConfig,
+    vocab_size: int,
+    family: Family,
+    updates: Mapping[str, Callable[[], torch.Tensor]],
 ) -> Iterator[tuple[str, torch.Tensor]]:
     """Every Hugging Face tensor and its name, in the order of the layers. One parameter is in memory at a time."""
+    parts_of = functools.partial(_unpacked, TensorMap(family, cfg), updates, vocab_size)
     for name in stored.names:
         packed = stored.read(name)
-        if _EXPERTS in name:  # all of a layer
-            for number, of_expert in enumerate(packed):
-                of_one = name.replace(_EXPERTS, f".experts.local_experts.{number}.")
-                yield from _unpacked(of_one, of_expert, updates.get(of_one), config, family)
+        if _EXPERTS not in name:
+            yield from parts_of(name, packed)
+            continue
+        names = (name.replace(_EXPERTS, f".experts.local_experts.{number}.") for number in range(len(packed)))
+        parts = (part for of_expert in zip(names, packed, strict=True) for part in parts_of(*of_expert))
+        if family.has_fused_experts:
+            hf_names, tensors = zip(*parts, strict=True)
+            yield fused_name(hf_names[0]), torch.stack(tensors)
         else:
-            yield from _unpacked(name, packed, updates.get(name), config, family)
+            yield from parts
 
 
 def _unpacked(
+    tensor_map: TensorMap,
+    updates: Mapping[str, Callable[[], torch.Tensor]],
+    vocab_size: int,
     name: str,
     packed: torch.Tensor,
-    update: Callable[[], torch.Tensor] | None,
-    config: PretrainedConfig,
-    family: Family,
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    if update is not None:
-        packed = packed.float() + update()
-    parts = unpacked(name, packed, family.tensors, *num_heads_and_groups(config))
+    if name in updates:
+        packed = packed.float() + updates[name]()
+    parts = tensor_map.unpack(name, packed)
     if not parts and packed.any():
         log.warning(
             f"the model's head adds {packed.tolist()} to all scores, which a Hugging Face head cannot: they will be "
@@ -281,7 +294,7 @@ def _unpacked(
         )
         return
     for hf_name, tensor in parts:
-        yield hf_name, turned(tensor[: config.vocab_size] if name in OF_VOCABULARY else tensor, hf_name)
+        yield hf_name, turned(tensor[:vocab_size] if name in OF_VOCABULARY else tensor, hf_name)
 
 
 def _write_tokenizer(source: Path, cfg: DictConfig, folder: Path) -> PreTrainedTokenizerFast:

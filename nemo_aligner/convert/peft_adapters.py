@@ -4,6 +4,7 @@ Shapes: A [R, I] and B [O, R] with rank R, of a layer with weight [O, I].
 """
 
 import json
+import re
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,9 +15,10 @@ from omegaconf import DictConfig, OmegaConf
 from nemo_aligner.convert.families import Family
 from nemo_aligner.convert.hf_to_nemo import PRECISIONS
 from nemo_aligner.convert.merge_lora import adapted_layers
-from nemo_aligner.convert.name_map import unpacked
 from nemo_aligner.convert.nemo_to_hf import check_is_new, matching_family
 from nemo_aligner.convert.safetensors_files import write_sharded
+from nemo_aligner.convert.tensor_map import TensorMap
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_config, stored_lora_settings
 
 _KEY = "--input"
@@ -62,10 +64,15 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
 
 def _tensors(path: str, cfg: DictConfig, family: Family) -> Iterator[tuple[str, torch.Tensor]]:
     """peft's names, and A or B. Layers that are one here and several there have the same A."""
-    num_heads = cfg.num_attention_heads
+    tensor_map = TensorMap(family, cfg)
     for name, linear_in, linear_out in adapted_layers(path, _KEY):
-        of_layer = unpacked(name, linear_out, family.tensors, num_heads, cfg.get("num_query_groups") or num_heads)
-        for hf_name, part in of_layer:
-            module = f"base_model.model.{hf_name.removesuffix('.weight')}"
+        if family.has_fused_experts and ".experts." in name:
+            raise ConfigError(
+                f"{path}: adapters on the experts of a {family.model_type} model cannot be exported in peft's format; "
+                f"merge them instead, with: megatron-rs convert BASE_MODEL OUTPUT --lora {path}"
+            )
+        for hf_name, part in tensor_map.unpack(name, linear_out):
+            # peft goes by the names of transformers' modules, not by those in the files
+            module = "base_model.model." + re.sub(r"^backbone\.", "model.", hf_name).removesuffix(".weight")
             yield f"{module}.lora_A.weight", linear_in
             yield f"{module}.lora_B.weight", part

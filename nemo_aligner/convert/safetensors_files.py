@@ -6,7 +6,7 @@ https://github.com/huggingface/safetensors#format. Tests read them with the libr
 
 import contextlib
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 import torch
@@ -24,6 +24,7 @@ def write_sharded(
     dtype: torch.dtype,
     tensors: Iterable[tuple[str, torch.Tensor]],
     name: str = "model",
+    in_float32: Collection[str] = (),
 ) -> None:
     """Write a model's tensors to `folder`, with an index if they need several files.
 
@@ -31,11 +32,13 @@ def write_sharded(
         shapes: name -> shape of every tensor that there must be.
         tensors: all of them, in any order.
         name: how the files' names begin.
+        in_float32: tensors that are written in float32, whatever `dtype` is.
 
     Raises:
         ConfigError: naming a tensor that is missing, superfluous or of another shape.
     """
-    files = _split(shapes, dtype)
+    dtypes = {tensor_name: torch.float32 if tensor_name in in_float32 else dtype for tensor_name in shapes}
+    files = _split(shapes, dtypes)
     names = [f"{name}.safetensors"]
     if len(files) > 1:
         names = [f"{name}-{number:05}-of-{len(files):05}.safetensors" for number in range(1, len(files) + 1)]
@@ -43,7 +46,7 @@ def write_sharded(
         places = {}  # name -> its file and offset there
         for file_name, content in zip(names, files, strict=True):
             file = stack.enter_context((folder / file_name).open("wb"))
-            places.update(_begin(file, content, dtype))
+            places.update(_begin(file, content, dtypes))
         missing = set(shapes)
         for tensor_name, tensor in tensors:
             if tensor_name not in missing or tensor.shape != shapes[tensor_name]:
@@ -53,21 +56,21 @@ def write_sharded(
             missing.remove(tensor_name)
             file, offset = places[tensor_name]
             file.seek(offset)
-            file.write(tensor.to(dtype).contiguous().flatten().view(torch.uint8).numpy())
+            file.write(tensor.to(dtypes[tensor_name]).contiguous().flatten().view(torch.uint8).numpy())
             del tensor  # before the next one is read
     if missing:
         raise ConfigError(f"the weights lack {min(missing)} ({len(missing)} such)")
     if len(files) > 1:
         weight_map = {tensor: file for file, content in zip(names, files, strict=True) for tensor in content}
-        total = sum(shape.numel() for shape in shapes.values()) * dtype.itemsize
+        total = sum(shape.numel() * dtypes[tensor].itemsize for tensor, shape in shapes.items())
         index = {"metadata": {"total_size": total}, "weight_map": weight_map}
         (folder / f"{name}.safetensors.index.json").write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
 
 
-def _split(shapes: Mapping[str, torch.Size], dtype: torch.dtype) -> list[dict[str, torch.Size]]:
+def _split(shapes: Mapping[str, torch.Size], dtypes: Mapping[str, torch.dtype]) -> list[dict[str, torch.Size]]:
     files, size = [{}], 0
     for name, shape in shapes.items():
-        num_bytes = shape.numel() * dtype.itemsize
+        num_bytes = shape.numel() * dtypes[name].itemsize
         if files[-1] and size + num_bytes > MAX_FILE_BYTES:
             files.append({})
             size = 0
@@ -76,12 +79,12 @@ def _split(shapes: Mapping[str, torch.Size], dtype: torch.dtype) -> list[dict[st
     return files
 
 
-def _begin(file, shapes: Mapping[str, torch.Size], dtype: torch.dtype) -> dict[str, tuple[object, int]]:
+def _begin(file, shapes: Mapping[str, torch.Size], dtypes: Mapping[str, torch.dtype]) -> dict[str, tuple[object, int]]:
     """Write the header; returns where each tensor's data belong."""
     header, offset = {"__metadata__": {"format": "pt"}}, 0
     for name, shape in shapes.items():
-        end = offset + shape.numel() * dtype.itemsize
-        header[name] = {"dtype": _DTYPES[dtype], "shape": list(shape), "data_offsets": [offset, end]}
+        end = offset + shape.numel() * dtypes[name].itemsize
+        header[name] = {"dtype": _DTYPES[dtypes[name]], "shape": list(shape), "data_offsets": [offset, end]}
         offset = end
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)  # aligns the data

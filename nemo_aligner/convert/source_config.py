@@ -45,12 +45,7 @@ QUANTIZED = (
 )
 
 # Models for images and text, of which the language model can be converted.
-_WITH_IMAGES = ("gemma3", "mistral3")
-# Models that are not supported, and what they would need.
-_LACKING = {
-    "ministral3": "a Ministral 3 scales its queries by their position (llama_4_scaling_beta), which neither the layers "
-    "nor the generation engine of this library do",
-}
+_WITH_IMAGES = ("gemma3", "mistral3", "qwen3_5", "qwen3_5_moe")
 
 # rope_type -> its parameters, and those that may be missing
 _ROPE_PARAMETERS = {
@@ -113,7 +108,7 @@ def _read(raw: Mapping) -> SourceConfig:
     family = FAMILIES.get(raw.get("model_type"))
     if family is None:
         reason = f"the supported ones are {', '.join((*FAMILIES, *_WITH_IMAGES))}"
-        raise _Refused("model_type", _LACKING.get(raw.get("model_type"), reason))
+        raise _Refused("model_type", reason)
     supported = family.architectures
     architecture = (raw.get("architectures") or supported)[0]
     if architecture.lower() not in map(str.lower, supported):
@@ -122,13 +117,19 @@ def _read(raw: Mapping) -> SourceConfig:
             reason = f"only {supported[0]} is supported"
         raise _Refused("architectures", reason, architecture)
     for key in _OF_QUANTIZED:
-        if raw.get(key):
-            raise _Refused(key, QUANTIZED, raw[key].get("quant_method", "...") if isinstance(raw[key], dict) else "...")
+        method = raw[key].get("quant_method", "...") if isinstance(raw.get(key), dict) else "..."
+        if raw.get(key) and not (method == "mxfp4" and family.has_fused_experts):
+            raise _Refused(key, QUANTIZED, method)
+    for key, values in family.neutral.items():
+        if raw.get(key) is not None and raw[key] not in values:
+            raise _Refused(key, f"of a {family.model_type} model's values only {values[0]!r} is supported")
+    raw = {key: value for key, value in raw.items() if key not in (*_OF_QUANTIZED, *family.neutral)}
     _check_keys(raw, family)
     _check_sizes(raw, family)
     hf = _completed(raw, family)
     _check_values(hf, family)
     _check_rope(hf, family, raw)
+    _check_recurrence(family.settings(flat_values(hf)).get("recurrence"))
     is_reward_model = architecture.lower() != supported[0].lower()
     if is_reward_model and (flat_values(hf).get("rope_scaling") or {}).get("type") == "longrope":
         raise _Refused("rope_scaling", "a reward model has texts of all lengths, for which longrope's factors differ")
@@ -138,7 +139,8 @@ def _read(raw: Mapping) -> SourceConfig:
 def _check_keys(raw: Mapping, family: Family) -> None:
     own = {"qkv_bias": family.always.get("qkv_bias", False), "use_qk_norm": family.always.get("qk_layernorm", False)}
     defaults = {**_NEUTRAL, **own, **CONFIG_MAPPING[family.model_type]().to_dict()}
-    known = {*_USED, *_HARMLESS, *family.options, *family.common_keys, *family.keys, *family.kept}
+    known = {*_USED, *_HARMLESS, *family.options, *family.common_keys, *family.keys, *family.kept, *family.ignored}
+    known.add(family.activation_key)
     for names in CONFIG_MAPPING[family.model_type].attribute_map.items():
         if family.keys.keys() & names:
             known.update(names)
@@ -152,17 +154,17 @@ def _check_keys(raw: Mapping, family: Family) -> None:
 
 
 def _completed(raw: Mapping, family: Family) -> PretrainedConfig:
-    unset = [key for key in ("quantization_config", "rope_theta") if not raw.get(key)]
+    unset = [] if raw.get("rope_theta") and "rope_theta" in family.common_keys else ["rope_theta"]
     try:
         hf = build_config(family.model_type, {key: value for key, value in raw.items() if key not in unset})
     except (ArithmeticError, AttributeError, KeyError, TypeError, ValueError, StrictDataclassError) as error:
         key = _rope_key(raw) if "rope_" in str(error) else "model_type"
         raise _Refused(key, one_line(f"transformers cannot read the file ({error})")) from error
     layer_types = set(getattr(hf, "layer_types", None) or ())
-    if len(layer_types) > 1 and "layer_types" not in family.kept:
+    if len(layer_types) > 1 and not {"layer_types", "layers_block_type"} & set(family.kept):
         raise _Refused("layer_types", "all layers must attend alike", sorted(layer_types))
-    if layer_types - {"full_attention", "sliding_attention"}:
-        raise _Refused("layer_types", "only full_attention and sliding_attention are supported", sorted(layer_types))
+    if layer_types - set(family.layer_types):
+        raise _Refused("layer_types", f"only {' and '.join(family.layer_types)} are supported", sorted(layer_types))
     if "sliding_window" in family.options and layer_types == {"full_attention"}:
         hf.sliding_window = None
     return hf
@@ -183,6 +185,12 @@ def _check_values(hf: PretrainedConfig, family: Family) -> None:
     activation = getattr(hf, family.activation_key)
     if activation not in family.activations:
         raise _Refused(family.activation_key, f"only {', '.join(family.activations)} are supported", activation)
+
+
+def _check_recurrence(sizes: Mapping | None) -> None:
+    if sizes is not None and (sizes["num_groups"] < 1 or sizes["num_heads"] % sizes["num_groups"]):
+        key = "n_groups" if sizes["kind"] == "mamba2" else "linear_num_key_heads"
+        raise _Refused(key, f"it must divide the number of value heads, {sizes['num_heads']}", sizes["num_groups"])
 
 
 def _rope_key(raw: Mapping) -> str:
@@ -207,7 +215,9 @@ def _check_rope(hf: PretrainedConfig, family: Family, raw: Mapping) -> None:
         raise _Refused(key, f"of RoPE's kinds of scaling, {', '.join(supported)} are supported")
     needed, optional = _ROPE_PARAMETERS[kind]
     missing = [name for name in needed if name not in parameters]
-    unknown = [name for name in parameters if name not in (*needed, *optional)]
+    unknown = [name for name in parameters if name not in (*needed, *optional, *family.rope_keys)]
+    if parameters.get("llama_4_scaling_beta") and "original_max_position_embeddings" not in parameters:
+        missing.append("original_max_position_embeddings")
     if missing or unknown:
         raise _Refused(key, f"{kind} scaling lacks {missing[0]}" if missing else f"{kind} scaling has no {unknown[0]}")
     if ignored := hf.rope_parameters.get("attn_factor"):

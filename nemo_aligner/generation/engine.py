@@ -44,8 +44,8 @@ from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import USABLE_SHARE
 from nemo_aligner.generation.lane import Lane
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.rows import Decoding, Row
-from nemo_aligner.generation.schedule import SharedPrompt, any_rows, shared_prompts
+from nemo_aligner.generation.rows import Decoding, Row, SharedPrompt
+from nemo_aligner.generation.schedule import any_rows, shared_prompts
 from nemo_aligner.generation.stages import Pipeline
 
 

@@ -15,6 +15,7 @@ from nemo_aligner.cgroup import memory_limits
 from nemo_aligner.device import free_gpu_memory
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.generation.cuda_graph import pools_in_use
+from nemo_aligner.generation.state_cache import StateCache
 from nemo_aligner.tensors import to_device_async
 
 # The rest is for activations, logits and fragmentation.
@@ -25,7 +26,7 @@ class KVCache:
     """Keys and values [L, P, G, S, D], in pages of S positions, and which pages each row has.
 
     Position t of row r is in page `table_RN[r, t // S]`; the `Schedule` decides which. Behind its pages the cache has
-    one that belongs to nobody, where idle rows write.
+    one that belongs to nobody, where idle rows write. `states` are those of recurrent layers, if the model has any.
     """
 
     def __init__(
@@ -38,6 +39,7 @@ class KVCache:
         page_size: int,
         table_RN: torch.Tensor,
         dtype: torch.dtype,
+        states: StateCache | None = None,
     ):
         """`table_RN`: int32 on the cache's device, which may outlive it, so that captured graphs find it again."""
         # One allocation: torch's allocator might swap two of equal size when they are allocated again, which would
@@ -45,6 +47,7 @@ class KVCache:
         shape = (2, num_layers, num_pages + 1, num_groups, page_size, head_dim)
         self.keys_LPGSD, self.values_LPGSD = torch.zeros(shape, dtype=dtype, device=table_RN.device).unbind()
         self.num_pages, self.page_size, self.table_RN = num_pages, page_size, table_RN.fill_(num_pages)
+        self.states = states
 
     @property
     def capacity(self) -> int:
@@ -56,9 +59,10 @@ class KVCache:
         return 2 * self.keys_LPGSD.numel() * self.keys_LPGSD.element_size()
 
     @property
-    def pointers(self) -> tuple[int, int, int]:
+    def pointers(self) -> tuple[int, ...]:
         """Addresses in memory. A cache of another size may begin at the same one, but its values do not."""
-        return self.keys_LPGSD.data_ptr(), self.values_LPGSD.data_ptr(), self.table_RN.data_ptr()
+        of_states = () if self.states is None else self.states.layout
+        return self.keys_LPGSD.data_ptr(), self.values_LPGSD.data_ptr(), self.table_RN.data_ptr(), *of_states
 
     def assign_(self, pages: Mapping[int, Sequence[int | None]]) -> None:
         """Set the pages of some rows; None for one that is no longer read."""

@@ -23,11 +23,13 @@ from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import KVCache, bytes_per_position, min_over_ranks, usable_memory
-from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, Snapshot, advance_
-from nemo_aligner.generation.schedule import MAX_PROMPTS_PER_PREFILL, Copy, Prefill, Schedule, SharedPrompt
+from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, SharedPrompt, Snapshot, advance_
+from nemo_aligner.generation.schedule import MAX_PROMPTS_PER_PREFILL, Action, Copy, CopyState, Prefill, Schedule
+from nemo_aligner.generation.state_cache import StateCache, fit_states
 from nemo_aligner.layers.dispatch import has_kernels
 from nemo_aligner.layers.forward import forward, vocabulary_logits
 from nemo_aligner.layers.heads import cos_and_sin
+from nemo_aligner.layers.recurrence import StateSpec
 from nemo_aligner.layers.sublayer import KVSpec
 from nemo_aligner.layers.weights import Weights, find_weights_of_chunks
 from nemo_aligner.log import log
@@ -55,7 +57,7 @@ class Turn:
     """
 
     finished: list[Row] = field(default_factory=list)
-    actions: list[Prefill | Copy] = field(default_factory=list)
+    actions: list[Action] = field(default_factory=list)
     num_rows: int = 0
 
     @property
@@ -142,6 +144,9 @@ class Lane:
         num_stored = min(num_prompts, MAX_PROMPTS_PER_PREFILL + num_slots * may_grow)
         cache = self._make_cache(num_slots, num_stored, longest or max(len(prompt.tokens) for prompt in prompts), share)
         size = (len(cache.table_RN), cache.capacity)
+        state_slots = None if cache.states is None else cache.states.prompt_slots
+        if state_slots is not None:
+            num_slots, num_stored = min(num_slots, len(cache.table_RN)), min(num_stored, len(state_slots))
         num_spare = cache.num_pages - num_slots  # rows come first
         if may_grow:  # but only those of prompts in the cache join
             num_spare = max(num_spare, cache.num_pages // 2)
@@ -156,6 +161,8 @@ class Lane:
             num_lanes=self._num_lanes,
             prefill_step=self._prefill_step,
             window=self._weights[0].window,
+            state_slots=state_slots,
+            end_ids=decoding.end_ids,
         )
         if self._device_rows is None or not self._device_rows.matches(*size, decoding):
             self._device_rows = DeviceRows(*size, decoding, self._device)
@@ -182,8 +189,9 @@ class Lane:
         decoding, capacity = self._decoding, round_up(longest + self._decoding.max_length, CAPACITY_STEP)
         page_size = self._page_size or capacity
         pages_per_row = capacity // page_size
-        wanted = num_slots * pages_per_row + num_stored * -(-longest // page_size)
-        if self._fits(num_slots, wanted, page_size, capacity):
+        pages_per_prompt = -(-longest // page_size)
+        wanted = num_slots * pages_per_row + num_stored * pages_per_prompt
+        if self._fits(num_slots, num_stored, wanted, page_size, capacity):
             return self._cache
         self._cache = None
         request, (last_request, last_num_pages) = (num_slots, capacity, decoding), self._last_made
@@ -191,9 +199,16 @@ class Lane:
         if not is_again:
             self._graphs = None  # they can no longer become valid, and their memory may be needed
         weights, layers = self._weights[0], [layer for each in self._weights for layer in each.with_cache(KVSpec)]
-        sizes = {"num_layers": len(layers), **layers[0].cache._asdict()}
-        bytes_per_page = page_size * bytes_per_position(**sizes, dtype=weights.dtype)
+        sizes = {"num_layers": len(layers), **(layers[0].cache if layers else KVSpec(1, 1))._asdict()}
+        bytes_per_page = max(1, page_size * bytes_per_position(**sizes, dtype=weights.dtype))
         memory = int(usable_memory(self._device) * share)
+        if weights.state is not None:
+            num_recurrent = sum(len(each.with_cache(StateSpec)) for each in self._weights)
+            bytes_per_state = max(1, num_recurrent * weights.state.num_bytes(weights.dtype))
+            for_states = max(memory // 2, memory - (wanted + 1) * bytes_per_page)
+            num_slots, num_stored = fit_states(num_slots, num_stored, min_over_ranks(for_states // bytes_per_state))
+            wanted = num_slots * pages_per_row + num_stored * pages_per_prompt
+            memory -= (num_slots + num_stored) * bytes_per_state
         fitting = min_over_ranks(memory // bytes_per_page) - 1  # and one for idle rows
         num_pages = min(wanted, fitting)
         if is_again and num_pages < wanted and last_num_pages <= num_pages <= last_num_pages * 9 // 8:
@@ -204,9 +219,11 @@ class Lane:
             self._table_RN = torch.empty(num_slots, pages_per_row, dtype=torch.int32, device=self._device)
 
         def cache() -> KVCache:
-            return KVCache(
-                **sizes, num_pages=num_pages, page_size=page_size, table_RN=self._table_RN, dtype=weights.dtype
-            )
+            states = None
+            if weights.state is not None:
+                states = StateCache(weights.state, num_recurrent, num_slots, num_stored, weights.dtype, self._device)
+            paging = {"num_pages": num_pages, "page_size": page_size, "table_RN": self._table_RN}
+            return KVCache(**sizes, **paging, dtype=weights.dtype, states=states)
 
         while (made := _unless_out_of_memory(cache)) is None:
             if num_pages == pages_per_row + 1:
@@ -221,6 +238,8 @@ class Lane:
             f"rollouts: {made.num_bytes / 2**20:,.0f} MiB for keys and values of {num_pages * page_size:,} tokens, of "
             f"at most {num_slots} rows with up to {capacity:,} tokens each"
         )
+        if made.states is not None:
+            log.info(f"rollouts: {made.states.num_bytes / 2**20:,.0f} MiB for the states of recurrent layers")
         if pages_per_row == 1 and num_pages <= num_slots:
             log.warning(
                 f"rollouts: memory for the keys and values of {num_pages - 1} rows in flight instead of {num_slots}; "
@@ -228,9 +247,11 @@ class Lane:
             )
         return made
 
-    def _fits(self, num_slots: int, num_pages: int, page_size: int, capacity: int) -> bool:
+    def _fits(self, num_slots: int, num_stored: int, num_pages: int, page_size: int, capacity: int) -> bool:
         cache = self._cache
         if cache is None or cache.capacity < capacity or len(cache.table_RN) < num_slots:
+            return False
+        if cache.states is not None and len(cache.states.prompt_slots) < num_stored:
             return False
         # a cache limited by memory is kept, unless the same memory holds more pages of this size
         can_hold = cache.num_pages * cache.page_size // page_size if self._is_limited else num_pages
@@ -309,10 +330,12 @@ class Lane:
         Each chunk fills its own layers of the pages, which a turn may use several times.
         """
         turn, weights, received, outputs = self.turn, self._weights[chunk], deque(received), []
-        layers = weights.cache_layers(KVSpec) if turn.actions else None
+        kv_layers, state_layers = map(weights.cache_layers, (KVSpec, StateSpec)) if turn.actions else (None, None)
         for action in turn.actions:
             if isinstance(action, Copy):
-                self._cache.copy_page_(action.page, action.source, action.length, layers)
+                self._cache.copy_page_(action.page, action.source, action.length, kv_layers)
+            elif isinstance(action, CopyState):
+                self._cache.states.copy_(action.slot, action.source, state_layers)
             else:
                 outputs.append(self._prefill(action, weights, received.popleft() if received else None))
         if turn.num_rows:
@@ -351,7 +374,8 @@ class Lane:
         """One decode step for the first `num_rows` rows; all its inputs are on the device."""
         weights = self._weights[chunk]
         tokens_B, positions_B = self._device_rows.newest_tokens(num_rows)
-        attention = DecodeAttention(weights, self._rope_T2A, self._cache, positions_B)
+        is_done_B = self._device_rows.is_done_R[:num_rows]
+        attention = DecodeAttention(weights, self._rope_T2A, self._cache, positions_B, is_done_B)
         hidden_BH = None if self._is_alone else self._hidden_RH[:num_rows]
         hidden_BH = forward(weights, tokens_B, positions_B, attention, hidden_BH)
         if weights.output is None:

@@ -4,9 +4,9 @@ Legend: R KV cache slots, B rows decoded in a step, T positions per row, L maxim
 steps between two snapshots.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -15,9 +15,6 @@ from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.sampling import SamplingParams, sample, with_sampling_kernel
 from nemo_aligner.tensors import to_device_async
-
-if TYPE_CHECKING:
-    from nemo_aligner.generation.schedule import SharedPrompt
 
 
 @dataclass(frozen=True)
@@ -90,6 +87,52 @@ class Row:
             self.is_finished = self.is_end or len(self.generated) == (self.max_length or decoding.max_length)
             if self.is_finished:
                 return
+
+
+@dataclass(eq=False)
+class SharedPrompt:
+    """Waiting rows with the same tokens. These are in the cache, in `pages`, up to `num_stored`.
+
+    `need`: decides on more rows, which it adds to `rows`; None if there will be no more.
+    `state_slot`: of the recurrent state after the stored tokens, if the model has one.
+    """
+
+    tokens: list[int]
+    rows: deque[Row]
+    need: Need | None = None
+    pages: list[int] = field(default_factory=list)
+    num_stored: int = 0
+    state_slot: int | None = None
+
+    @property
+    def is_stored(self) -> bool:
+        """But for the last token, which the rows decode first."""
+        return self.num_stored == len(self.tokens) - 1
+
+    @property
+    def has_rows(self) -> bool:
+        while self.rows and not self.rows[0].is_needed:  # a postponed row may no longer be
+            self.rows.popleft()
+        return bool(self.rows)
+
+    @property
+    def may_grow(self) -> bool:
+        """Whether it may still get rows."""
+        return self.need is not None and self.need.may_grow
+
+    @property
+    def max_rows(self) -> int:
+        return self.need.max_rollouts if self.may_grow else len(self.rows)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has rows that wait, or may still get some."""
+        return self.has_rows or self.may_grow
+
+    @property
+    def num_undecided(self) -> int:
+        """Rows before the next one that may make it superfluous."""
+        return 0 if self.need is None else self.need.num_undecided
 
 
 class DeviceRows:

@@ -12,6 +12,9 @@ prompt that may get more rows; then the answer is prefilled behind them.
 
 Rows in flight occupy the first slots, without gaps. Where a page holds a whole row, rows also have the first pages, in
 the same order, so that a CPU finds them side by side in memory: they take the lowest free page, prompts the highest.
+
+With recurrent layers, each row in flight and each stored prompt also has a state. It is copied wherever pages are
+shared or a row changes its slot.
 """
 
 import bisect
@@ -21,55 +24,11 @@ from dataclasses import dataclass, field
 from itertools import groupby
 
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.rows import Row
+from nemo_aligner.generation.rows import Row, SharedPrompt
 
 # Limits of one prefill: small enough for the memory of its activations, and for rows in flight, which wait meanwhile;
 # large enough to fill the device.
 MAX_PROMPTS_PER_PREFILL, MAX_TOKENS_PER_PREFILL = 32, 4096
-
-
-@dataclass(eq=False)
-class SharedPrompt:
-    """Waiting rows with the same tokens. These are in the cache, in `pages`, up to `num_stored`.
-
-    `need`: decides on more rows, which it adds to `rows`; None if there will be no more.
-    """
-
-    tokens: list[int]
-    rows: deque[Row]
-    need: Need | None = None
-    pages: list[int] = field(default_factory=list)
-    num_stored: int = 0
-
-    @property
-    def is_stored(self) -> bool:
-        """But for the last token, which the rows decode first."""
-        return self.num_stored == len(self.tokens) - 1
-
-    @property
-    def has_rows(self) -> bool:
-        while self.rows and not self.rows[0].is_needed:  # a postponed row may no longer be
-            self.rows.popleft()
-        return bool(self.rows)
-
-    @property
-    def may_grow(self) -> bool:
-        """Whether it may still get rows."""
-        return self.need is not None and self.need.may_grow
-
-    @property
-    def max_rows(self) -> int:
-        return self.need.max_rollouts if self.may_grow else len(self.rows)
-
-    @property
-    def is_open(self) -> bool:
-        """Whether it has rows that wait, or may still get some."""
-        return self.has_rows or self.may_grow
-
-    @property
-    def num_undecided(self) -> int:
-        """Rows before the next one that may make it superfluous."""
-        return 0 if self.need is None else self.need.num_undecided
 
 
 def sequel() -> SharedPrompt:
@@ -90,12 +49,13 @@ def shared_prompts(rows: Iterable[Row]) -> deque[SharedPrompt]:
 
 @dataclass
 class Prefill:
-    """Tokens of several prompts, each from its position in `starts` on, for the pages of each."""
+    """Tokens of several prompts, each from its position in `starts` on, for the pages and state slot of each."""
 
     tokens: list[list[int]]
     pages: list[list[int]]
     starts: list[int]
     num_padding: int
+    state_slots: list[int | None] = field(default_factory=list)
 
     @property
     def num_tokens(self) -> int:
@@ -109,6 +69,17 @@ class Copy:
     page: int
     source: int
     length: int
+
+
+@dataclass
+class CopyState:
+    """Copy the recurrent state in slot `source` to `slot`; without a source, reset it."""
+
+    slot: int
+    source: int | None
+
+
+Action = Prefill | Copy | CopyState
 
 
 @dataclass
@@ -165,6 +136,8 @@ class Schedule:
         num_lanes: lanes that the waiting rows are shared between.
         prefill_step: prefills are padded to a multiple of so many tokens.
         window: earlier positions that are attended to; None for all.
+        state_slots: for the recurrent states of at least `max_stored` prompts; None for a model without such states.
+        end_ids: tokens at which the device stops a row by itself.
     """
 
     def __init__(
@@ -179,20 +152,23 @@ class Schedule:
         num_lanes: int = 1,
         prefill_step: int = 1,
         window: int | None = None,
+        state_slots: range | None = None,
+        end_ids: Collection[int] = (),
     ):
         self.num_slots, self.page_size, self._max_length = num_slots, page_size, max_length
         self._has_whole_rows = pages_per_row == 1
         self._max_stored, self._num_lanes, self._prefill_step = max_stored, num_lanes, prefill_step
-        self._window = window
+        self._window, self._end_ids = window, end_ids
+        self._has_states, self._free_states = state_slots is not None, list(state_slots or ())
         self.in_flight: list[Row] = []
         self.pages = Pages(num_pages)
         self._stored: deque[SharedPrompt] = deque()
         self._unstored_sequels: list[SharedPrompt] = []
         self._num_joined = 0
-        self.actions: list[Prefill | Copy] = []
+        self.actions: list[Action] = []
         self.changes = Changes()
 
-    def take_changes(self) -> tuple[list[Prefill | Copy], Changes]:
+    def take_changes(self) -> tuple[list[Action], Changes]:
         """What has to be done in the cache, in this order, and what has changed in the slots, since the last call."""
         made = self.actions, self.changes
         self.actions, self.changes = [], Changes()
@@ -225,6 +201,7 @@ class Schedule:
             if last is not row:
                 self.in_flight[row.slot] = last
                 self.changes.moved.append((row.slot, last.slot))
+                self._copy_state(row.slot, last.slot)
                 last.slot = row.slot
                 if self._has_whole_rows:
                     length = min(len(last.tokens) + num_steps, self.page_size)
@@ -237,7 +214,9 @@ class Schedule:
         prompt, num_stored = row.sequel, len(row.tokens) - 1  # the last one may not have been an input yet
         prompt.tokens = row.tokens
         has_room = len(self._stored) < self._max_stored and not (self._has_whole_rows and self.pages.num_free == 0)
-        if None in row.pages or not has_room:
+        # If only the host knew of the row's end, the device may have gone on, and a state cannot be rewound.
+        is_state_lost = self._has_states and row.generated[-1] not in self._end_ids
+        if None in row.pages or not has_room or is_state_lost:
             self._unstored_sequels.append(prompt)
             return
         if self._has_whole_rows:
@@ -247,7 +226,7 @@ class Schedule:
             prompt.pages = row.pages[: -(-num_stored // self.page_size)]
             self.pages.share(prompt.pages)
         prompt.num_stored = num_stored
-        self._stored.append(prompt)
+        self._store(prompt, state_from=row.slot)
 
     def drop_unneeded(self, num_steps: int) -> list[Row]:
         """Let rows leave that are no longer needed, and prompts that need no more rows; see `leave`."""
@@ -314,6 +293,7 @@ class Schedule:
         if rest:
             row.pages += self._copied(prompt.pages[num_full], rest)
         row.pages += self.pages.take(num_missing - bool(rest))
+        self._copy_state(len(self.in_flight), prompt.state_slot)
         prompt.rows.popleft()
         if not prompt.is_open:
             self._forget(prompt)
@@ -348,7 +328,7 @@ class Schedule:
                 prompt.pages = self.pages.take(num_pages, highest=True)
                 num_tokens, num_left = num_tokens + num_new, num_left - len(prompt.rows)
                 prompts.append(prompt)
-                self._stored.append(prompt)
+                self._store(prompt, state_from=None)
             if not prompts:
                 return False
             prompts = [prompt for prompt in prompts if not prompt.is_stored]
@@ -358,7 +338,8 @@ class Schedule:
             prompt.num_stored += len(piece)
         if pieces:
             num_padding = -sum(map(len, pieces)) % self._prefill_step
-            self.actions.append(Prefill(pieces, [prompt.pages for prompt in prompts], starts, num_padding))
+            pages, state_slots = [prompt.pages for prompt in prompts], [prompt.state_slot for prompt in prompts]
+            self.actions.append(Prefill(pieces, pages, starts, num_padding, state_slots))
         return True
 
     def _with_pages(self, begun: Sequence[SharedPrompt]) -> list[SharedPrompt]:
@@ -384,10 +365,22 @@ class Schedule:
             waiting.append(idle)
         return True
 
+    def _store(self, prompt: SharedPrompt, state_from: int | None) -> None:
+        self._stored.append(prompt)
+        if self._has_states:
+            prompt.state_slot = self._free_states.pop()
+            self._copy_state(prompt.state_slot, state_from)
+
     def _forget(self, prompt: SharedPrompt) -> None:
         self.pages.give_back(prompt.pages)
-        prompt.pages, prompt.num_stored = [], 0
+        if self._has_states:
+            self._free_states.append(prompt.state_slot)
+        prompt.pages, prompt.num_stored, prompt.state_slot = [], 0, None
         self._stored.remove(prompt)
+
+    def _copy_state(self, slot: int, source: int | None) -> None:
+        if self._has_states:
+            self.actions.append(CopyState(slot, source))
 
     # Pages
 

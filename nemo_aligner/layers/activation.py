@@ -21,6 +21,7 @@ class Activation:
     name: str | None
     function: Callable[[torch.Tensor], torch.Tensor]
     is_gated: bool
+    of_up: Callable[[torch.Tensor], torch.Tensor] | None = None  # applied to the second half
 
 
 def activation_of(config: TransformerConfig) -> Activation:
@@ -32,7 +33,9 @@ def activation_of(config: TransformerConfig) -> Activation:
     is_openais = getattr(function, "__name__", None) == "openai_gelu"  # NeMo's, which is not imported here
     if is_openais or (function is F.gelu and config.bias_activation_fusion):
         function = _gelu_tanh
-    names = {F.silu: "silu", F.gelu: "gelu", _gelu_tanh: "gelu_tanh"}
+    if getattr(function, "__name__", None) == "squared_relu":  # NeMo's is compiled again for each new shape
+        function = _squared_relu
+    names = {F.silu: "silu", F.gelu: "gelu", _gelu_tanh: "gelu_tanh", _squared_relu: "squared_relu"}
     return Activation(names.get(function), function, config.gated_linear_unit)
 
 
@@ -41,7 +44,21 @@ def activate(x_MF: torch.Tensor, activation: Activation) -> torch.Tensor:
     if not activation.is_gated:
         return activation.function(x_MF)
     gate_MF, up_MF = x_MF.chunk(2, dim=-1)
-    return activation.function(gate_MF) * up_MF
+    return activation.function(gate_MF) * (up_MF if activation.of_up is None else activation.of_up(up_MF))
+
+
+def clamped_swiglu(slope: float, limit: float) -> Activation:
+    """The activation of gpt-oss; see `GPTConfig.clamped_swiglu`."""
+
+    def of_gate(gate: torch.Tensor) -> torch.Tensor:
+        gate = gate.clamp(max=limit)
+        return gate * torch.sigmoid(slope * gate)
+
+    return Activation(None, of_gate, True, lambda up: up.clamp(-limit, limit) + 1)
+
+
+def _squared_relu(x: torch.Tensor) -> torch.Tensor:
+    return F.relu(x).square()
 
 
 def _gelu_tanh(x: torch.Tensor) -> torch.Tensor:

@@ -43,6 +43,12 @@ def adapter_name(parent: torch.nn.Module, linear: str) -> str | None:
     return next((name for name in names if parent.adapter_cfg[name]["enabled"]), None)
 
 
+def with_adapter(parent: torch.nn.Module, linear: str, x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Call a linear layer of a module that `applies_adapters` itself, and its adapter; returns output and bias."""
+    (output, bias), name = getattr(parent, linear)(x), adapter_name(parent, linear)
+    return output if name is None else output + parent.adapter_layer[name](x), bias
+
+
 def lora_of(parent: torch.nn.Module, linear: str) -> Lora | None:
     name = adapter_name(parent, linear)
     return None if name is None else Lora.of(parent.adapter_layer[name])

@@ -33,6 +33,20 @@ class GPTConfig(TransformerConfig):
             them in a config.json; None for none. Of longrope's two lists of factors, the longest sequence that a model
             is used for (`data.seq_length`) determines which applies.
         unpadded_vocab_size: rows of the embedding table that belong to tokens; the others fill it up. None for all.
+        sublayers: the mixers of each layer, such as "recurrent+mlp": `attention` or `recurrent`, then `mlp` or `moe`,
+            or one of them alone. None for attention, then experts if there are any, else an MLP.
+        recurrence: of the recurrent layers: `kind` (gated_delta or mamba2), `conv_bias`, and the fields of `StateSpec`
+            over all ranks.
+        attention_gate: attention's output is multiplied by the sigmoid of a projection of its input.
+        attention_sinks: each head has a learned logit that takes part in its softmax, and has no value.
+        query_scaling: [b, L]; the query at position p is multiplied by 1 + b ln(1 + floor(p / L)).
+        expert_ffn_size: the width of an expert; None for `ffn_hidden_size`.
+        expert_latent_size: experts work on a projection of this size; None for none.
+        shared_expert_size: the width of an expert that all tokens pass through; None for none.
+        shared_expert_gate: its output is multiplied by the sigmoid of a projection of its input.
+        router_bias: the router's logits have a bias.
+        sigmoid_routing: `num_groups`, `top_groups` and `scale` of `SigmoidRouting`; None for a softmax.
+        clamped_swiglu: [a, c]; experts compute (up + 1) gate sigmoid(a gate), with gate <= c and |up| <= c.
     """
 
     norms: str = "before"
@@ -52,6 +66,18 @@ class GPTConfig(TransformerConfig):
     rope_scaling: dict | None = None
     window_rotary_base: float | None = None
     unpadded_vocab_size: int | None = None
+    sublayers: list[str] | None = None
+    recurrence: dict | None = None
+    attention_gate: bool = False
+    attention_sinks: bool = False
+    query_scaling: list[float] | None = None
+    expert_ffn_size: int | None = None
+    expert_latent_size: int | None = None
+    shared_expert_size: int | None = None
+    shared_expert_gate: bool = False
+    router_bias: bool = False
+    sigmoid_routing: dict | None = None
+    clamped_swiglu: list[float] | None = None
 
     def __post_init__(self):
         super().__post_init__()
@@ -69,7 +95,10 @@ class GPTConfig(TransformerConfig):
 ADDED_SETTINGS = {
     "norms": "before", "norms_of_all_heads": False, "attention_scale": None, "attention_softcap": None,
     "embedding_scale": None, "residual_scale": None, "logit_scale": None, "logit_softcap": None, "window_layers": None,
-    "rotary_layers": None, "window_rotary_base": None,
+    "rotary_layers": None, "window_rotary_base": None, "sublayers": None, "recurrence": None, "attention_gate": False,
+    "attention_sinks": False, "query_scaling": None, "expert_ffn_size": None, "expert_latent_size": None,
+    "shared_expert_size": None, "shared_expert_gate": False, "router_bias": False, "sigmoid_routing": None,
+    "clamped_swiglu": None,
 }  # fmt: skip
 
 
@@ -83,6 +112,8 @@ class AttentionOptions:
         softcap: c, which limits scores x to c tanh(x / c); None for no limit.
         angles: which of the model's rotary angles apply, see `rotary_frequencies`; None for no rotation.
         level: first channel that is not rotated, and the factor of a query's channels from there on. None for 1.
+        query_scaling: as in `GPTConfig`; see `query_scale`.
+        sinks: the sink logit of each query head on this rank, [N]; None for none.
     """
 
     scale: float | None = None
@@ -90,6 +121,8 @@ class AttentionOptions:
     softcap: float | None = None
     angles: int | None = 0
     level: tuple[int, float] | None = None
+    query_scaling: tuple[float, float] | None = None
+    sinks: torch.Tensor | None = None
 
     def scale_for(self, heads: torch.Tensor) -> float:
         return heads.size(-1) ** -0.5 if self.scale is None else self.scale
@@ -103,7 +136,7 @@ def num_rotated_channels(config: TransformerConfig) -> int:
     return int(config.kv_channels * getattr(config, "rotary_percentage", 1.0))
 
 
-def attention_options(config: TransformerConfig, layer: int) -> AttentionOptions:
+def attention_options(config: TransformerConfig, layer: int, sinks: torch.Tensor | None = None) -> AttentionOptions:
     """The options of a layer, counted from 0.
 
     YaRN (arXiv:2309.00071, section 3.4) and LongRoPE (arXiv:2402.13753) lengthen the rotated channels of both queries
@@ -125,7 +158,8 @@ def attention_options(config: TransformerConfig, layer: int) -> AttentionOptions
         scale = length_factor**2 * (config.kv_channels**-0.5 if scale is None else scale)
         num_rotated = num_rotated_channels(config)
         level = None if num_rotated == config.kv_channels else (num_rotated, length_factor**-2)
-    return AttentionOptions(scale, window, getattr(config, "attention_softcap", None), angles, level)
+    softcap, query_scaling = getattr(config, "attention_softcap", None), getattr(config, "query_scaling", None)
+    return AttentionOptions(scale, window, softcap, angles, level, query_scaling and tuple(query_scaling), sinks)
 
 
 def rotary_frequencies(config: TransformerConfig, longest: int | None = None) -> tuple[torch.Tensor | None, float]:

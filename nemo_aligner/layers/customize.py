@@ -6,6 +6,7 @@ import torch
 from megatron.core.models.gpt import GPTModel
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.attend import softcapped
 from nemo_aligner.layers.config import rotary_frequencies
 
@@ -15,8 +16,15 @@ def customize_(cfg: DictConfig, model: GPTModel) -> None:
 
     Args:
         cfg: the model's section of the run's configuration.
+
+    Raises:
+        ConfigError: if attention is to be reset between documents, which recurrent layers would ignore.
     """
     config = model.config
+    if config.recurrence is not None and OmegaConf.select(cfg, "data.reset_attention_mask"):
+        raise ConfigError("model.data.reset_attention_mask=True is not supported for models with recurrent layers")
+    if config.sublayers is not None:
+        model.decoder.sharded_state_dict = functools.partial(_layer_by_layer, model.decoder.sharded_state_dict)
     frequencies, _ = rotary_frequencies(config, OmegaConf.select(cfg, "data.seq_length"))
     if frequencies is not None:
         model.rotary_pos_emb.inv_freq = frequencies.to(model.rotary_pos_emb.inv_freq.device)
@@ -29,6 +37,11 @@ def customize_(cfg: DictConfig, model: GPTModel) -> None:
     if config.logit_softcap is not None:  # no hook: where the layer returns log-probabilities, it does so by itself
         layer = model.output_layer
         layer.forward = functools.partial(_capped_logits, layer.forward, config.logit_softcap)
+
+
+def _layer_by_layer(sharded_state_dict, prefix: str = "", sharded_offsets: tuple = (), metadata: dict | None = None):
+    """By default a checkpoint stacks each parameter over all layers, which then have to be alike."""
+    return sharded_state_dict(prefix, sharded_offsets, {**(metadata or {}), "non_homogeneous_layers": True})
 
 
 def scaled(x: torch.Tensor, scale: float) -> torch.Tensor:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import torch
 
-from nemo_aligner.layers.attend import softcapped
+from nemo_aligner.layers.attend import softcapped, softmax_with_sinks
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.dispatch import with_kernel
 
@@ -18,8 +18,9 @@ Planned = Callable[[torch.Tensor, torch.Tensor, torch.Tensor, AttentionOptions],
 
 @with_kernel
 def plan_attention(
-    position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None
-) -> tuple[torch.Tensor, Planned]:
+    position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None,
+    has_sinks: bool = False,
+) -> tuple[torch.Tensor, Planned]:  # fmt: skip
     """Once in a step, for all layers with this window: the page of each newest token, int64 [B], and its attention."""
     distance_B11T = (position_B[:, None] - torch.arange(int(position_B.max()) + 1).to(position_B))[:, None, None]
     is_blocked_B11T = distance_B11T < 0 if window is None else (distance_B11T < 0) | (distance_B11T > window)
@@ -35,7 +36,8 @@ def plan_attention(
         """Two GEMMs, keys first: for so few queries faster on a CPU than torch's fused attention."""
         scores_BGTQ = of_rows(keys_PGSD) @ (heads_BGXD[:, :, :num_queries] * options.scale_for(keys_PGSD)).mT
         scores_BGQT = softcapped(scores_BGTQ, options.softcap).mT.masked_fill(is_blocked_B11T, -torch.inf)
-        return (scores_BGQT.softmax(dim=-1) @ of_rows(values_PGSD)).flatten(1)
+        sinks_GQ1 = None if options.sinks is None else options.sinks.view(-1, num_queries, 1)
+        return (softmax_with_sinks(scores_BGQT, sinks_GQ1) @ of_rows(values_PGSD)).flatten(1)
 
     return table_BN.gather(1, position_B[:, None] // keys_PGSD.size(2)).squeeze(1).long(), attend
 

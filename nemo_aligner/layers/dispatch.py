@@ -1,11 +1,12 @@
 """An operation is written twice: with torch in this folder, and under the same names as a kernel in `kernels/`."""
 
 import functools
-import importlib
+import importlib.metadata
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 import torch
+from packaging.version import Version
 
 from nemo_aligner.device import triton_problem
 
@@ -16,6 +17,18 @@ _module = functools.cache(importlib.import_module)  # when it is needed: Triton 
 
 def has_kernels(x: torch.Tensor) -> bool:
     return x.is_cuda and triton_problem() is None
+
+
+@functools.cache
+def linear_attention_problem() -> str | None:
+    """Why the kernels of flash-linear-attention cannot be used, with the fix; None if they can."""
+    fix = "pip install 'megatron-rs-aligner[linear-attention]'"
+    try:
+        version = Version(importlib.metadata.version("fla-core"))
+    except importlib.metadata.PackageNotFoundError:
+        return f"flash-linear-attention is not installed ({fix})"
+    # We call one of its inner functions. The extra in pyproject.toml has the same bounds.
+    return None if Version("0.6.2") <= version < Version("0.7") else f"fla-core {version} is not supported ({fix})"
 
 
 def with_kernel(in_torch: Operation, module: str = "") -> Operation:

@@ -7,7 +7,7 @@ Legend: M tokens, H hidden size, E experts, K experts of a token, C = M * K choi
 rank; I inputs and O outputs of a matrix, R rank of its adapter.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -26,22 +26,37 @@ from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.adapters import Lora
 from nemo_aligner.layers.dispatch import with_kernel
 from nemo_aligner.layers.ops import Branch
+from nemo_aligner.layers.routing import SigmoidRouting, softmax_route
 from nemo_aligner.layers.sublayer import Context, Mixer
+
+# Multiplies each of the rows [C, I] by its expert's matrix [O, I].
+_Multiply = Callable[[torch.Tensor, Sequence[torch.Tensor]], torch.Tensor]
 
 
 @dataclass(frozen=True)
 class Linears:
-    """The same linear layer of all experts: the weight [O, I] of each, and its LoRA adapter, if they have any."""
+    """The same linear layer of all experts: the weight [O, I] of each; its adapter and its bias, if they have any."""
 
     weights: tuple[torch.Tensor, ...]
     adapters: tuple[Lora, ...] = ()
+    biases: tuple[torch.Tensor, ...] = ()
+
+
+@dataclass(frozen=True)
+class SharedExpert:
+    """An MLP that all tokens pass through. With a `gate` [1, H], its output is multiplied by a sigmoid."""
+
+    fc1: Linears
+    fc2: Linears
+    gate: torch.Tensor | None
 
 
 @dataclass(frozen=True)
 class Experts(Mixer):
     """The router [E, H], and the experts that are on this rank.
 
-    The weights of a token's `top_k` experts add up to one, or, if it `has_shares_of_all`, to their probability.
+    The weights of a token's `top_k` experts add up to one, or, if it `has_shares_of_all`, to their probability. With
+    `latent`, two matrices [L, H] and [H, L], the routed experts work on L channels.
     """
 
     router: torch.Tensor
@@ -50,6 +65,10 @@ class Experts(Mixer):
     activation: Activation
     top_k: int
     has_shares_of_all: bool
+    router_bias: torch.Tensor | None = None
+    sigmoid_routing: SigmoidRouting | None = None
+    latent: tuple[torch.Tensor, torch.Tensor] | None = None
+    shared: SharedExpert | None = None
 
     @property
     def are_split(self) -> bool:
@@ -59,7 +78,7 @@ class Experts(Mixer):
     def compute(self, x_MH: torch.Tensor, context: Context) -> torch.Tensor:
         if context.trains:
             return mixture(x_MH, self)
-        mixed_MH = mixture_in_parts(x_MH, self)
+        mixed_MH = _add_shared_(mixture_in_parts(x_MH, self), x_MH, self)
         if parallel_state.get_tensor_model_parallel_world_size() == 1:
             return mixed_MH
         return reduce_from_tensor_model_parallel_region(Branch(mixed_MH).with_bias(mixed_MH.dtype))
@@ -70,35 +89,56 @@ def mixture(hidden_MH: torch.Tensor, experts: Experts, sequence_parallel: bool =
     weights_MK, chosen_MK = _route(hidden_MH, experts)
     if sequence_parallel:
         hidden_MH, weights_MK, chosen_MK = map(gather_from_sequence_parallel_region, (hidden_MH, weights_MK, chosen_MK))
-        return reduce_scatter_to_sequence_parallel_region(_mix(hidden_MH, weights_MK, chosen_MK, experts))
-    hidden_MH, weights_MK = map(copy_to_tensor_model_parallel_region, (hidden_MH, weights_MK))
-    return reduce_from_tensor_model_parallel_region(_mix(hidden_MH, weights_MK, chosen_MK, experts))
+    else:
+        hidden_MH, weights_MK = map(copy_to_tensor_model_parallel_region, (hidden_MH, weights_MK))
+    own_MH = _add_shared_(_mix(hidden_MH, weights_MK, chosen_MK, experts), hidden_MH, experts)
+    if sequence_parallel:
+        return reduce_scatter_to_sequence_parallel_region(own_MH)
+    return reduce_from_tensor_model_parallel_region(own_MH)
 
 
 @with_kernel
 def mixture_in_parts(hidden_MH: torch.Tensor, experts: Experts) -> torch.Tensor:
-    """This tensor-parallel rank's part of `mixture`, without autograd: [M, H], or from the kernels [K, M, H]."""
+    """This tensor-parallel rank's part of the routed experts, without autograd: [M, H], or from kernels [K, M, H]."""
     weights_MK, chosen_MK = _route(hidden_MH, experts)
     return _mix(hidden_MH, weights_MK, chosen_MK, experts)
 
 
 def _route(hidden_MH: torch.Tensor, experts: Experts) -> tuple[torch.Tensor, torch.Tensor]:
     """The weights and the numbers of each token's experts, both [M, K]."""
-    scores_ME = F.linear(hidden_MH, experts.router).float()
-    if experts.has_shares_of_all:
-        weights_MK, chosen_MK = scores_ME.softmax(dim=-1).topk(experts.top_k)
+    options = experts.top_k, not experts.has_shares_of_all
+    if experts.sigmoid_routing is None:
+        weights_MK, chosen_MK = softmax_route(F.linear(hidden_MH, experts.router, experts.router_bias), *options)
     else:
-        scores_MK, chosen_MK = scores_ME.topk(experts.top_k)
-        weights_MK = scores_MK.softmax(dim=-1)
+        weights_MK, chosen_MK = experts.sigmoid_routing.route(hidden_MH, experts.router, *options)
     return weights_MK.to(hidden_MH.dtype), chosen_MK
 
 
 def _mix(hidden_MH: torch.Tensor, weights_MK: torch.Tensor, chosen_MK: torch.Tensor, experts: Experts) -> torch.Tensor:
+    if experts.latent is not None:
+        hidden_MH = F.linear(hidden_MH, _replicated(experts.latent[0]))
     order_C, counts_E = by_experts(chosen_MK.flatten(), len(experts.router))
     outputs = _outputs_of_all_ranks if experts.are_split else _outputs
     output_CH = outputs(hidden_MH[order_C // experts.top_k], counts_E, experts)
     # not added up in place: a GPU does that in any order, and rounds each time
-    return (_put_back(output_CH, order_C).unflatten(0, chosen_MK.shape) * weights_MK[:, :, None]).sum(dim=1)
+    mixed_MH = (_put_back(output_CH, order_C).unflatten(0, chosen_MK.shape) * weights_MK[:, :, None]).sum(dim=1)
+    return mixed_MH if experts.latent is None else F.linear(mixed_MH, _replicated(experts.latent[1]))
+
+
+def _add_shared_(mixed: torch.Tensor, hidden_MH: torch.Tensor, experts: Experts) -> torch.Tensor:
+    """Add this rank's part of the shared expert, if there is one, to [M, H] or to the first of [K, M, H]."""
+    shared = experts.shared
+    if shared is not None:
+        output_MH = _mlp(hidden_MH, shared.fc1, shared.fc2, experts.activation, lambda x, only: F.linear(x, *only))
+        if shared.gate is not None:
+            output_MH = output_MH * F.linear(hidden_MH, _replicated(shared.gate)).sigmoid()
+        (mixed if mixed.dim() == 2 else mixed[0]).add_(output_MH)
+    return mixed
+
+
+def _replicated(parameter: torch.Tensor) -> torch.Tensor:
+    """All tensor-parallel ranks have it, and each uses it for its part of the output: their gradients are summed."""
+    return copy_to_tensor_model_parallel_region(parameter)
 
 
 @with_kernel
@@ -123,24 +163,44 @@ def _outputs_of_all_ranks(x_CH: torch.Tensor, counts_E: torch.Tensor, experts: E
 
 def _outputs(x_CH: torch.Tensor, counts_E: torch.Tensor, experts: Experts) -> torch.Tensor:
     """Of rows in the order of their experts."""
-    activated_CF = activate(_linear(x_CH, counts_E, experts.fc1, is_row_parallel=False), experts.activation)
-    return _linear(activated_CF, counts_E, experts.fc2, is_row_parallel=True)
+
+    def multiply(x_CI: torch.Tensor, matrices: Sequence[torch.Tensor]) -> torch.Tensor:
+        return grouped_product(x_CI, counts_E, matrices)
+
+    is_own_CE = None
+    if experts.fc1.biases:  # added by a matmul, whose gradient has a fixed order of summation
+        row_C1, end_E = torch.arange(len(x_CH), device=x_CH.device)[:, None], counts_E.cumsum(0)
+        is_own_CE = ((row_C1 >= end_E - counts_E) & (row_C1 < end_E)).to(x_CH.dtype)
+    return _mlp(x_CH, experts.fc1, experts.fc2, experts.activation, multiply, is_own_CE)
 
 
-def _linear(x_CI: torch.Tensor, counts_E: torch.Tensor, linears: Linears, is_row_parallel: bool) -> torch.Tensor:
-    y_CO = grouped_product(x_CI, counts_E, linears.weights)
-    return y_CO + _of_adapters(x_CI, counts_E, linears.adapters, is_row_parallel) if linears.adapters else y_CO
+def _mlp(
+    x_CH: torch.Tensor, fc1: Linears, fc2: Linears, activation: Activation, multiply: _Multiply,
+    is_own_CE: torch.Tensor | None = None,
+) -> torch.Tensor:  # fmt: skip
+    """This rank's part of the output. With biases, `is_own_CE` is 1 where a row belongs to an expert, else 0."""
+    inner_CF = _linear(x_CH, fc1, multiply, is_row_parallel=False)
+    if is_own_CE is None:
+        return _linear(activate(inner_CF, activation), fc2, multiply, is_row_parallel=True)
+    activated_CF = activate(torch.addmm(inner_CF, is_own_CE, torch.stack(fc1.biases)), activation)
+    output_CH = _linear(activated_CF, fc2, multiply, is_row_parallel=True)
+    share = 1 / parallel_state.get_tensor_model_parallel_world_size()
+    return torch.addmm(output_CH, is_own_CE, _replicated(torch.stack(fc2.biases)), alpha=share)
+
+
+def _linear(x_CI: torch.Tensor, linears: Linears, multiply: _Multiply, is_row_parallel: bool) -> torch.Tensor:
+    y_CO = multiply(x_CI, linears.weights)
+    return y_CO + _of_adapters(x_CI, linears.adapters, multiply, is_row_parallel) if linears.adapters else y_CO
 
 
 def _of_adapters(
-    x_CI: torch.Tensor, counts_E: torch.Tensor, adapters: Sequence[Lora], is_row_parallel: bool
+    x_CI: torch.Tensor, adapters: Sequence[Lora], multiply: _Multiply, is_row_parallel: bool
 ) -> torch.Tensor:
     """This rank's part of what NeMo's `ParallelLinearAdapter`s compute, which would take a call for each expert."""
     first = adapters[0]
-    low_CR = grouped_product(F.dropout(x_CI, first.input_dropout), counts_E, [each.a for each in adapters])
+    low_CR = multiply(F.dropout(x_CI, first.input_dropout), [each.a for each in adapters])
     whole = reduce_from_tensor_model_parallel_region if is_row_parallel else gather_from_tensor_model_parallel_region
-    low_CR = copy_to_tensor_model_parallel_region(whole(low_CR))
-    y_CO = grouped_product(low_CR, counts_E, [each.b for each in adapters])
+    y_CO = multiply(copy_to_tensor_model_parallel_region(whole(low_CR)), [each.b for each in adapters])
     if is_row_parallel:  # each rank has some of the outputs, and what the ranks have is added up
         before = parallel_state.get_tensor_model_parallel_rank()
         after = parallel_state.get_tensor_model_parallel_world_size() - before - 1

@@ -13,13 +13,15 @@ from typing import Any
 
 import torch
 
-from nemo_aligner.layers.attention import Attention
+from nemo_aligner.layers.attend import query_scale
 from nemo_aligner.layers.forward import through_sublayer
 from nemo_aligner.layers.gradients import Gradients, vectors_of
-from nemo_aligner.layers.heads import cos_and_sin, heads_gradient_, prepare_heads
+from nemo_aligner.layers.heads import Heads, cos_and_sin, heads_gradient_, prepare_heads
 from nemo_aligner.layers.ops import add_norm, norm_gradient, put_column_sums_
 from nemo_aligner.layers.packed_attention import PackedSequences, attention_of_heads
 from nemo_aligner.layers.records import tensors_of
+from nemo_aligner.layers.recurrence import Recurrence
+from nemo_aligner.layers.recurrent import recur_over_pack
 from nemo_aligner.layers.sublayer import AttentionBackward, Sublayer
 from nemo_aligner.layers.weights import sublayers_of
 
@@ -41,18 +43,28 @@ class _PackContext:
     rope_T2A: torch.Tensor | None
     trains = True
 
-    def attend(self, layer: Attention, qkv_TGXD: torch.Tensor) -> tuple[torch.Tensor, AttentionBackward]:
-        heads_TGXD = prepare_heads(qkv_TGXD, layer, self.rope_T2A)
+    def attend(self, qkv_TGXD: torch.Tensor, layer: Heads, cache_index: int) -> tuple[torch.Tensor, AttentionBackward]:
+        heads_TGXD = self._scale_queries_(prepare_heads(qkv_TGXD, layer, self.rope_T2A), layer)
         attended_TND, of_attention = attention_of_heads(heads_TGXD, self.sequences, layer.attention)
 
         def backward(grad: torch.Tensor, gradients: Gradients, of_bias_ZC: torch.Tensor | None) -> torch.Tensor:
-            (grad_TGXD,) = of_attention(grad.unflatten(1, (-1, layer.heads[2])))
-            grad_TGXD = grad_TGXD.contiguous()
+            grad_TGXD, *of_sinks = of_attention(grad.unflatten(1, (-1, layer.heads[2])))
+            if of_sinks:
+                gradients.add(layer.attention.sinks, *of_sinks)
+            grad_TGXD = self._scale_queries_(grad_TGXD.contiguous(), layer)
             of_norms = *gradients.norm_sums(layer.query_norm), *gradients.norm_sums(layer.key_norm)
             heads_gradient_(grad_TGXD, qkv_TGXD, layer, self.rope_T2A, of_bias_ZC, *of_norms)
             return grad_TGXD
 
         return attended_TND.flatten(1), backward
+
+    def recur(self, projected: torch.Tensor, recurrence: Recurrence, cache_index: int) -> torch.Tensor:
+        return recur_over_pack(projected, recurrence, self.sequences)
+
+    def _scale_queries_(self, heads_TGXD: torch.Tensor, layer: Heads) -> torch.Tensor:
+        if layer.attention.query_scaling is not None:
+            heads_TGXD[:, :, :-2].mul_(query_scale(self.sequences.positions_T, layer.attention.query_scaling))
+        return heads_TGXD
 
 
 class _FusedLayer(torch.autograd.Function):

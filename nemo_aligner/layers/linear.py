@@ -29,8 +29,10 @@ class Linear:
     lora: Lora | None = None
     is_row_parallel: bool = False
 
-    def forward(self, x_TI: torch.Tensor, activation: Activation | None = None) -> tuple[torch.Tensor, "LowRank"]:
-        """The output, and what the backward pass needs of the adapter.
+    def forward(
+        self, x_TI: torch.Tensor, activation: Activation | None = None
+    ) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """The output, and for the backward pass that of the adapter's first matrix, [T, R], if there is an adapter.
 
         A column-parallel layer adds its bias and applies `activation`. A row-parallel layer leaves its bias to the
         caller, and may return partial sums [Z, T, O] for `add_norm`.
@@ -50,23 +52,19 @@ class Linear:
         return y_TO if activation is None else activated(y_TO, activation), low_TR
 
 
-# The output [T, R] of an adapter's first matrix; None without an adapter.
-LowRank = torch.Tensor | None
-
-
 class LinearBackward:
     """The backward pass of `Linear.forward` without bias and activation.
 
     It has two steps, because the layer's input is recomputed by kernels that need the input's gradient.
     """
 
-    def __init__(self, layer: Linear, low_TR: LowRank, grad_TO: torch.Tensor, gradients: Gradients):
+    def __init__(self, layer: Linear, low_TR: torch.Tensor | None, grad_TO: torch.Tensor, gradients: Gradients):
         self._layer, self._grad_TO, self._gradients = layer, grad_TO, gradients
         if layer.lora is not None and low_TR is not None:
             of_b_TO = own_columns(grad_TO) if layer.is_row_parallel else grad_TO
             gradients.add_matrix(layer.lora.b, of_b_TO, low_TR * layer.lora.scale)
             of_low_TR = all_reduce(matmul(of_b_TO, layer.lora.b).mul_(layer.lora.scale))
-            self._of_a_TR = of_low_TR if layer.is_row_parallel else own_columns(of_low_TR)
+            self._of_a_TR: torch.Tensor = of_low_TR if layer.is_row_parallel else own_columns(of_low_TR)
 
     def input_gradient(self) -> torch.Tensor:
         layer = self._layer

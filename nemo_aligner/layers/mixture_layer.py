@@ -1,41 +1,98 @@
 """The module that owns the parameters of a mixture of experts."""
 
+import copy
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import Any
 
 import torch
 from megatron.core import parallel_state
 from megatron.core.models.gpt import GPTModel
+from megatron.core.transformer.mlp import MLP
 from megatron.core.transformer.moe.moe_layer import MoELayer
+from megatron.core.transformer.moe.router import TopKRouter
 from megatron.core.transformer.transformer_config import TransformerConfig
 
-from nemo_aligner.layers.activation import activation_of
+from nemo_aligner.layers.activation import activation_of, clamped_swiglu
 from nemo_aligner.layers.adapters import Lora, adapter_name
-from nemo_aligner.layers.experts import Experts, Linears, mixture
+from nemo_aligner.layers.config import ADDED_SETTINGS
+from nemo_aligner.layers.experts import Experts, Linears, SharedExpert, mixture
+from nemo_aligner.layers.routing import SigmoidRouting
+from nemo_aligner.layers.sharded_module import wait_for_parameters
+
+
+class SigmoidRouter(TopKRouter):
+    """Its choice bias is not trained, and stays in float32: rounding it changes which experts are chosen."""
+
+    def __init__(self, config: TransformerConfig):
+        super().__init__(config)
+        self.register_buffer("e_score_correction_bias", torch.zeros(config.num_moe_experts, dtype=torch.float32))
+
+    def _apply(self, function: Callable, recurse: bool = True) -> "SigmoidRouter":
+        exact = self._buffers["e_score_correction_bias"]
+        super()._apply(function, recurse)
+        self._buffers["e_score_correction_bias"] = exact.to(self.weight.device)
+        return self
 
 
 class MixtureOfExperts(MoELayer):
-    """megatron-core's layer, with its parameters, that needs no GPU and no sequence parallelism."""
+    """megatron-core's layer, with its parameters, that needs no GPU and no sequence parallelism.
+
+    Its submodules only hold parameters. `GPTConfig` describes those that megatron-core does not have.
+    """
 
     _gathered: Experts | None = None
 
+    def __init__(self, config: TransformerConfig, submodules: Any, *args: Any, **kwargs: Any):
+        latent_size, shared_size = _setting(config, "expert_latent_size"), _setting(config, "shared_expert_size")
+        sized = _with_sizes(config, hidden_size=latent_size, ffn_hidden_size=_setting(config, "expert_ffn_size"))
+        super().__init__(sized, submodules, *args, **kwargs)
+        self.config = config
+        if _setting(config, "sigmoid_routing") or latent_size:
+            self.router = (SigmoidRouter if config.sigmoid_routing else TopKRouter)(config)
+        if _setting(config, "router_bias"):
+            self.router.bias = torch.nn.Parameter(torch.zeros(config.num_moe_experts, dtype=config.params_dtype))
+            self.router.bias.sequence_parallel = config.sequence_parallel  # like its weight
+
+        def projection(num_inputs: int, num_outputs: int) -> torch.nn.Linear:
+            return torch.nn.Linear(num_inputs, num_outputs, bias=False, dtype=config.params_dtype)
+
+        self.to_latent = self.from_latent = self.shared_expert = self.shared_expert_gate = None
+        if latent_size:
+            self.to_latent = projection(config.hidden_size, latent_size)
+            self.from_latent = projection(latent_size, config.hidden_size)
+        if shared_size:
+            self.shared_expert = MLP(_with_sizes(config, ffn_hidden_size=shared_size), submodules)
+            self.shared_expert.linear_fc1.bias = self.shared_expert.linear_fc2.bias = None
+            self.shared_expert_gate = projection(config.hidden_size, 1) if config.shared_expert_gate else None
+        for name, parameter in self.experts.named_parameters():
+            if name.endswith("linear_fc2.bias"):
+                parameter.sequence_parallel = False  # `mixture` sums its gradient over the ranks
+
     def forward(self, hidden_SBH: torch.Tensor) -> tuple[torch.Tensor, None]:
         """Of tokens [S, B, H], or [S/TP, B, H] with sequence parallelism."""
-        self._wait_for_parameters()
+        wait_for_parameters(*(module for module in self.modules() if module is not self))
         mixed_MH = mixture(hidden_SBH.flatten(0, 1), self.weights(), self.config.sequence_parallel)
         return mixed_MH.view_as(hidden_SBH), None
 
     def weights(self) -> Experts:
-        config = self.config
-        return self._gathered or Experts(
-            self.router.weight, self._linears("linear_fc1"), self._linears("linear_fc2"), activation_of(config),
-            config.moe_router_topk, config.moe_router_pre_softmax,
-        )  # fmt: skip
-
-    def _linears(self, name: str) -> Linears:
-        mlps = self.experts.local_experts
-        key = adapter_name(mlps[0], name)
-        adapters = () if key is None else tuple(Lora.of(mlp.adapter_layer[key]) for mlp in mlps)
-        return Linears(tuple(getattr(mlp, name).weight for mlp in mlps), adapters)
+        if self._gathered is not None:
+            return self._gathered
+        config, router, shared = self.config, self.router, None
+        routing, clamps = _setting(config, "sigmoid_routing"), _setting(config, "clamped_swiglu")
+        if self.shared_expert is not None:
+            shared = SharedExpert(*_linears([self.shared_expert]), getattr(self.shared_expert_gate, "weight", None))
+        return Experts(
+            router.weight,
+            *_linears(self.experts.local_experts),
+            activation=activation_of(config) if clamps is None else clamped_swiglu(*clamps),
+            top_k=config.moe_router_topk,
+            has_shares_of_all=config.moe_router_pre_softmax,
+            router_bias=router.bias if _setting(config, "router_bias") else None,
+            sigmoid_routing=routing and SigmoidRouting(router.e_score_correction_bias, **routing),
+            latent=(self.to_latent.weight, self.from_latent.weight) if self.to_latent and self.from_latent else None,
+            shared=shared,
+        )
 
     @torch.no_grad()
     def gather(self) -> None:
@@ -51,23 +108,37 @@ class MixtureOfExperts(MoELayer):
         self._gathered = None if mode else self._gathered
         return super().train(mode)
 
-    def _wait_for_parameters(self) -> None:
-        """Optimizers may still be gathering them.
 
-        Who needs them waits in hooks of their modules (megatron-core), or on accessing a parameter (Apex).
-        """
-        for module in self.modules():
-            for hook in module._forward_pre_hooks.values() if module is not self else ():
-                hook(module, ())
-            for parameter in module.parameters(recurse=False):
-                parameter.data_ptr()
+def _setting(config: TransformerConfig, name: str) -> Any:
+    return getattr(config, name, ADDED_SETTINGS[name])
+
+
+def _with_sizes(config: TransformerConfig, **sizes: int | None) -> TransformerConfig:
+    """A copy of the config with those sizes that are not None."""
+    sized = copy.copy(config)
+    vars(sized).update({name: size for name, size in sizes.items() if size is not None})
+    return sized
+
+
+def _linears(mlps: Sequence[MLP]) -> tuple[Linears, Linears]:
+    def of(name: str) -> Linears:
+        layers, key = [getattr(mlp, name) for mlp in mlps], adapter_name(mlps[0], name)
+        adapters = () if key is None else tuple(Lora.of(mlp.adapter_layer[key]) for mlp in mlps)
+        biases = () if layers[0].bias is None else tuple(layer.bias for layer in layers)
+        return Linears(tuple(layer.weight for layer in layers), adapters, biases)
+
+    return of("linear_fc1"), of("linear_fc2")
 
 
 def _gathered(own: Linears) -> Linears:
     group = parallel_state.get_expert_model_parallel_group()
-    all_EOI = own.weights[0].new_empty(group.size() * len(own.weights), *own.weights[0].shape)
-    torch.distributed.all_gather_into_tensor(all_EOI, torch.stack(own.weights), group)
-    return Linears(all_EOI.unbind())
+
+    def of_all(tensors: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+        whole = tensors[0].new_empty(group.size() * len(tensors), *tensors[0].shape)
+        torch.distributed.all_gather_into_tensor(whole, torch.stack(tensors), group)
+        return whole.unbind()
+
+    return Linears(of_all(own.weights), (), of_all(own.biases) if own.biases else ())
 
 
 def is_of_parallel_expert(parameter: torch.Tensor) -> bool:
@@ -103,5 +174,3 @@ def check_experts(config: TransformerConfig) -> None:
             raise ValueError(f"model.{key}={getattr(config, key)}: a mixture of experts supports only {value}")
     if config.moe_router_load_balancing_type == "sinkhorn":
         raise ValueError("model.moe_router_load_balancing_type=sinkhorn is not supported; use none")
-    if config.add_bias_linear and getattr(config, "mlp_bias", None) is not False:
-        raise ValueError("model.bias: experts with biases are not supported; set model.mlp_bias=False")

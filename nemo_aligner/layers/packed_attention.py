@@ -4,6 +4,7 @@ Legend: T tokens of the pack, Q sequences, L tokens of one sequence, N heads, G 
 (its queries, its key, its value), D channels per head.
 """
 
+import functools
 import itertools
 from dataclasses import dataclass, replace
 
@@ -52,6 +53,12 @@ class PackedSequences:
                 whole[-1] += 1
         return cls(lengths, starts, torch.tensor(lines, dtype=torch.int32))
 
+    @functools.cached_property
+    def positions_T(self) -> torch.Tensor:
+        """Each token's position in its row, int64 on the table's device."""
+        of_each = (torch.arange(start, start + size) for start, size in zip(self.starts, self.lengths, strict=True))
+        return to_device_async(torch.cat(list(of_each)), self.table_Q5.device)
+
     def to(self, device: torch.device) -> "PackedSequences":
         return replace(self, table_Q5=to_device_async(self.table_Q5, device))
 
@@ -77,10 +84,10 @@ def packed_attention(
 def attention_of_heads(
     heads_TGXD: torch.Tensor, sequences: PackedSequences, options: AttentionOptions
 ) -> tuple[torch.Tensor, Gradient]:
-    """`packed_attention` without dropout and autograd, and its backward pass."""
+    """`packed_attention` without dropout and autograd, and its backward pass: to the heads, and to the sinks if any."""
 
-    def attention(x_TGXD: torch.Tensor) -> torch.Tensor:
+    def attention(x_TGXD: torch.Tensor, sinks_N: torch.Tensor | None = None) -> torch.Tensor:
         parts = (part.flatten(1, 2) for part in x_TGXD.split([x_TGXD.size(2) - 2, 1, 1], dim=2))
-        return packed_attention(*parts, sequences, 0.0, options)
+        return packed_attention(*parts, sequences, 0.0, replace(options, sinks=sinks_N))
 
-    return with_gradient(attention, heads_TGXD)
+    return with_gradient(attention, heads_TGXD, *([] if options.sinks is None else [options.sinks]))

@@ -14,10 +14,12 @@ import torch
 from megatron.core.models.gpt.gpt_model import GPTModel
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 from megatron.core.tensor_parallel.layers import ColumnParallelLinear
+from megatron.core.transformer.identity_op import IdentityOp
 from megatron.core.utils import get_attr_wrapped_model
 
 from nemo_aligner.layers.embedding import can_add_in_place, embed
 from nemo_aligner.layers.packing import Pack
+from nemo_aligner.layers.recurrent_layer import RecurrentLayer
 from nemo_aligner.layers.spec import ScaledDotProductAttention
 from nemo_aligner.layers.target_logprobs import TargetLogprobs
 
@@ -28,8 +30,8 @@ def unsupported_by_packing(gpt_model: torch.nn.Module) -> str | None:
         return type(gpt_model).__name__
     config = gpt_model.config
     for layer in gpt_model.decoder.layers:
-        attention = layer.self_attention.core_attention
-        if not isinstance(attention, ScaledDotProductAttention):
+        attention = getattr(layer.self_attention, "core_attention", layer.self_attention)
+        if not isinstance(attention, ScaledDotProductAttention | RecurrentLayer | IdentityOp):
             return type(attention).__name__
     if config.rotary_interleaved or config.apply_rope_fusion:
         return "model.rotary_interleaved or apply_rope_fusion"

@@ -9,7 +9,10 @@ positions, B rows, H hidden size, N heads and G key/value groups of this tensor-
 
 import contextlib
 import functools
+import re
 from collections.abc import Callable
+from dataclasses import replace
+from types import SimpleNamespace
 
 import torch
 from megatron.core import parallel_state
@@ -20,7 +23,6 @@ from megatron.core.transformer.attention import SelfAttention, SelfAttentionSubm
 from megatron.core.transformer.enums import AttnMaskType
 from megatron.core.transformer.identity_op import IdentityFuncOp, IdentityOp
 from megatron.core.transformer.mlp import MLP, MLPSubmodules
-from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.spec_utils import ModuleSpec
 from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
 from megatron.core.transformer.transformer_config import TransformerConfig
@@ -29,13 +31,16 @@ from megatron.core.utils import make_viewless_tensor
 
 from nemo_aligner.layers.adapters import LINEARS
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
-from nemo_aligner.layers.attend import attend_causally, level
+from nemo_aligner.layers.attend import attend_causally, level, query_scale
 from nemo_aligner.layers.config import attention_options, num_rotated_channels
 from nemo_aligner.layers.fused_layer import fused_layer
+from nemo_aligner.layers.gated_attention import GatedAttention
 from nemo_aligner.layers.heads import angles_of_layer
 from nemo_aligner.layers.mixture_layer import MixtureOfExperts, check_experts
 from nemo_aligner.layers.norm import Norm
 from nemo_aligner.layers.packed_attention import packed_attention
+from nemo_aligner.layers.recurrent_layer import RecurrentLayer
+from nemo_aligner.layers.sharded_module import ShardedModule
 
 # Transformer Engine fuses a norm into the linear layer after it, if there is just one; checkpoints use its names.
 FUSED_NORMS = (
@@ -44,7 +49,7 @@ FUSED_NORMS = (
 )
 
 
-class ScaledDotProductAttention(MegatronModule):
+class ScaledDotProductAttention(ShardedModule):
     """Causal attention through `torch.nn.functional.scaled_dot_product_attention`, as `options` say.
 
     Without an `attention_mask` attention is causal; a mask, [B or 1, 1, S, T] bool with True = blocked, is applied as
@@ -63,6 +68,8 @@ class ScaledDotProductAttention(MegatronModule):
         super().__init__(config=config)
         self.dropout = config.attention_dropout if attention_dropout is None else attention_dropout
         self.options = attention_options(config, layer_number - 1)  # `Layer` knows the number over all stages
+        if getattr(config, "attention_sinks", False):
+            self.add_parameter("sinks", torch.zeros(config.num_attention_heads // config.tensor_model_parallel_size))
 
     def forward(self, query, key, value, attention_mask, attn_mask_type=None, packed_seq_params=None, **_):
         """Attend from query_SBND to key_TBGD and value_TBGD; returns [S, B, N * D].
@@ -70,13 +77,19 @@ class ScaledDotProductAttention(MegatronModule):
         Fewer queries than keys (decode from a KV cache) are those of the last positions. With `packed_seq_params`,
         which are `PackedSequences`, megatron-core omits the dimension B, and attention is causal within each sequence.
         """
-        query, dropout = level(query, self.options), self.dropout if self.training else 0.0
+        options = replace(self.options, sinks=getattr(self, "sinks", None))
+        query, dropout = level(query, options), self.dropout if self.training else 0.0
+        if options.query_scaling is not None:
+            positions = torch.arange(len(key) - len(query), len(key), device=query.device)
+            positions = positions if packed_seq_params is None else packed_seq_params.positions_T
+            scale = query_scale(positions, options.query_scaling).view(-1, *[1] * (query.dim() - 1))
+            query = (query * scale).to(query.dtype)
         # heads are split over tensor-parallel ranks, so each rank draws its dropout from its own stream
         with get_cuda_rng_tracker().fork() if dropout > 0 else contextlib.nullcontext():
             if packed_seq_params is not None:
-                return packed_attention(query, key, value, packed_seq_params, dropout, self.options).flatten(1)
+                return packed_attention(query, key, value, packed_seq_params, dropout, options).flatten(1)
             by_rows = (x.permute(1, 2, 0, 3) for x in (query, key, value))
-            return attend_causally(*by_rows, self.options, dropout, attention_mask).permute(2, 0, 1, 3).flatten(2)
+            return attend_causally(*by_rows, options, dropout, attention_mask).permute(2, 0, 1, 3).flatten(2)
 
 
 class Layer(TransformerLayer):
@@ -87,8 +100,9 @@ class Layer(TransformerLayer):
 
     def __init__(self, config: TransformerConfig, *args, **kwargs):
         super().__init__(config, *args, **kwargs)
-        attention, mlp = self.self_attention, self.mlp
-        attention.core_attention.options = attention_options(config, self.layer_number - 1)
+        self.attention_options = attention_options(config, self.layer_number - 1)
+        if isinstance(self.self_attention, SelfAttention):
+            self._complete_attention(self.self_attention)
         self.post_attention_norm = self.post_mlp_norm = None
         if getattr(config, "norms", "before") != "before":
             self.post_attention_norm, self.post_mlp_norm = (
@@ -98,21 +112,23 @@ class Layer(TransformerLayer):
         if self.post_attention_norm is not None or scale is not None:
             self.self_attn_bda = functools.partial(_joining, self.post_attention_norm, scale)
             self.mlp_bda = functools.partial(_joining, self.post_mlp_norm, scale)
-        if getattr(config, "attention_bias", None) is False:
-            attention.linear_proj.bias = None
-            if not config.add_qkv_bias:
-                attention.linear_qkv.bias = None
         if getattr(config, "mlp_bias", None) is False:
-            for each in mlp.experts.local_experts if isinstance(mlp, MixtureOfExperts) else [mlp]:
-                each.linear_fc1.bias = each.linear_fc2.bias = None
+            for mlp in (module for module in self.mlp.modules() if isinstance(module, MLP)):
+                mlp.linear_fc1.bias = mlp.linear_fc2.bias = None
+
+    def _complete_attention(self, attention: SelfAttention) -> None:
+        attention.core_attention.options = self.attention_options
+        if getattr(self.config, "attention_bias", None) is False:
+            attention.linear_proj.bias = None
+            if not self.config.add_qkv_bias:
+                attention.linear_qkv.bias = None
         for norm in (attention.q_layernorm, attention.k_layernorm):
             for parameter in norm.parameters() if isinstance(norm, Norm) else ():
                 # Every tensor-parallel rank has heads of its own, and so a part of the gradient. See `Norm`.
                 parameter.sequence_parallel = True
 
     def forward(self, hidden_states, attention_mask, *args, rotary_pos_emb=None, packed_seq_params=None, **kwargs):
-        options = self.self_attention.core_attention.options
-        angles = angles_of_layer(rotary_pos_emb, options, num_rotated_channels(self.config))
+        angles = angles_of_layer(rotary_pos_emb, self.attention_options, num_rotated_channels(self.config))
         if packed_seq_params is None or not can_fuse(self, hidden_states.dtype):
             if angles is not None:
                 kwargs["rotary_pos_emb"] = rotary_pos_emb if self.config.rotary_interleaved else angles.tile(2)
@@ -155,8 +171,8 @@ def _can_replace(module: torch.nn.Module, dtype: torch.dtype) -> bool:
         return False
     if kind in (ColumnParallelLinear, RowParallelLinear):
         return module.weight.dtype == dtype
-    if kind is MixtureOfExperts:  # all experts are alike
-        return _can_replace(module.experts.local_experts[0], dtype)
+    if kind is MixtureOfExperts:  # all routed experts are alike
+        return all(_can_replace(mlp, dtype) for mlp in (module.experts.local_experts[0], module.shared_expert) if mlp)
     return all(
         _can_replace_adapters(child, dtype) if name == "adapter_layer" else _can_replace(child, dtype)
         for name, child in module.named_children()
@@ -193,7 +209,7 @@ def _is_patched(module: torch.nn.Module) -> bool:
 
 _FUSED_MODULES = {
     SelfAttention, ScaledDotProductAttention, MLP, MixtureOfExperts, ColumnParallelLinear, RowParallelLinear, Norm,
-    AllHeadsNorm, IdentityOp, IdentityFuncOp,
+    AllHeadsNorm, IdentityOp, IdentityFuncOp, GatedAttention, RecurrentLayer, ShardedModule,
 }  # fmt: skip
 
 
@@ -201,46 +217,62 @@ def get_block_spec(config: TransformerConfig) -> TransformerBlockSubmodules:
     """The spec of this pipeline stage's layers and of the final norm.
 
     Covers RMSNorm or LayerNorm, also of queries and keys and after a branch, grouped queries, attention within a
-    window, RoPE or learned positions, gated or plain MLPs and mixtures of experts.
+    window, RoPE or learned positions, recurrent layers, gated or plain MLPs and mixtures of experts.
 
     Raises:
-        ValueError: for context parallelism, or a mixture of experts that these modules do not support.
+        ValueError: for context parallelism, a mixture of experts that these modules do not support, or `sublayers`
+            that describe no layers.
     """
-    mlp, fused_norms = MLP, FUSED_NORMS
     if config.num_moe_experts is not None:
         check_experts(config)
-        mlp, fused_norms = MixtureOfExperts, FUSED_NORMS[:1]
     if config.context_parallel_size > 1:
         raise ValueError("model.context_parallel_size: must be 1 without Transformer Engine on a GPU")
-    norm_before = IdentityOp if getattr(config, "norms", "before") == "after" else Norm
+    num_layers, sublayers = get_num_layers_to_build(config), getattr(config, "sublayers", None)
+    if sublayers is None:
+        kinds = ["attention+mlp" if config.num_moe_experts is None else "attention+moe"] * num_layers
+    elif len(sublayers) != config.num_layers:
+        raise ValueError(f"model.sublayers has {len(sublayers)} entries, but model.num_layers is {config.num_layers}")
+    else:
+        first = TransformerLayer._get_layer_offset(SimpleNamespace(config=config))
+        kinds = sublayers[first : first + num_layers]
+    return TransformerBlockSubmodules(layer_specs=[_layer_spec(config, kind) for kind in kinds], layer_norm=Norm)
+
+
+def _layer_spec(config: TransformerConfig, kind: str) -> ModuleSpec:
+    """`kind` is an entry of `GPTConfig.sublayers`. The modules of a sublayer that it lacks are identities."""
+    if not re.fullmatch(r"(attention|recurrent)(\+(mlp|moe))?|mlp|moe", kind):
+        raise ValueError(f"model.sublayers has {kind!r}; give attention or recurrent, mlp or moe, or one+other")
+    has_plain_residuals = getattr(config, "norms", "before") == "before" and not getattr(config, "residual_scale", None)
+    if "+" not in kind and not has_plain_residuals:
+        raise ValueError(f"model.sublayers has {kind!r} alone, which needs model.norms=before and no residual_scale")
+    mixers, submodules = kind.split("+"), TransformerLayerSubmodules()
+    norm = IdentityOp if getattr(config, "norms", "before") == "after" else Norm
+    if mixers[0] in ("attention", "recurrent"):
+        submodules.input_layernorm, submodules.self_attn_bda = norm, get_bias_dropout_add
+        submodules.self_attention = _attention_spec(config) if mixers[0] == "attention" else RecurrentLayer
+    if mixers[-1] in ("mlp", "moe"):
+        submodules.pre_mlp_layernorm, submodules.mlp_bda = norm, get_bias_dropout_add
+        linears = MLPSubmodules(linear_fc1=ColumnParallelLinear, linear_fc2=RowParallelLinear)
+        submodules.mlp = ModuleSpec(module=MLP if mixers[-1] == "mlp" else MixtureOfExperts, submodules=linears)
+    submodules.sharded_state_dict_keys_map = dict(FUSED_NORMS[:1] if "moe" in mixers else FUSED_NORMS)
+    return ModuleSpec(module=Layer, submodules=submodules)
+
+
+def _attention_spec(config: TransformerConfig) -> ModuleSpec:
     query_norm = key_norm = Norm if config.qk_layernorm else None
     if getattr(config, "norms_of_all_heads", False):
         query_norm, key_norm = (
             ModuleSpec(module=AllHeadsNorm, params={"num_heads": number})
             for number in ("num_attention_heads", "num_query_groups")
         )
-    layer = ModuleSpec(
-        module=Layer,
-        submodules=TransformerLayerSubmodules(
-            input_layernorm=norm_before,
-            self_attention=ModuleSpec(
-                module=SelfAttention,
-                params={"attn_mask_type": AttnMaskType.causal},
-                submodules=SelfAttentionSubmodules(
-                    linear_qkv=ColumnParallelLinear,
-                    core_attention=ScaledDotProductAttention,
-                    q_layernorm=query_norm,
-                    k_layernorm=key_norm,
-                    linear_proj=RowParallelLinear,
-                ),
-            ),
-            self_attn_bda=get_bias_dropout_add,
-            pre_mlp_layernorm=norm_before,
-            mlp=ModuleSpec(
-                module=mlp, submodules=MLPSubmodules(linear_fc1=ColumnParallelLinear, linear_fc2=RowParallelLinear)
-            ),
-            mlp_bda=get_bias_dropout_add,
-            sharded_state_dict_keys_map=dict(fused_norms),
+    return ModuleSpec(
+        module=GatedAttention if getattr(config, "attention_gate", False) else SelfAttention,
+        params={"attn_mask_type": AttnMaskType.causal},
+        submodules=SelfAttentionSubmodules(
+            linear_qkv=ColumnParallelLinear,
+            core_attention=ScaledDotProductAttention,
+            q_layernorm=query_norm,
+            k_layernorm=key_norm,
+            linear_proj=RowParallelLinear,
         ),
     )
-    return TransformerBlockSubmodules(layer_specs=[layer] * get_num_layers_to_build(config), layer_norm=Norm)

@@ -9,15 +9,14 @@ per head.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 
 from nemo_aligner.layers.gradients import Gradients, with_autograd
+from nemo_aligner.layers.heads import Heads
 from nemo_aligner.layers.norm import NormWeights
-
-if TYPE_CHECKING:
-    from nemo_aligner.layers.attention import Attention
+from nemo_aligner.layers.recurrence import Recurrence, StateSpec
 
 
 class KVSpec(NamedTuple):
@@ -46,15 +45,20 @@ class Context(Protocol):
 
     trains: bool
 
-    def attend(self, layer: "Attention", qkv_TGXD: torch.Tensor) -> tuple[torch.Tensor, AttentionBackward | None]:
+    def attend(
+        self, qkv_TGXD: torch.Tensor, layer: Heads, cache_index: int
+    ) -> tuple[torch.Tensor, AttentionBackward | None]:
         """Causal attention [T, N * D] of a QKV projection, which it may overwrite; in training, its backward pass."""
+
+    def recur(self, projected: torch.Tensor, recurrence: Recurrence, cache_index: int) -> torch.Tensor:
+        """The recurrence's output for its input projection; in training, differentiable."""
 
 
 class Mixer:
     """Subclasses implement `compute`, which autograd differentiates, or `forward` with a backward pass of their own."""
 
     @property
-    def cache(self) -> KVSpec | None:
+    def cache(self) -> KVSpec | StateSpec | None:
         """What it keeps of earlier tokens during generation."""
         return None
 

@@ -20,11 +20,15 @@ from nemo_aligner.layers.adapters import LINEARS, lora_of
 from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
 from nemo_aligner.layers.attention import Attention
 from nemo_aligner.layers.config import attention_options, num_rotated_channels
+from nemo_aligner.layers.gated_attention import GatedAttention
 from nemo_aligner.layers.linear import Linear
 from nemo_aligner.layers.mixture_layer import MixtureOfExperts, is_of_parallel_expert
 from nemo_aligner.layers.mlp import DenseMLP
 from nemo_aligner.layers.norm import NormWeights
 from nemo_aligner.layers.records import tensors_of
+from nemo_aligner.layers.recurrence import StateSpec
+from nemo_aligner.layers.recurrent import Recurrent
+from nemo_aligner.layers.recurrent_layer import RecurrentLayer, state_spec
 from nemo_aligner.layers.sublayer import Mixer, Sublayer
 
 _SCALES = ("embedding_scale", "logit_scale", "logit_softcap")
@@ -42,7 +46,8 @@ class Weights:
     `embedding` and `positions` are the first stage's, `final_norm` and `output` the last stage's; None elsewhere.
     `rotary(n)` returns the angles of the first n positions for `num_rotated` channels, and if layers differ in them,
     all side by side; None without RoPE. No layer of the model, of any stage, attends to more than `window` earlier
-    tokens; None for all. Scales and soft cap are those of `GPTConfig`.
+    tokens; None for all. `state` is that of each recurrent layer, None if no stage has one. Scales and soft cap are
+    those of `GPTConfig`.
     """
 
     embedding: torch.Tensor | None
@@ -53,6 +58,7 @@ class Weights:
     output: torch.Tensor | None
     num_rotated: int
     window: int | None
+    state: StateSpec | None
     dtype: torch.dtype
     device: torch.device
     embedding_scale: float | None = None
@@ -99,6 +105,7 @@ def _find_weights(model: GPTModel) -> Weights:
         output=_output(model) if model.post_process else None,
         num_rotated=num_rotated_channels(config),
         window=_window(config),
+        state=state_spec(config),
         dtype=matrix.dtype,
         device=matrix.device,
         **{key: getattr(config, key, None) for key in _SCALES},
@@ -164,13 +171,18 @@ def _attention(module: SelfAttention, layer: torch.nn.Module) -> Attention:
     config = layer.config
     num_queries = config.num_attention_heads // config.num_query_groups
     return Attention(
-        attention=attention_options(config, layer.layer_number - 1),
+        attention=attention_options(config, layer.layer_number - 1, getattr(module.core_attention, "sinks", None)),
         heads=(module.num_query_groups_per_partition, num_queries + 2, config.kv_channels),
         query_norm=_norm(module.q_layernorm, config),
         key_norm=_norm(module.k_layernorm, config),
         qkv=_linear(module, "linear_qkv"),
         proj=_linear(module, "linear_proj"),
+        has_gate=isinstance(module, GatedAttention),
     )
+
+
+def _recurrent(module: RecurrentLayer, layer: torch.nn.Module) -> Recurrent:
+    return Recurrent(_linear(module, "linear_qkv"), module.recurrence(), _linear(module, "linear_proj"))
 
 
 def _mlp(module: MLP, layer: torch.nn.Module) -> DenseMLP:
@@ -178,7 +190,12 @@ def _mlp(module: MLP, layer: torch.nn.Module) -> DenseMLP:
 
 
 # Class of a module -> the function that reads its mixer from the module and its layer.
-_MIXERS = {SelfAttention: _attention, MLP: _mlp, MixtureOfExperts: lambda module, layer: module.weights()}
+_MIXERS = {
+    SelfAttention: _attention,
+    RecurrentLayer: _recurrent,
+    MLP: _mlp,
+    MixtureOfExperts: lambda module, layer: module.weights(),
+}
 
 
 def _norm(

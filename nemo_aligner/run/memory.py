@@ -18,6 +18,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.optim.settings import kind_of
+from nemo_aligner.run.model_size import mlp_inner, num_in_adapters, num_in_experts, num_parameters, saved_per_token
 
 GIB = 2**30
 REST = 3 * GIB  # CUDA's context, kernels, and what a step needs for a moment
@@ -75,23 +76,24 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
     in_bf16, optimizer = "bf16" in str(cfg.trainer.precision), kind_of(own["optim"]["name"])
     weight = 2 if in_bf16 else 4
     held, state = (_OF_APEX if optimizer.stores_remainders else _IN_BF16) if in_bf16 else _IN_FLOAT32
-    if _has_adapters(own):
-        held, state = weight, 0
+    of_trained, in_checkpoint, num_adapted = held + state, weight + state, 0
+    if _has_adapters(own):  # their optimizer state is too small to be worth offloading, so it counts as held
+        held, state, num_adapted = weight, 0, num_in_adapters(own, _lora(own))
     shards = (own.get("tensor_model_parallel_size") or 1) * (own.get("pipeline_model_parallel_size") or 1)
     num_replicas = cfg.trainer.devices * cfg.trainer.num_nodes // shards if optimizer.is_distributed else 1
     whole, num_sharing = num_parameters(own), own.get("expert_model_parallel_size") or 1
-    of_experts = own["num_layers"] * _num_in_mlps(own) if num_sharing > 1 else 0
+    of_experts = num_in_experts(own) if num_sharing > 1 else 0
     of_replica = whole - of_experts + of_experts // num_sharing
     state_here = state * (whole if optimizer.is_distributed else of_replica) // shards // max(1, num_replicas)
     # five parts of a matrix or more are under way, the largest an embedding; Adam takes a third of that for a moment
-    under_way = own["hidden_size"] * (4 * _inner(own) + 4 * (own.get("override_vocab_size") or 0) // 3)
+    under_way = own["hidden_size"] * (4 * mlp_inner(own) + 4 * (own.get("override_vocab_size") or 0) // 3)
     return RunMemory(
-        held=held * of_replica // shards,
+        held=(held * of_replica + of_trained * num_adapted) // shards,
         state=state_here,
         passing=min(state_here, state * under_way) if optimizer.saves_from_host else None,
         gathered=weight * of_experts // shards,
-        per_token=weight * _kept_per_token(own) // shards,
-        checkpoint=(weight + state) * whole,
+        per_token=weight * saved_per_token(own, _is_fused(own), _is_recomputed(own)) // shards,
+        checkpoint=in_checkpoint * (num_adapted if _has_adapters(own) else whole),
         on_gpu=cfg.trainer.accelerator == "gpu",
     )
 
@@ -99,7 +101,7 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
 def tokens_at_a_time(cfg: DictConfig) -> int:
     """Of the longest packs, if prompts are no longer than responses may be."""
     width = min(cfg.model.data.seq_length, 2 * cfg.model.rs.length_params.max_length)
-    num_rows = cfg.model.micro_batch_size * (1 if _has_adapters(cfg.model) or cfg.model.get("num_moe_experts") else 2)
+    num_rows = cfg.model.micro_batch_size * (2 if _is_fused(cfg.model) and not cfg.model.get("num_moe_experts") else 1)
     return cfg.model.rs.training.max_tokens_per_pack or num_rows * width
 
 
@@ -107,46 +109,16 @@ def _has_adapters(model: Mapping) -> bool:
     return (model.get("peft") or {}).get("peft_scheme") == "lora"
 
 
+def _lora(model: Mapping) -> Mapping:
+    return (model["peft"].get("lora_tuning") or {}) if _has_adapters(model) else {}
+
+
+def _is_fused(model: Mapping) -> bool:
+    return not _lora(model).get("adapter_dropout")
+
+
 def _is_recomputed(model: Mapping) -> bool:
     return model.get("activations_checkpoint_granularity") == "full"
-
-
-def num_parameters(model: Mapping) -> int:
-    """Of a GPT model, but for biases and norms; without its embeddings if the archive leaves their number open."""
-    hidden, (queries, keys) = model["hidden_size"], _widths(model)
-    of_layer = hidden * (2 * queries + 2 * keys) + _num_in_mlps(model)
-    num_tables = 1 if model.get("share_embeddings_and_output_weights", True) else 2
-    return model["num_layers"] * of_layer + num_tables * hidden * (model.get("override_vocab_size") or 0)
-
-
-def _num_in_mlps(model: Mapping) -> int:
-    """Parameters of a layer's MLP, or of all its experts."""
-    return (model.get("num_moe_experts") or 1) * model["hidden_size"] * (_inner(model) + model["ffn_hidden_size"])
-
-
-def _kept_per_token(model: Mapping) -> int:
-    """Numbers that are kept for the backward pass."""
-    queries, keys = _widths(model)
-    in_mlp, is_mixture = _inner(model), bool(model.get("num_moe_experts"))
-    if is_mixture or _has_adapters(model):  # autograd keeps what a fused layer computes again
-        in_mlp += 2 * model["ffn_hidden_size"] + 2 * model["hidden_size"]
-    num_mlps = model.get("moe_router_topk", 2) if is_mixture else 1
-    in_layer = 2 * model["hidden_size"] + 2 * queries + 2 * keys + num_mlps * in_mlp
-    if _is_recomputed(model):  # each layer's input, and all of one layer
-        return model["num_layers"] * model["hidden_size"] + in_layer
-    return model["num_layers"] * in_layer
-
-
-def _widths(model: Mapping) -> tuple[int, int]:
-    """Of all queries, and of all keys."""
-    heads = model["num_attention_heads"]
-    head_dim = model.get("kv_channels") or model["hidden_size"] // heads
-    return heads * head_dim, (model.get("num_query_groups") or heads) * head_dim
-
-
-def _inner(model: Mapping) -> int:
-    """Width of what goes into the activation of an MLP."""
-    return model["ffn_hidden_size"] * (2 if "glu" in str(model.get("activation")) else 1)
 
 
 def memory_there(cfg: DictConfig) -> int:

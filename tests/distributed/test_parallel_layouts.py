@@ -22,8 +22,10 @@ from transformers import (
 )
 
 from nemo_aligner.convert.hf_to_nemo import convert
+from nemo_aligner.layers.mixture_layer import mixtures_of
 from tests.distributed.launch import run_ranks
 from tests.tiny import load_actor, prompt_batch, save_gpt2_like, save_tiny_llama
+from tests.unit.test_families import MODELS
 
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
 # prompt and response lengths of the training rows; the longest row has 23 tokens, an odd width
@@ -40,7 +42,7 @@ class Layout:
     """`model` is "llama" (tied embeddings, RoPE, RMSNorm), "gpt2" (separate output layer, learned positions, LayerNorm,
     biases; twice as many layers), "qwen3" (normalized heads, biases in attention alone, a window, scaled RoPE, a
     vocabulary that needs padding), "gemma3" (norms on both sides, layers that differ in window and RoPE, soft caps) or
-    "olmoe" (experts, norms of all heads together)."""
+    "olmoe" (experts, norms of all heads together), or one of `RECENT` as in test_families.py."""
 
     model: str
     tp: int = 1
@@ -68,7 +70,13 @@ SP = {"sequence_parallel": True}
 FULL = {"activations_checkpoint_granularity": "full", "activations_checkpoint_num_layers": 1}
 UNIFORM, BLOCK = ({**FULL, "activations_checkpoint_method": method} for method in ("uniform", "block"))
 SELECTIVE = {"activations_checkpoint_granularity": "selective"}
-OF_ONE = {name: Layout(name) for name in ("llama", "gpt2", "qwen3", "gemma3", "olmoe")}
+RECENT = {
+    "qwen3_5_moe": {"layer_types": ["linear_attention"] * 3 + ["full_attention"], "attention_bias": True},
+    "nemotron_h": {"moe_latent_size": 32},
+    "gpt_oss": {"num_hidden_layers": 2},
+    "ministral3": {"num_hidden_layers": 2},
+}
+OF_ONE = {name: Layout(name) for name in ("llama", "gpt2", "qwen3", "gemma3", "olmoe", *RECENT)}
 OF_TWO = {
     "TP=2": Layout("llama", tp=2),
     "TP=2 SP": Layout("llama", tp=2, overrides=SP),
@@ -85,6 +93,17 @@ OF_TWO = {
     "OLMoE, TP=2 SP": Layout("olmoe", tp=2, overrides=SP),
     "OLMoE, PP=2": Layout("olmoe", pp=2),
     "OLMoE, EP=2": Layout("olmoe", overrides=EP),
+    "Qwen3.5, TP=2": Layout("qwen3_5_moe", tp=2),
+    "Qwen3.5, TP=2 SP": Layout("qwen3_5_moe", tp=2, overrides={**SP, **SELECTIVE}),
+    "Qwen3.5, PP=2 VPP=2": Layout("qwen3_5_moe", pp=2, overrides={**VPP, **UNIFORM}),
+    "Nemotron-H, TP=2": Layout("nemotron_h", tp=2),
+    "Nemotron-H, TP=2 SP": Layout("nemotron_h", tp=2, overrides=SP),
+    "Nemotron-H, PP=2": Layout("nemotron_h", pp=2),
+    "gpt-oss, TP=2": Layout("gpt_oss", tp=2),
+    "gpt-oss, TP=2 SP": Layout("gpt_oss", tp=2, overrides=SP),
+    "gpt-oss, PP=2": Layout("gpt_oss", pp=2),
+    "gpt-oss, EP=2": Layout("gpt_oss", overrides=EP),
+    "Ministral 3, TP=2": Layout("ministral3", tp=2),
 }
 OF_FOUR = {
     "PP=4": Layout("llama", pp=4),
@@ -257,9 +276,9 @@ def local_gradients(model) -> dict[str, torch.Tensor]:
                 head, number, tail = name.split(".layers.")[0], *name.split(".layers.")[1].split(".", 1)
                 name = f"{head}.layers.{int(number) + first_layer}.{tail}"
             if expert := re.search(r"local_experts\.(\d+)", name):
-                number = chunk.decoder.layers[0].mlp.local_expert_indices[int(expert[1])]
+                number = mixtures_of([chunk])[0].local_expert_indices[int(expert[1])]
                 name = name.replace(expert[0], f"local_experts.{number}")
-            if name.endswith("linear_fc1.weight") and model.cfg.activation.endswith("glu"):
+            if ".linear_fc1." in name and model.cfg.activation.endswith("glu"):
                 gradients[f"{name}.gate"], gradients[f"{name}.up"] = parameter.grad.chunk(2)
             elif name == "output_layer.weight" and model.cfg.share_embeddings_and_output_weights:
                 gradients["embedding.word_embeddings.weight"] = parameter.grad  # the first stage's parameter
@@ -323,9 +342,10 @@ def archives(tiny_hf, tiny_nemo, tmp_path_factory):
         path.parent / "olmoe", model_class=OlmoeForCausalLM, config_class=OlmoeConfig, num_experts=8,
         num_experts_per_tok=3, pad_token_id=0,
     )  # fmt: skip
-    for source in (qwen3, gemma3, olmoe):
+    recent = [save_tiny_llama(path.parent / name, **{**MODELS[name], **more}) for name, more in RECENT.items()]
+    for source in (qwen3, gemma3, olmoe, *recent):
         convert(source, source.with_suffix(".nemo"))
-    others = {source.name: str(source.with_suffix(".nemo")) for source in (qwen3, gemma3, olmoe)}
+    others = {source.name: str(source.with_suffix(".nemo")) for source in (qwen3, gemma3, olmoe, *recent)}
     return {"llama": str(tiny_nemo), "gpt2": str(path), **others}
 
 
@@ -364,17 +384,19 @@ def test_four_processes_equal_one(of_one, of_four, folder, name):
 
 def check(layout: Layout, outcomes: list[dict], of_one: dict, archive: Path) -> None:
     expected, expected_weights = of_one[layout.model]
+    # the gradient of a decay rate is a sum of large terms that nearly cancel
+    limit = 10 * ERROR if layout.model in ("qwen3_5_moe", "nemotron_h") else ERROR
     expected_gradients = {name: torch.tensor(gradient) for name, gradient in expected["gradients"].items()}
     gradients = merged_gradients(outcomes, expected_gradients)
     assert gradients.keys() == expected_gradients.keys()
     for name, gradient in expected_gradients.items():
-        assert relative_error(gradients[name], gradient) <= ERROR, name
+        assert relative_error(gradients[name], gradient) <= limit, name
     assert expected["numbers"][2] > CLIP_VALUE and expected["numbers"][3] == pytest.approx(CLIP_VALUE, rel=ERROR)
     for outcome in outcomes:
         assert outcome["numbers"] == pytest.approx(expected["numbers"], rel=ERROR)
         assert outcome["is_packing"]
         assert outcome["padded_loss"] == pytest.approx(outcome["numbers"][0], rel=ERROR)
-        assert all(error <= ERROR for error in outcome["padded_errors"].values()), outcome["padded_errors"]
+        assert all(error <= limit for error in outcome["padded_errors"].values()), outcome["padded_errors"]
         assert outcome["by_engine"]
         assert outcome["rollouts"] == expected["rollouts"]
         assert outcome["trained_rollouts"] == expected["trained_rollouts"]
@@ -385,7 +407,7 @@ def check(layout: Layout, outcomes: list[dict], of_one: dict, archive: Path) -> 
     check_sampling(outcomes, expected)
     weights = saved_weights(archive)
     for name, weight in expected_weights.items():
-        assert relative_error(weights[name], weight) <= ERROR, name
+        assert relative_error(weights[name], weight) <= limit, name
 
 
 def check_num_packs(layout: Layout, outcomes: list[dict]) -> None:

@@ -10,7 +10,7 @@ import torch
 
 from nemo_aligner.generation.lane import PAGE_SIZE
 from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
-from nemo_aligner.layers.packed_attention import PackedSequences
+from nemo_aligner.layers.packed_attention import PackedSequences, attention_of_heads
 from tests.gpu.test_kernels import BOUND, DEVICE, DTYPES, HALF, assert_close
 
 decoding = pytest.importorskip("nemo_aligner.layers.kernels.decode_attention")
@@ -121,3 +121,16 @@ def test_sequences_attend_to_themselves_and_to_their_prompt(normal, monkeypatch,
     again = packed.packed_attention(leaf[:, :, :Q].flatten(1, 2), *leaf[:, :, Q:].unbind(2), sequences, 0.0, options)
     again.backward(grad.to(DEVICE))
     assert torch.equal(again, context) and torch.equal(leaf.grad, found)
+
+
+@pytest.mark.parametrize("window", [None, 70])
+def test_sinks_and_their_gradient_in_a_pack(normal, window):
+    sequences, grad = PackedSequences.of([150, 9, 1], [0, 100, 0]), normal(160, 6, 64, dtype=HALF)
+    heads, sinks = normal(160, 2, 5, 64, dtype=HALF), 2 + normal(6, dtype=HALF)
+    exact = AttentionOptions(window=window, sinks=sinks.double())
+    expected, exact_gradient = attention_of_heads(heads.double(), sequences, exact)  # in torch, on the CPU
+    options = AttentionOptions(window=window, sinks=sinks.to(DEVICE))
+    context, gradient = packed.attention_of_heads(heads.to(DEVICE), sequences.to(torch.device(DEVICE)), options)
+    pairs = zip((context, *gradient(grad.to(DEVICE))), (expected, *exact_gradient(grad.double())), strict=True)
+    for found, theirs in pairs:
+        assert (found.cpu() - theirs).norm() <= 1e-2 * theirs.norm()

@@ -137,6 +137,7 @@ def test_norm_gradient(normal, record_property, dtype, is_rms, zero_centered, T,
 
 
 FUNCTIONS = {"silu": F.silu, "gelu": F.gelu, "gelu_tanh": lambda x: F.gelu(x, approximate="tanh")}
+FUNCTIONS["squared_relu"] = lambda x: F.relu(x).square()
 
 
 @DTYPES

@@ -128,8 +128,8 @@ def test_the_archive_carries_its_tokenizer(tmp_path):
 ROPE = {"rope_type": "llama3", "factor": 8.0}
 CONFIGS = [
     (
-        {"model_type": "gpt_oss"},
-        r"model_type is 'gpt_oss': the supported ones are llama, mistral, qwen2, qwen3",
+        {"model_type": "deepseek_v3"},
+        r"model_type is 'deepseek_v3': the supported ones are llama, mistral, qwen2, qwen3",
     ),
     ({"architectures": ["MistralForCausalLM"]}, r"architectures is 'MistralForCausalLM': only LlamaForCausalLM"),
     ({"architectures": ["LlamaForTokenClassification"]}, r"architectures is 'LlamaForTokenClassification': only Llama"),
@@ -201,8 +201,6 @@ def test_settings_of_a_class_that_these_layers_lack_are_refused(tmp_path):
     classifier = {"model_type": "gemma3", "architectures": ["Gemma3ForSequenceClassification"]}
     with pytest.raises(ValueError, match=r"architectures is 'Gemma3ForSequenceClassification': only Gemma3ForCausalLM"):
         read_config({**classifier, "text_config": {"model_type": "gemma3_text"}}, "config.json")
-    with pytest.raises(ValueError, match=r"model_type is 'ministral3': a Ministral 3 scales its queries by their pos"):
-        read_config({"model_type": "mistral3", "text_config": {"model_type": "ministral3"}}, "config.json")
 
 
 def test_notes_of_other_programs_and_settings_without_effect_are_accepted(copied):

@@ -317,7 +317,7 @@ def test_no_token_depends_on_who_shares_the_pages_or_has_to_wait(generating, mon
     monkeypatch.setitem(actor._sampling_params, "end_strings", list("ab"))
     monkeypatch.setitem(actor._sampling_params, "use_greedy", False)
     monkeypatch.setattr(schedule, "MAX_TOKENS_PER_PREFILL", 11)  # so that prompts come in pieces
-    monkeypatch.setattr(weights, "attention_options", lambda config, layer: AttentionOptions(window=window))
+    monkeypatch.setattr(weights, "attention_options", lambda *args: AttentionOptions(window=window))
     actor.seed_sampling(5)
     expected = responses_of(actor.infer(batch_of(actor, prompts, rollout_id=ids)))
     page = bytes_per_page(actor) * 4 // actor._rollout_generator._engine.lanes[0]._cache.page_size

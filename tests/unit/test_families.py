@@ -23,14 +23,15 @@ from transformers import (
     Mistral3ForConditionalGeneration,
     Phi3Config,
 )
-from transformers.core_model_loading import revert_weight_conversion
 from transformers.models.phi3.modeling_phi3 import Phi3RotaryEmbedding
 
 from nemo_aligner.convert.config_values import ROPE_KEYS, flat_values
 from nemo_aligner.convert.families import FAMILIES
+from nemo_aligner.convert.fused_experts import unfused, with_published_root
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.name_map import has_queries, hf_names, num_heads_and_groups, pack, turned
+from nemo_aligner.convert.name_map import turned
 from nemo_aligner.convert.nemo_to_hf import export
+from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.layers import attend
 from nemo_aligner.layers.config import GPTConfig, check_longest, rotary_frequencies
 from nemo_aligner.layers.spec import fuses_all_layers
@@ -52,6 +53,20 @@ LLAMA_3_SCALING = {
     "original_max_position_embeddings": 32,
 }  # fmt: skip
 YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 32}
+QWEN_3_5 = {
+    "head_dim": 32, "linear_num_key_heads": 2, "linear_num_value_heads": 4, "linear_key_head_dim": 16,
+    "linear_value_head_dim": 24, "layer_types": ["linear_attention", "full_attention"], "initializer_range": 0.1,
+    "rope_parameters": {
+        "rope_type": "default", "rope_theta": 1e7, "partial_rotary_factor": 0.25, "mrope_section": [2, 1, 1],
+        "mrope_interleaved": True,
+    },
+}  # fmt: skip
+NEMOTRON_H = {
+    **family("nemotron_h"), "head_dim": 16, "mamba_num_heads": 6, "mamba_head_dim": 8, "n_groups": 2,
+    "ssm_state_size": 16, "chunk_size": 16, "tie_word_embeddings": False, "initializer_range": 0.1,
+    "n_routed_experts": 8, "num_experts_per_tok": 3, "moe_intermediate_size": 40, "routed_scaling_factor": 2.5,
+    "moe_shared_expert_intermediate_size": 48,
+}  # fmt: skip
 MODELS = {
     "llama_3": {**LLAMA, "tie_word_embeddings": False, "rope_theta": 500000.0},
     "llama_3.1": {**LLAMA, "rope_theta": 500000.0, "rope_scaling": LLAMA_3_SCALING},
@@ -132,6 +147,49 @@ MODELS = {
     "gpt2": family("gpt2"),
     "gpt2_other": {**family("gpt2"), "n_inner": 96, "activation_function": "gelu", "tie_word_embeddings": False},
     "smollm3": {**family("smollm3"), "no_rope_layers": [1, 0], "pad_token_id": 0},
+    "ministral3": {
+        **family("ministral3"),
+        "head_dim": 16,
+        "pad_token_id": 0,
+        "rope_parameters": {
+            **YARN,
+            "original_max_position_embeddings": 16,
+            "factor": 8.0,
+            "rope_theta": 1e6,
+            "mscale": 1.0,
+            "mscale_all_dim": 1.0,
+            "llama_4_scaling_beta": 0.1,
+        },
+    },
+    "qwen3_5": {**family("qwen3_5_text"), **QWEN_3_5, "attention_bias": True},
+    "qwen3_5_moe": {
+        **family("qwen3_5_moe_text"),
+        **QWEN_3_5,
+        **EXPERTS,
+        "moe_intermediate_size": 40,
+        "shared_expert_intermediate_size": 48,
+        "tie_word_embeddings": False,
+    },
+    "nemotron_h": {**NEMOTRON_H, "hybrid_override_pattern": "M-*E", "n_group": 4, "topk_group": 2},
+    "nemotron_h_latent": {
+        **NEMOTRON_H,
+        "hybrid_override_pattern": "ME*M",
+        "moe_latent_size": 32,
+        "norm_topk_prob": False,
+        "use_conv_bias": False,
+    },
+    "gpt_oss": {
+        **family("gpt_oss"),
+        "head_dim": 16,
+        "sliding_window": 10,
+        "num_local_experts": 8,
+        "num_experts_per_tok": 3,
+        "intermediate_size": 32,
+        "swiglu_limit": 2.0,
+        "initializer_range": 0.1,
+        "tie_word_embeddings": False,
+        "rope_scaling": {**YARN, "truncate": False},
+    },
 }
 NUM_PROMPTS, NUM_NEW_TOKENS = 32, 48
 
@@ -143,7 +201,8 @@ def converted(request, tmp_path_factory):
 
 def convert_tiny(name: str, folder: Path):
     """The folder that transformers wrote and the archive; transformers' model; the actor restored from the archive."""
-    save_tiny_llama(folder / "hf", num_hidden_layers=2, **MODELS[name])
+    model = MODELS[name]
+    save_tiny_llama(folder / "hf", num_hidden_layers=len(model.get("hybrid_override_pattern", "..")), **model)
     convert_on_cpu(folder / "hf", folder / "model.nemo")
     rs = {"length_params.max_length": NUM_NEW_TOKENS}
     actor = load_actor(folder / "model.nemo", rs=rs, micro_batch_size=2, global_batch_size=4)
@@ -210,7 +269,12 @@ def test_loss_and_every_gradient_equal_those_of_transformers(converted):
     expected_loss = -(logprobs_BS * mask_BS).sum() / mask_BS.sum()
     expected_loss.backward()
     gradients = {name: parameter.grad for name, parameter in reference.named_parameters()}
-    gradients = revert_weight_conversion(reference, gradients)  # splits fused experts
+    family_here = FAMILIES[reference.config.model_type]
+    gradients = {
+        with_published_root(part, family_here): gradient[index]
+        for name, gradient in gradients.items()
+        for part, index in unfused(name, gradient.shape, family_here)
+    }
 
     actor.prepare_for_training()
     for parameter in actor.parameters():
@@ -219,13 +283,12 @@ def test_loss_and_every_gradient_equal_those_of_transformers(converted):
     loss, _ = actor.get_loss_and_metrics({"response_tokens": tokens_BS, "mask": mask_BS}, forward_only=False)
     actor.finish_training_step()
     assert loss == pytest.approx(expected_loss.item(), rel=1e-5)
+    tensor_map = TensorMap(family_here, actor.cfg)
     for name, parameter in gpt_model.named_parameters():
-        config, tensors = reference.config, FAMILIES[reference.config.model_type].tensors
-        num_heads, num_groups = num_heads_and_groups(config)
-        of_hugging_face = [turned(gradients.pop(hf_name), hf_name) for hf_name in hf_names(name, tensors)]
-        expected = pack(of_hugging_face, num_groups, num_heads if has_queries(name) else None)
+        expected = tensor_map.pack(name, [turned(gradients.pop(each), each) for each in tensor_map.hf_names(name)])
         found, padding = parameter.grad[: len(expected)], parameter.grad[len(expected) :]
-        assert (found.cpu() - expected).norm() <= 1e-4 * expected.norm() > 0, name
+        assert (found.cpu() - expected).norm() <= 1e-4 * expected.norm(), name
+        assert expected.any() or ".local_experts." in name, name  # no token may have chosen an expert
         assert not padding.any()
     assert not gradients
 
@@ -238,6 +301,7 @@ def test_the_round_trip_is_bit_equal(converted, tmp_path):
             actor.save_to(str(source))
         export(source, tmp_path / source.stem)
         before, after = (load_file(path / "model.safetensors") for path in (folder / "hf", tmp_path / source.stem))
+        before = {name.replace("model.language_model.", "model."): tensor for name, tensor in before.items()}
         assert before.keys() == after.keys() and all(torch.equal(before[name], after[name]) for name in before)
         configs = [json.loads((path / "config.json").read_text()) for path in (folder / "hf", tmp_path / source.stem)]
         older_keys = {key: configs[1][key] for key in configs[1].keys() & {*ROPE_KEYS, "num_experts"}}

@@ -184,7 +184,6 @@ def test_what_these_layers_cannot_do_is_refused():
     for settings, message in (
         ({"moe_aux_loss_coeff": 0.01}, r"model\.moe_aux_loss_coeff=0\.01: a mixture of experts supports only 0"),
         ({"moe_router_load_balancing_type": "sinkhorn"}, r"sinkhorn is not supported; use none"),
-        ({"add_bias_linear": True}, r"model\.bias: experts with biases"),
     ):
         with pytest.raises(ValueError, match=message):
             get_block_spec(config(**{**experts, **settings}))

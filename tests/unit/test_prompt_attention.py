@@ -34,7 +34,7 @@ def test_prompts_attend_to_themselves_and_are_cached_and_padding_is_not(num_padd
     angles_TD = None
     if num_turned:
         angles_TD = (torch.rand(CAPACITY, num_turned // 2, generator=generator) * 6).double().repeat(1, 2)
-    layer = SimpleNamespace(attention=ALL_BEFORE, query_norm=None, cache_index=1)
+    layer = SimpleNamespace(attention=ALL_BEFORE, query_norm=None)
     weights = SimpleNamespace(device=torch.device("cpu"), num_rotated=num_turned)
     num_tokens = sum(LENGTHS)
     qkv_MX = torch.randn(num_tokens + num_padding, G * (Q + 2) * D, generator=generator)
@@ -48,7 +48,7 @@ def test_prompts_attend_to_themselves_and_are_cached_and_padding_is_not(num_padd
         [[0] * length for length in LENGTHS], [[row] for row in range(len(LENGTHS))], [0] * len(LENGTHS), num_padding
     )
     attend = PrefillAttention(weights, cos_and_sin(angles_TD) if num_turned else None, cache, prefill)
-    context_MX, _ = attend.attend(layer, qkv_MX.clone().view(-1, G, Q + 2, D))
+    context_MX, _ = attend.attend(qkv_MX.clone().view(-1, G, Q + 2, D), layer, 1)
 
     expected_keys, expected_values = torch.full_like(cache.keys_LPGSD, torch.nan), cache.values_LPGSD.clone()
     expected_values.fill_(torch.nan)

@@ -85,6 +85,14 @@ def test_a_checkpoint_takes_what_was_measured():
     assert memory_of_run(SIX_LAYERS, run_config(SIX_LAYERS)).checkpoint / GIB == pytest.approx(22.3, rel=0.005)
 
 
+def test_a_lora_checkpoint_holds_only_the_adapters():
+    cfg = run_config(LLAMA_8B)
+    lora = {"target_modules": ["attention", "mlp_fc2"], "adapter_dim": 16, "layer_selection": [1, 32]}
+    cfg.model.peft = {"peft_scheme": "lora", "lora_tuning": lora}
+    in_a_layer = 16 * ((4096 + 6144) + (4096 + 4096) + (14_336 + 4096))
+    assert memory_of_run(LLAMA_8B, cfg).checkpoint == 2 * in_a_layer * (2 + 12)
+
+
 @pytest.fixture
 def machine(monkeypatch):
     """Set the GiB of a GPU and of the disk; returns the warnings."""

@@ -5,6 +5,7 @@ has no norm. Attention with adapters leaves out the norms of its heads. Removal:
 without these packages, and whose `MCoreSelfAttentionMixin` calls `q_layernorm`.
 """
 
+import functools
 import sys
 import types
 from collections.abc import Mapping
@@ -63,7 +64,10 @@ def add_lora_(model, cfg: DictConfig, linears: Mapping[str, str]) -> None:
         shape = list(linear.weight.shape)
         shape[adapter_cfg.input_is_parallel] *= parallel_state.get_tensor_model_parallel_world_size()
         ((_, mixin),) = mixins[name]
-        swap_mcore_mixin(module, mixin)
+        if getattr(module, "applies_adapters", False):
+            module.__class__ = _holding_adapters(getattr(module, "class_without_adapters", type(module)))
+        else:
+            swap_mcore_mixin(module, mixin)
         module.add_adapter(
             name=name,
             cfg=replace(adapter_cfg, out_features=shape[0], in_features=shape[1]),
@@ -79,6 +83,14 @@ def add_lora_(model, cfg: DictConfig, linears: Mapping[str, str]) -> None:
         model.add_adapter(LoraPEFTConfig(dense))
     finally:
         del model._check_and_add_adapter
+
+
+@functools.cache
+def _holding_adapters(kind: type) -> type:
+    """NeMo's mixins would replace the forward pass of a module that calls its adapters itself."""
+    from nemo.core.classes.mixins.adapter_mixins import AdapterModuleMixin
+
+    return type(kind.__name__, (kind, AdapterModuleMixin), {"class_without_adapters": kind})
 
 
 def _import_mixins():

@@ -17,7 +17,7 @@ def apply(get_block_spec: Callable, is_beyond_nemo: Callable, norms: tuple[type,
     Args:
         get_block_spec: takes a `TransformerConfig`, returns the spec of a stage's layers without Transformer Engine.
         is_beyond_nemo: takes a `TransformerConfig`, returns whether NeMo's own specs lack what it asks for.
-        norms: the classes of their norms.
+        norms: the classes of their norms, and of other modules whose own parameters get no weight decay.
     """
     from nemo.collections.nlp.models import nlp_model
     from nemo.collections.nlp.models.language_modeling import megatron_gpt_model

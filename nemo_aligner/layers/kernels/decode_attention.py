@@ -30,12 +30,14 @@ _LEAST_COST = tl.constexpr(2)
 
 
 def plan_attention(
-    position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None
-) -> tuple[torch.Tensor, "Planned"]:
+    position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None,
+    has_sinks: bool = False,
+) -> tuple[torch.Tensor, "Planned"]:  # fmt: skip
     (num_rows, num_pages), (_, num_groups, page_size, head_dim) = table_BN.shape, keys_PGSD.shape
     # The sizes here are the best of those tried on an H200, between the other kernels of a layer, for 5 to 503 rows.
     at_once = max(1, (6 if head_dim <= 64 else 4) * launch.num_multiprocessors(table_BN.device) // num_groups)
     has_whole_rows = num_pages * page_size <= 512 and num_rows * num_groups >= 256  # joining would cost them more
+    has_whole_rows = has_whole_rows and not has_sinks  # a sink is joined like another part
     num_programs, in_bundle = (num_rows, 1) if has_whole_rows else (at_once, max(1, 16 // num_queries))
     block_t, num_warps = (32, 1) if num_programs > at_once else (64, 2)
     if keys_PGSD.itemsize > 2 or head_dim > 128:
@@ -76,8 +78,9 @@ def plan_attention(
         fill(heads_BGXD, (keys_PGSD, values_PGSD), parts, options)
         if not has_whole_rows:
             _join_kernel[(num_rows, triton.cdiv(context_BX.size(1), 512))](
-                *plan, *parts, context_BX, num_programs, K=in_bundle, HEADS=num_groups * num_queries, D=head_dim,
-                BLOCK_Z=min(16, max(2, triton.next_power_of_2(2 * num_programs // num_rows))), BLOCK=512, **early,
+                *plan, *parts, context_BX, num_programs, options.sinks, K=in_bundle, HEADS=num_groups * num_queries,
+                D=head_dim, BLOCK_Z=min(16, max(2, triton.next_power_of_2(2 * num_programs // num_rows))), BLOCK=512,
+                **early,
             )  # fmt: skip
         return context_BX
 
@@ -164,7 +167,7 @@ def _parts_kernel(
 
 @triton.jit
 def _join_kernel(
-    bounds, costs, ends, bundles, parts, log_totals, context, num_programs, K: tl.constexpr,
+    bounds, costs, ends, bundles, parts, log_totals, context, num_programs, sinks, K: tl.constexpr,
     HEADS: tl.constexpr, D: tl.constexpr, BLOCK_Z: tl.constexpr, BLOCK: tl.constexpr, EARLY: tl.constexpr,
 ):  # fmt: skip
     let_next_begin(EARLY)
@@ -175,6 +178,9 @@ def _join_kernel(
     rank = tl.load(bounds + row * 4 + 3)
     highest, total = tl.full([BLOCK], LOWEST, tl.float32), tl.zeros([BLOCK], tl.float32)
     mixed = tl.zeros([BLOCK], tl.float32)
+    if sinks is not None:  # a part whose value is zero; scores are in units of log 2
+        highest = tl.load(sinks + column // D, column < HEADS * D, 0.0).to(tl.float32) * 1.4426950408889634
+        total += 1.0
     wait_for_previous(EARLY)
     for start in range(0, num_own + num_shared, BLOCK_Z):
         # columns first: both loads then get the same layout, in which a thread has all parts of its columns

@@ -26,7 +26,8 @@ _LARGE_PRODUCT = 2**34
 
 def mixture_in_parts(hidden_MH: torch.Tensor, experts: "Experts") -> torch.Tensor:
     """Five launches: scores, choices, their order, and the two products."""
-    if experts.fc1.adapters or experts.fc2.adapters or experts.activation.name is None:
+    has_more = experts.fc1.adapters or experts.fc2.adapters or experts.fc1.biases or experts.latent
+    if has_more or experts.sigmoid_routing or experts.router_bias is not None or experts.activation.name is None:
         return NotImplemented
     num_tokens, num_experts = len(hidden_MH), len(experts.router)
     scores_ZME = product_in_parts(hidden_MH, experts.router).view(-1, num_tokens, num_experts)

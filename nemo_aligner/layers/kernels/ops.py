@@ -214,10 +214,13 @@ def activation_gradient(
 
 @triton.jit
 def value_and_slope(x, NAME: tl.constexpr):
-    """Activation and derivative. All three are x times a factor in (0, 1); 0.5 (1 + tanh(a)) = sigmoid(2 a)."""
+    """Activation and derivative. All are x times a factor; 0.5 (1 + tanh(a)) = sigmoid(2 a)."""
     if NAME == "gelu":
         share = 0.5 * (1.0 + tl.erf(x * 0.7071067811865476))
         slope = share + x * 0.3989422804014327 * tl.exp(-0.5 * x * x)
+    elif NAME == "squared_relu":
+        share = tl.maximum(x, 0.0)
+        slope = 2.0 * share
     elif NAME == "silu":
         share = tl.sigmoid(x)
         slope = share + x * share * (1.0 - share)

@@ -6,6 +6,7 @@ has the gradient of queries, another that of keys and values. Scores are in unit
 Legend: T tokens, G key/value groups of Q queries, N = G * Q, X = Q + 2, D channels per head.
 """
 
+import math
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -31,18 +32,19 @@ def packed_attention(
     if dropout > 0 or not _can_compute(query_TND):
         return NotImplemented
     heads = [x.unflatten(1, (key_TGD.size(1), -1)) for x in (query_TND, key_TGD, value_TGD)]
-    return _Attention.apply(torch.cat(heads, dim=2), sequences, options)
+    return _Attention.apply(torch.cat(heads, dim=2), sequences, options, options.sinks)
 
 
 class _Attention(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, *inputs: Any) -> torch.Tensor:
-        context_TND, ctx.gradient = attention_of_heads(*inputs)
+        context_TND, ctx.gradient = attention_of_heads(*inputs[:3])
         return context_TND.detach()  # or it would refer to this node, and the node to it
 
     @staticmethod
     def backward(ctx: Any, grad_TND: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        return *vars(ctx).pop("gradient")(grad_TND), None, None
+        grad_TGXD, *of_sinks = vars(ctx).pop("gradient")(grad_TND)
+        return grad_TGXD, None, None, of_sinks[0] if of_sinks else None
 
 
 def _can_compute(x: torch.Tensor) -> bool:
@@ -76,10 +78,21 @@ def attention_of_heads(
         run(_keys_kernel, _OF_KEYS if head_dim <= 128 else _OF_WIDE_KEYS, grad_TND, grad_TN2D, grad_TN2D.stride(1))
         if num_queries > 1:
             torch.sum(grad_TN2D.unflatten(1, (num_groups, -1)), dim=2, out=grad_TGXD[:, :, -2:])
-        return [grad_TGXD]
+        if options.sinks is None:
+            return [grad_TGXD]
+        share_NT = torch.exp2(_in_log2(options.sinks) - sums_2NT[0])
+        return [grad_TGXD, -(share_NT * sums_2NT[1]).sum(1).to(options.sinks.dtype)]
 
     run(_queries_kernel, _FORWARD, context_TND, None, None)
+    if options.sinks is not None:  # with the larger sums and smaller context, the gradient's kernels need no change
+        with_sinks_NT = torch.logaddexp2(sums_2NT[0], _in_log2(options.sinks))
+        context_TND *= torch.exp2(sums_2NT[0] - with_sinks_NT).t()[:, :, None]
+        sums_2NT[0] = with_sinks_NT
     return context_TND, gradient
+
+
+def _in_log2(sinks_N: torch.Tensor) -> torch.Tensor:
+    return sinks_N.detach().float()[:, None] / math.log(2)
 
 
 @triton.jit(do_not_specialize=["num_tokens"])

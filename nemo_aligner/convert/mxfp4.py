@@ -1,0 +1,21 @@
+"""MXFP4, the format of gpt-oss's experts: OCP Microscaling Formats (MX) specification 1.0, sections 5.3.3 and 5.4.1."""
+
+import torch
+
+BLOCKS, SCALES = "_blocks", "_scales"  # suffixes of the two tensors that hold a quantized one
+# E2M1: a sign bit, two bits of exponent and one of mantissa.
+_MAGNITUDES = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
+
+
+def dequantize(blocks_OG16: torch.Tensor, scales_OG: torch.Tensor) -> torch.Tensor:
+    """The matrix [O, 32 * G] in bfloat16, which holds its values exactly.
+
+    Args:
+        blocks_OG16: uint8, two values in each byte, the first in the low bits.
+        scales_OG: uint8, the exponent of each block's power of two, plus 127. 255 stands for NaN.
+    """
+    values = torch.tensor([*_MAGNITUDES, *(-x for x in _MAGNITUDES)])
+    byte = torch.arange(256)
+    pairs = torch.stack([values[byte % 16], values[byte // 16]], dim=1)
+    factors_OG = torch.exp2(scales_OG.float() - 127).masked_fill(scales_OG == 255, torch.nan)
+    return (pairs[blocks_OG16.int()].flatten(2) * factors_OG[:, :, None]).flatten(1).bfloat16()

@@ -1,0 +1,106 @@
+"""Converts between the parameters of one model and its Hugging Face tensors.
+
+`name_map.py` has the names and the layouts that most families share. Gated attention, recurrent layers and gpt-oss's
+experts order their rows differently; for these, a parameter is a permutation of its concatenated tensors' rows.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+
+from nemo_aligner.convert.families import Family
+from nemo_aligner.convert.name_map import has_queries, hf_names, pack, unpacked
+
+_ATTENTION = re.compile(r"(decoder\.layers\.(\d+)\.)self_attention\.")
+
+
+class _Rows(NamedTuple):
+    """The numbers of rows of the Hugging Face tensors, and which of all these rows each row of the parameter is."""
+
+    sizes: list[int]
+    order: torch.Tensor
+
+
+class TensorMap:
+    """Tensors are [outputs, ...] on both sides; see `turned` for those that are stored transposed.
+
+    Args:
+        settings: the model's config here, or `Family.settings`.
+    """
+
+    def __init__(self, family: Family, settings: Mapping):
+        self._modules, self._settings = family.tensors, settings
+        self._num_heads = settings["num_attention_heads"]
+        self._num_groups = settings.get("num_query_groups") or self._num_heads
+
+    def hf_names(self, name: str) -> tuple[str, ...]:
+        """The tensors that make up a parameter of megatron-core's model."""
+        return hf_names(self._specific(name), self._modules)
+
+    def pack(self, name: str, tensors: list[torch.Tensor]) -> torch.Tensor:
+        """The parameter, from the tensors that `hf_names` lists.
+
+        Raises:
+            ValueError: if their numbers of rows contradict the settings.
+        """
+        rows = self._rows(name)
+        if rows is None:
+            return pack(tensors, self._num_groups, self._num_heads if has_queries(name) else None)
+        for hf_name, tensor, size in zip(self.hf_names(name), tensors, rows.sizes, strict=True):
+            if len(tensor) != size:
+                raise ValueError(f"{hf_name} has shape {tuple(tensor.shape)}, but config.json implies {size} rows")
+        return torch.cat(tensors)[rows.order]
+
+    def unpack(self, name: str, packed: torch.Tensor) -> list[tuple[str, torch.Tensor]]:
+        """The names and values of the tensors in a parameter, or in anything else with its first dimension."""
+        rows = self._rows(name)
+        if rows is None:
+            return unpacked(self._specific(name), packed, self._modules, self._num_heads, self._num_groups)
+        return list(zip(self.hf_names(name), packed[rows.order.argsort()].split(rows.sizes), strict=True))
+
+    def _specific(self, name: str) -> str:
+        """A recurrent layer has the place of `self_attention`, but other names in Hugging Face's models."""
+        found, sublayers = _ATTENTION.match(name), self._settings.get("sublayers")
+        is_recurrent = found and sublayers and sublayers[int(found[2])].startswith("recurrent")
+        return _ATTENTION.sub(r"\1recurrent.", name) if is_recurrent and "layer_norm_" not in name else name
+
+    def _rows(self, name: str) -> _Rows | None:
+        settings, specific = self._settings, self._specific(name)
+        if re.search(r"\.recurrent\.(linear_qkv|conv1d)\.", specific):
+            return _recurrent_rows(settings["recurrence"], is_projection=".linear_qkv." in name)
+        if has_queries(name) and settings.get("attention_gate"):
+            return _gated_attention_rows(self._num_heads, self._num_groups, settings["kv_channels"])
+        if ".linear_fc1." in name and settings.get("clamped_swiglu"):  # gate and up alternate
+            width = 2 * settings["ffn_hidden_size"]
+            return _Rows([width], torch.arange(width).view(-1, 2).t().flatten())
+        return None
+
+
+def _gated_attention_rows(num_heads: int, num_groups: int, head_dim: int) -> _Rows:
+    """In `q_proj`, each head's query is followed by its gate."""
+    sizes = [2 * num_heads * head_dim, num_groups * head_dim, num_groups * head_dim]
+    both, key, value = torch.arange(sum(sizes)).split(sizes)
+    query, gate = both.view(num_heads, 2, head_dim).unbind(1)
+    return _Rows(sizes, _by_group([query, key, value, gate], num_groups))
+
+
+def _recurrent_rows(recurrence: Mapping, is_projection: bool) -> _Rows:
+    """Of the input projection or of the convolution; `layers/recurrence.py` describes our order."""
+    num_groups, num_heads = recurrence["num_groups"], recurrence["num_heads"]
+    keys, values = num_groups * recurrence["key_dim"], num_heads * recurrence["value_dim"]
+    sections = {"query": keys, "key": keys, "value": values, "gate": values, "beta": num_heads, "rate": num_heads}
+    if recurrence["kind"] == "mamba2":
+        convolved, projected = ["value", "key", "query"], [["gate", "value", "key", "query", "rate"]]
+    else:
+        convolved, projected = ["query", "key", "value"], [["query", "key", "value"], ["gate"], ["beta"], ["rate"]]
+    tensors = projected if is_projection else [convolved]
+    theirs = {section: sections[section] for tensor in tensors for section in tensor}
+    rows = dict(zip(theirs, torch.arange(sum(theirs.values())).split(list(theirs.values())), strict=True))
+    sizes = [sum(theirs[section] for section in tensor) for tensor in tensors]
+    return _Rows(sizes, _by_group([rows[section] for section in sections if section in rows], num_groups))
+
+
+def _by_group(sections: Sequence[torch.Tensor], num_groups: int) -> torch.Tensor:
+    return torch.cat([rows.reshape(num_groups, -1) for rows in sections], dim=1).flatten()

@@ -1,0 +1,70 @@
+"""The states of recurrent layers during generation, allocated once.
+
+Unlike keys and values, a state cannot be shared, truncated or written twice. Each sequence has a copy of its own, and
+finished sequences are masked out of decode steps.
+
+Legend: L recurrent layers of this pipeline stage, S slots, T tokens, B rows, P columns of the input projection.
+"""
+
+import torch
+from torch.nn import functional as F
+
+from nemo_aligner.layers.recurrence import Recurrence, State, StateSpec
+from nemo_aligner.layers.segments import Segments
+
+
+class StateCache:
+    """`states` are [L, S, ...]. A running row has the slot of its number; stored prompts have `prompt_slots`."""
+
+    def __init__(
+        self,
+        spec: StateSpec,
+        num_layers: int,
+        num_rows: int,
+        num_prompts: int,
+        dtype: torch.dtype,
+        device: torch.device,
+    ):
+        self.states = spec.zeros((num_layers, num_rows + num_prompts), dtype, device)
+        self.prompt_slots = range(num_rows, num_rows + num_prompts)
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(x.nbytes for x in self.states)
+
+    @property
+    def layout(self) -> tuple[int, ...]:
+        """Determines the address of every state, which captured CUDA graphs depend on."""
+        return *(x.data_ptr() for x in self.states), self.prompt_slots.stop
+
+    def copy_(self, slot: int, source: int | None, layers: slice) -> None:
+        """Copy a state; without a `source`, reset it to that of an empty sequence."""
+        for x in self.states:
+            x[layers, slot] = 0 if source is None else x[layers, source]
+
+    def prefill_(
+        self, projected_TP: torch.Tensor, recurrence: Recurrence, layer: int, segments: Segments, slots: torch.Tensor
+    ) -> torch.Tensor:
+        """Continue the sequences in `slots`, int64, by these segments. Padding after them has outputs of zero."""
+        cached = [x[layer] for x in self.states]
+        before = State(*(x.index_select(0, slots) for x in cached))
+        output, after = recurrence.scan(projected_TP[: segments.num_tokens], segments, before)
+        for x, new in zip(cached, after, strict=True):
+            x.index_copy_(0, slots, new)
+        return F.pad(output, (0, 0, 0, len(projected_TP) - len(output)))
+
+    def step_(
+        self, projected_BP: torch.Tensor, recurrence: Recurrence, layer: int, is_active_B: torch.Tensor
+    ) -> torch.Tensor:
+        """Continue those of the first B rows that are active by one token."""
+        return recurrence.step_(projected_BP, State(*(x[layer, : len(projected_BP)] for x in self.states)), is_active_B)
+
+
+def fit_states(num_rows: int, num_prompts: int, num_fitting: int) -> tuple[int, int]:
+    """The numbers of running rows and stored prompts, reduced in proportion if only `num_fitting` states fit."""
+    if num_fitting >= num_rows + num_prompts:
+        return num_rows, num_prompts
+    if num_fitting > 16:  # free memory varies a little from step to step, and other sizes need new CUDA graphs
+        num_fitting -= num_fitting % 8
+    fitting_prompts = max(1, num_fitting * num_prompts // (num_rows + num_prompts))
+    return max(1, min(num_rows, num_fitting - fitting_prompts)), fitting_prompts

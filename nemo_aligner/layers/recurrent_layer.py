@@ -1,0 +1,95 @@
+"""The module that owns the parameters of a Gated DeltaNet or Mamba-2 layer, and takes the place of self-attention.
+
+Legend: S tokens of a row, B rows, H hidden size, P columns of the input projection.
+"""
+
+from typing import Any
+
+import torch
+from megatron.core.tensor_parallel.layers import ColumnParallelLinear, RowParallelLinear
+from megatron.core.transformer.transformer_config import TransformerConfig
+
+from nemo_aligner.layers.adapters import with_adapter
+from nemo_aligner.layers.packed_attention import PackedSequences
+from nemo_aligner.layers.recurrence import GatedDeltaNet, Mamba2, Recurrence, StateSpec
+from nemo_aligner.layers.recurrent import recur_over_pack
+from nemo_aligner.layers.segments import Segments
+from nemo_aligner.layers.sharded_module import ShardedModule, wait_for_parameters
+
+
+def state_spec(config: TransformerConfig) -> StateSpec | None:
+    """The state of each of the model's recurrent layers on one rank; None if no pipeline stage has any.
+
+    Raises:
+        ValueError: if tensor parallelism cannot split the groups evenly.
+    """
+    sizes, num_ranks = getattr(config, "recurrence", None), config.tensor_model_parallel_size
+    if sizes is None:
+        return None
+    if sizes["num_groups"] % num_ranks:
+        raise ValueError(
+            f"model.tensor_model_parallel_size={num_ranks} must divide the {sizes['num_groups']} groups of heads in "
+            "the model's recurrent layers"
+        )
+    num_groups, num_heads = sizes["num_groups"] // num_ranks, sizes["num_heads"] // num_ranks
+    return StateSpec(num_groups, num_heads, sizes["key_dim"], sizes["value_dim"], sizes["conv_size"])
+
+
+class RecurrentLayer(ShardedModule):
+    """Its linear layers have the names of attention's, so the same LoRA targets apply to them."""
+
+    applies_adapters = True
+
+    def __init__(self, config: TransformerConfig, layer_number: int):
+        super().__init__(config)
+        spec = state_spec(config)
+        if spec is None:
+            raise ValueError("model.sublayers has a recurrent layer, so model.recurrence must be set")
+        self.layer_number, self.spec, self.is_mamba = layer_number, spec, config.recurrence["kind"] == "mamba2"
+        num_ranks, num_values = config.tensor_model_parallel_size, spec.num_heads * spec.value_dim
+        num_projected = spec.num_convolved + num_values + spec.num_heads * (1 if self.is_mamba else 2)
+        self.linear_qkv = ColumnParallelLinear(
+            config.hidden_size, num_projected * num_ranks, config=config, init_method=config.init_method, bias=False
+        )
+        self.linear_proj = RowParallelLinear(
+            num_values * num_ranks, config.hidden_size, config=config, init_method=config.output_layer_init_method,
+            bias=False, input_is_parallel=True, skip_bias_add=True,
+        )  # fmt: skip
+        self.conv1d, self.norm = ShardedModule(config), ShardedModule(config)
+        self.conv1d.add_parameter("weight", torch.ones(spec.num_convolved, 1, spec.conv_size) / spec.conv_size)
+        if config.recurrence["conv_bias"]:
+            self.conv1d.add_parameter("bias", torch.zeros(spec.num_convolved))
+        self.norm.add_parameter("weight", torch.ones(num_values if self.is_mamba else spec.value_dim), self.is_mamba)
+        self.add_parameter("A_log", torch.zeros(spec.num_heads))
+        self.add_parameter("dt_bias", torch.zeros(spec.num_heads))
+        if self.is_mamba:
+            self.add_parameter("D", torch.ones(spec.num_heads))
+
+    def recurrence(self) -> Recurrence:
+        convolution = self.conv1d.weight, getattr(self.conv1d, "bias", None)
+        common = self.spec, *convolution, self.A_log, self.dt_bias, self.norm.weight, self.config.layernorm_epsilon
+        return Mamba2(*common, self.D) if self.is_mamba else GatedDeltaNet(*common)
+
+    def forward(
+        self, hidden_SBH: torch.Tensor, inference_params: Any = None, packed_seq_params: PackedSequences | None = None,
+        **_: Any,
+    ) -> tuple[torch.Tensor, None]:  # fmt: skip
+        """Causal over each row, or each sequence of a pack; an attention mask has no effect."""
+        wait_for_parameters(self.conv1d, self.norm)
+        projected_SBP = with_adapter(self, "linear_qkv", hidden_SBH)[0]
+        if packed_seq_params is not None:
+            inner = recur_over_pack(projected_SBP.squeeze(1), self.recurrence(), packed_seq_params).unsqueeze(1)
+        else:
+            inner = self._over_rows(projected_SBP, inference_params)
+        return with_adapter(self, "linear_proj", inner)
+
+    def _over_rows(self, projected_SBP: torch.Tensor, inference_params: Any) -> torch.Tensor:
+        """While megatron-core decodes, the state is kept where attention keeps its KV cache."""
+        length, num_rows, _ = projected_SBP.shape
+        continues = inference_params is not None and inference_params.sequence_len_offset > 0
+        before = inference_params.key_value_memory_dict[self.layer_number] if continues else None
+        segments = Segments([length] * num_rows, projected_SBP.device)
+        inner, after = self.recurrence().scan(projected_SBP.transpose(0, 1).flatten(0, 1), segments, before)
+        if inference_params is not None:
+            inference_params.key_value_memory_dict[self.layer_number] = after
+        return inner.unflatten(0, (num_rows, length)).transpose(0, 1).contiguous()

@@ -1,0 +1,34 @@
+"""Modules with parameters outside linear layers."""
+
+import torch
+from megatron.core.transformer.module import MegatronModule
+from megatron.core.transformer.utils import make_sharded_tensors_for_checkpoint
+
+
+class ShardedModule(MegatronModule):
+    """A module whose own parameters may be split along their first dimension."""
+
+    def add_parameter(self, name: str, values: torch.Tensor, is_split: bool = True) -> None:
+        """`values` are the initial values of this rank's shard."""
+        parameter = torch.nn.Parameter(values.to(self.config.params_dtype))
+        if is_split:
+            parameter.tensor_model_parallel, parameter.partition_dim, parameter.partition_stride = True, 0, 1
+        self.register_parameter(name, parameter)
+
+    def sharded_state_dict(self, prefix: str = "", sharded_offsets: tuple = (), metadata: dict | None = None) -> dict:
+        own = self.named_parameters(recurse=False)
+        split = {name: parameter for name, parameter in own if getattr(parameter, "tensor_model_parallel", False)}
+        shards = make_sharded_tensors_for_checkpoint(split, prefix, dict.fromkeys(split, 0), sharded_offsets)
+        return super().sharded_state_dict(prefix, sharded_offsets, metadata) | shards
+
+
+def wait_for_parameters(*modules: torch.nn.Module) -> None:
+    """Call before reading the parameters of modules that are not called, as optimizers may still be gathering them.
+
+    megatron-core waits for them in the modules' hooks, Apex when a parameter is accessed.
+    """
+    for module in modules:
+        for hook in module._forward_pre_hooks.values():
+            hook(module, ())
+        for parameter in module.parameters(recurse=False):
+            parameter.data_ptr()

@@ -1,0 +1,93 @@
+"""Hybrid models, attention sinks, scaled queries and LoRA through the kernels, against transformers on the CPU."""
+
+import pytest
+import torch
+
+from nemo_aligner.generation.lane import PAGE_SIZE
+from nemo_aligner.layers import dispatch
+from nemo_aligner.layers.linear_attention import delta_rule_step_
+from nemo_aligner.layers.packed_forward import packed_forward
+from nemo_aligner.layers.packing import pack_batch
+from tests.gpu.conftest import INTERPRETED
+from tests.gpu.test_kernels import DEVICE
+from tests.layers import test_linear_attention as scans
+from tests.layers import test_recent_families as on_cpu
+from tests.tiny import load_actor, prompts_of
+from tests.unit.test_families import convert_tiny
+
+RUNS_INTERPRETED = True
+pytestmark = pytest.mark.usefixtures("own_layers", "by_kernels")
+NEEDS_FLA = pytest.mark.skipif(dispatch.linear_attention_problem() is not None, reason="needs fla-core")
+
+
+@pytest.fixture(scope="module", params=["qwen3_5_moe", "nemotron_h", "gpt_oss", "ministral3"])
+def converted(request, tmp_path_factory):
+    return convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
+
+
+@torch.no_grad()
+def errors_of_rollouts(actor, reference) -> list[float]:
+    """Per token, of the log-probabilities of responses that share prompts and end at different times."""
+    actor._sampling_params |= {"use_greedy": False, "end_strings": list("abcd")}
+    actor._length_params["max_length"] = 4 if INTERPRETED else 12
+    lane = actor._rollout_generator._started_engine().lanes[0]
+    lane._page_size, lane._max_rows = PAGE_SIZE, 4  # in the interpreter, too
+    actor.prepare_for_inference()
+    prompts = prompts_of([list(range(1, 1 + length)) for length in (PAGE_SIZE + 9, PAGE_SIZE - 2)])
+    rollouts = [rollout for batch in actor.roll_out([prompts], 3) for rollout in batch]
+    assert INTERPRETED or (lane._graphs._graphs and not lane._graphs._is_refused)
+    actor.finish_inference()
+    expected = (on_cpu.logprobs_of(reference, each.tokens)[-len(each.response) :].sum() for each in rollouts)
+    return [abs(each.logprob - x.item()) / len(each.response) for each, x in zip(rollouts, expected, strict=True)]
+
+
+def test_rollouts_in_cuda_graphs_and_gradients_in_float32(converted, record_property):
+    _, reference, actor = converted
+    error = max(errors_of_rollouts(actor, reference))
+    record_property("log-probability", error)
+    assert error <= 1e-4
+    on_cpu.check_shared_prompts(actor, reference)
+
+
+def test_lora_in_float32(converted, tmp_path):
+    on_cpu.check_lora(converted[0], tmp_path)
+
+
+@pytest.mark.skipif(INTERPRETED, reason="the interpreter has no bfloat16")
+def test_bfloat16_is_close_to_float32(converted, record_property):
+    """Rounding may choose other experts for single tokens, so these are means. A wrong kernel is off by about 1."""
+    folder, reference, _ = converted
+    actor = load_actor(folder / "model.nemo", precision="bf16", megatron_amp_O2=True)
+    errors = errors_of_rollouts(actor, reference)
+    (model,), rows = actor.get_model_module_list(), on_cpu.rows_with_shared_prompts()
+    logprobs = packed_forward(model, pack_batch(rows, 1, max_tokens=1000, share_up_to=1000)[0].to(torch.device(DEVICE)))
+    logprobs.sum().backward()
+    expected = torch.cat([on_cpu.logprobs_of(reference, tokens)[mask > 0] for tokens, mask in rows])
+    means = {"decoding": sum(errors) / len(errors), "training": (logprobs.cpu() - expected).abs().mean().item()}
+    for name, mean in means.items():
+        record_property(name, mean)
+    assert max(means.values()) <= 0.1 and all(parameter.grad.isfinite().all() for parameter in model.parameters())
+
+
+@NEEDS_FLA
+@scans.KINDS
+@pytest.mark.parametrize("with_gradients", [False, True])
+def test_chunked_kernels_of_fla(record_property, is_delta, with_gradients):
+    inputs = [x.to(DEVICE) for x in scans.random_inputs(is_delta, sum(scans.LENGTHS), len(scans.LENGTHS), 32, 16)]
+    inputs[:3] = (x.to(torch.float16 if INTERPRETED else torch.bfloat16) for x in inputs[:3])
+    error = max(scans.errors_of_scan(is_delta, inputs, with_gradients))
+    record_property("error", error)
+    assert error <= 2e-2
+
+
+@NEEDS_FLA
+def test_step_kernel_of_fla_leaves_the_state_of_a_finished_sequence_alone():
+    inputs = scans.random_inputs(True, 3, 3, 32, 16)
+    inputs[3][1] = inputs[4][1] = 0
+    expected, on_device = (
+        scans.by_tokens([x.double() for x in inputs], [1, 1, 1]),
+        [x.clone().to(DEVICE) for x in inputs],
+    )
+    found = delta_rule_step_(*on_device).cpu(), on_device[-1].cpu()
+    torch.testing.assert_close(found, expected, check_dtype=False, rtol=1e-5, atol=1e-5)
+    assert torch.equal(found[1][1], inputs[-1][1])

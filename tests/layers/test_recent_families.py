@@ -1,0 +1,193 @@
+"""Hybrid models, attention sinks and scaled queries in every mode of generation and training, against transformers.
+
+`tests/unit/test_families.py` has their logits, greedy tokens, gradients and round trip.
+"""
+
+import json
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM
+
+from nemo_aligner.convert.nemo_to_hf import export
+from nemo_aligner.convert.peft_adapters import export_adapters
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.generation import lane, schedule
+from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
+from nemo_aligner.layers.packed_forward import packed_forward
+from nemo_aligner.layers.packing import pack_batch
+from nemo_aligner.layers.spec import fuses_all_layers
+from tests import conversing
+from tests.tiny import load_actor, prompt_batch, prompts_of
+from tests.unit.test_engine import ragged_prompts, responses_of
+from tests.unit.test_families import convert_tiny
+from tests.unit.test_lora import adapted, randomize_
+
+NAMES = ["qwen3_5_moe", "nemotron_h", "gpt_oss", "qwen3_5", "nemotron_h_latent", "ministral3"]
+pytestmark = pytest.mark.one_in(3)
+
+
+@pytest.fixture(scope="module", params=NAMES)
+def converted(request, tmp_path_factory):
+    folder, reference, actor = convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
+    actor._length_params["max_length"] = 12
+    return folder, reference, actor
+
+
+def logprobs_of(reference, tokens: torch.Tensor) -> torch.Tensor:
+    return reference(tokens[None]).logits[0, :-1].log_softmax(-1).gather(1, tokens[1:, None]).squeeze(1)
+
+
+@pytest.fixture
+def like_a_gpu(converted, monkeypatch):
+    """The actor with few slots, small pages, padded prefills in pieces, and a device that runs ahead of the host."""
+    actor, begin = converted[2], lane.Lane.begin
+
+    def begin_with_small_pages(self, *args):
+        self._page_size, self._prefill_step, self._steps_a_turn, self._snapshots_behind = 4, 8, 2, 1
+        begin(self, *args)
+
+    monkeypatch.setattr(lane.Lane, "begin", begin_with_small_pages)
+    monkeypatch.setattr(schedule, "MAX_TOKENS_PER_PREFILL", 23)
+    monkeypatch.setattr(actor, "_rollout_generator", RolloutGenerator(actor, GenerationSettings("engine", 5)))
+    actor.prepare_for_inference()
+    yield actor
+    actor.finish_inference()
+
+
+@torch.no_grad()
+def test_rollouts_that_share_prompts_move_and_are_preempted(converted, like_a_gpu, monkeypatch):
+    actor, preempted, make_room = like_a_gpu, [], schedule.Schedule.make_room
+    monkeypatch.setitem(actor._sampling_params, "use_greedy", False)
+    monkeypatch.setitem(actor._sampling_params, "end_strings", list("abcd"))
+
+    def sometimes_no_room(self, num_steps):
+        if len(preempted) < 3 and len(self.in_flight) > 1 and len(self.in_flight[-1].generated) > 2:
+            preempted.append(self.in_flight[-1])
+        return not any(row in self.in_flight and row.slot > 0 for row in preempted[-1:]) and make_room(self, num_steps)
+
+    postpone, num_rows_postponed = schedule.Schedule.postpone, []
+
+    def counted(self, waiting, **options):
+        before = len(self.in_flight)
+        postpone(self, waiting, **options)
+        if len(self.in_flight) < before:
+            num_rows_postponed.append(1)
+            preempted[-1:] = [None] * bool(preempted)
+
+    monkeypatch.setattr(schedule.Schedule, "make_room", sometimes_no_room)
+    monkeypatch.setattr(schedule.Schedule, "postpone", counted)
+    rollouts = [each for batch in actor.roll_out([prompts_of([[7], *ragged_prompts(5, 60)])], 3) for each in batch]
+    assert num_rows_postponed and len({len(each.response) for each in rollouts}) > 2
+    for each in rollouts:
+        expected = logprobs_of(converted[1], each.tokens)[len(each.prompt.tokens) - 1 :].sum()
+        assert each.logprob == pytest.approx(expected.item(), abs=2e-4)
+
+
+@torch.no_grad()
+def test_tool_turns_after_end_tokens_and_stop_strings(converted, like_a_gpu, monkeypatch):
+    monkeypatch.setattr(conversing, "END_IDS", (0, *range(150, 180)))
+    episodes = conversing.converse(like_a_gpu, conversing.Echo(2), conversing.needs_of(conversing.prompts(2), 2))
+    ends = {int(each.response[end - 1]) in conversing.END_IDS for each in episodes for _, end in each.turns[:-1]}
+    assert ends == {False, True}
+    for each in episodes:
+        logprobs = logprobs_of(converted[1], each.tokens)[len(each.before) - 1 :]
+        expected = sum(logprobs[start:end].sum().item() for start, end in each.turns)
+        assert each.logprob == pytest.approx(expected, abs=5e-4)
+
+
+def test_the_modules_decode_the_same_and_so_does_an_engine_with_little_memory(converted, monkeypatch):
+    actor, batch, found = converted[2], prompt_batch(ragged_prompts(6), 0, 12), []
+    actor.prepare_for_inference()
+    for backend, memory in (("engine", 2**30), ("nemo", 2**30), ("engine", 200_000)):
+        monkeypatch.setattr(lane, "usable_memory", lambda device, memory=memory: memory)
+        monkeypatch.setattr(actor, "_rollout_generator", RolloutGenerator(actor, GenerationSettings(backend)))
+        found.append(responses_of(actor.infer(batch)))
+    assert found[0] == found[1] == found[2]
+    cache = actor._rollout_generator._engine.lanes[0]._cache
+    assert cache.num_bytes + (cache.states.num_bytes if cache.states else 0) <= 200_000
+    actor.finish_inference()
+
+
+def rows_with_shared_prompts() -> list[tuple[torch.Tensor, torch.Tensor]]:
+    generator, rows = torch.Generator().manual_seed(0), []
+    for prompt_length, response_lengths in ((70, (30, 1, 9)), (5, (20,)), (66, (3, 50))):
+        prompt = torch.randint(1, 300, (prompt_length,), generator=generator)
+        for length in response_lengths:
+            tokens = torch.cat([prompt, torch.randint(1, 300, (length,), generator=generator)])
+            rows.append((tokens, (torch.arange(len(tokens) - 1) >= prompt_length - 1).float()))
+    return rows
+
+
+def check_shared_prompts(actor, reference) -> None:
+    """Fused layers on a pack with shared prompts: transformers' log-probabilities, the modules' gradients."""
+    (model,), rows = actor.get_model_module_list(), rows_with_shared_prompts()
+    (pack,) = pack_batch(rows, 1, max_tokens=1000, share_up_to=1000)
+    assert fuses_all_layers(model.train()) and sum(start > 0 for start in pack.sequences.starts) == 3
+    trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+    device = next(model.parameters()).device
+    logprobs = packed_forward(model, pack.to(device))
+    with torch.no_grad():
+        expected = torch.cat([logprobs_of(reference, tokens)[mask > 0] for tokens, mask in rows])
+    torch.testing.assert_close(logprobs.cpu(), expected, rtol=0, atol=1e-4)
+    total = 0
+    for tokens, mask in ((tokens.to(device), mask.to(device)) for tokens, mask in rows):
+        logits = model(tokens[None], torch.arange(len(tokens), device=device)[None], None)[0, :-1]
+        total = total + (logits.log_softmax(-1).gather(1, tokens[1:, None]).squeeze(1) * mask).sum()
+    gradients = (torch.autograd.grad(x, list(trained.values())) for x in (logprobs.sum(), total))
+    for name, ours, plain in zip(trained, *gradients, strict=True):
+        assert (ours - plain).norm() <= 1e-4 * plain.norm(), name
+        assert plain.any() or "local_experts" in name, name
+
+
+def test_training_on_shared_prompts(converted):
+    check_shared_prompts(converted[2], converted[1])
+
+
+def check_lora(folder, output):
+    """Returns the actor with adapters on all layers, which computes what the merged model does in transformers."""
+    actor = adapted(folder / "model.nemo", alpha=12)
+    randomize_(actor, scale=0.05)
+    actor.save_to(str(output / "adapters.nemo"))
+    export(folder / "model.nemo", output / "merged", lora_path=output / "adapters.nemo")
+    merged = AutoModelForCausalLM.from_pretrained(output / "merged", attn_implementation="eager").eval()
+    check_shared_prompts(actor, merged)
+    actor.prepare_for_inference()
+    for each in next(iter(actor.roll_out([prompts_of([[5, 6, 7], list(range(1, 70))])], 1))):
+        expected = logprobs_of(merged, each.tokens)[len(each.prompt.tokens) - 1 :].sum()
+        assert each.logprob == pytest.approx(expected.item(), abs=2e-4)
+    actor.finish_inference()
+    return actor
+
+
+def test_lora(converted, tmp_path):
+    folder, reference, _ = converted
+    check_lora(folder, tmp_path)
+    if reference.config.model_type == "gpt_oss":
+        with pytest.raises(ConfigError, match="merge them instead"):
+            export_adapters(tmp_path / "adapters.nemo", tmp_path / "peft")
+        return
+    export_adapters(tmp_path / "adapters.nemo", tmp_path / "peft")
+    config = json.loads((tmp_path / "peft/adapter_config.json").read_text())
+    adapters, merged = (
+        load_file(tmp_path / "peft/adapter_model.safetensors"),
+        load_file(tmp_path / "merged/model.safetensors"),
+    )
+    for name, weight in load_file(folder / "hf/model.safetensors").items():
+        name = name.replace("language_model.", "")
+        module = "base_model.model." + name.replace("backbone", "model").removesuffix(".weight")
+        if name.endswith(".weight") and f"{module}.lora_A.weight" in adapters:
+            a, b = (adapters.pop(f"{module}.lora_{part}.weight") for part in "AB")
+            weight = weight + config["lora_alpha"] / config["r"] * b @ a
+        torch.testing.assert_close(merged[name], weight)
+    assert not adapters
+
+
+def test_resetting_attention_between_documents_is_refused_only_with_recurrent_layers(converted):
+    folder, _, actor = converted
+    if actor.cfg.get("recurrence") is None:
+        assert load_actor(folder / "model.nemo", **{"data.reset_attention_mask": True}).resets["reset_attention_mask"]
+    else:
+        with pytest.raises(ConfigError, match="reset_attention_mask=True is not supported"):
+            load_actor(folder / "model.nemo", **{"data.reset_attention_mask": True})
