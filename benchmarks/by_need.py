@@ -28,9 +28,8 @@ from benchmarks.rollouts import random_actor
 from nemo_aligner.compat import cpu
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.rows import Decoding, Row
+from nemo_aligner.generation.rows import Decoding, Row, SharedPrompt
 from nemo_aligner.generation.sampling import SamplingParams
-from nemo_aligner.generation.schedule import SharedPrompt
 
 FIXED, MAX_ROLLOUTS, NUM_SEEDS = 8, 32, 3
 WORKLOADS = ((256, 64), (128, 256), (64, 64), (16, 256))  # prompts, rows in flight

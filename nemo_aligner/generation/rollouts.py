@@ -15,9 +15,9 @@ from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import min_over_ranks
 from nemo_aligner.generation.module_decoder import ModuleDecoder
 from nemo_aligner.generation.need import Judgement, Need
-from nemo_aligner.generation.rows import Decoding, Row
+from nemo_aligner.generation.rows import Decoding, Row, SharedPrompt
 from nemo_aligner.generation.sampling import SamplingParams
-from nemo_aligner.generation.schedule import SharedPrompt, shared_prompts
+from nemo_aligner.generation.schedule import shared_prompts
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.layers.mixture_layer import check_gathered

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.rows import Row
-from nemo_aligner.generation.schedule import Schedule, SharedPrompt
+from nemo_aligner.generation.rows import Row, SharedPrompt
+from nemo_aligner.generation.schedule import Schedule
 
 MAX_ROLLOUTS, LENGTH = 32, 40
 
