@@ -444,4 +444,4 @@ def check_switches(overrides: dict, outcome: dict) -> None:
 
 
 def relative_error(actual: torch.Tensor, expected: torch.Tensor) -> float:
-    return ((actual - expected).norm() / expected.norm()).item()
+    return ((actual - expected).norm() / expected.norm().clamp(min=1e-30)).item()  # an unused expert's gradient is 0
