@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import ModuleType, SimpleNamespace
+from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
 _PREFIXES = ("nemo.", "megatron.")
@@ -59,6 +59,11 @@ class _MissingMegatron(MetaPathFinder):
 
 
 class _Loader(SourceFileLoader):
+    def get_code(self, fullname: str) -> CodeType | None:
+        with warnings.catch_warnings():  # Python 3.12 warns of NeMo's invalid escape sequences when it compiles them
+            warnings.simplefilter("ignore", SyntaxWarning)
+            return super().get_code(fullname)
+
     def exec_module(self, module: ModuleType) -> None:
         with _torchscript_decorator(), _placeholders():
             if module.__name__ == "megatron.core.datasets.retro.external_libs":  # it bypasses import statements
