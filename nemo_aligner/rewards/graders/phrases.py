@@ -12,6 +12,7 @@ _MAX_BARE_WORDS = 3  # of an answer without a sentence around it
 _YES_OR_NO = re.compile(
     rf"(?:\b(?:yes|true|false|ja|nein|oui|non|sí|no(?! (?!{AND}|{OR}|(?:but|in|if|for|yes)\b)\w))|不?是)\b"
 )
+_ADVERB = re.compile(r"^(?:However|[A-Z][a-z]+ally), ")  # capitalized, but not a name
 _OFFER = re.compile(r"\b(?:\w+, )*\w+,? or \w+")
 _REVISION = re.compile(
     rf"{prose.THEREFORE.pattern}|{prose.CORRECTION.pattern}|if\b.*, (?-i:[A-Z]|it)|(?:it )?{HEDGE.pattern}",
@@ -48,6 +49,7 @@ class PhraseMatcher:
     def __init__(self, references: Sequence[str], normalize: Callable[[str], str], question: str):
         self._normalize, self._question, self._given = normalize, question, content_words(question)
         self._references = {form for text in references for form in self._forms(prose.with_plain_punctuation(text))}
+        self._punctuated = [text for text in references if re.search(r"[.!?] | \(", text)]
         self._offered = set(_TOKEN.findall(" ".join(_OFFER.findall(question)))) - prose.STOP_WORDS
         self._is_common_noun = any(text.islower() for text in references[:2])
         self._is_yes_or_no = all(_YES_OR_NO.fullmatch(text.lower()) for text in references)
@@ -58,6 +60,8 @@ class PhraseMatcher:
 
     def without_elaboration(self, response: str) -> str:
         """Drop sentences that only repeat an answer which the first sentence has given."""
+        for reference in self._punctuated:  # en spaces keep "Yahoo! Mail" from being split into two sentences
+            response = re.sub(re.escape(reference), lambda found: found[0].replace(" ", "\u2002"), response, flags=re.I)
         first, *rest = prose.sentences(response) or [""]
         if self._is_yes_or_no or not self._find(first):
             return response
@@ -107,6 +111,7 @@ class PhraseMatcher:
     def _masked(self, text: str) -> str:
         """Replace the reference answer and its rivals: other names for a name, other numbers for a number."""
         text = re.sub(rf"[\"*()\[\]{{}}{_MATCH}{_RIVAL}]|\B'|'\B", "", text)
+        text = _ADVERB.sub("", text)
         matches = self._find(text)
         if not matches:
             return text

@@ -54,3 +54,15 @@ def test_phrase_among_other_names():
 )
 def test_lists_of_phrases(response):
     assert rewards(ExactMatch(normalize=True), "What is the capital of Peru?", "Lima", response) == [0]
+
+
+@pytest.mark.parametrize(
+    "reference, response",
+    [
+        ("Yahoo! Mail", "The service is Yahoo! Mail."),
+        ("Central Station (North)", "Central Station (North)"),
+        ("Fastmail", "I cannot browse. However, the service is run by Fastmail."),
+    ],
+)
+def test_punctuation_and_adverbs_do_not_hide_a_phrase(reference, response):
+    assert rewards(ExactMatch(normalize=True), "Which service is meant?", reference, response) == [1]
