@@ -14,6 +14,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from unittest import mock
 
+import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
+
+# isort: split
 from nemo_aligner.commands.main import app
 from nemo_aligner.generation.given_responses import GivenStream
 from nemo_aligner.generation.need import Need
@@ -23,7 +26,7 @@ from nemo_aligner.offline.lines import Line, response_line
 from nemo_aligner.rollout import Prompt, Rollout
 
 SAMPLES_PER_PROMPT = 10
-REWARD = "def reward(responses):\n    return [float(int(text.split()[0]) % 2) for text in responses]\n"
+REWARD = "def reward(responses):\n    return [float(ord(text[0]) % 2) for text in responses]\n"
 
 
 class FakeSource:

@@ -26,6 +26,8 @@ from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.terminal import console, counting, waiting
 
+_FLAGS = {"max_length": "--max-length", "top_p": "--top-p", "end_strings": "--end"}
+
 
 def say(line: str) -> None:
     """Print a line once per job."""
@@ -111,7 +113,7 @@ class Job(contextlib.ExitStack):
         sampled_with = {
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
             **{name.replace("_", " "): value for name, value in asdict(settings.form).items()},
-            **{f"--{name.replace('_', '-')}": value for name, value in asdict(settings.sampling).items()},
+            **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
             "environment": tools and [tools.description, tools.max_turns],
         }
         reward: list[object] = [(name, function.signature.description) for name, function in self.functions.items()]

@@ -10,7 +10,7 @@ from nemo_aligner.models.rounds import Request
 from nemo_aligner.offline.endpoint_episodes import AsyncEnvironments
 from nemo_aligner.rollout import Prompt, Rollout
 
-_STEP_S = 0.02  # the longest that a step waits for a response
+_STEP_S = 0.05  # the longest that a step waits for a response
 
 
 class RequestStream(RolloutStream):
@@ -23,7 +23,7 @@ class RequestStream(RolloutStream):
         concurrency: the maximum number of rollouts under way.
     """
 
-    steps_between_syncs = 16
+    steps_between_syncs = 8
 
     def __init__(
         self,
