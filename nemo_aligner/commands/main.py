@@ -41,7 +41,10 @@ def _check_installation(
     ] = False,
 ) -> None:
     from nemo_aligner.compat.megatron.install import MISSING, is_installed
+    from nemo_aligner.run.launcher import is_first_process
+    from nemo_aligner.terminal import console
 
+    console.quiet = not is_first_process()  # or every rank would print its progress lines
     if context.invoked_subcommand != "install-megatron" and not is_installed():
         typer.echo(f"error: {MISSING}", err=True)
         raise typer.Exit(2)

@@ -48,10 +48,11 @@ class Job(contextlib.ExitStack):
     def __init__(self, settings: OfflineSettings, models: Sequence[str]):
         super().__init__()
         self.settings, self._has_local_model = settings, not all(map(is_endpoint, models))
-        self.prompts = PromptSet(settings.prompts, settings.form)
+        with waiting("reading the prompts"):
+            self.prompts = PromptSet(settings.prompts, settings.form)
         for file in self.prompts.files:
             say(f"prompts    {len(file)}: {prompts_in_words(file.path, settings.form)}")
-        with contextlib.ExitStack() as stack:
+        with contextlib.ExitStack() as stack, waiting("checking the prompts and the reward"):
             self.tools = stack.enter_context(having_tools(**asdict(settings.tools)))
             given = () if self.tools is None else OF_TOOLS
             self.functions = stack.enter_context(reward_functions(self._rewards(), self.prompts.with_places(), given))

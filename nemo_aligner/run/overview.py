@@ -48,6 +48,10 @@ def tell_beginning(
     kept = f"the {which} {'response' if rs.top_n_rollouts == 1 else f'{rs.top_n_rollouts} responses'} to each prompt"
     if rs.accept.at_least is not None:
         kept += f" with a reward of {rs.accept.at_least:g} or more"
+    if rs.selection.at_random:
+        kept = "randomly chosen responses, as a control experiment"
+    elif rs.selection.method != "raft":
+        kept = f"up to {rs.top_n_rollouts} correct and wrong responses per prompt, weighted by {rs.selection.method}"
     machine = f"{current_device().type}, precision {settings.trainer.precision}"
     note(f"model      {name}, {size:,.0f} million parameters; {machine}")
     if _has_lora(settings):

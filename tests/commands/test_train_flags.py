@@ -11,10 +11,14 @@ from typer.testing import CliRunner
 from nemo_aligner import terminal
 from nemo_aligner.algorithms.run_settings import with_implicit_settings
 from nemo_aligner.commands.main import app
+from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.package_info import __version__
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.run.config_checks import check_rs_config
+from nemo_aligner.run.first_checks import check_files_and_rewards
 from nemo_aligner.run.launcher import is_first_process, started_layout
+from nemo_aligner.run.user_code import UserCode
 from tests.unit.conftest import files  # noqa: F401
 from tests.unit.working_config import config
 
@@ -92,6 +96,19 @@ def test_a_run_of_release_a7aec6e_keeps_its_system_column_as_data():
     old, newer = {"model.seed": 1}, {"model.seed": 1, "trainer.precision": 32}
     assert with_implicit_settings(old)["model.data.system_column"] is False
     assert with_implicit_settings(newer) == newer
+
+
+def test_an_environment_can_give_the_task_and_the_reward(invoke):
+    Path("game.py").write_text(
+        "class Game:\n    def reset(self, **row): return 'Go.'\n    def get_reward(self): return 1\n"
+        "    def move(self) -> str:\n        'Move.'\n        return 'ok'\n"
+    )
+    for rewards, names in (([], [""]), (["mine.py:length"], ["length", "environment"])):
+        request = train_request("model", {"environment": "game.py:Game", "reward": rewards}, [], Path("runs/game"))
+        with UserCode() as user_code:
+            check_files_and_rewards(request.cfg, user_code, request.data.trained, [], learns_answers=False)
+            sources = user_code.reward_sources(request.cfg)
+        assert list(sources) == names and sources[names[-1]].target == ENVIRONMENT_REWARD
 
 
 def test_version(invoke):
