@@ -91,6 +91,7 @@ class Family:
         ignored: keys of config.json that affect nothing here, and are not exported.
         neutral: keys of config.json of which only the listed values are supported.
         has_fused_experts: it is published with one tensor for all experts of a layer, possibly in MXFP4.
+        not_in_peft: modules whose adapters PEFT 0.22 refuses, or ignores without an error.
     """
 
     model_type: str
@@ -109,6 +110,7 @@ class Family:
     ignored: tuple[str, ...] = ()
     neutral: Mapping[str, tuple] = field(default_factory=dict)
     has_fused_experts: bool = False
+    not_in_peft: tuple[str, ...] = ()
 
     @property
     def architectures(self) -> list[str]:
@@ -507,6 +509,7 @@ FAMILIES = {
             QWEN_3_5,
             model_type="qwen3_5_moe_text",
             models="Qwen3.5 and 3.6 with experts, such as 35B-A3B; the language model",
+            not_in_peft=("experts",),
             always={
                 **QWEN_3_5.always,
                 "moe_router_load_balancing_type": "none",
@@ -525,6 +528,7 @@ FAMILIES = {
         Family(
             "nemotron_h",
             "Nemotron-H, Nemotron Nano 2, Nemotron 3, in BF16",
+            not_in_peft=("experts", "out_proj"),
             always={"position_embedding_type": "none", "rotary_base": 10000.0, "rope_scaling": None},
             keys={"layer_norm_epsilon": "layernorm_epsilon"},
             kept=NEMOTRON_H_KEPT,
@@ -560,6 +564,7 @@ FAMILIES = {
             },
             ignored=("experts_per_token",),
             has_fused_experts=True,
+            not_in_peft=("experts",),
         ),
     )
 }

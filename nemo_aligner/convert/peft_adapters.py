@@ -66,13 +66,19 @@ def _tensors(path: str, cfg: DictConfig, family: Family) -> Iterator[tuple[str, 
     """peft's names, and A or B. Layers that are one here and several there have the same A."""
     tensor_map = TensorMap(family, cfg)
     for name, linear_in, linear_out in adapted_layers(path, _KEY):
-        if family.has_fused_experts and ".experts." in name:
-            raise ConfigError(
-                f"{path}: adapters on the experts of a {family.model_type} model cannot be exported in peft's format; "
-                f"merge them instead, with: megatron-rs convert BASE_MODEL OUTPUT --lora {path}"
-            )
+        if ".experts." in name and "experts" in family.not_in_peft:  # fused ones have no names to unpack to
+            raise _cannot_be_loaded(path, family, "experts")
         for hf_name, part in tensor_map.unpack(name, linear_out):
+            if (last := hf_name.split(".")[-2]) in family.not_in_peft:
+                raise _cannot_be_loaded(path, family, last)
             # peft goes by the names of transformers' modules, not by those in the files
             module = "base_model.model." + re.sub(r"^backbone\.", "model.", hf_name).removesuffix(".weight")
             yield f"{module}.lora_A.weight", linear_in
             yield f"{module}.lora_B.weight", part
+
+
+def _cannot_be_loaded(path: str, family: Family, module: str) -> ConfigError:
+    return ConfigError(
+        f"{path}: PEFT cannot load adapters on {module!r} in a {family.model_type} model; "
+        f"merge them instead, with: megatron-rs convert BASE_MODEL OUTPUT --lora {path}"
+    )

@@ -4,12 +4,14 @@
 """
 
 import json
+import shutil
 
 import pytest
 import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
+from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
@@ -164,10 +166,13 @@ def check_lora(folder, output):
 def test_lora(converted, tmp_path):
     folder, reference, _ = converted
     check_lora(folder, tmp_path)
-    if reference.config.model_type == "gpt_oss":
+    if FAMILIES[reference.config.model_type].not_in_peft:
         with pytest.raises(ConfigError, match="merge them instead"):
             export_adapters(tmp_path / "adapters.nemo", tmp_path / "peft")
-        return
+        randomize_(actor := adapted(folder / "model.nemo", alpha=12, target_modules=["attention_qkv"]))
+        actor.save_to(str(tmp_path / "adapters.nemo"))
+        shutil.rmtree(tmp_path / "merged")
+        export(folder / "model.nemo", tmp_path / "merged", lora_path=tmp_path / "adapters.nemo")
     export_adapters(tmp_path / "adapters.nemo", tmp_path / "peft")
     config = json.loads((tmp_path / "peft/adapter_config.json").read_text())
     adapters, merged = (
