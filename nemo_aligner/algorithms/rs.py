@@ -145,7 +145,8 @@ class RSTrainer(Position):
         }
         end_strings = model.sampling_params["end_strings"]
         rollout_log = RolloutLog(folder, model.tokenizer, end_strings, rank, getattr(rm, "record_keys", ()))
-        return rollout_log, UnscoredRollouts(folder, rank, made_with)
+        environment = getattr(getattr(model, "environments", None), "environment", None)
+        return rollout_log, UnscoredRollouts(folder, rank, made_with, environment)
 
     def _check_sizes(self) -> None:
         check_sizes(

@@ -3,7 +3,6 @@
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import asdict
 from itertools import chain
 from pathlib import Path
 
@@ -13,12 +12,11 @@ from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.distributed.agreement import fail_on_all_ranks, is_replica_source, share_from_source
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import RewardError, one_line
-from nemo_aligner.log import log
-from nemo_aligner.rewards.environment_state import EnvironmentState
+from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.stored_environments import can_be_restored, environment_as_plain, environment_from_plain
 from nemo_aligner.rollout import Episode, Prompt, Rollout, RolloutBatch
 from nemo_aligner.tensors import save_whole
-from nemo_aligner.workers.failure import Failure
 
 FIELDS = ("response", "is_end", "is_empty", "reward", "parts", "details", "number", "turns")
 
@@ -29,17 +27,18 @@ class UnscoredRollouts:
     r is the replica's source rank, the only rank that reads and writes.
     """
 
-    def __init__(self, folder: str | Path | None, rank: int, made_with: dict):
+    def __init__(self, folder: str | Path | None, rank: int, made_with: dict, environment: Source | None = None):
         """
         Args:
             folder: None disables persistence.
             made_with: settings that the rollouts and, under "reward", their rewards depend on, as plain values.
                 Rollouts made with other settings are not used. The weights are identified by the step alone, see
                 `drop_later`.
+            environment: the run's environment class, of which saved episodes become instances.
         """
         self.folder = None if folder is None else Path(folder)
         self.rank = rank
-        self.made_with = made_with
+        self.made_with, self._environment = made_with, environment
 
     def save(self, split: str, step: int, rollouts: Sequence[Rollout]) -> str:
         """Write the phase's rollouts, scored or not, and sync them to disk. Local.
@@ -61,10 +60,7 @@ class UnscoredRollouts:
         return f"; the rollouts are in {path}; the same command started again scores them first"
 
     def _write(self, path: Path, rollouts: Sequence[Rollout]) -> None:
-        kept = [
-            _as_dict(each) for each in rollouts if not needs_live_environment(each.episode and each.episode.environment)
-        ]
-        save_whole({"made_with": self.made_with, "responses": [kept]}, path)
+        save_whole({"made_with": self.made_with, "responses": [[_as_dict(each) for each in rollouts]]}, path)
 
     def is_pending(self, split: str, step: int) -> bool:
         """Whether an earlier start left this phase unfinished on any replica. Collective over all ranks.
@@ -88,13 +84,16 @@ class UnscoredRollouts:
         for each in chain.from_iterable(self._load(split, step) or ()):
             if each["number"] >= max_rollouts:
                 continue
+            if "episode" in each and not can_be_restored(each["episode"]["environment"], self._environment):
+                warn_once("the environments of some saved episodes cannot be restored; sampling those episodes again")
+                continue
             # a prompt that stands there twice has rollouts with the same numbers
             prompts_of_it = (prompt for prompt in of_index[each["index"]] if (prompt, each["number"]) not in rollouts)
             prompt = next(prompts_of_it, None)
             if prompt is None or not _is_answered(prompt, each):
                 log.warning(f"unscored rollouts of step {step} answer other prompts; generating new rollouts")
                 return []
-            rollouts[prompt, each["number"]] = _as_rollout(prompt, each)
+            rollouts[prompt, each["number"]] = _as_rollout(prompt, each, self._environment)
         return list(rollouts.values())
 
     def _load(self, split: str, step: int) -> list | None:
@@ -150,11 +149,6 @@ class UnscoredRollouts:
         return self.folder / f"unscored_{split}_step{step}_rank{self.rank}.pt"
 
 
-def needs_live_environment(state: object) -> bool:
-    """Its environment ends with this process, so the next start has to sample the episode again."""
-    return isinstance(state, EnvironmentState) and state.live_address is not None
-
-
 def _as_dict(rollout: Rollout) -> dict:
     prompt = rollout.prompt
     given = {"prompt": prompt.tokens, "index": prompt.index, "content": content_of(prompt.record)}
@@ -187,29 +181,15 @@ def _from_columns(columns: dict) -> list[dict]:
     return [_as_dict(rollout) for rollout in rollouts]
 
 
-def _as_rollout(prompt: Prompt, stored: dict) -> Rollout:
-    episode = _episode(stored["episode"]) if "episode" in stored else None
+def _as_rollout(prompt: Prompt, stored: dict, environment: Source | None) -> Rollout:
+    episode = _episode(stored["episode"], environment) if "episode" in stored else None
     given = {name: stored[name] for name in FIELDS if name in stored}  # earlier versions had fewer
     return Rollout(prompt, **given, episode=episode)
-
-
-def environment_as_plain(environment: object) -> tuple[str, dict | None]:
-    """An episode's `environment` in a form that `torch.load` reads without running code."""
-    return ("", None) if environment is None else (type(environment).__name__, asdict(environment))
-
-
-def environment_from_plain(plain: tuple[str, dict | None]) -> EnvironmentState | Failure | None:
-    kind, fields = plain
-    if kind == "EnvironmentState":
-        return EnvironmentState(**{**fields, "source": Source(**fields["source"])})
-    if kind == "Lost":  # of release 6c3a2ab
-        return Failure("lost", **fields)
-    return Failure(**fields) if kind else None
 
 
 def _plain(episode: Episode) -> dict:
     return {**vars(episode), "environment": environment_as_plain(episode.environment)}
 
 
-def _episode(stored: dict) -> Episode:
-    return Episode(**{**stored, "environment": environment_from_plain(stored["environment"])})
+def _episode(stored: dict, source: Source | None) -> Episode:
+    return Episode(**{**stored, "environment": environment_from_plain(stored["environment"], source)})

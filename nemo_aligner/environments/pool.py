@@ -68,6 +68,7 @@ class EnvironmentPool(Environments):
         self.max_turns, self.max_tokens = settings.max_turns, settings.max_tokens
         self.num_at_once, self._timeout_s = settings.num_at_once, settings.timeout_s
         self.has_state, self.keep_alive = environment is not None, False
+        self.environment = environment
         self._source = environment or functions[0]
         self._slots: dict[Worker, _Slot] = {}
         self._of_episode: dict[int, _Slot] = {}

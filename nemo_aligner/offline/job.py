@@ -120,7 +120,7 @@ class Job(contextlib.ExitStack):
         reward: list[object] = [(name, function.signature.description) for name, function in self.functions.items()]
         if settings.rewards.is_vote:
             reward.append(settings.selection.num_samples)
-        work = WorkFolder(folder, reward, settings.selection)
+        work = WorkFolder(folder, reward, settings.selection, self.tools.environment if self.tools else None)
         return Sampler(work, self.prompts, settings.selection, self.functions, sampled_with)
 
     def sample(self, model: str, sampler: Sampler) -> None:

@@ -22,15 +22,19 @@ from pathlib import Path
 
 import torch
 
-from nemo_aligner.algorithms.unscored_rollouts import (
-    environment_as_plain,
-    environment_from_plain,
-    needs_live_environment,
-)
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.lines import ENVIRONMENT, Line, reward_fields
+from nemo_aligner.rewards.environment_state import EnvironmentState
+from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.stored_environments import (
+    Plain,
+    can_be_restored,
+    environment_as_plain,
+    environment_from_plain,
+)
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.workers.failure import Failure
 
 NO_TOKENS = torch.empty(0, dtype=torch.int64)
 
@@ -44,9 +48,11 @@ class WorkFolder:
     Args:
         reward: identifies the reward. Responses that another one has scored are scored again.
         selection: identifies how many responses a prompt needs. With another one, chunks are reopened.
+        environment: the job's environment class, of which saved episodes become instances.
     """
 
-    def __init__(self, path: Path, reward: object, selection: object):
+    def __init__(self, path: Path, reward: object, selection: object, environment: Source | None = None):
+        self.environment = environment
         self.path, self.reward, self._done = path, digest(reward), digest((reward, selection))
 
     def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
@@ -143,9 +149,10 @@ class ChunkStore:
                 if (index, number) in scored or "response" not in line:
                     rollout.reward = math.nan if line.get("reward") is None else line["reward"]
                 if ENVIRONMENT in line:
-                    line[ENVIRONMENT] = _decoded(line[ENVIRONMENT])
-                    if rollout.reward is None and needs_live_environment(line[ENVIRONMENT]):
+                    saved, source = _decoded(line[ENVIRONMENT]), self._work.environment
+                    if rollout.reward is None and not can_be_restored(saved, source):
                         continue
+                    line[ENVIRONMENT] = environment_from_plain(saved, source)
                 self.lines[rollout] = {**line, "record": self._records[index]}
         return list(self.lines)
 
@@ -197,11 +204,11 @@ def _open_after_last_line(path: Path) -> io.BufferedWriter:
     return open(path, "ab")
 
 
-def _encoded(environment: object) -> str:
+def _encoded(environment: EnvironmentState | Failure | None) -> str:
     content = io.BytesIO()
     torch.save(environment_as_plain(environment), content)
     return base64.b64encode(content.getvalue()).decode()
 
 
-def _decoded(text: str) -> object:
-    return environment_from_plain(torch.load(io.BytesIO(base64.b64decode(text)), weights_only=True))
+def _decoded(text: str) -> Plain:
+    return torch.load(io.BytesIO(base64.b64decode(text)), weights_only=True)

@@ -2,7 +2,7 @@
 
 import functools
 import pickle
-import pkgutil
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -68,10 +68,10 @@ class EnvironmentState:
         target = find_named(self.source, "class")  # which also makes the user's modules importable
         if isinstance(target, type):
             return target
-        try:
-            return pkgutil.resolve_name(self.class_path or "")
-        except (AttributeError, ImportError, ValueError):  # defined inside its factory
-            return _Unknown
+        # The name may come from a saved file, so it must not cause an import. A class inside a factory is not found.
+        module, _, name = (self.class_path or "").partition(":")
+        found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+        return found if isinstance(found, type) else _Unknown
 
 
 def environment_reward(environments: Sequence[EnvironmentState]) -> list[float | Failure | None]:

@@ -402,7 +402,7 @@ def test_episodes_that_wait_for_their_rewards_survive_a_restart(one_process, lef
         )
         for number, state in enumerate([*left, None])
     ]  # fmt: skip
-    unscored = UnscoredRollouts(tmp_path, rank=0, made_with={"environment": "a"})
+    unscored = UnscoredRollouts(tmp_path, rank=0, made_with={"environment": "a"}, environment=left[0].source)
     assert "scores them first" in unscored.save("train", 0, episodes)
     loaded = unscored.load("train", 0, [prompt], max_rollouts=8)
     assert [each.episode.environment for each in loaded] == [*left, None]
