@@ -24,6 +24,7 @@ nav:
   - training.md
   - datasets.md
   - many_gpus.md
+  - datasets.md
   - python.md
   - reference.md
   - coming_from.md

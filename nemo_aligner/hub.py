@@ -20,7 +20,7 @@ def check_is_fetched(file: Path) -> None:
     with file.open("rb") as opened:
         if opened.read(len(_POINTER)) == _POINTER:
             raise ConfigError(
-                f"{file} is a pointer of Git LFS, not the file itself; fetch it with git -C {file.parent} lfs pull"
+                f"{file} is a Git LFS pointer, not the file itself; fetch it with git -C {file.parent} lfs pull"
             )
 
 
@@ -103,19 +103,21 @@ def fetching(name: str, revision: str | None, kind: str) -> Iterator[None]:
         yield
         return
     except errors.GatedRepoError:
-        problem = f"is for those who accept its terms: do so at {page}, then {log_in}"
+        problem = f"is gated: accept its terms at {page}, then {log_in}"
     except errors.RevisionNotFoundError:
         problem = f"has no branch, tag or commit {revision} on {hub}"
     except errors.RepositoryNotFoundError:
-        problem = f"is neither a path here nor a {kind} on {hub}; if it is private, {log_in}"
+        problem = f"is neither a local path nor a {kind} on {hub}; if it is private, {log_in}"
     except errors.IncompleteSnapshotError:
         problem = f"is only partly downloaded; run the command again when {hub} is reachable, without HF_HUB_OFFLINE"
     except transfer_errors() as error:
         if isinstance(error, OSError) and error.errno is not None:
             problem = f"cannot be stored in {constants.HF_HUB_CACHE} ({error.strerror}); set HF_HOME to another folder"
         else:
-            reason = "HF_HUB_OFFLINE is set" if constants.HF_HUB_OFFLINE else f"{hub} does not give it ({_why(error)})"
-            problem = f"is neither a path here nor in huggingface_hub's cache, and {reason}"
+            reason = (
+                "HF_HUB_OFFLINE is set" if constants.HF_HUB_OFFLINE else f"{hub} did not provide it ({_why(error)})"
+            )
+            problem = f"is neither a local path nor in huggingface_hub's cache, and {reason}"
     raise ConfigError(f"{name} {problem}")
 
 

@@ -60,7 +60,9 @@ class StartingPoint:
             try:
                 kept = torch.load(self._path, weights_only=True)
             except Exception as error:  # whatever a damaged file raises
-                log.warning(f"{self._path} could not be read ({type(error).__name__}); distances count from here")
+                log.warning(
+                    f"{self._path} could not be read ({type(error).__name__}); KL divergence is measured from this step"
+                )
         found = [kept if kept is not None and len(kept["rows"]) <= self._most else None]
         torch.distributed.broadcast_object_list(found, src=0)
         return found[0]
@@ -71,4 +73,4 @@ class StartingPoint:
         try:
             save_whole(kept, self._path)
         except (OSError, RuntimeError) as error:  # RuntimeError: torch could not finish the zip file
-            log.warning(f"{self._path} could not be written; after a restart, distances count from there: {error}")
+            log.warning(f"{self._path} could not be written; a resumed run measures KL from its own start: {error}")

@@ -8,7 +8,7 @@ from nemo_aligner.algorithms.rollout_metrics import EQUAL
 from nemo_aligner.log import log, warn_once
 
 ALL_EQUAL = (
-    "all responses of an RS step got the same reward, so none was better than another; if that goes on, check the "
+    "all responses of an RS step got the same reward, so none was better than another; if this continues, check the "
     "reward function and how hard the prompts are (shown once; see train_rollouts/fraction_uniform_prompts)"
 )
 

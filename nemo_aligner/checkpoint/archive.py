@@ -186,7 +186,7 @@ def _write_member(archive: tarfile.TarFile, member: tarfile.TarInfo, target: Pat
         shutil.copyfileobj(source, output)
     archive.fileobj.seek(member.offset_data + member.size)
     if archive.fileobj.read(-member.size % tarfile.BLOCKSIZE).strip(b"\0"):
-        raise tarfile.ReadError(f"{member.name} goes on after its end")
+        raise tarfile.ReadError(f"{member.name} has extra data after its end")
 
 
 def _check_end(archive: tarfile.TarFile) -> None:
@@ -224,7 +224,7 @@ def _check_config(config: dict, names: set[str]) -> None:
     if library not in _TOKENIZERS:
         raise ConfigError(f"tokenizer.library is {library!r}; supported are {', '.join(_TOKENIZERS)}")
     if "model" in config:
-        raise ConfigError("because of its key model, NeMo would build from that section; remove it")
+        raise ConfigError("it has a top-level key model, from which NeMo would build the model; remove that key")
     for key, value in leaves(config):
         if key.rpartition(".")[2] in _CODE_KEYS and value not in (None, False):
             raise ConfigError(

@@ -77,7 +77,7 @@ def surviving_a_full_disk(callback: Any) -> Iterator[None]:
             raise
         if torch.distributed.get_rank() == 0:
             last = callback.last_model_path or "none"
-            log.error(f"{error.strerror}; the run goes on, its last checkpoint is {last}")
+            log.error(f"{error.strerror}; training continues; the last checkpoint is {last}")
 
 
 def place_of_model(callback: Any) -> str:

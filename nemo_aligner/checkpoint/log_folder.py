@@ -34,8 +34,8 @@ def starting_in(
     newest = newest_complete_checkpoint(checkpoints) if is_sought else None
     if newest is not None and not resume_if_exists:
         raise ConfigError(
-            f"exp_manager.resume_if_exists=False, but {newest} is of a run in this folder, with which a new one would "
-            "be mixed up; give another exp_manager.explicit_log_dir, or resume_if_exists=True"
+            f"exp_manager.resume_if_exists=False, but {newest} belongs to a run in this folder; to "
+            "keep the runs apart, give another exp_manager.explicit_log_dir, or resume_if_exists=True"
         )
     if newest is not None:
         resume_if_exists, resume_from = False, str(newest)
@@ -103,4 +103,4 @@ def set_aside(log_dir: Path, checkpoints: Path, moved: Path) -> None:
         try:
             (moved / "checkpoints" / path.name).hardlink_to(path)
         except OSError as error:  # a copy at every start could fill the disk
-            log.warning(f"{path} is of an earlier run and will be replaced by this one's model ({error.strerror})")
+            log.warning(f"{path} belongs to an earlier run and will be replaced by this run's model ({error.strerror})")

@@ -78,7 +78,7 @@ def restoring(ckpt_path: str | Path) -> Iterator[None]:
         first = _first_failure(error)
         if isinstance(first, (*NOT_DAMAGE, *INTERNAL_ERRORS)) or not isinstance(first, Exception):
             raise first from error
-        raise _not_restored(ckpt_path, first, "damaged, or of another model, precision or optimizer") from error
+        raise _not_restored(ckpt_path, first, "damaged, or from another model, precision or optimizer") from error
 
 
 def _first_failure(error: BaseException) -> BaseException:
@@ -88,7 +88,7 @@ def _first_failure(error: BaseException) -> BaseException:
 def _not_restored(ckpt_path: str | Path, cause: BaseException, verdict: str) -> ConfigError:
     return ConfigError(
         f"the checkpoint {ckpt_path} could not be restored ({type(cause).__name__}: {reason_of(cause)}): it is "
-        f"{verdict}; move it away to go on from an older one, if there is one, or give another "
+        f"{verdict}; move it away to resume from an older one, if there is one, or give another "
         "exp_manager.explicit_log_dir"
     )
 
@@ -137,7 +137,7 @@ def check_can_resume(ckpt_path: str | Path) -> None:
             stored = read_common_state(common)
         if OPTIMIZER not in stored:
             raise ConfigError(
-                f"{ckpt_path} holds a model without the optimizer's state, so no run can go on from it; to train that "
+                f"{ckpt_path} holds a model without the optimizer's state, so no run can resume from it; to train that "
                 "model further, give this path as the model of a run in another folder (--run, or "
                 "exp_manager.explicit_log_dir)"
             )

@@ -66,7 +66,7 @@ def custom_save_ckpt_func(
             is_unvalidated = not any(name.startswith("val_") for name in monitor_candidates)
             (log.info if is_unvalidated else log.warning)(
                 f"exp_manager.checkpoint_callback_params.monitor={self.monitor} {why_not_ranked} in this step, so this "
-                f"checkpoint is not ranked by it; measured were {', '.join(sorted(monitor_candidates))}"
+                f"checkpoint is not ranked by it; the available metrics are {', '.join(sorted(monitor_candidates))}"
             )
         if not save_top_only:
             # Lightning would put a zero in the name for a missing metric.
@@ -184,6 +184,6 @@ def _explaining_a_full_disk(callback: NeMoModelCheckpoint) -> Iterator[None]:
             raise
         raise ConfigError(
             f"{callback._format_nemo_checkpoint_name()} could not be written ({error.strerror or error}); make room "
-            f"there and in {tempfile.gettempdir()}, and start the same command again, which goes on from its last "
+            f"there and in {tempfile.gettempdir()}, and start the same command again, which resumes from its last "
             f"checkpoint, {callback.last_model_path or 'none'}"
         ) from error

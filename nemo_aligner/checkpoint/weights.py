@@ -44,7 +44,7 @@ def read_weights(folder: Path) -> Weights:
     """
     files = [*folder.glob(FILE), *folder.glob(f"*_rank_*/{FILE}")]
     if (folder / FOLDER).exists() == bool(files) or len({file.parent == folder for file in files}) > 1:
-        raise ConfigError(f"it must hold {FOLDER}, or {FILE}, or {FILE} of each rank; remove what is not to be used")
+        raise ConfigError(f"it must hold {FOLDER}, or {FILE}, or {FILE} of each rank; remove the other weight files")
     if not files:
         return read_distributed(folder / FOLDER)
     contents = [_load(file, file.relative_to(folder).as_posix()) for file in files]
@@ -168,7 +168,7 @@ def check_model(weights: Weights, model, strict: bool, may_hold_more: bool = Fal
         ]
     if problems:
         more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
-        raise ConfigError(f"{problems[0]}{more}; are config, tokenizer and weights those of one model?")
+        raise ConfigError(f"{problems[0]}{more}; do the config, tokenizer and weights belong to the same model?")
 
 
 def _wanted_by(model, weights_format: str | None) -> dict[str, tuple[tuple[int, ...], int]]:

@@ -88,7 +88,7 @@ class _Watch(threading.Thread):
             report = store.get(_key("failed")).decode()
         except RuntimeError:
             if not self.is_over.wait(GRACE_S):
-                _say(f"rank {torch.distributed.get_rank()} ends, as the store that the ranks share is gone")
+                _say(f"rank {torch.distributed.get_rank()} exits because the distributed store is gone")
                 os._exit(1)
             return
         if report != self._own_report:

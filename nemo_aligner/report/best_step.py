@@ -55,5 +55,5 @@ def best_in_words(run: Path, heldout: pd.DataFrame) -> list[str]:
     return [
         f"best       step {best} with {rewards[best]:.3f}; the last, {last}, has {rewards[last]:.3f}, "
         f"{with_error(change, error, '+')} on the same prompts",
-        f"           These prompts have chosen step {best}: on others it may do a little worse.",
+        f"           Step {best} was selected on these prompts, so its score is slightly optimistic.",
     ]

@@ -26,7 +26,7 @@ def changes(heldout: pd.DataFrame) -> tuple[str, pd.DataFrame] | None:
     if len(steps) < 2:
         return None
     before, after = (heldout[heldout.step == step] for step in (min(steps), max(steps)))
-    title = f"{after.prompt.nunique()} held-out prompts, steps {min(steps)} and {max(steps)}; means ± standard errors"
+    title = f"{after.prompt.nunique()} validation prompts, steps {min(steps)} and {max(steps)}; means ± standard errors"
     return title, comparison({"before": before, "after": after}, "change")
 
 
@@ -80,7 +80,7 @@ def _mean(values: pd.Series, sign: str = "") -> str:
 def _others(rollouts: pd.DataFrame) -> dict[str, str]:
     unjudged, length = rollouts.reward.isna().mean(), rollouts.num_tokens.mean()
     return {
-        **({"not judged": f"{unjudged:.0%}"} if unjudged else {}),
+        **({"unscored": f"{unjudged:.0%}"} if unjudged else {}),
         "finished": f"{rollouts.finished.mean():.0%}",
         "tokens": "" if pd.isna(length) else f"{length:.1f}",
     }

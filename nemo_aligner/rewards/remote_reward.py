@@ -151,7 +151,7 @@ def check_rewards(reply: dict[str, np.ndarray], num_rows: int) -> None:
     rewards = reply["rewards"]
     if rewards.shape != (num_rows, 1) or not np.issubdtype(rewards.dtype, np.number):
         raise ValueError(
-            f"rewards are {rewards.dtype} {list(rewards.shape)}; one number for each rollout is wanted, [{num_rows}, 1]"
+            f"rewards are {rewards.dtype} {list(rewards.shape)}; expected one number per rollout, [{num_rows}, 1]"
         )
     judged = reply.get("judged", np.ones_like(rewards, dtype=bool))
     bad = ~np.isfinite(rewards) & judged

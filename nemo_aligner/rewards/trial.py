@@ -121,4 +121,4 @@ def try_function(
         return
     score = answer["score"] if isinstance(answer, dict) and "score" in answer else answer
     if score is not None and not (isinstance(score, (int, float)) and math.isfinite(score)):
-        raise ConfigError(f"{name}: the function returned {one_line(repr(answer), 80)}, which is no number; {tried}")
+        raise ConfigError(f"{name}: the function returned {one_line(repr(answer), 80)}, which is not a number; {tried}")

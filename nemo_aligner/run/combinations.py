@@ -109,7 +109,7 @@ def _check_parallel_experts(model: DictConfig, run: RunSettings, of_replica: dic
     key, in_bf16 = f"{EP}={size}", "bf16" in str(run.trainer.precision)
     is_split, is_of_apex = ours.tensor_model_parallel_size > 1, ours.optim.name == "distributed_fused_adam"
     check_needs(
-        (key, True, "a mixture of experts, which this model is not", model.get("num_moe_experts")),
+        (key, True, "an MoE model, but this one is dense", model.get("num_moe_experts")),
         (key, True, "mcore_distributed_optim or adamw as model.optim.name", not is_of_apex),
         (f"{key} with {TP}", is_split, "model.sequence_parallel=True", ours.sequence_parallel),
         (f"{key} in bf16", in_bf16, "model.megatron_amp_O2=True", ours.megatron_amp_O2),

@@ -163,7 +163,7 @@ def mapping(option: str, text: str | None) -> dict:
     except yaml.YAMLError:
         value = None
     if not isinstance(value, dict):
-        raise ConfigError(f"{option}={text!r} is no mapping in YAML, such as '{{name: value}}'")
+        raise ConfigError(f"{option}={text!r} is not a YAML mapping, such as '{{name: value}}'")
     return value
 
 

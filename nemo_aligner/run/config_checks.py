@@ -115,7 +115,9 @@ def _check_exp_manager(manager: DictConfig, validates: bool) -> None:
         try:
             read_run_state(checkpoint)
         except ValueError as error:
-            raise ConfigError(f"exp_manager.resume_from_checkpoint={checkpoint} is no checkpoint: {error}") from error
+            raise ConfigError(
+                f"exp_manager.resume_from_checkpoint={checkpoint} is not a checkpoint: {error}"
+            ) from error
 
 
 def check_machine(cfg: MachineSettings | DictConfig) -> None:

@@ -192,7 +192,7 @@ def _check_disk(cfg: DictConfig, needed: RunMemory) -> None:
     takes = f"a checkpoint takes {needed.checkpoint / GIB:.0f} GiB, and there are {free / GIB:.0f} for {folder}"
     if free < needed.checkpoint:
         log.warning(
-            f"{takes}: this run will save none, and could not go on if it were stopped; give a folder on a larger disk"
+            f"{takes}: this run will save none, and could not resume if it were stopped; give a folder on a larger disk"
         )
     elif free < 2 * needed.checkpoint and not (folder / "checkpoints").exists():
         log.warning(

@@ -37,9 +37,7 @@ def hold_log_dir(log_dir: str | Path, setting: str = "exp_manager.explicit_log_d
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
         is_ours = _try_to_lock(descriptor)
     except OSError as error:
-        log.warning(
-            f"{path} cannot be locked ({error.strerror}); see to it that no other run has this log folder meanwhile"
-        )
+        log.warning(f"{path} cannot be locked ({error.strerror}); make sure that no other run uses this log folder")
         return
     if not is_ours:
         raise ConfigError(

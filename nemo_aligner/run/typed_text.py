@@ -65,7 +65,7 @@ def check_overrides(overrides: Sequence[str], may_sweep: bool = False) -> None:
 
 def no_setting(arguments: Sequence[str], place: int) -> str:
     """What to say of an argument without a `=`: it may belong to the sentence that began before it."""
-    line = f"{arguments[place]!r} is no setting; write key=value"
+    line = f"{arguments[place]!r} is not a setting; write key=value"
     start = next((before for before in range(place - 1, -1, -1) if "=" in arguments[before]), None)
     if start is None:
         return line

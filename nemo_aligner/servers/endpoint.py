@@ -183,5 +183,5 @@ def check_port_is_free(address: str, port: int) -> None:
     except OSError as error:
         raise ConfigError(
             f"inference.address={address}, inference.port={port}: cannot listen there ({error.strerror}); "
-            "stop what does, or give another port or address"
+            "stop the process that uses it, or give another port or address"
         ) from error

@@ -85,7 +85,7 @@ def unpack(descriptions: Sequence[Mapping], content: bytes) -> dict[str, np.ndar
             raise ValueError(f"{name} has {len(values)} values, which do not make the shape {shape}")
         tensors[name] = values.reshape(shape)
     if start < len(content):
-        raise ValueError(f"{len(content) - start} bytes behind the tensors belong to none of them")
+        raise ValueError(f"{len(content) - start} bytes after the tensors belong to none of them")
     return tensors
 
 
@@ -146,7 +146,7 @@ def _from_json(description: Mapping) -> np.ndarray:
 
 def _dtype(description: Mapping) -> np.dtype:
     if description["datatype"] not in _DTYPES:
-        raise ValueError(f"{description['name']} has the datatype {description['datatype']!r}, which is none")
+        raise ValueError(f"{description['name']} has the datatype {description['datatype']!r}, which is unknown")
     return _DTYPES[description["datatype"]]
 
 

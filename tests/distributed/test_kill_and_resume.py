@@ -267,7 +267,7 @@ def test_a_checkpoint_that_cannot_be_restored_is_named_in_one_line(workplace, zy
     assert f"error: the checkpoint {saved} could not be restored (" in line.replace(
         f"{name}/", f"{workplace}/{name}/", 1
     )
-    assert "move it away to go on from an older one" in line and "Traceback" not in log
+    assert "move it away to resume from an older one" in line and "Traceback" not in log
 
 
 def test_a_run_that_could_judge_nothing_leaves_the_weights_and_continues(workplace, zygote):
@@ -320,7 +320,7 @@ def test_a_full_disk_is_reported_and_survived(workplace, zygote, undisturbed):
     complaints = [line for line in (workplace / "full.log").read_text().splitlines() if "could not be written" in line]
     # two steps fail to write their last checkpoint, and their best one if they improve on the step before
     assert 2 <= len(complaints) <= 4
-    assert all("the run goes on, its last checkpoint is" in line and "step=1-" in line for line in complaints)
+    assert all("training continues; the last checkpoint is" in line and "step=1-" in line for line in complaints)
     assert "has room for 5 of" in complaints[0] and "No space left on device" in complaints[-1]
     checkpoints = workplace / "full/checkpoints"
     assert read_counters(newest_complete_checkpoint(checkpoints))["step"] == NUM_STEPS

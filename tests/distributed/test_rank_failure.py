@@ -100,7 +100,7 @@ def test_a_rank_that_is_killed_takes_the_others_along(tmp_path):
     body = "if rank == 0: os.kill(os.getpid(), signal.SIGKILL)\ntime.sleep(600)"
     codes, lines, _ = run_ranks(tmp_path, body)
     assert codes == [-signal.SIGKILL, 1]
-    assert lines[-1] == "rank 1 ends, as the store that the ranks share is gone"
+    assert lines[-1] == "rank 1 exits because the distributed store is gone"
 
 
 def test_ranks_that_end_at_different_times_leave_each_other_alone(tmp_path):

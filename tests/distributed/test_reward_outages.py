@@ -76,7 +76,7 @@ def test_answers_that_get_lost_are_asked_for_again(connect, tmp_path):
     [
         ("error", "the server's error 500, RuntimeError: out of order"),
         ("nan", "ValueError: the reward of rollout 1 of 2 is nan"),
-        ("wrong shape", "ValueError: rewards are float32 [2, 2]; one number for each rollout is wanted, [2, 1]"),
+        ("wrong shape", "ValueError: rewards are float32 [2, 2]; expected one number per rollout, [2, 1]"),
         ("no rewards", "ValueError: the reply has no rewards, but ['values']"),
     ],
 )

@@ -85,4 +85,4 @@ def test_an_answer_that_cannot_be_graded_is_refused_before_a_run():
     assert "the prompt's answer is empty: nan" in problem("maths.MathAnswer", answer=math.nan)
     assert "text without a marked result" in problem("maths.MathAnswer", answer="We add all the numbers " * 9)
     assert "object without text, value, aliases" in problem("texts.ExactMatch", answer={"id": 3})
-    assert "neither a letter nor the place of a choice" in problem("texts.MultipleChoice", answer="Paris")
+    assert "neither a letter nor the index of a choice" in problem("texts.MultipleChoice", answer="Paris")

@@ -249,7 +249,7 @@ def test_weights_of_two_kinds(files, box):
     both = {**files, "model_weights.ckpt": files[f"{WEIGHTS}/common.pt"]}
     assert "it must hold model_weights, or model_weights.ckpt" in refusal(write_tar(box / "bad.nemo", both))
     of_rank = {**files, "mp_rank_00/model_weights.ckpt": files[f"{WEIGHTS}/common.pt"]}
-    assert "remove what is not to be used" in refusal(write_tar(box / "bad.nemo", of_rank))
+    assert "remove the other weight files" in refusal(write_tar(box / "bad.nemo", of_rank))
 
 
 @pytest.mark.parametrize("name", ["model_config.yaml", "metadata.json", "common.pt", ".metadata", "__0_1.distcp"])
@@ -286,7 +286,7 @@ def test_a_size_that_is_too_small(files, box):
     info.size -= 1
     data[info.offset : info.offset + 512] = info.tobuf()
     (box / "bad.nemo").write_bytes(data)
-    assert "./model_config.yaml goes on after its end" in refusal(box / "bad.nemo")
+    assert "./model_config.yaml has extra data after its end" in refusal(box / "bad.nemo")
 
 
 @pytest.mark.parametrize(

@@ -318,7 +318,7 @@ def test_a_full_disk_leaves_the_checkpoints_and_the_books_as_they_were(run, tmp_
     assert names(tmp_path) == {"1", "1-last"} and not (tmp_path / PARTIAL).exists()
     assert {name: getattr(run.callback, name) for name in CALLBACK_STATE} == books
     (line,) = complaints
-    assert "rank 0: [Errno 28] No space left on device; the run goes on, its last checkpoint is" in line
+    assert "rank 0: [Errno 28] No space left on device; training continues; the last checkpoint is" in line
     assert "step=1-" in line
     run.save(val_global_rewards=1.0)
     assert names(tmp_path) == {"3", "3-last"}
@@ -460,7 +460,7 @@ def test_a_new_run_in_the_folder_of_another_one_is_refused(tmp_path):
     path.mkdir(parents=True)
     (path / "metadata.json").write_text("{}")
     with pytest.raises(
-        ConfigError, match=rf"^exp_manager.resume_if_exists=False, but {path} is of a run in this folder"
+        ConfigError, match=rf"^exp_manager.resume_if_exists=False, but {path} belongs to a run in this folder"
     ):
         exp_manager.check_resume(None, str(tmp_path), resume_if_exists=False)
 

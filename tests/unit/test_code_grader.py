@@ -147,7 +147,7 @@ def test_only_the_last_whole_block_counts():
 def test_without_a_sandbox_the_grader_refuses_to_start(monkeypatch):
     monkeypatch.setattr(sandbox.landlockpy, "supported", lambda: False)
     monkeypatch.setattr(sandbox, "_bubblewrap_works", lambda: False)
-    with pytest.raises(ValueError, match="sandbox cannot be had: this kernel has no Landlock"):
+    with pytest.raises(ValueError, match="the sandbox is unavailable: this kernel has no Landlock"):
         python_tests.PassesTests()
     assert asyncio.run(python_tests.PassesTests(sandbox="none")([code(SQUARE)], [SQUARES])) == [1]
 

@@ -282,7 +282,7 @@ def test_a_grader_with_settings_and_prompts_with_other_names(run, tiny_nemo):
     grader = ["--reward", "nemo_aligner.rewards.graders.texts.Pattern", "--kwargs", "{pattern: '.*'}"]
     assert " 1.000 " in run("evaluate", tiny_nemo, *names, *grader)
     result = CliRunner().invoke(app, ["evaluate", str(tiny_nemo), *map(str, names), *grader[:3], "pattern"])
-    assert result.exit_code == 2 and "--kwargs='pattern' is no mapping in YAML" in result.output
+    assert result.exit_code == 2 and "--kwargs='pattern' is not a YAML mapping" in result.output
 
 
 def test_training_chooses_what_is_not_given(tiny_nemo, tmp_path, monkeypatch):
@@ -307,7 +307,11 @@ def test_training_chooses_what_is_not_given(tiny_nemo, tmp_path, monkeypatch):
         (["--help"], 0, "evaluate"),
         (["train", "nothing.nemo"], 2, "'nothing.nemo' does not exist"),
         (["train", __file__, "--prompts", __file__, "--reward", "x", "model.lr=1"], 2, "did you mean model.optim.lr?"),
-        (["train", __file__, "--prompts", __file__, "--reward", "x", "lr"], 2, "'lr' is no setting; write key=value"),
+        (
+            ["train", __file__, "--prompts", __file__, "--reward", "x", "lr"],
+            2,
+            "'lr' is not a setting; write key=value",
+        ),
         (
             ["train", __file__, "--prompts", "cut.jsonl", "--reward", "mine.py:f"],
             2,
@@ -358,7 +362,7 @@ def test_the_report_of_a_run(run):
         ]
         Path(f"run/rollouts/{split}_rank0.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     lines = run("report", "run").splitlines()
-    assert lines[0] == "2 held-out prompts, steps 0 and 4; means ± standard errors"
+    assert lines[0] == "2 validation prompts, steps 0 and 4; means ± standard errors"
     assert lines[2].split() == ["reward", *["0.250", "±", "0.250", "0.875", "±", "0.125", "+0.625", "±", "0.375"]]
     assert lines[4].split() == ["tokens", "2.0", "6.0"] and lines[5].split() == ["report", "run/report.html"]
     assert '"note": "trained on"' in Path("run/report.html").read_text()

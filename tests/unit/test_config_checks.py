@@ -586,7 +586,7 @@ def test_a_section_that_looks_like_a_slip_of_the_pen(files):
 
 def test_experts_are_split_like_all_layers(files):
     message = refusal("+model.expert_model_parallel_size=2")
-    assert "expert_model_parallel_size=2 needs a mixture of experts, which this model is not" in message
+    assert "expert_model_parallel_size=2 needs an MoE model, but this one is dense" in message
 
 
 def test_a_gpu_configuration_without_a_gpu(files, monkeypatch):

@@ -64,14 +64,14 @@ def test_a_split_is_fetched_once_and_is_there_without_the_hub(fetched, monkeypat
     [
         (
             "openai/maths",
-            "openai/maths is no split of the data set; give one of openai/maths:main:test, openai/maths:main:train",
+            "openai/maths is not a split of the dataset; give one of openai/maths:main:test, openai/maths:main:train",
         ),
         (
             "openai/maths:main:dev",
-            "openai/maths:main:dev is no split of the data set; give one of openai/maths:main:test, ",
+            "openai/maths:main:dev is not a split of the dataset; give one of openai/maths:main:test, ",
         ),
         ("openai/maths@v2", "openai/maths has no branch, tag or commit v2 on http://127.0.0.1"),
-        ("nobody/nothing:train", "nobody/nothing is neither a path here nor a data set on http://127.0.0.1"),
+        ("nobody/nothing:train", "nobody/nothing is neither a local path nor a data set on http://127.0.0.1"),
         ("pictures/one", "pictures/one has no files on the hub that can be read"),
         ("data/train.jsonl", "data/train.jsonl: there is no such prompt file"),
     ],

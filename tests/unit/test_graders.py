@@ -138,7 +138,7 @@ def test_choices():
         "B" * 100_000,
     ]
     assert graded("texts.MultipleChoice", cheats, {"answer": "B"}) == [0] * len(cheats)
-    with pytest.raises(RewardError, match="answer='Paris' is neither a letter nor the place of a choice"):
+    with pytest.raises(RewardError, match="answer='Paris' is neither a letter nor the index of a choice"):
         graded("texts.MultipleChoice", ["B"], {"answer": "Paris"})
 
 
@@ -179,8 +179,12 @@ def test_constraints():
     "grader, settings, message",
     [
         ("texts.Pattern", {}, r"kwargs\.pattern is not set"),
-        ("texts.Pattern", {"pattern": "("}, r"kwargs\.pattern='\(' is no regular expression: missing \)"),
-        ("json_schema.ValidJSON", {"schema": {"type": "objekt"}}, r"kwargs\.schema is no JSON Schema: 'objekt' is not"),
+        ("texts.Pattern", {"pattern": "("}, r"kwargs\.pattern='\(' is not a valid regular expression: missing \)"),
+        (
+            "json_schema.ValidJSON",
+            {"schema": {"type": "objekt"}},
+            r"kwargs\.schema is not a valid JSON Schema: 'objekt' is not",
+        ),
         ("constraints.Constraints", {"max_word": 3}, r"did you mean model\.rs\.reward\.kwargs\.max_words\?"),
         ("judge.ModelJudge", {"url": "http://localhost"}, r"kwargs\.model is not set \(its name there\)"),
         (

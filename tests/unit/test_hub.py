@@ -119,9 +119,9 @@ def test_a_cache_without_a_file_listing_works_offline(fetched, monkeypatch):
 @pytest.mark.parametrize(
     ("given", "problem"),
     [
-        ("small/won", r"small/won is neither a path here nor a model on http:.*; if it is private, log in"),
+        ("small/won", r"small/won is neither a local path nor a model on http:.*; if it is private, log in"),
         ("small/one@v2", r"small/one has no branch, tag or commit v2 on http:"),
-        ("closed/gated", r"closed/gated is for those who accept its terms: do so at http:.*/closed/gated, then log in"),
+        ("closed/gated", r"closed/gated is gated: accept its terms at http:.*/closed/gated, then log in"),
         ("llama/files", r"llama/files has no model.safetensors .* but Q4.gguf, Q8.gguf; .* download a .gguf"),
         *(
             (path, rf"'{path}' does not exist; give a path, or the name of a model")

@@ -143,7 +143,7 @@ def test_a_text_that_is_too_long_is_one_response(server):
         ("busy", "busy", "Rate limit reached"),
         ("router", "busy", "Provider returned error"),
         ("no_credit", None, ""),
-        ("cut_off", "rejected", "raised NoRating: the judge's reply was cut off; raise max_tokens=1024"),
+        ("cut_off", "rejected", "raised NoRating: the judge's reply was truncated; raise max_tokens=1024"),
         ("thinks", "rejected", "cut off"),
         ("refuses", "rejected", 'ends with no rating: "I can\'t."'),
     ],

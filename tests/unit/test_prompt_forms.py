@@ -182,14 +182,14 @@ REFUSED = [
     (
         {"question": "q", "A": "x", "B": "y", "C": "z", "answer": 0},
         {},
-        "the answer 0 is none of the options under A, B, C; write its letter, or, if these are no options, name",
+        "the answer 0 is not one of the options under A, B, C; write its letter, or, if these are not options, name",
     ),
     ({"messages": [A]}, {}, "only assistant messages"),
     ({"messages": [{"role": "user", "content": " "}]}, {}, "the question is empty"),
     ({"messages": '[{"role": "user", "content": "cut o'}, {}, "looks like a chat, but is not valid JSON"),
     ({"messages": "a" * (LONGEST + 1)}, {}, "a prompt of 10,000,001 characters; the longest may have 10,000,000"),
     (NESTED, {"messages": "{context} {b}"}, "no 'b' among the keys ['q', 'context', 'reward_model.ground_truth'"),
-    (NESTED, {"messages": "{context"}, "model.data.columns.messages='{context' is no template"),
+    (NESTED, {"messages": "{context"}, "model.data.columns.messages='{context' is not a valid template"),
     (NESTED, {"messages": "{spans}"}, "joins 'spans', which is a list; name texts or numbers"),
     (NESTED, {"answer": "reward_model.truth"}, "no 'reward_model.truth' among the keys"),
 ]

@@ -127,11 +127,14 @@ def test_tables_that_pandas_writes_as_json(write, orient, indent):
             ["part-9.jsonl.gz", "part-10.jsonl"],
         ),
         (["train-0.csv", "more.json"], ["more.json", "train-0.csv"]),
-        (["maths-train.arrow", "maths-test.arrow"], "maths-train.arrow, of which some may be held out; name the files"),
-        (["a.jsonl", "a_val.jsonl"], "of which some may be held out; name the files"),
+        (
+            ["maths-train.arrow", "maths-test.arrow"],
+            "maths-train.arrow, which look like different splits; name the files",
+        ),
+        (["a.jsonl", "a_val.jsonl"], "which look like different splits; name the files"),
         (["a.jsonl", "a.parquet"], "a.jsonl and a.parquet may have the same records; name the file that you mean"),
         (["a.txt"], "the folder holds no file that ends with .jsonl, "),
-        (["dataset_dict.json", "train/a.arrow"], "a data set with the splits train; name one, as in"),
+        (["dataset_dict.json", "train/a.arrow"], "a dataset with the splits train; name one, as in"),
     ],
 )
 def test_files_of_a_folder(tmp_path, names, found):
@@ -299,7 +302,7 @@ def test_errors_name_file_and_line_in_one_line(write, content, message):
         (b'text,answer\na,1\n"b" said,2\n', "line 3: ',' expected after '\"'; put quotes around a text that has"),
         (b"text,answer,answer\na,1,2\n", "two columns have the name 'answer'"),
         (b"text,answer\na,\xe4\n", "line 2: not UTF-8 (invalid continuation byte 0xe4); save"),
-        (b"a,b;c\n1,2;3\n", "commas or semicolons may separate the cells; set model.data.delimiter (--delimiter)"),
+        (b"a,b;c\n1,2;3\n", "commas or semicolons could be the delimiter; set model.data.delimiter (--delimiter)"),
         (b"text,answer\n", "the prompt file holds no records"),
     ],
 )

@@ -246,7 +246,7 @@ def test_what_is_sent(monkeypatch, pad_to_length, tokens):
         ({"rewards": np.array([[np.nan], [np.nan]]), "judged": np.array([[False], [True]])}, "rollout 1 of 2 is nan"),
         (
             {"rewards": np.ones((2, 2))},
-            r"rewards are float64 \[2, 2\]; one number for each rollout is wanted",
+            r"rewards are float64 \[2, 2\]; expected one number per rollout",
         ),
         ({"rewards": np.array([["good"], ["bad"]])}, r"rewards are <U4 \[2, 1\]"),
         ({"values": np.ones((2, 1))}, r"the reply has no rewards, but \['values'\]"),

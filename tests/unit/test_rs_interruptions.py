@@ -211,7 +211,7 @@ def test_a_reward_that_has_never_judged_anything_stops_the_run(tmp_path):
             if len(self.batches) > most_judged:
                 size = len(rollouts["response_lengths"])
                 future.result = lambda: torch.full((size, 1), torch.nan)
-                future.unjudged = dict.fromkeys(range(size), "raised NoRating: the judge's reply was cut off")
+                future.unjudged = dict.fromkeys(range(size), "raised NoRating: the judge's reply was truncated")
             return future
 
     most_judged = 0

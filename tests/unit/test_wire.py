@@ -88,7 +88,7 @@ def tensor(**changes):
         ([tensor(parameters={"binary_data_size": -1})], b"", "tokens is to have -1 bytes"),
         ([tensor(parameters={"binary_data_size": 7})], b"1234567", "tokens has 7 bytes, which are no whole number of"),
         ([tensor(parameters={"binary_data_size": 8})], b"12345678", "tokens has 1 values, which do not make the shape"),
-        ([tensor()], b"1", "1 bytes behind the tensors belong to none of them"),
+        ([tensor()], b"1", "1 bytes after the tensors belong to none of them"),
         (
             [tensor(), {"name": "texts", "datatype": "BYTES", "shape": [2, 1], "data": ["a", "b"]}],
             b"",

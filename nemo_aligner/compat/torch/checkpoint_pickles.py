@@ -57,7 +57,7 @@ class _Unpickler(pickle._Unpickler):
         if name in _ALLOWED.get(module, ()):
             return type(name, (_Inert,), {})
         if (module, name) not in _REPLACED:
-            raise pickle.UnpicklingError(f"it wants to use {module}.{name}, which no weights need")
+            raise pickle.UnpicklingError(f"it refers to {module}.{name}, which no weights need")
         return _REPLACED[module, name]
 
 
@@ -73,7 +73,7 @@ def read_pickle(content: bytes):
     unpickler = _Unpickler(io.BytesIO(content))
     value = unpickler.load()
     if max(unpickler.memo, default=0) > len(content):
-        raise pickle.UnpicklingError("it wants more memory than its size explains")
+        raise pickle.UnpicklingError("it would allocate more memory than its size justifies")
     return value
 
 

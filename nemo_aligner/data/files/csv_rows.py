@@ -45,7 +45,7 @@ def read_rows(content: Content, dialect: Dialect) -> Iterator[Row]:
                 line = reader.line_num + 1
         except csv.Error as error:
             raise ValueError(
-                f"line {line}: {error}; put quotes around a text that has quotes, and double those within"
+                f"line {line}: {error}; quote cells that contain quotes, and double the inner quotes"
             ) from None
 
 
@@ -67,7 +67,7 @@ def find_dialect(content: Content, delimiter: str | None) -> Dialect:
     equal = [dialect for score, dialect in tried if score == best]
     if len(equal) > 1:
         names = " or ".join(_DELIMITERS[dialect.delimiter] for dialect in equal)
-        raise ValueError(f"{names} may separate the cells; set model.data.delimiter (--delimiter)")
+        raise ValueError(f"{names} could be the delimiter; set model.data.delimiter (--delimiter)")
     return equal[0]
 
 

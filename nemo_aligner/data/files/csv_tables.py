@@ -26,7 +26,7 @@ def read_csv(content: Content, delimiter: str | None) -> TableRecords:
     above = [cells for _, cells in islice(rows, dialect.num_above)]
     line, header = next(rows, (0, []))
     if any(not cells[0].lower().startswith("sep=") for cells in above):
-        note(f"{content.path}: line {line} has the names of the columns; what stands above it is left out")
+        note(f"{content.path}: line {line} is the header; the lines above it are skipped")
     if _is_mmlu_row(header):
         note(f"{content.path}: no header; reading the columns as MMLU's: {', '.join(_MMLU_HEADER)}")
         rows, header = chain([(line, header)], rows), _MMLU_HEADER
@@ -82,6 +82,6 @@ def _named_columns(header: list[str], batches: list[list[pa.Array]]) -> dict[str
         if is_empty:
             continue
         if name in named:
-            raise ValueError(f"two columns have the name {name!r}; give one of them another")
+            raise ValueError(f"two columns have the name {name!r}; rename one of them")
         named[name or f"column {column + 1}"] = column
     return named

@@ -34,4 +34,4 @@ def _open_table(content: Content, head: bytes):
         blocks = ParquetBlocks(content) if head.startswith(_PARQUET) else ArrowBlocks(content)
         return TableRecords(blocks)
     except (pyarrow.ArrowException, OSError) as error:
-        raise ValueError(f"damaged ({error}); fetch or write the file again") from None
+        raise ValueError(f"damaged ({error}); download or write the file again") from None

@@ -68,4 +68,4 @@ def _fetch(name: str, revision: str | None, parts: list[str]) -> list[str]:
             break
     if not offered:
         raise ConfigError(f"{name} has no files on the hub that can be read; download it, and convert it to JSON Lines")
-    raise ConfigError(f"{':'.join([name, *parts])} is no split of the data set; give one of {', '.join(offered)}")
+    raise ConfigError(f"{':'.join([name, *parts])} is not a split of the dataset; give one of {', '.join(offered)}")

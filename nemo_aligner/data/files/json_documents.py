@@ -70,7 +70,7 @@ def _items(text: str, start: int) -> Iterator[tuple[int, str]]:
         elif text[position : position + 1] != "]":
             raise _problem(text, position, "a comma or the end of the array is missing")
     if _BLANKS.match(text, position + 1).end() != len(text):
-        raise _problem(text, position + 1, "more text behind the array")
+        raise _problem(text, position + 1, "extra text after the array")
 
 
 def _parse(text: str, start: int) -> tuple[object, int]:

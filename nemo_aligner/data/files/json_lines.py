@@ -34,7 +34,7 @@ class JsonLines:
         lengths = np.diff(self._offsets, append=self.num_bytes)
         if len(lengths) and lengths.max() > LONGEST_RECORD:
             place = self.place(int(lengths.argmax()))
-            raise ValueError(f"{place} is longer than {LONGEST_RECORD >> 20} MB, the most that a record may have")
+            raise ValueError(f"{place} is longer than {LONGEST_RECORD >> 20} MB, the limit for one record")
 
     def __len__(self) -> int:
         return len(self._offsets)

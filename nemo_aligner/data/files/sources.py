@@ -40,7 +40,7 @@ def _files_of_folder(folder: str) -> list[str]:
     names = [name for name in os.listdir(folder) if not name.startswith((".", "_"))]
     if "dataset_dict.json" in names:
         splits = ", ".join(sorted(name for name in names if os.path.isdir(os.path.join(folder, name))))
-        raise ConfigError(f"{folder}: a data set with the splits {splits}; name one, as in {folder}/train")
+        raise ConfigError(f"{folder}: a dataset with the splits {splits}; name one, as in {folder}/train")
     if "state.json" in names:  # written by `save_to_disk`
         return _files_of_dataset(folder)
     files = sorted(filter(_is_data, names), key=_by_number)
@@ -55,8 +55,8 @@ def _check_are_one(folder: str, files: list[str]) -> None:
     splits = {hub.split_of(name): name for name in files}
     if {"validation", "test"} & splits.keys() and len(splits) > 1:
         raise ConfigError(
-            f"{folder}: holds {' and '.join(splits.values())}, of which some may be held out; name the files that you "
-            f"mean, as in '{os.path.join(folder, '*train*')}'"
+            f"{folder}: holds {' and '.join(splits.values())}, which look like different splits; name the files that "
+            f"you mean, as in '{os.path.join(folder, '*train*')}'"
         )
     by_stem: dict[str, str] = {}
     for name in files:

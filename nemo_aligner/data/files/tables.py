@@ -31,7 +31,7 @@ class TableRecords:
         self._ends = list(accumulate(blocks.lengths))
         has_bytes = [field.name for field in blocks.schema if not self._is_usable(field)]
         if has_bytes:
-            warn_once(f"{blocks.content.path}: columns that hold bytes are left out: {', '.join(has_bytes)}")
+            warn_once(f"{blocks.content.path}: binary columns are skipped: {', '.join(has_bytes)}")
         self.columns = tuple(name for name in blocks.schema.names if name not in has_bytes)
         self._readers = {field.name: _reader(field.type) for field in blocks.schema}
 

@@ -57,7 +57,7 @@ def unpack(path: str) -> Content:
         try:
             return unpacked(content, file)
         except (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile) as error:
-            raise ValueError(f"damaged ({error}); fetch or pack the file again") from None
+            raise ValueError(f"damaged ({error}); download or pack the file again") from None
 
 
 def in_utf8(content: Content, encoding: str | None) -> Content:

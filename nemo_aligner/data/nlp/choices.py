@@ -89,7 +89,7 @@ def right_option(record: dict, options: dict[str, str], columns: tuple[str, ...]
     answer = record.get(names.get("answer"))
     if has_column_each and answer not in (None, ""):
         raise ValueError(
-            f"the answer {answer!r:.40} is none of the options under {', '.join(columns)}; write its letter, or, if "
+            f"the answer {answer!r:.40} is not one of the options under {', '.join(columns)}; write its letter, or, if "
             "these are no options, name the question alone with model.data.columns.messages"
         )
     return None

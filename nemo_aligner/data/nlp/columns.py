@@ -98,7 +98,7 @@ def _filled_in(record: dict, template: str, key: str) -> str:
     try:
         pieces = list(Formatter().parse(template.replace("\\n", "\n")))
     except ValueError as error:
-        raise ValueError(f"{setting}={template!r} is no template ({error}); write {{{{ for a brace") from None
+        raise ValueError(f"{setting}={template!r} is not a valid template ({error}); write {{{{ for a brace") from None
     text = ""
     for before, name, spec, conversion in pieces:
         text += before

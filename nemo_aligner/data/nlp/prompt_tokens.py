@@ -35,7 +35,7 @@ def text_of_record(record: dict, tokenizer) -> str:
     `chat_template_kwargs`.
 
     Raises:
-        ConfigError: if there is no template, or it refuses the chat.
+        ConfigError: if there is not a valid template, or it refuses the chat.
     """
     if "messages" not in record:
         return record["text"]

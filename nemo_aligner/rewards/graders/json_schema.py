@@ -61,12 +61,12 @@ def _validator(text: str) -> jsonschema.protocols.Validator:
     try:
         schema = json.loads(text)
     except ValueError as error:
-        raise ValueError(f"schema={text!r:.100} is no JSON: {error}") from None
+        raise ValueError(f"schema={text!r:.100} is not valid JSON: {error}") from None
     kind = jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator)
     try:
         kind.check_schema(schema)
     except jsonschema.SchemaError as error:
-        raise ValueError(f"schema is no JSON Schema: {error.message}") from None
+        raise ValueError(f"schema is not a valid JSON Schema: {error.message}") from None
     return kind(schema, registry=referencing.Registry(), format_checker=kind.FORMAT_CHECKER)  # which fetches nothing
 
 

@@ -76,7 +76,7 @@ class ModelJudge(Grader):
         texts = f"{mark} request\n{prompt}\n{mark} response\n{response}\n{mark} end"
         reply = (await self._client.complete(_chat(instructions, texts), self._options)).choices[0]
         if reply.finish_reason == "length":  # a 10 may have become a 1
-            raise NoRating(f"the judge's reply was cut off; raise max_tokens={self.max_tokens}")
+            raise NoRating(f"the judge's reply was truncated; raise max_tokens={self.max_tokens}")
         text = text_of(reply.message.content).strip()
         rating = _RATING.fullmatch(text.splitlines()[-1].strip()) if text else None
         if rating is not None:

@@ -55,20 +55,22 @@ class PassesTests(Grader):
     Either may also be a string of JSON. `None` is the reward where the tests cannot be run; the log says why.
     """
 
-    timeout_s: float = Field(10.0, gt=0, description="processor time for a function's tests, or for a program's run")
-    memory_mb: PositiveInt = Field(1024, description="address space of a response's process")
+    timeout_s: float = Field(
+        10.0, gt=0, description="CPU time limit for a function's tests, or for one run of a program"
+    )
+    memory_mb: PositiveInt = Field(1024, description="memory limit (address space) for each response")
     num_processes: PositiveInt | None = Field(
         None,
         description="responses tested at once; null: one for each core that its container may use",
     )
     sandbox: Literal["required", "none"] = Field(
-        "required", description="none: run the responses with all rights of this user"
+        "required", description="none: run generated code with all your permissions"
     )
 
     def __post_init__(self):
         if self.sandbox == "required" and (lack := sandbox.missing()) is not None:
             raise ValueError(
-                f"sandbox cannot be had: {lack}; sandbox: none runs what the model writes with all your rights"
+                f"the sandbox is unavailable: {lack}; sandbox: none runs generated code with all your permissions"
             )
 
     @staticmethod

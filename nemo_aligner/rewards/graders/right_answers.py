@@ -93,7 +93,7 @@ def right_choice(answer, record: Mapping, question: str) -> tuple[str, dict[str,
     if isinstance(right, int) and not isinstance(right, bool) and 0 <= right < 26:
         right = chr(ord("A") + right)
     if not isinstance(right, str) or not re.fullmatch(r"[A-Za-z]|\d", right):
-        raise ValueError(f"answer={answer!r:.200} is neither a letter nor the place of a choice")
+        raise ValueError(f"answer={answer!r:.200} is neither a letter nor the index of a choice")
     return right.upper(), options
 
 

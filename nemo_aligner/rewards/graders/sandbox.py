@@ -40,7 +40,7 @@ def missing() -> str | None:
             "container allow one of the two, or use a machine with Linux 5.13 or later"
         )
     trial = subprocess.run(_command("confinement:confine", (1, 1024), False), capture_output=True, text=True)
-    return None if trial.returncode == 0 else f"it does not hold on this machine: {trial.stderr.strip()[-200:]}"
+    return None if trial.returncode == 0 else f"its self-test failed on this machine: {trial.stderr.strip()[-200:]}"
 
 
 def _has_landlock() -> bool:

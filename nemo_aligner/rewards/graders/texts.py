@@ -87,7 +87,7 @@ class Pattern(Grader):
         try:
             regex.compile(self.pattern)
         except regex.error as error:
-            raise ValueError(f"pattern={self.pattern!r} is no regular expression: {error}") from None
+            raise ValueError(f"pattern={self.pattern!r} is not a valid regular expression: {error}") from None
 
     def __call__(self, responses, prompts=None, records=None) -> list[float]:
         return [
