@@ -37,7 +37,7 @@ class McpServer:
         try:
             import mcp
         except ImportError:
-            raise source.error("MCP servers need the package mcp", "pip install 'nemo_aligner[mcp]'") from None
+            raise source.error("MCP servers need the package mcp", "run: pip install 'mcp>=2.4,<3'") from None
         self.source, target = source, source.target.removeprefix(PREFIX).strip()
         self._server: Any = target
         if not target.startswith(_URL):

@@ -22,7 +22,7 @@ def has_kernels(x: torch.Tensor) -> bool:
 @functools.cache
 def linear_attention_problem() -> str | None:
     """Why the kernels of flash-linear-attention cannot be used, with the fix; None if they can."""
-    fix = "pip install 'megatron-rs-aligner[linear-attention]'"
+    fix = "pip install 'fla-core>=0.6.2,<0.7'"
     try:
         version = Version(importlib.metadata.version("fla-core"))
     except importlib.metadata.PackageNotFoundError:

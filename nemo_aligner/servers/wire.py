@@ -57,7 +57,7 @@ def pack(tensors: Mapping[str, np.ndarray]) -> tuple[list[dict], bytes]:
         if array.dtype in _NAMES:
             datatype, content = _NAMES[array.dtype], np.ascontiguousarray(array).tobytes()
         else:
-            datatype, content = _STRINGS, b"".join(_with_size(text) for text in array.flat)
+            datatype, content = _STRINGS, b"".join(map(_with_size, array.flat))
         parameters = {BINARY_SIZE: len(content)}
         descriptions.append({"name": name, "shape": list(array.shape), "datatype": datatype, "parameters": parameters})
         contents.append(content)
@@ -153,6 +153,6 @@ def _dtype(description: Mapping) -> np.dtype:
 def _objects(values: Iterable[bytes]) -> np.ndarray:
     """An array of one dimension, whatever the values look like."""
     values = list(values)
-    array = np.empty(len(values), dtype=object)
+    array: np.ndarray = np.empty(len(values), dtype=object)
     array[:] = values
     return array

@@ -67,7 +67,7 @@ def _resolve(root: Path, config: str | None) -> Splits:
         }
 
     configs = datasets.get_dataset_config_names(str(root))
-    if config in configs:
+    if config is not None and config in configs:
         return splits(config, name=config)
     if config and configs == ["default"] and (root / config).is_dir():
         return splits(config, data_dir=config)

@@ -198,7 +198,7 @@ class BlendedDataset(Dataset):
         self.datasets = datasets
         lengths = [len(dataset) for dataset in datasets]
         if weights is None:
-            self._component = np.repeat(np.arange(len(datasets)), lengths)[:size]
+            self._component: np.ndarray = np.repeat(np.arange(len(datasets)), lengths)[:size]
             self._row = np.concatenate([np.arange(length) for length in lengths])[:size]
         else:
             self._component, self._row = blend_rows(weights, lengths, size)
@@ -208,16 +208,16 @@ class BlendedDataset(Dataset):
 
     def __getitem__(self, index: int) -> dict:
         row = _wrap(index, len(self))
-        item = self.datasets[self._component[row]][self._row[row]]
+        item = self.datasets[int(self._component[row])][self._row[row]]
         return item | {"prompt_index": row, "is_padding": isinstance(index, PaddingRow)}
 
     def record(self, index: int) -> dict:
         row = _wrap(index, len(self))
-        return self.datasets[self._component[row]].record(self._row[row])
+        return self.datasets[int(self._component[row])].record(self._row[row])
 
     def answer(self, index: int) -> str:
         row = _wrap(index, len(self))
-        return self.datasets[self._component[row]].answer(self._row[row])
+        return self.datasets[int(self._component[row])].answer(self._row[row])
 
     def count_over_long(self) -> int:
         """As in `RLHFDataset`, the sum over the files; a prompt that the blend repeats counts once."""
@@ -236,7 +236,7 @@ def blend_rows(weights: Sequence[float], lengths: Sequence[int], size: int) -> t
     shares = np.asarray(weights, dtype=np.float64) / np.sum(weights)
     # Upper bound for each component: the rule exceeds share * size by at most share * (components - 1) / 2 + 1 / 2.
     enough = np.ceil(shares * size).astype(np.int64) + len(shares)
-    component = np.repeat(np.arange(len(shares)), enough)
+    component: np.ndarray = np.repeat(np.arange(len(shares)), enough)
     turn = np.concatenate([np.arange(count) for count in enough])
     first = np.argsort((turn + 0.5) / shares[component], kind="stable")[:size]
     return component[first], turn[first] % np.asarray(lengths)[component[first]]
