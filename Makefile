@@ -23,6 +23,7 @@ $(INSTALLED): requirements.lock pyproject.toml
 	@$(BIN)/python -m pip install -q --disable-pip-version-check -r requirements.lock
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --no-build-isolation -e .
 	@$(BIN)/megatron-rs install-megatron > /dev/null
+	@$(BIN)/python -m compileall -q nemo_aligner  # tests start many processes, which may not write bytecode
 	@touch $@
 
 model: $(SMOLLM2).nemo
