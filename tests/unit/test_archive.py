@@ -442,7 +442,7 @@ def test_torchscript_is_refused(files, box):
         # calling a storage class, or bytes, would allocate whatever size the file asks for
         (b"ctorch\nFloatStorage\n(J\xff\xff\xff\x7ftR.", "torch.FloatStorage"),
         (b"c__builtin__\nbytes\n(J\xff\xff\xff\x7ftR.", "builtin__.bytes"),
-        (b"Nr\xff\xff\xff\x7f.", "more memory than its size explains"),
+        (b"Nr\xff\xff\xff\x7f.", "more memory than its size justifies"),
         # setting the state of a class would change it for the whole process
         (b"ctorch\nSize\n}Va\nNsb.", "mappingproxy"),
         (b"ctorch\ndevice\n}Va\nNsb.", "missing 1 required positional argument"),
@@ -503,7 +503,7 @@ def config_with(files: dict[str, bytes], **changes) -> dict[str, bytes]:
         ({"_target_": "os.system"}, "_target_='os.system' would run code that the archive names"),
         ({"optim": {"sched": [{"_target_": "os.system"}]}}, "optim.sched.0._target_='os.system' would run code"),
         ({"cls": "os.system", "params": {}}, "cls='os.system' would run code"),
-        ({"model": {"_target_": "os.system"}}, "because of its key model, NeMo would build from that section"),
+        ({"model": {"_target_": "os.system"}}, "it has a top-level key model, from which NeMo would build"),
         ({"optim": '${oc.decode:"{_target_: os.system}"}'}, "is an interpolation; put the value itself there"),
     ],
 )  # fmt: skip

@@ -121,7 +121,7 @@ def test_learning_without_packing(tiny_nemo):
     policy = load_policy(tiny_nemo, "model.rs.training.packing=False")
     texts, responses = [{"text": "one"}, {"text": "the quick"}], [" two", " brown fox"]
     assert policy.learn(texts, responses) == pytest.approx(load_policy(tiny_nemo).learn(texts, responses), rel=1e-5)
-    with pytest.raises(TypeError, match="1 responses to 2 prompts"):
+    with pytest.raises(TypeError, match="1 responses for 2 prompts"):
         policy.learn(texts, [" two"])
     with pytest.raises(TypeError, match="prompts are a list"):
         policy.respond("one")

@@ -195,7 +195,10 @@ def test_a_word_is_no_section(files, section):
     [
         ("+exp_manager.resum_if_exists=True", "exp_manager.resum_if_exists: Key 'resum_if_exists' not in"),
         ("exp_manager.resume_if_exists=word", "exp_manager.resume_if_exists: Value 'word' is not a valid bool"),
-        ("exp_manager.resume_from_checkpoint=nowhere", "exp_manager.resume_from_checkpoint=nowhere is no checkpoint"),
+        (
+            "exp_manager.resume_from_checkpoint=nowhere",
+            "exp_manager.resume_from_checkpoint=nowhere is not a checkpoint",
+        ),
         ("trainer.logger=null", "trainer.logger=None must be False"),
         ("trainer.enable_checkpointing=True", "trainer.enable_checkpointing=True must be False"),
         ("trainer.max_steps=null", "trainer.max_steps=None must be a whole number"),
