@@ -18,7 +18,7 @@ from benchmarks.gsm8k import task
 
 # Name -> trainer and its settings.
 RUNS = {
-    "rs": ("train_rs", []),
+    "rs": ("train_rs", ["model.rs.max_rollouts_per_prompt=32"]),  # adaptive sampling, as with a built-in grader
     "random": ("train_rs", ["model.rs.selection.at_random=True"]),
     "grpo": ("train_grpo", []),
 }
