@@ -315,7 +315,7 @@ def test_an_interrupted_export_leaves_nothing_behind(tiny_nemo, tmp_path, monkey
         assert list(tmp_path.glob("*/hf/model.safetensors"))
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(nemo_to_hf, "unpacked", interrupted)
+    monkeypatch.setattr(nemo_to_hf, "_unpacked", interrupted)
     with pytest.raises(KeyboardInterrupt):
         export(tiny_nemo, tmp_path / "hf")
     assert list(tmp_path.iterdir()) == []

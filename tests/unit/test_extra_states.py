@@ -50,8 +50,9 @@ def load(tiny_nemo, monkeypatch):
         def get_specs(spec_name, config, *args):
             spec = get_block_spec(config)
             spec.layer_norm = final_norm
-            spec.layer_specs[0].module = layer  # shared by all layers
-            spec.layer_specs[0].submodules.self_attention.submodules.core_attention = attention
+            for layer_spec in spec.layer_specs:
+                layer_spec.module = layer
+                layer_spec.submodules.self_attention.submodules.core_attention = attention
             return spec
 
         monkeypatch.setattr(megatron_gpt_model, "get_specs", get_specs)
