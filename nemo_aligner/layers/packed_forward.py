@@ -31,7 +31,7 @@ def unsupported_by_packing(gpt_model: torch.nn.Module) -> str | None:
     config = gpt_model.config
     for layer in gpt_model.decoder.layers:
         attention = getattr(layer.self_attention, "core_attention", layer.self_attention)
-        if not isinstance(attention, ScaledDotProductAttention | RecurrentLayer | IdentityOp):
+        if not isinstance(attention, (ScaledDotProductAttention, RecurrentLayer, IdentityOp)):
             return type(attention).__name__
     if config.rotary_interleaved or config.apply_rope_fusion:
         return "model.rotary_interleaved or apply_rope_fusion"

@@ -165,10 +165,10 @@ def test_quantized_weights_are_called_so(copied, beside, dtype, config):
 def test_a_clone_without_its_large_files_is_told_the_command(copied, tmp_path):
     pointer = "version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 5\n"
     (copied / "model.safetensors").write_text(pointer)
-    with pytest.raises(ValueError, match=r"model\.safetensors is a pointer of Git LFS, .* git -C .*/hf lfs pull$"):
+    with pytest.raises(ValueError, match=r"model\.safetensors is a Git LFS pointer, .* git -C .*/hf lfs pull$"):
         open_source(copied)
     (tmp_path / "model.nemo").write_text(pointer)
-    with pytest.raises(ConfigError, match=r"model\.nemo is a pointer of Git LFS"):
+    with pytest.raises(ConfigError, match=r"model\.nemo is a Git LFS pointer"):
         check_archive(tmp_path / "model.nemo")
 
 

@@ -144,7 +144,7 @@ def test_a_text_that_is_too_long_is_one_response(server):
         ("router", "busy", "Provider returned error"),
         ("no_credit", None, ""),
         ("cut_off", "rejected", "raised NoRating: the judge's reply was truncated; raise max_tokens=1024"),
-        ("thinks", "rejected", "cut off"),
+        ("thinks", "rejected", "truncated"),
         ("refuses", "rejected", 'ends with no rating: "I can\'t."'),
     ],
 )

@@ -227,4 +227,4 @@ def test_stages_send_what_the_next_one_expects(actor, monkeypatch):
 
     batch = make_batch(ROWS)
     logits = torch.randn(*batch["response_tokens"].shape, 384).bfloat16()
-    assert actor._loss(logits, batch, None, 1).dtype == torch.float32
+    assert [loss.dtype for loss in actor._loss(logits, batch, None, 1)] == [torch.float32] * 2

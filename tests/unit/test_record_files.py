@@ -299,7 +299,7 @@ def test_errors_name_file_and_line_in_one_line(write, content, message):
     [
         (b"text,answer\nWhat, then?,4\n", "line 2: 3 instead of the 2 cells that line 1 has; put quotes around a text"),
         (b"text,answer\na,1\nWhat\nthen?,4\n", "line 3: 1 instead of the 2 cells that line 1 has"),
-        (b'text,answer\na,1\n"b" said,2\n', "line 3: ',' expected after '\"'; put quotes around a text that has"),
+        (b'text,answer\na,1\n"b" said,2\n', "line 3: ',' expected after '\"'; quote cells that contain"),
         (b"text,answer,answer\na,1,2\n", "two columns have the name 'answer'"),
         (b"text,answer\na,\xe4\n", "line 2: not UTF-8 (invalid continuation byte 0xe4); save"),
         (b"a,b;c\n1,2;3\n", "commas or semicolons could be the delimiter; set model.data.delimiter (--delimiter)"),

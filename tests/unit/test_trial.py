@@ -66,8 +66,8 @@ def tokenize(record: dict, response: str) -> tuple[str, list[int]]:
     ("name", "problem"),
     [
         ("parses", "raised JSONDecodeError: Expecting value: line 1 column 1 (char 0) (rewards.py, line 9)"),
-        ("says", "returned 'good', which is no number"),
-        ("is_nan", "returned nan, which is no number"),
+        ("says", "returned 'good', which is not a number"),
+        ("is_nan", "returned nan, which is not a number"),
         ("leaves", "ended its process with exit code 3"),
     ],
 )

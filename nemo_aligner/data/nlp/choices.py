@@ -90,7 +90,7 @@ def right_option(record: dict, options: dict[str, str], columns: tuple[str, ...]
     if has_column_each and answer not in (None, ""):
         raise ValueError(
             f"the answer {answer!r:.40} is not one of the options under {', '.join(columns)}; write its letter, or, if "
-            "these are no options, name the question alone with model.data.columns.messages"
+            "these are not options, name the question alone with model.data.columns.messages"
         )
     return None
 
