@@ -215,7 +215,7 @@ def test_a_reward_that_has_never_judged_anything_stops_the_run(tmp_path):
             return future
 
     most_judged = 0
-    with pytest.raises(RewardError, match=r"^100% of this step's .* raised NoRating: .* the rollouts are in"):
+    with pytest.raises(RewardError, match=r"^100% of the responses .* raised NoRating: .* the rollouts are in"):
         make_trainer(rm=Unusable(), rollout_dir=tmp_path).fit()
     assert all(each["reward"] is None for each in kept_for_later(tmp_path, "train", 0))
     most_judged = 1

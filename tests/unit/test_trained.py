@@ -55,7 +55,7 @@ def test_a_run_stands_for_its_best_model_and_each_checkpoint_for_its_own(runs, n
     assert are_equal(of_last, load_file("exported/model.safetensors")) and notes == []
     assert are_equal(weights_of(Path("finished")), of_best)
     step = extract_value_from_ckpt("step", best)
-    assert notes == [f"model      finished: its best on held-out prompts, after step {step}"]
+    assert notes == [f"model      finished: its best checkpoint in validation, from step {step}"]
     assert are_equal(of_best, of_last) == (step == 4)
     shutil.rmtree(best)
     assert are_equal(weights_of(Path("finished")), of_last)
@@ -93,5 +93,5 @@ def test_a_run_goes_on_with_the_model_that_another_run_had_when_it_began(runs, n
 
 def test_a_checkpoint_without_its_beginning_says_what_it_lacks(runs):
     shutil.rmtree("finished_pretrained")
-    with pytest.raises(ConfigError, match=r"needs /.*/tiny.nemo, with which its run began"):
+    with pytest.raises(ConfigError, match=r"needs /.*/tiny.nemo, its base model"):
         weights_of(next(Path("finished/checkpoints").glob("*-last")))
