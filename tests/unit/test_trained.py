@@ -60,7 +60,9 @@ def test_a_run_stands_for_its_best_model_and_each_checkpoint_for_its_own(runs, n
     shutil.rmtree(best)
     assert are_equal(weights_of(Path("finished")), of_last)
     shutil.rmtree(last)
-    assert are_equal(weights_of(Path("finished")), of_last) and "its last, megatron_gpt_rs_actor.nemo" in notes[-1]
+    assert (
+        are_equal(weights_of(Path("finished")), of_last) and "last checkpoint, megatron_gpt_rs_actor.nemo" in notes[-1]
+    )
     Path("finished/checkpoints/megatron_gpt_rs_actor.nemo").unlink()
     with pytest.raises(ConfigError, match="this run has not saved a model yet"):
         weights_of(Path("finished"))
