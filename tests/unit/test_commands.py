@@ -123,7 +123,7 @@ def test_learning_without_packing(tiny_nemo):
     assert policy.learn(texts, responses) == pytest.approx(load_policy(tiny_nemo).learn(texts, responses), rel=1e-5)
     with pytest.raises(TypeError, match="1 responses for 2 prompts"):
         policy.learn(texts, [" two"])
-    with pytest.raises(TypeError, match="prompts are a list"):
+    with pytest.raises(TypeError, match="prompts must be a list"):
         policy.respond("one")
 
 
