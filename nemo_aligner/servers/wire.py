@@ -57,7 +57,7 @@ def pack(tensors: Mapping[str, np.ndarray]) -> tuple[list[dict], bytes]:
         if array.dtype in _NAMES:
             datatype, content = _NAMES[array.dtype], np.ascontiguousarray(array).tobytes()
         else:
-            datatype, content = _STRINGS, b"".join(map(_with_size, array.flat))
+            datatype, content = _STRINGS, b"".join(map(_with_size, array.ravel().tolist()))
         parameters = {BINARY_SIZE: len(content)}
         descriptions.append({"name": name, "shape": list(array.shape), "datatype": datatype, "parameters": parameters})
         contents.append(content)
