@@ -96,7 +96,8 @@ def _digests(records: Iterable[dict], seed: int, system_prompt: str | None) -> n
     """uint64, evenly distributed; another seed gives others."""
     salt = seed.to_bytes(8, "big")
     texts = (content_of(record, system_prompt).encode() for record in records)
-    return np.array([int.from_bytes(blake2b(text, digest_size=8, salt=salt).digest()) for text in texts], np.uint64)
+    digests = (blake2b(text, digest_size=8, salt=salt).digest() for text in texts)
+    return np.array([int.from_bytes(digest, "big") for digest in digests], np.uint64)
 
 
 class KeptPrompts:
