@@ -6,7 +6,7 @@ import pytest
 from nemo_aligner.errors import RewardError
 from nemo_aligner.servers import http_communicator
 from tests.distributed.serving import MODEL, tokens_request
-from tests.distributed.test_reward_outages import connect, expected, rollouts  # noqa: F401
+from tests.distributed.test_reward_outages import connect, expected, one_process, rollouts  # noqa: F401
 from tests.hurtable_server import TRITON, HurtableServer, skip_if_triton_cannot_run
 
 pytriton_client = pytest.importorskip("pytriton.client", reason="run `make test-pytriton`")
