@@ -8,7 +8,7 @@ from pathlib import Path
 
 from nemo_aligner.errors import ConfigError
 
-_POINTER = b"version https://git-lfs."
+LFS_POINTER = b"version https://git-lfs."
 
 
 def check_is_fetched(file: Path) -> None:
@@ -18,7 +18,7 @@ def check_is_fetched(file: Path) -> None:
         ConfigError: one line with the command that fetches the file.
     """
     with file.open("rb") as opened:
-        if opened.read(len(_POINTER)) == _POINTER:
+        if opened.read(len(LFS_POINTER)) == LFS_POINTER:
             raise ConfigError(
                 f"{file} is a Git LFS pointer, not the file itself; fetch it with git -C {file.parent} lfs pull"
             )

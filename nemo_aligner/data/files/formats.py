@@ -3,6 +3,7 @@
 from nemo_aligner.data.files.json_documents import is_document, read_document
 from nemo_aligner.data.files.json_lines import JsonLines
 from nemo_aligner.data.files.unpacking import Content, in_utf8, unpack
+from nemo_aligner.hub import LFS_POINTER
 
 _ARROW, _PARQUET = (b"ARROW1", b"\xff\xff\xff\xff"), b"PAR1"  # a file of Arrow's, and a stream
 _TABLES = (".csv", ".tsv", ".tab")
@@ -12,7 +13,7 @@ def open_records(path: str, encoding: str | None, delimiter: str | None):
     """The records of a file: `JsonLines` or `TableRecords`. Raises ValueError with the problem and its fix."""
     content = unpack(path)
     head = content.head()
-    if head.startswith(b"version https://git-lfs."):
+    if head.startswith(LFS_POINTER):
         raise ValueError("this is a Git LFS pointer, not the data; run `git lfs pull` in its repository")
     if head.startswith((*_ARROW, _PARQUET)):
         return _open_table(content, head)
