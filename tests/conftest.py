@@ -3,10 +3,12 @@
 Some tests have many similar cases, of which each fails rarely. Of these, a few are run, chosen by the commit.
 """
 
+import importlib.util
 import logging
 import os
 import random
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -21,6 +23,12 @@ os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 if not torch.cuda.is_available():
     os.environ["TORCHDYNAMO_DISABLE"] = "1"  # compiling megatron-core's activations takes longer than running them
     cpu.enable()
+if importlib.util.find_spec("fla") is not None and "fla" not in sys.modules:
+    # If it can import them, transformers calls these GPU kernels on any device, and our references run on the CPU.
+    sys.modules["fla"] = None
+    for family in ("qwen3_5", "qwen3_5_moe"):
+        importlib.import_module(f"transformers.models.{family}.modeling_{family}")
+    del sys.modules["fla"]
 
 
 def pytest_addoption(parser):
