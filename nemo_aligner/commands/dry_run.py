@@ -20,8 +20,7 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.run.command_line import exit_on_config_error
-from nemo_aligner.run.config_checks import check_rs_config
-from nemo_aligner.run.interpolations import resolve_interpolations
+from nemo_aligner.run.config import resolve_config
 from nemo_aligner.run.memory import GIB, check_room, memory_of_run, memory_there, num_parameters, tokens_at_a_time
 from nemo_aligner.run.pretrained import is_archive, is_run
 from nemo_aligner.run.pretrained_config import stored_config
@@ -42,15 +41,10 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
         open_source(model).tokenizer().save_pretrained(folder)
         model = Path(folder)
     cfg, _ = complete_settings(request, Path(request.model), stored)
-    resolved = cfg.copy()
-    resolve_interpolations(resolved)
-    print(OmegaConf.to_yaml(resolved))
-    OmegaConf.set_struct(stored, False)
-    stored.pop("rs", None)
-    resolved.model = OmegaConf.merge(stored, resolved.model)
+    resolved = resolve_config(cfg, stored).values
+    print(OmegaConf.to_yaml(cfg, resolve=True))
     for line in [*_prompt(request, resolved, model, user_code.tools(resolved)), *_memory(resolved)]:
         print(f"# {line}".rstrip())
-    check_rs_config(resolved, has_archive=False)
     check_user_code(resolved, user_code, str(model))
     check_responses(request, resolved, model)
     check_room(resolved)

@@ -1,6 +1,7 @@
 """Restoring models from `.nemo` archives, checkpoint names, batch sizes; re-exports the tensor helpers."""
 
 import contextlib
+import copy
 import inspect
 import os
 from pathlib import Path, PurePosixPath
@@ -206,9 +207,16 @@ def load_and_override_model_config(
         ConfigError: if the given config is no section, or as in `load_checkpoint_model_config` and
             `remove_overwritten_fields`.
     """
+    return override_model_config(load_checkpoint_model_config(restore_path), model_cfg_to_overwrite, remove_meta_info)
+
+
+def override_model_config(
+    stored: DictConfig, model_cfg_to_overwrite: DictConfig, remove_meta_info: bool = True
+) -> DictConfig:
+    """As `load_and_override_model_config`, for a config that has been read. Changes neither argument."""
     if not OmegaConf.is_dict(model_cfg_to_overwrite):
         raise ConfigError(f"model={model_cfg_to_overwrite!r} must be a section with keys")
-    stored = load_checkpoint_model_config(restore_path)
+    stored = copy.deepcopy(stored)
     with open_dict(stored):
         if remove_meta_info:
             stored.pop("target", None)

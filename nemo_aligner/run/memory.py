@@ -4,13 +4,12 @@ The bytes per parameter are the sizes of what is stored; those per token are of 
 backward pass (layers/fused_layer.py).
 """
 
-import copy
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.checkpoint.background_save import bytes_left_over
 from nemo_aligner.device import gpu_memory
@@ -136,8 +135,7 @@ def on_host(needed: RunMemory, cfg: DictConfig) -> int:
 
 def fits_streamed(model: Mapping, cfg: DictConfig) -> bool:
     """Whether the run has room with the settings `STREAMED`."""
-    cfg = copy.deepcopy(cfg)
-    cfg.merge_with_dotlist(STREAMED)
+    cfg = OmegaConf.merge(cfg, OmegaConf.from_dotlist(STREAMED))
     needed, can = memory_of_run(model, cfg), "bf16" in str(cfg.trainer.precision)
     return can and needed.at_least(streams=True) <= memory_there(cfg) and 0 < on_host(needed, cfg) <= host_memory()
 

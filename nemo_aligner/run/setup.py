@@ -29,18 +29,10 @@ from nemo_aligner.compat.megatron import adam_step
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora import add_adapters_
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, PeftSettings
-from nemo_aligner.optim.learning_rate import (
-    fit_schedule_to_run,
-    go_on_from_beginning,
-    log_learning_rates,
-    lower_rate_to_hold,
-)
-from nemo_aligner.run.config_checks import check_rs_config
-from nemo_aligner.run.continuing import continue_settings
+from nemo_aligner.optim.learning_rate import fit_schedule_to_run, go_on_from_beginning, log_learning_rates
+from nemo_aligner.run.config import resolve_in_place
 from nemo_aligner.run.interpolations import resolve_interpolations
 from nemo_aligner.run.reward_errors import exit_on_reward_error  # noqa: F401  existing scripts import it here
-from nemo_aligner.run.settings import RunSettings
-from nemo_aligner.run.typed_text import read_escapes
 
 # Keys of a parameter group that do not come from the config.
 OPTIMIZER_STATE = ("params", "step")
@@ -55,23 +47,10 @@ def resolve_and_create_trainer(cfg: DictConfig, pop_trainer_key: str) -> Trainer
         ConfigError: for a mistake in the configuration or in a file it names.
     """
     if pop_trainer_key == "rs":
-        resolve_run(cfg)
+        resolve_in_place(cfg)
     else:
         resolve_interpolations(cfg)
     return create_trainer(cfg, pop_trainer_key)
-
-
-def resolve_run(cfg: DictConfig) -> RunSettings:
-    """Complete `cfg` in place with a resumed run's settings and its interpolations, then validate it.
-
-    Raises:
-        ConfigError: for a mistake in the configuration or in a file it names.
-    """
-    continue_settings(cfg)
-    lower_rate_to_hold(cfg.model.optim)
-    resolve_interpolations(cfg)
-    read_escapes(cfg, "model.rs.sampling_params.end_strings")
-    return check_rs_config(cfg)
 
 
 def create_trainer(cfg: DictConfig, pop_trainer_key: str) -> Trainer:

@@ -27,17 +27,17 @@ from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
-from nemo_aligner.models.restore import load_and_override_model_config, load_from_nemo
+from nemo_aligner.models.restore import load_from_nemo
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.command_line import exit_on_config_error
+from nemo_aligner.run.config import RunConfig, resolve_config
 from nemo_aligner.run.memory import check_room
 from nemo_aligner.run.overview import tell_beginning, tell_end
 from nemo_aligner.run.pretrained import archive_for_run
 from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.reward_errors import exit_on_reward_error
 from nemo_aligner.run.run_lock import hold_log_dir
-from nemo_aligner.run.settings import RunSettings
 from nemo_aligner.run.setup import (
     CustomLoggerWrapper,
     add_custom_checkpoint_callback,
@@ -47,7 +47,6 @@ from nemo_aligner.run.setup import (
     init_peft,
     init_using_ptl,
     join_started_processes,
-    resolve_run,
     retrieve_custom_trainer_state_dict,
 )
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode, warn_of_hidden_keys
@@ -64,13 +63,13 @@ def train(cfg: DictConfig, user_code: UserCode | None = None) -> bool:
     """Train as configs/gpt_rs_actor.yaml describes. Returns whether all steps are done.
 
     Args:
+        cfg: is not changed.
         user_code: processes that the caller has already started; they are ended here.
     """
-    cfg.model = load_and_override_model_config(_pretrained(cfg), cfg.model)
-    settings = resolve_run(cfg)
+    config = resolve_config(_with_archive(cfg))
     with user_code or UserCode() as user_code:
-        check_user_code(cfg, user_code)
-        return _train(cfg, settings, user_code)
+        check_user_code(config.values, user_code)
+        return _train(config, user_code)
 
 
 def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = None) -> None:
@@ -93,22 +92,22 @@ def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = No
     warn_of_hidden_keys(functions, records)
 
 
-def _train(cfg: DictConfig, settings: RunSettings, user_code: UserCode) -> bool:
-    """`cfg` is `settings` in the form that NeMo and the public constructors take."""
+def _train(config: RunConfig, user_code: UserCode) -> bool:
+    settings, cfg, for_nemo = config.settings, config.values, config.for_nemo()
     rs, restore_path = settings.model.rs, settings.pretrained_checkpoint.restore_from_path
-    trainer = create_trainer(cfg, "rs")
+    trainer = create_trainer(for_nemo, "rs")
     check_room(cfg)
     join_started_processes(trainer)
     known_dir = settings.exp_manager.explicit_log_dir
     if known_dir is not None:
         hold_log_dir(known_dir)  # must come before NeMo moves an earlier run's files within it
-    log_dir = exp_manager(trainer, cfg.exp_manager)
+    log_dir = exp_manager(trainer, for_nemo.exp_manager)
     if known_dir is None:
         hold_log_dir(log_dir)
     logger = CustomLoggerWrapper(trainer.loggers)
 
-    model = load_from_nemo(MegatronGPTRSModel, cfg.model, trainer, strict=True, restore_path=restore_path)
-    init_peft(model, cfg.model)
+    model = load_from_nemo(MegatronGPTRSModel, for_nemo.model, trainer, strict=True, restore_path=restore_path)
+    init_peft(model, for_nemo.model)
     resumed_state = retrieve_custom_trainer_state_dict(trainer)
     init_distributed(trainer, model, cfg.model.get("transformer_engine", False))
 
@@ -151,16 +150,16 @@ def _train(cfg: DictConfig, settings: RunSettings, user_code: UserCode) -> bool:
     return is_complete
 
 
-def _pretrained(cfg: DictConfig) -> str | None:
-    """The archive to start from, which takes the place of another model in `cfg`."""
-    given = OmegaConf.select(cfg, "pretrained_checkpoint.restore_from_path")
+def _with_archive(cfg: DictConfig) -> DictConfig:
+    """The config with a `.nemo` archive as its model, which is converted from another format if necessary."""
+    given = OmegaConf.select(cfg, KEY)
     if given is None:
-        return None
+        return cfg
     manager = cfg.exp_manager
     folder = manager.get("explicit_log_dir") or Path(manager.get("exp_dir") or "nemo_experiments", str(manager.name))
     with naming(KEY):
-        cfg.pretrained_checkpoint.restore_from_path = str(archive_for_run(str(given), Path(folder)))
-    return cfg.pretrained_checkpoint.restore_from_path
+        archive = archive_for_run(str(given), Path(folder))
+    return OmegaConf.merge(cfg, {"pretrained_checkpoint": {"restore_from_path": str(archive)}})
 
 
 def build_data(cfg, model, resumed_state, log_dir):

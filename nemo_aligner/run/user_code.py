@@ -53,7 +53,7 @@ class UserCode(contextlib.ExitStack):
             if any(source.target == ENVIRONMENT_REWARD for source in sources.values()):
                 raise ConfigError("there is no reward: give --reward, or an --environment with a get_reward method")
             return sources
-        return with_environment_reward(sources, EnvironmentSettings.view(cfg.model.rs.environment).reward_weight)
+        return with_environment_reward(sources, EnvironmentSettings.of(cfg.model.rs.environment).reward_weight)
 
     def close_tools(self) -> None:
         """End the tools' processes; the pool's attributes stay readable."""
