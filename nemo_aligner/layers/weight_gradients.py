@@ -25,7 +25,7 @@ def weight_gradient(
 def add_to_main_grad(main_grad_OI: torch.Tensor, grad_MO: torch.Tensor, x_MI: torch.Tensor) -> None:
     kernels = layers.fused_weight_gradient_mlp_cuda
     add = kernels.wgrad_gemm_accum_fp32 if main_grad_OI.dtype == torch.float32 else kernels.wgrad_gemm_accum_fp16
-    add(x_MI, grad_MO, main_grad_OI)
+    add(x_MI.contiguous(), grad_MO.contiguous(), main_grad_OI)  # Apex's kernel ignores strides
 
 
 def dummy_gradient(weight_OI: torch.Tensor) -> torch.Tensor | None:
