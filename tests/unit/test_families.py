@@ -207,6 +207,8 @@ def convert_tiny(name: str, folder: Path):
     rs = {"length_params.max_length": NUM_NEW_TOKENS}
     actor = load_actor(folder / "model.nemo", rs=rs, micro_batch_size=2, global_batch_size=4)
     reference = AutoModelForCausalLM.from_pretrained(folder / "hf", attn_implementation="eager")  # has soft caps
+    for layer in reference.model.layers if "swiglu_limit" in model else ():
+        layer.mlp.experts.limit = model["swiglu_limit"]  # transformers 5.17 ignores the config
     return folder, reference.eval(), actor
 
 
