@@ -22,10 +22,11 @@ from megatron.core.tensor_parallel import (
 )
 from torch.nn import functional as F
 
-from nemo_aligner.layers.activation import Activation, activate
+from nemo_aligner.layers.activation import Activation
 from nemo_aligner.layers.adapters import Lora
 from nemo_aligner.layers.dispatch import with_kernel
-from nemo_aligner.layers.ops import Branch
+from nemo_aligner.layers.ops import Branch, fused_activation
+from nemo_aligner.layers.permutation import Permutation
 from nemo_aligner.layers.routing import SigmoidRouting, softmax_route
 from nemo_aligner.layers.sublayer import Context, Mixer
 
@@ -119,9 +120,10 @@ def _mix(hidden_MH: torch.Tensor, weights_MK: torch.Tensor, chosen_MK: torch.Ten
         hidden_MH = F.linear(hidden_MH, _replicated(experts.latent[0]))
     order_C, counts_E = by_experts(chosen_MK.flatten(), len(experts.router))
     outputs = _outputs_of_all_ranks if experts.are_split else _outputs
-    output_CH = outputs(hidden_MH[order_C // experts.top_k], counts_E, experts)
+    permutation = Permutation.of(order_C)
+    output_CH = outputs(permutation.apply(hidden_MH, experts.top_k), counts_E, experts)
     # not added up in place: a GPU does that in any order, and rounds each time
-    mixed_MH = (_put_back(output_CH, order_C).unflatten(0, chosen_MK.shape) * weights_MK[:, :, None]).sum(dim=1)
+    mixed_MH = (permutation.undo(output_CH).unflatten(0, chosen_MK.shape) * weights_MK[:, :, None]).sum(dim=1)
     return mixed_MH if experts.latent is None else F.linear(mixed_MH, _replicated(experts.latent[1]))
 
 
@@ -147,10 +149,6 @@ def by_experts(chosen_C: torch.Tensor, num_experts: int) -> tuple[torch.Tensor, 
     return chosen_C.argsort(stable=True), chosen_C.bincount(minlength=num_experts)
 
 
-def _put_back(x_CH: torch.Tensor, order_C: torch.Tensor) -> torch.Tensor:
-    return torch.empty_like(x_CH).index_copy_(0, order_C, x_CH)
-
-
 def _outputs_of_all_ranks(x_CH: torch.Tensor, counts_E: torch.Tensor, experts: Experts) -> torch.Tensor:
     """Expert parallelism: `_outputs` of rows that go to the ranks of their experts, and come back."""
     group, num_here = parallel_state.get_expert_model_parallel_group(), len(experts.fc1.weights)
@@ -158,7 +156,9 @@ def _outputs_of_all_ranks(x_CH: torch.Tensor, counts_E: torch.Tensor, experts: E
     num_sent, num_received = (counts.view(-1, num_here).sum(1).tolist() for counts in (counts_E, arriving_E))
     x_CH = all_to_all(group, x_CH, num_received, num_sent)
     order_C, counts_E = by_experts(torch.repeat_interleave(arriving_E) % num_here, num_here)
-    return all_to_all(group, _put_back(_outputs(x_CH[order_C], counts_E, experts), order_C), num_sent, num_received)
+    permutation = Permutation.of(order_C)
+    output_CH = permutation.undo(_outputs(permutation.apply(x_CH), counts_E, experts))
+    return all_to_all(group, output_CH, num_sent, num_received)
 
 
 def _outputs(x_CH: torch.Tensor, counts_E: torch.Tensor, experts: Experts) -> torch.Tensor:
@@ -181,8 +181,8 @@ def _mlp(
     """This rank's part of the output. With biases, `is_own_CE` is 1 where a row belongs to an expert, else 0."""
     inner_CF = _linear(x_CH, fc1, multiply, is_row_parallel=False)
     if is_own_CE is None:
-        return _linear(activate(inner_CF, activation), fc2, multiply, is_row_parallel=True)
-    activated_CF = activate(torch.addmm(inner_CF, is_own_CE, torch.stack(fc1.biases)), activation)
+        return _linear(fused_activation(inner_CF, activation), fc2, multiply, is_row_parallel=True)
+    activated_CF = fused_activation(torch.addmm(inner_CF, is_own_CE, torch.stack(fc1.biases)), activation)
     output_CH = _linear(activated_CF, fc2, multiply, is_row_parallel=True)
     share = 1 / parallel_state.get_tensor_model_parallel_world_size()
     return torch.addmm(output_CH, is_own_CE, _replicated(torch.stack(fc2.biases)), alpha=share)

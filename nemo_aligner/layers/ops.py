@@ -1,4 +1,4 @@
-"""The operations of a layer other than matrix products and attention, forward and backward, without autograd.
+"""The operations of a layer other than matrix products and attention, forward and backward.
 
 The gradients of biases and norm parameters are column sums of matrices [T, C] that pass through here. The function that
 processes such a matrix writes partial sums [Z, C] to the buffer provided by `ColumnSums`, which adds up all of a
@@ -9,7 +9,7 @@ Legend: T tokens, H hidden size, F width of the MLP, E = F, or 2 F if it is gate
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -161,6 +161,25 @@ def activation_gradient(
     (grad_TE,) = gradient(grad_TF)
     put_column_sums_(of_inner_ZE, grad_TE)
     return activated_TF, grad_TE
+
+
+def fused_activation(inner_TE: torch.Tensor, activation: Activation) -> torch.Tensor:
+    """`activate` for autograd, with one kernel in each direction. Only its input is saved for the backward pass."""
+    return _Activation.apply(inner_TE, activation) if len(inner_TE) else activate(inner_TE, activation)
+
+
+class _Activation(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, inner_TE: torch.Tensor, activation: Activation) -> torch.Tensor:
+        ctx.save_for_backward(inner_TE := inner_TE.contiguous())
+        ctx.activation = activation
+        return activated(inner_TE, activation)
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, grad_TF: torch.Tensor) -> tuple[torch.Tensor, None]:
+        own_TF = grad_TF.clone(memory_format=torch.contiguous_format)  # the kernel overwrites it
+        return activation_gradient(ctx.saved_tensors[0], own_TF, ctx.activation, None)[1], None
 
 
 def with_gradient(function: Callable[..., torch.Tensor], *inputs: torch.Tensor | None) -> tuple[torch.Tensor, Gradient]:

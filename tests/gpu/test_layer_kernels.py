@@ -213,7 +213,7 @@ def test_a_layer(kind, tiny_hf, tiny_nemo, tmp_path, monkeypatch):
         called.clear()
         assert_same(outcome(layer), expected)
         of_joining_norm = ["norm_gradient"] * (kind == "norms_on_both_sides")
-        of_mlp = [*of_joining_norm, *["activation_gradient"] * (kind != "experts"), "norm_gradient"]
+        of_mlp = [*of_joining_norm, "activation_gradient", "norm_gradient"]
         forward = ["add_norm"] * 3
         assert called == forward + of_mlp + [*of_joining_norm, "heads_gradient_", "norm_gradient"]
 
