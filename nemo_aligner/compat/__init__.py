@@ -30,6 +30,7 @@ def apply() -> None:
         log_noise,
         no_apex,
         resume,
+        seed_zero,
         token_ids,
         virtual_stages,
         warm_up,
@@ -40,7 +41,7 @@ def apply() -> None:
     no_apex.apply()
     for each in (
         torch_version, gradient_fusion, numpy_version, adapters, checkpoint_writer, resume, adam_step, virtual_stages,
-        mcore_optimizer, communicators, log_noise, token_ids, warm_up, lightning_version, tokenizers,
+        mcore_optimizer, communicators, log_noise, token_ids, warm_up, lightning_version, tokenizers, seed_zero,
     ):  # fmt: skip
         each.apply()
     cpu.follow_trainers()
