@@ -1,9 +1,9 @@
 """GSM8K accuracy per minute of training: `megatron-rs train` against TRL's GRPO with vLLM, on one GPU.
 
-    python -m benchmarks.gsm8k FOLDER                       # in an environment with trl and vllm
-    python -m benchmarks.gsm8k FOLDER --split validation --samples 0 --seeds 1 --runs 'grpo learning_rate=3e-5'
+    python -m benchmarks.gsm8k FOLDER    # in an environment with trl, vllm and matplotlib
 
-The second form is for tuning, which must not see the test split. Finished runs in FOLDER are not repeated.
+Each trainer first tries four configurations, and keeps the one with the best greedy accuracy on a validation split of
+the training set. Only then are new seeds trained and scored on the test set. Finished work in FOLDER is not repeated.
 """
 
 import argparse
@@ -14,30 +14,55 @@ import subprocess
 import sys
 from pathlib import Path
 
-from benchmarks.gsm8k import task
+from benchmarks.gsm8k import summary, task
 
-# Name -> trainer and its settings.
-RUNS = {
-    "rs": ("train_rs", ["model.rs.max_rollouts_per_prompt=32"]),  # adaptive sampling, as with a built-in grader
-    "random": ("train_rs", ["model.rs.selection.at_random=True"]),
-    "grpo": ("train_grpo", []),
+ADAPTIVE = "model.rs.max_rollouts_per_prompt=32"  # the default with a built-in grader
+MAXRL = "model.rs.selection.method=maxrl model.rs.num_rollouts_per_prompt=16"
+# Trainer -> its configurations. TRL's default learning rate of 1e-6 is meant for much larger models and longer runs.
+CANDIDATES = {
+    "rs": [f"{method} model.optim.lr={lr}" for method in (ADAPTIVE, MAXRL) for lr in ("2e-5", "5e-5")],
+    "grpo": [f"gradient_accumulation_steps={size} learning_rate={lr}" for size in (8, 16) for lr in ("1e-5", "3e-5")],
 }
+RANDOM_SELECTION = "model.rs.selection.at_random=True"
 
 
-def train(args: argparse.Namespace, description: str, seed: int) -> Path:
-    name, *overrides = description.split()
-    run = args.folder / "_".join([name, *(each.rpartition("rs.")[2] for each in overrides), f"{args.seconds}s_{seed}"])
+def run_module(name: str, log: Path, *arguments: object) -> None:
+    """In a process of its own, so that each has the whole GPU."""
+    print(f"{name}; the log is {log}", flush=True)
+    with log.open("w") as file:
+        command = [sys.executable, "-m", f"benchmarks.gsm8k.{name}", *map(str, arguments)]
+        subprocess.run(command, stdout=file, stderr=file, check=True)
+
+
+def train(args: argparse.Namespace, trainer: str, settings: str, seed: int) -> Path:
+    names = (setting.rpartition(".")[2] for setting in settings.split())
+    run = args.folder / "_".join([trainer, *names, f"{args.seconds}s", f"seed{seed}"])
     if not (run / "finished").exists():
         shutil.rmtree(run, ignore_errors=True)
         run.mkdir()
-        module, settings = RUNS[name]
-        arguments = [args.model, run, args.seconds, args.snapshots, seed, *settings, *overrides]
-        command = [sys.executable, "-m", f"benchmarks.gsm8k.{module}", *map(str, arguments)]
-        print(f"training; the log is {run / 'log.txt'}", flush=True)
-        with (run / "log.txt").open("w") as log:
-            subprocess.run(command, stdout=log, stderr=log, check=True)
+        arguments = args.model, run, args.seconds, args.snapshots, seed, *settings.split()
+        run_module(f"train_{trainer}", run / "log.txt", *arguments)
         (run / "finished").touch()
     return run
+
+
+def evaluate(args: argparse.Namespace, split: str, runs: list[Path]) -> list[dict]:
+    """The record of each run, with the scores of its snapshots."""
+    if missing := [run for run in runs if not (run / f"{split}.json").exists()]:
+        limit = [] if args.limit is None else ["--limit", args.limit]
+        samples = args.samples if split == "test" else 0
+        run_module("evaluate", args.folder / f"{split}.log", args.model, split, samples, *missing, *limit)
+    return [json.loads((run / f"{split}.json").read_text()) for run in runs]
+
+
+def tune(args: argparse.Namespace, trainer: str) -> str:
+    """The configuration that ends with the best greedy accuracy on the validation split."""
+    candidates = CANDIDATES[trainer]
+    records = evaluate(args, "validation", [train(args, trainer, settings, seed=0) for settings in candidates])
+    scores = dict(zip(candidates, (record["snapshots"][-1]["greedy"][0] for record in records), strict=True))
+    for settings, score in scores.items():
+        print(f"validation {score:5.1f} %  {trainer} {settings}")
+    return max(candidates, key=scores.__getitem__)
 
 
 def main() -> None:
@@ -46,31 +71,29 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-360M-Instruct", help="of the Llama family")
     parser.add_argument("--train", default="openai/gsm8k:main:train", help="dataset name or file")
     parser.add_argument("--test", default="openai/gsm8k:main:test", help="dataset name or file")
-    parser.add_argument("--runs", nargs="+", default=list(RUNS), help="each a name, optionally followed by settings")
+    for trainer in CANDIDATES:
+        parser.add_argument(f"--{trainer}", metavar="'KEY=VALUE ...'", help="use these settings instead of tuning")
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--seconds", type=int, default=180, help="of training in each run")
     parser.add_argument("--snapshots", type=int, default=6, help="points of the greedy accuracy curve")
-    parser.add_argument("--split", choices=["test", "validation"], default="test")
-    parser.add_argument("--samples", type=int, default=32, help="k of pass@k; 0 for greedy accuracy only")
+    parser.add_argument("--samples", type=int, default=32, help="k of pass@k")
     parser.add_argument("--limit", type=int, help="evaluate only this many problems, to rehearse")
     args = parser.parse_args()
     os.environ.setdefault("CUDA_VISIBLE_DEVICES", "0")
-    args.folder.mkdir(parents=True, exist_ok=True)
+    untrained = args.folder / "untrained"
+    untrained.mkdir(parents=True, exist_ok=True)
     task.write_splits(args.train, args.test, args.folder)
-    runs = [(name, seed, train(args, name, seed)) for seed in args.seeds for name in args.runs]
-
-    from benchmarks.gsm8k.evaluate import Evaluator  # only now, so that the trainers have the GPU to themselves
-
-    evaluator = Evaluator(args.model, task.read_split(args.folder, args.split)[: args.limit], args.samples)
-    with (args.folder / f"results_{args.split}.jsonl").open("a") as file:
-
-        def report(result: dict) -> None:
-            for stream in (file, sys.stdout):
-                print(json.dumps(result), file=stream, flush=True)
-
-        report({"run": "untrained", **evaluator.score()})
-        for name, seed, run in runs:
-            report({"run": name, "seed": seed, **evaluator.score_run(run)})
+    ours, theirs = (getattr(args, trainer) or tune(args, trainer) for trainer in CANDIDATES)
+    pairs = [(train(args, "rs", ours, seed), train(args, "grpo", theirs, seed)) for seed in args.seeds]
+    runs = {
+        "Rejection sampling": [run for run, _ in pairs],
+        "GRPO (TRL)": [run for _, run in pairs],
+        "Random selection": [train(args, "rs", RANDOM_SELECTION, args.seeds[0])],
+    }
+    start, *_ = evaluate(args, "test", [untrained, *(run for each in runs.values() for run in each)])
+    records = {name: evaluate(args, "test", each) for name, each in runs.items()}
+    print(summary.table(start["snapshots"][0], records))
+    summary.plot(start["snapshots"][0], records, args.folder / "curve.png")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """Scores the snapshots of both trainers with one engine, the same prompts and the same random numbers."""
 
+import argparse
 import json
 from pathlib import Path
 
@@ -30,7 +31,9 @@ class Evaluator:
         }
 
     def score_run(self, run: Path) -> dict:
-        """The run's record, with the scores of each snapshot."""
+        """The run's record, with the scores of each snapshot. A folder without one stands for the current weights."""
+        if not (run / "training.json").exists():
+            return {"snapshots": [{"step": 0, "seconds": 0.0, **self.score()}]}
         record = json.loads((run / "training.json").read_text())
         for snapshot in record["snapshots"]:
             weights = torch.load(run / f"{snapshot['step']}.pt", mmap=True)
@@ -49,3 +52,20 @@ class Evaluator:
             texts = self._policy.tokenizer.tokenizer.decode(ids, skip_special_tokens=True)
             rows.append(task.reward(texts, [problem["answer"]] * n, [each.is_end for each in group]))
         return np.array(rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Writes SPLIT.json into the folder of each run.")
+    parser.add_argument("model")
+    parser.add_argument("split")
+    parser.add_argument("samples", type=int)
+    parser.add_argument("runs", nargs="+", type=Path, help="that of the untrained model, if any, must come first")
+    parser.add_argument("--limit", type=int)
+    args = parser.parse_args()
+    evaluator = Evaluator(args.model, task.read_split(args.runs[0].parent, args.split)[: args.limit], args.samples)
+    for run in args.runs:
+        (run / f"{args.split}.json").write_text(json.dumps(evaluator.score_run(run)))
+
+
+if __name__ == "__main__":
+    main()

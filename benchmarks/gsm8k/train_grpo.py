@@ -28,13 +28,15 @@ def main() -> None:
         return task.reward([messages[-1]["content"] for messages in completions], answer, finished)
 
     # Like ours: float32 master weights, bf16 compute, a constant learning rate and no activation checkpointing.
+    # Nor do we correct for the difference between sampling and training, which costs TRL another forward pass.
     settings: dict[Any, Any] = {
         "output_dir": str(options.run), "seed": options.seed, "max_steps": 2000, "save_strategy": "no",
         "report_to": [], "logging_steps": 1, "disable_tqdm": True, "lr_scheduler_type": "constant",
         "max_completion_length": task.MAX_LENGTH, "per_device_train_batch_size": 32, "gradient_accumulation_steps": 16,
         "bf16": on_gpu, "use_cpu": not on_gpu, "model_init_kwargs": {"dtype": "float32"},
         "gradient_checkpointing": False, "use_vllm": on_gpu, "vllm_gpu_memory_utilization": 0.15,
-        "vllm_max_model_length": 1024, **OmegaConf.from_dotlist(options.settings),
+        "vllm_max_model_length": 1024, "vllm_importance_sampling_correction": False,
+        **OmegaConf.from_dotlist(options.settings),
     }  # fmt: skip
     # The fingerprint avoids hashing the table, which fails with datasets 5.2 and pyarrow 27.
     dataset = Dataset(pyarrow.Table.from_pylist(task.read_split(options.run.parent, "train")), fingerprint="gsm8k")
