@@ -5,6 +5,7 @@ process starts use `subprocess` instead.
 """
 
 import datetime
+import gc
 import os
 import runpy
 import subprocess
@@ -77,6 +78,17 @@ def run_ranks(function, world_size: int, *args, timeout_s: float = 300.0) -> lis
             process.join(5 if len(outcomes) == world_size else 0)
             process.kill()
     return [outcomes[rank] for rank in range(world_size)]
+
+
+def end_layout() -> None:
+    """Destroy all process groups but the default one. megatron-core leaves them open, with polling threads."""
+    from megatron.core import parallel_state
+
+    parallel_state.destroy_model_parallel()
+    for group in list(torch.distributed.distributed_c10d._world.pg_map):
+        if group is not torch.distributed.group.WORLD:
+            torch.distributed.destroy_process_group(group)
+    gc.collect()  # the previous model may still refer to them
 
 
 def _rank_main(function, rank, world_size, port, timeout_s, results, args):

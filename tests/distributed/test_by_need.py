@@ -10,7 +10,7 @@ from nemo_aligner.algorithms.optimizer_batches import mean_logprob
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from tests.by_need import SlowReward, accepted, all_rollouts, by_need, phase_of
-from tests.distributed.launch import run_ranks
+from tests.distributed.launch import end_layout, run_ranks
 from tests.tiny import load_actor, prompts_of
 
 LAYOUTS = {"DP=4": (1, 1, None), "TP=2 DP=2": (2, 1, None), "PP=2 VPP=2 DP=2": (1, 2, 2), "PP=4": (1, 4, None)}
@@ -62,7 +62,7 @@ def accepted_in_layouts(rank: int, archive: str) -> dict[str, dict]:
         if num_replicas > 1:
             with pytest.raises(RewardError, match="no rewards today"):
                 by_need(phase_of(actor, BrokenReward()), own)
-        parallel_state.destroy_model_parallel()
+        end_layout()
     return found
 
 

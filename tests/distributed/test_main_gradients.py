@@ -8,7 +8,7 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from tests.distributed.launch import run_ranks
+from tests.distributed.launch import end_layout, run_ranks
 from tests.tiny import load_actor
 
 ADAMW = {"name": "adamw", "lr": 1e-3, "weight_decay": 0.0, "betas": [0.9, 0.98]}
@@ -25,12 +25,11 @@ LENGTHS = [11, 11, 5, 6]
 
 
 def in_all_ways(rank: int, nemo_path: str, world_size: int) -> dict[str, tuple]:
-    from megatron.core import parallel_state
 
     found = {}
     for way in WAYS:
         found[way] = main_gradients(nemo_path, world_size, way)
-        parallel_state.destroy_model_parallel()
+        end_layout()
     return found
 
 

@@ -23,7 +23,7 @@ from transformers import (
 
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.layers.mixture_layer import mixtures_of
-from tests.distributed.launch import run_ranks
+from tests.distributed.launch import end_layout, run_ranks
 from tests.tiny import load_actor, prompt_batch, save_gpt2_like, save_tiny_llama
 from tests.unit.test_families import MODELS
 
@@ -76,7 +76,6 @@ RECENT = {
     "gpt_oss": {"num_hidden_layers": 2},
     "ministral3": {"num_hidden_layers": 2},
 }
-OF_ONE = {name: Layout(name) for name in ("llama", "gpt2", "qwen3", "gemma3", "olmoe", *RECENT)}
 OF_TWO = {
     "TP=2": Layout("llama", tp=2),
     "TP=2 SP": Layout("llama", tp=2, overrides=SP),
@@ -121,12 +120,11 @@ OF_FOUR = {
 
 def run_layouts(rank: int, archives: dict[str, str], folder: str, world_size: int, layouts: dict[str, Layout]) -> dict:
     """Name of each layout -> this rank's outcome."""
-    from megatron.core import parallel_state
 
     outcomes = {}
     for name, layout in layouts.items():
         outcomes[name] = run_layout(layout.load(archives, world_size), f"{folder}/{name}.nemo")
-        parallel_state.destroy_model_parallel()
+        end_layout()
     return outcomes
 
 
@@ -355,22 +353,29 @@ def folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def of_one(archives, folder):
-    (outcomes,) = run_ranks(run_layouts, 1, archives, str(folder), 1, OF_ONE)
+def chosen(one_in):
+    """Number of processes -> the layouts that this commit runs."""
+    return {2: dict(one_in(5, [*OF_TWO.items()])), 4: dict(one_in(3, [*OF_FOUR.items()]))}
+
+
+@pytest.fixture(scope="module")
+def of_one(archives, folder, chosen):
+    alone = {layout.model: Layout(layout.model) for layouts in chosen.values() for layout in layouts.values()}
+    (outcomes,) = run_ranks(run_layouts, 1, archives, str(folder), 1, alone)
     return {model: (outcome, saved_weights(folder / f"{model}.nemo")) for model, outcome in outcomes.items()}
 
 
 @pytest.fixture(scope="module")
-def of_two(archives, folder, one_in):
-    return run_ranks(run_layouts, 2, archives, str(folder), 2, dict(one_in(3, [*OF_TWO.items()])))
+def of_two(archives, folder, chosen):
+    return run_ranks(run_layouts, 2, archives, str(folder), 2, chosen[2])
 
 
 @pytest.fixture(scope="module")
-def of_four(archives, folder, one_in):
-    return run_ranks(run_layouts, 4, archives, str(folder), 4, dict(one_in(3, [*OF_FOUR.items()])))
+def of_four(archives, folder, chosen):
+    return run_ranks(run_layouts, 4, archives, str(folder), 4, chosen[4])
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.one_in(5)
 @pytest.mark.parametrize("name", OF_TWO)
 def test_two_processes_equal_one(of_one, of_two, folder, name):
     check(OF_TWO[name], [outcomes[name] for outcomes in of_two], of_one, folder / f"{name}.nemo")

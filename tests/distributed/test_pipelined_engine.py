@@ -22,7 +22,7 @@ from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.generation.rows import DeviceRows
 from tests.conversing import Echo, converse, prompts
-from tests.distributed.launch import run_ranks
+from tests.distributed.launch import end_layout, run_ranks
 from tests.tiny import load_actor, prompt_batch, prompts_of
 
 MAX_LENGTH = 14
@@ -277,7 +277,7 @@ def run_layouts(rank: int, archive: str, world_size: int, layouts: dict[str, Lay
                 "steps": steps_of(actor, is_asked=rank == 1),
             }  # fmt: skip
             assert actor._rollout_generator._engine is not None
-        parallel_state.destroy_model_parallel()
+        end_layout()
     return outcomes
 
 
