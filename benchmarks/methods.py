@@ -20,18 +20,24 @@ INTENTS = {
     "request_refund": "return", "change_pin": "code",
 }  # fmt: skip
 FIXED, LORA = "model.rs.num_rollouts_per_prompt=8", "model.peft.peft_scheme=lora"
+FOUR_UPDATES = [FIXED, "model.rs.top_n_rollouts=8", "model.global_batch_size=32"]
 METHODS = {
     "adaptive": [],
     "all_correct": [FIXED, "model.rs.top_n_rollouts=8"],
+    "four_updates": FOUR_UPDATES,
+    "raft++": FOUR_UPDATES,
     "maxrl": ["model.rs.selection.method=maxrl"],
-    "reinforce_rej": ["model.rs.selection.method=reinforce_rej"],
+    "reinforce_rej": ["model.rs.selection.method=maxrl"],
     "lora": [LORA],
     "lora_qkv": [LORA, "model.peft.lora_tuning.target_modules=[attention_qkv]", "model.optim.lr=5e-5"],
 }
 
 
-def train(folder: Path, model: str, run: str, *arguments: str) -> None:
-    command = [str(Path(sys.executable).with_name("megatron-rs")), "train", model, "--run", run, *arguments]
+def train(folder: Path, model: str, run: str, *arguments: str, method: str = "") -> None:
+    program = [str(Path(sys.executable).with_name("megatron-rs"))]
+    if method in ("raft++", "reinforce_rej"):
+        program = [sys.executable, str(Path(__file__).with_name("other_methods.py")), method]
+    command = [*program, "train", model, "--run", run, *arguments]
     subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
 
 
@@ -51,6 +57,7 @@ def main() -> None:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--steps", type=int, default=6)
     args = parser.parse_args()
     if not (args.folder / "start.nemo").exists():
         args.folder.mkdir(parents=True, exist_ok=True)
@@ -66,16 +73,17 @@ def main() -> None:
         train(args.folder, "HuggingFaceTB/SmolLM2-135M-Instruct", "warmup", *warmup)
     task = [
         "--prompts", "train.jsonl", "--validation", "validation.jsonl", "model.rs.length_params.max_length=2",
-        "--reward", "nemo_aligner.rewards.graders.texts.ExactMatch", "trainer.rs.max_steps=6",
-        "model.rs.num_rollout_samples=16", "trainer.rs.val_check_interval=6", "trainer.rs.report=False",
+        "--reward", "nemo_aligner.rewards.graders.texts.ExactMatch", f"trainer.rs.max_steps={args.steps}",
+        "model.rs.num_rollout_samples=16", f"trainer.rs.val_check_interval={args.steps}", "trainer.rs.report=False",
         "model.rs.val_sampling_params.use_greedy=True", "exp_manager.create_checkpoint_callback=False",
         "model.rs.training.max_tokens_per_pack=1024",
     ]  # fmt: skip
     for seed in args.seeds:
         for method in args.methods:
-            train(args.folder, "start.nemo", f"{method}_{seed}", *task, f"model.seed={seed}", *METHODS[method])
-            before, after = read_rollouts(args.folder / f"{method}_{seed}", "val").groupby("step").reward.mean()
-            print(f"{method} seed {seed}: greedy accuracy {before:.1%} -> {after:.1%}", flush=True)
+            run = f"{method}_{args.steps}_{seed}"
+            train(args.folder, "start.nemo", run, *task, f"model.seed={seed}", *METHODS[method], method=method)
+            before, after = read_rollouts(args.folder / run, "val").groupby("step").reward.mean()
+            print(f"{method}, {args.steps} steps, seed {seed}: greedy accuracy {before:.1%} -> {after:.1%}", flush=True)
 
 
 if __name__ == "__main__":

@@ -217,8 +217,8 @@ model: # keys that are not listed here come from the checkpoint's own config
       skip_always_solved: false
       # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false
-      # raft: train on the best or the correct responses; maxrl, reinforce_rej: also penalize wrong responses, which
-      # needs accept.at_least and top_n_rollouts of 2 or more
+      # raft: train on the best or the correct responses; maxrl: also penalize wrong responses, which needs
+      # accept.at_least and top_n_rollouts of 2 or more
       method: raft
 
     sampling_params: # sampling parameters

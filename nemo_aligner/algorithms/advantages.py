@@ -1,19 +1,16 @@
-"""Selection methods that also train on wrong responses, with a signed loss weight for each response."""
+"""MaxRL (arXiv:2602.02710), which also trains on wrong responses, with a signed loss weight for each response."""
 
 from collections.abc import Callable, Sequence
 
 from nemo_aligner.rollout import Rollout
 
-# From a prompt's pass rate, the weights of a correct and of a wrong response.
-ADVANTAGES: dict[str, Callable[[float], tuple[float, float]]] = {
-    "maxrl": lambda rate: ((1 - rate) / rate, -1.0),  # arXiv:2602.02710
-    "reinforce_rej": lambda rate: (1.0, -1.0),  # arXiv:2504.11343
-}
+
+def advantages(pass_rate: float) -> tuple[float, float]:
+    """The weights of a correct and of a wrong response to a prompt."""
+    return (1 - pass_rate) / pass_rate, -1.0
 
 
-def weigh_group(
-    group: Sequence[Rollout], passes: Callable[[Rollout], bool], method: str, num_select: int
-) -> list[Rollout]:
+def weigh_group(group: Sequence[Rollout], passes: Callable[[Rollout], bool], num_select: int) -> list[Rollout]:
     """Choose at most `num_select` of one prompt's rollouts and set their `weight`.
 
     Truncated and empty responses count as wrong, and unscored ones are ignored. A prompt whose responses are all
@@ -22,7 +19,6 @@ def weigh_group(
 
     Args:
         group: in sampling order, so that the first ones are a random subset.
-        method: a key of `ADVANTAGES`.
         num_select: at least 2.
     """
     scored = [each for each in group if each.is_judged and not each.prompt.is_stand_in]
@@ -32,8 +28,8 @@ def weigh_group(
         return []
     kept_correct = correct[: max(num_select // 2, num_select - len(wrong))]
     kept_wrong = wrong[: num_select - len(kept_correct)]
-    advantages = ADVANTAGES[method](len(correct) / len(scored))
-    for kept, sampled, advantage in zip((kept_correct, kept_wrong), (correct, wrong), advantages, strict=True):
+    weights = advantages(len(correct) / len(scored))
+    for kept, sampled, advantage in zip((kept_correct, kept_wrong), (correct, wrong), weights, strict=True):
         for rollout in kept:
             rollout.weight = advantage * len(sampled) / len(kept)
     return kept_correct + kept_wrong

@@ -61,9 +61,9 @@ class Selection:
         if is_by_need:
             groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
             return [rollout for _, same in groups for rollout in self.accept_first(list(same))]
-        if self.settings.method != "raft":
+        if self.settings.method == "maxrl":
             groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
-            how = self.acceptance.passes, self.settings.method, self.num_select
+            how = self.acceptance.passes, self.num_select
             return [rollout for _, same in groups for rollout in weigh_group(list(same), *how)]
         candidates = without_solved_prompts(rollouts, self.acceptance) if self.settings.skip_always_solved else rollouts
         if self.settings.distinct:  # of equal responses, the one that ranks best stands for all

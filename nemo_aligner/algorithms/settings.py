@@ -109,9 +109,9 @@ class SelectionSettings(Section):
         description="control experiment: train on the same number of randomly chosen responses; not "
         "with max_rollouts_per_prompt",
     )
-    method: Literal["raft", "maxrl", "reinforce_rej"] = Field(
+    method: Literal["raft", "maxrl"] = Field(
         "raft",
-        description="raft: train on the best or the correct responses; maxrl, reinforce_rej: also penalize wrong "
+        description="raft: train on the best or the correct responses; maxrl: also penalize wrong "
         "responses, which needs accept.at_least and top_n_rollouts of 2 or more",
     )
 
