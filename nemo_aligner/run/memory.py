@@ -135,7 +135,7 @@ def on_host(needed: RunMemory, cfg: DictConfig) -> int:
 
 def fits_streamed(model: Mapping, cfg: DictConfig) -> bool:
     """Whether the run has room with the settings `STREAMED`."""
-    cfg = OmegaConf.merge(cfg, OmegaConf.from_dotlist(STREAMED))
+    cfg = DictConfig(OmegaConf.merge(cfg, OmegaConf.from_dotlist(STREAMED)))
     needed, can = memory_of_run(model, cfg), "bf16" in str(cfg.trainer.precision)
     return can and needed.at_least(streams=True) <= memory_there(cfg) and 0 < on_host(needed, cfg) <= host_memory()
 
