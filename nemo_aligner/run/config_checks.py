@@ -22,7 +22,7 @@ from nemo_aligner.data.nlp.data_files import check_prompt_files, count_split_pro
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora_settings import check_peft
-from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
+from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, ScheduleSettings
 from nemo_aligner.optim.settings import OF_MEGATRON, kind_of
 from nemo_aligner.rewards.build import check_reward_servers
 from nemo_aligner.run.combinations import check_combinations
@@ -52,7 +52,7 @@ def check_rs_config(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
     _check_exp_manager(cfg.exp_manager, validates=run.trainer.rs.val_check_interval > 0)
     if has_archive:
         check_archive(cfg.pretrained_checkpoint.restore_from_path)
-    _check_optimizer(cfg, run.model.optim.sched.min_lr)
+    _check_optimizer(cfg)
     check_peft(cfg)
     check_combinations(cfg, run)
     _check_data(cfg.model)
@@ -158,13 +158,14 @@ def check_machine(cfg: MachineSettings | DictConfig) -> None:
         )
 
 
-def _check_optimizer(cfg: DictConfig, min_lr: float) -> None:
+def _check_optimizer(cfg: DictConfig) -> None:
     optim, sched = cfg.model.optim, cfg.model.optim.get("sched")
     # NeMo drops some of the keys of Megatron's optimizers
     _check_made("model.optim", optim, AVAILABLE_OPTIMIZERS | dict.fromkeys(OF_MEGATRON))
     if sched is not None:
         by_step = {name: made for name, made in AVAILABLE_SCHEDULERS.items() if name != "ReduceLROnPlateau"}
         _check_made("model.optim.sched", sched, by_step)
+        min_lr = ScheduleSettings.view(sched).min_lr
         # With constant steps, NeMo's cosine schedule is Megatron's, which rejects equal rates.
         must_differ = sched.name == "CosineAnnealing" and bool(sched.get("constant_steps"))
         if min_lr > optim.lr or (min_lr == optim.lr and must_differ):
