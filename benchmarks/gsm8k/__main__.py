@@ -34,13 +34,13 @@ def run_module(name: str, log: Path, *arguments: object) -> None:
         subprocess.run(command, stdout=file, stderr=file, check=True)
 
 
-def train(args: argparse.Namespace, trainer: str, settings: str, seed: int) -> Path:
+def train(args: argparse.Namespace, trainer: str, settings: str, seed: int, snapshots: int | None = None) -> Path:
     names = (setting.rpartition(".")[2] for setting in settings.split())
     run = args.folder / "_".join([trainer, *names, f"{args.seconds}s", f"seed{seed}"])
     if not (run / "finished").exists():
         shutil.rmtree(run, ignore_errors=True)
         run.mkdir()
-        arguments = args.model, run, args.seconds, args.snapshots, seed, *settings.split()
+        arguments = args.model, run, args.seconds, snapshots or args.snapshots, seed, *settings.split()
         run_module(f"train_{trainer}", run / "log.txt", *arguments)
         (run / "finished").touch()
     return run
@@ -58,7 +58,8 @@ def evaluate(args: argparse.Namespace, split: str, runs: list[Path]) -> list[dic
 def tune(args: argparse.Namespace, trainer: str) -> str:
     """The configuration that ends with the best greedy accuracy on the validation split."""
     candidates = CANDIDATES[trainer]
-    records = evaluate(args, "validation", [train(args, trainer, settings, seed=0) for settings in candidates])
+    runs = [train(args, trainer, settings, seed=0, snapshots=1) for settings in candidates]
+    records = evaluate(args, "validation", runs)
     scores = dict(zip(candidates, (record["snapshots"][-1]["greedy"][0] for record in records), strict=True))
     for settings, score in scores.items():
         print(f"validation {score:5.1f} %  {trainer} {settings}")
@@ -80,6 +81,8 @@ def main() -> None:
     parser.add_argument("--limit", type=int, help="evaluate only this many problems, to rehearse")
     args = parser.parse_args()
     os.environ.setdefault("CUDA_VISIBLE_DEVICES", "0")
+    if args.limit is not None:  # a full run must not reuse the scores of a rehearsal
+        args.folder /= f"limit_{args.limit}"
     untrained = args.folder / "untrained"
     untrained.mkdir(parents=True, exist_ok=True)
     task.write_splits(args.train, args.test, args.folder)

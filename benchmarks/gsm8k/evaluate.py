@@ -31,7 +31,7 @@ class Evaluator:
         }
 
     def score_run(self, run: Path) -> dict:
-        """The run's record, with the scores of each snapshot. A folder without one stands for the current weights."""
+        """The run's record, with each snapshot's scores. A folder without a record scores the loaded weights."""
         if not (run / "training.json").exists():
             return {"snapshots": [{"step": 0, "seconds": 0.0, **self.score()}]}
         record = json.loads((run / "training.json").read_text())
@@ -59,7 +59,7 @@ def main() -> None:
     parser.add_argument("model")
     parser.add_argument("split")
     parser.add_argument("samples", type=int)
-    parser.add_argument("runs", nargs="+", type=Path, help="that of the untrained model, if any, must come first")
+    parser.add_argument("runs", nargs="+", type=Path, help="the untrained model's folder must come first")
     parser.add_argument("--limit", type=int)
     args = parser.parse_args()
     evaluator = Evaluator(args.model, task.read_split(args.runs[0].parent, args.split)[: args.limit], args.samples)

@@ -30,11 +30,10 @@ from nemo_aligner.algorithms.selection import Acceptance, Selection
 from nemo_aligner.algorithms.settings import SelectionSettings
 from nemo_aligner.algorithms.step_clock import StepClock
 from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
-from nemo_aligner.data.nlp.given_prompts import records_of
-from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
+from nemo_aligner.models.nlp.gpt.direct_use import tokenized_prompts
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.names import GRADERS
-from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.rollout import Rollout, RolloutBatch
 from nemo_aligner.run.command_line import configuration
 from nemo_aligner.tensors import gc_frozen
 
@@ -60,8 +59,8 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=4)
     args = parser.parse_args()
     policy = load_policy(args.model, f"model.rs.generation.max_rows_in_flight={8 * args.prompts}")
-    records = records_of(task.read_split(args.folder, "train")[: args.prompts * (args.turns + 1)], policy.tokenizer)
-    prompts = [Prompt(torch.tensor(prompt_ids(x["text"], policy.tokenizer)), row, x) for row, x in enumerate(records)]
+    problems = task.read_split(args.folder, "train")[: args.prompts * (args.turns + 1)]
+    prompts = tokenized_prompts(problems, policy.tokenizer)
     wanted = Wanted(8, Selection(1, Acceptance(1.0), SelectionSettings(), seed=0).accept_first, 1, 32)
     store = StepStore(RolloutLog(None, policy.tokenizer, (), 0), UnscoredRollouts(None, 0, {}), "train", 0)
 

@@ -28,7 +28,7 @@ def main() -> None:
         return task.reward([messages[-1]["content"] for messages in completions], answer, finished)
 
     # Like ours: float32 master weights, bf16 compute, a constant learning rate and no activation checkpointing.
-    # Nor do we correct for the difference between sampling and training, which costs TRL another forward pass.
+    # Importance sampling correction is off: our trainer has none, and it would cost TRL another forward pass.
     settings: dict[Any, Any] = {
         "output_dir": str(options.run), "seed": options.seed, "max_steps": 2000, "save_strategy": "no",
         "report_to": [], "logging_steps": 1, "disable_tqdm": True, "lr_scheduler_type": "constant",

@@ -63,7 +63,7 @@ def sample(
         TypeError, ConfigError: for an unknown sampling parameter, or a wrong value.
         ConfigError: for a prompt that cannot be used, or that the chat template refuses.
     """
-    batches = [[prompt] for prompt in _prompts_of(prompts, policy.tokenizer)]
+    batches = [[prompt] for prompt in tokenized_prompts(prompts, policy.tokenizer)]
     with (
         having_tools(environment, tools, max_turns=max_turns, timeout_s=tools_timeout_s) as given,
         policy.sampling(max_length, seed, given or policy.environments, sampling),
@@ -106,7 +106,7 @@ def learn(
         lr: learning rate; None keeps the last one, at first that of `optim.lr`.
         max_norm: of the gradient.
     """
-    prompts = _prompts_of(prompts, policy.tokenizer)
+    prompts = tokenized_prompts(prompts, policy.tokenizer)
     texts = texts_of(responses, len(prompts))
     if policy._optimizer is None:
         policy.configure_optimizers()
@@ -124,7 +124,8 @@ def learn(
     return loss
 
 
-def _prompts_of(prompts: Iterable, tokenizer: TokenizerSpec) -> list[Prompt]:
+def tokenized_prompts(prompts: Iterable, tokenizer: TokenizerSpec) -> list[Prompt]:
+    """Prompts in any form that `sample` takes, numbered from 0. Raises ConfigError for one that cannot be used."""
     return [
         Prompt(torch.tensor(prompt_ids(record["text"], tokenizer)), row, record)
         for row, record in enumerate(records_of(prompts, tokenizer))
