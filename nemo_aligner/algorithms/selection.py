@@ -63,8 +63,8 @@ class Selection:
             return [rollout for _, same in groups for rollout in self.accept_first(list(same))]
         if self.settings.method == "maxrl":
             groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
-            how = self.acceptance.passes, self.num_select
-            return [rollout for _, same in groups for rollout in weigh_group(list(same), *how)]
+            weighed = (weigh_group(list(same), self.acceptance.passes, self.num_select) for _, same in groups)
+            return [rollout for group in weighed for rollout in group]
         candidates = without_solved_prompts(rollouts, self.acceptance) if self.settings.skip_always_solved else rollouts
         if self.settings.distinct:  # of equal responses, the one that ranks best stands for all
             ranked = without_repetitions(select_rollouts(candidates, max(1, len(candidates)), self.acceptance))

@@ -242,10 +242,8 @@ def progress(position_B: torch.Tensor, rows: DeviceRows, num_steps: int) -> tupl
 
     And the log-probabilities of these tokens, float32 [B, K], as far as they were generated.
     """
-    num_rows, recent_BK = (
-        len(position_B),
-        position_B[:, None] - torch.arange(num_steps - 1, -1, -1, device=position_B.device),
-    )
+    num_rows = len(position_B)
+    recent_BK = position_B[:, None] - torch.arange(num_steps - 1, -1, -1, device=position_B.device)
     tokens_BK = rows.tokens_RT.gather(1, recent_BK.clamp(min=0))
     logprobs_BK = rows.logprob_RL.gather(1, (recent_BK - rows.prompt_length_R[:num_rows, None]).clamp(min=0))
     return torch.cat((position_B[:, None], rows.is_invalid_R[:num_rows, None], tokens_BK), dim=1), logprobs_BK

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.checkpoint.archive import KEY
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
 from nemo_aligner.run.config_checks import check_rs_config
@@ -44,7 +45,7 @@ def resolve_config(given: DictConfig, stored: DictConfig | None = None) -> RunCo
     """
     cfg, has_archive = copy.deepcopy(given), stored is None
     if stored is None:
-        stored = load_checkpoint_model_config(OmegaConf.select(cfg, "pretrained_checkpoint.restore_from_path"))
+        stored = load_checkpoint_model_config(OmegaConf.select(cfg, KEY))
     cfg.model = override_model_config(stored, cfg.model)
     settings = resolve_in_place(cfg, has_archive)
     OmegaConf.set_readonly(cfg, True)
