@@ -28,7 +28,7 @@ def rewards_of(flags: Mapping[str, Any]) -> Rewards:
     targets = list(flags.get("reward") or ())
     for target in targets:
         full_target(target)
-    return Rewards(targets, list(flags.get("kwargs") or ()), flags.get("timeout"))
+    return Rewards(targets, list(flags.get("kwargs") or ()), flags.get("timeout"), flags.get("reward_workers"))
 
 
 def generate_settings(flags: Mapping[str, Any], is_n_given: bool, is_file: bool) -> OfflineSettings:

@@ -68,6 +68,9 @@ Kwargs = Annotated[
     list[str] | None, REWARD(help="Keyword arguments of the reward, as YAML: '{normalize: true}'. One per --reward")
 ]
 Timeout = Annotated[float | None, REWARD(min=1, help="Time limit in seconds for one reward call (default: 600)")]
+RewardWorkers = Annotated[
+    int | None, REWARD(min=1, help="Worker processes for each reward (default: 1, or up to 8 for a built-in grader)")
+]
 MinReward = Annotated[
     float | None,
     REWARD(help="Acceptance threshold: the lowest reward to keep (default: 1 with --keep or a built-in grader)"),

@@ -5,7 +5,9 @@ import hashlib
 import json
 import os
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from itertools import groupby
 from pathlib import Path
 
@@ -20,12 +22,12 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.lines import as_json, or_null
-from nemo_aligner.offline.scorer import reward_functions, score_lines
+from nemo_aligner.offline.scorer import Functions, reward_functions, submit_lines
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.report.scores import by_prompt, with_error
 from nemo_aligner.rewards.arguments import OF_A_RUN
-from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import GRADERS
+from nemo_aligner.rewards.scoring import Scores
 from nemo_aligner.rewards.weighted_sum import total
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.command_line import exit_on_config_error
@@ -69,23 +71,14 @@ def _prompt_of(response: Mapping) -> tuple:
     return response.get("step"), response.get("prompt_index"), content_of(response["record"])
 
 
-def rewards_of(responses: Sequence[Mapping], functions: Mapping[str, FunctionProcess]) -> Iterator[dict]:
+def rewards_of(responses: Sequence[Mapping], functions: Functions) -> Iterator[dict]:
     """What to add to a response's line: `reward`, with the keys that a run's log has beside it.
 
     Args:
         responses: each with `prompt`, `response`, `raw_response`, `response_tokens`, `finished`, `record` and, if it is
             of a run, its `step`.
     """
-    is_vote = any(
-        function.signature.description.startswith(GRADERS["majority_vote"]) for function in functions.values()
-    )
-    first, size = 0, _FEWEST
-    while first < len(responses):
-        end = min(len(responses), first + size)
-        while is_vote and end < len(responses) and _prompt_of(responses[end]) == _prompt_of(responses[end - 1]):
-            end += 1
-        before, part = time.monotonic(), responses[first:end]
-        parts = {name: score_lines(function, part) for name, function in functions.items()}
+    for parts in _scored_batches(responses, functions):
         if len(parts) == 1:
             ((_, scores),), parts = parts.items(), {}
         else:
@@ -95,12 +88,30 @@ def rewards_of(responses: Sequence[Mapping], functions: Mapping[str, FunctionPro
             named = {f"{PART_PREFIX}{name}": or_null(of.rewards[row].item()) for name, of in parts.items()}
             details = {**scores.details[row], **unjudged.get(row, {})}
             yield {"reward": or_null(reward), **named, **({"details": details} if details else {})}
-        first = end
-        if time.monotonic() - before < _SMALL_PART * min(function.limits.call for function in functions.values()):
+
+
+def _scored_batches(responses: Sequence[Mapping], functions: Functions) -> Iterator[dict[str, Scores]]:
+    """Each function's scores of consecutive batches, with one batch in flight per worker."""
+    is_vote = any(each.signature.description.startswith(GRADERS["majority_vote"]) for each in functions.values())
+    num_workers = min(len(workers.functions) for workers in functions.values())
+    quick_s = _SMALL_PART * min(workers.functions[0].limits.call for workers in functions.values())
+    in_flight: deque[tuple[float, dict[str, Future[Scores]]]] = deque()
+    first, size = 0, _FEWEST
+    while first < len(responses) or in_flight:
+        while first < len(responses) and len(in_flight) < num_workers:
+            end = min(len(responses), first + size)
+            while is_vote and end < len(responses) and _prompt_of(responses[end]) == _prompt_of(responses[end - 1]):
+                end += 1
+            futures = {name: submit_lines(workers, responses[first:end]) for name, workers in functions.items()}
+            in_flight.append((time.monotonic(), futures))
+            first = end
+        started, futures = in_flight.popleft()
+        yield {name: future.result() for name, future in futures.items()}
+        if time.monotonic() - started < quick_s:
             size = min(2 * size, _MOST)
 
 
-def continued(file: Path, responses: Sequence[Mapping], functions: Mapping[str, FunctionProcess]) -> Iterator[dict]:
+def continued(file: Path, responses: Sequence[Mapping], functions: Functions) -> Iterator[dict]:
     """As `rewards_of`, which are kept in `file`: the same call, failed or stopped, goes on behind them.
 
     The caller removes the file.
@@ -148,7 +159,7 @@ def read_responses(path: Path, form: RecordForm) -> tuple[list[dict], list[dict]
     return lines, responses
 
 
-def check_columns(responses: Sequence[Mapping], functions: Mapping[str, FunctionProcess]) -> None:
+def check_columns(responses: Sequence[Mapping], functions: Functions) -> None:
     """Refuse a function that asks for what the file does not tell."""
     for name, column in (("raw_response", "raw_responses"), ("response_tokens", "response_tokens")):
         asking = [target for target, function in functions.items() if column in function.signature.named]

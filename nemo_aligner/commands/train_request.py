@@ -31,6 +31,7 @@ _KEYS = {
     "batch_size": "model.rs.num_rollout_samples",
     "keep": "model.rs.top_n_rollouts",
     "min_reward": "model.rs.accept.at_least",
+    "reward_workers": "model.rs.reward.num_workers",
     "max_length": "model.rs.length_params.max_length",
     "top_p": "model.rs.sampling_params.top_p",
     "seed": "model.seed",
@@ -46,6 +47,7 @@ _KEYS = {
     "devices": "trainer.devices",
     "tensor_parallel": "model.tensor_model_parallel_size",
 }
+_OF_EACH_REWARD = {"timeout": "timeout_s", "reward_workers": "num_workers"}
 _BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
 _SPLIT = ("model.data.held_out", "model.data.splits_string", "model.rs.num_val_samples")
 _FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl", *_SPLIT)
@@ -204,10 +206,10 @@ def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig, folder: Path) -
 
 def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
     rs, targets = cfg.model.rs, flags.get("reward", ())
-    limit = {"timeout_s": flags["timeout"]} if "timeout" in flags else {}
+    of_each = {key: flags[flag] for flag, key in _OF_EACH_REWARD.items() if flag in flags}
     kwargs = reward_kwargs(flags.get("kwargs", ()), len(targets))
     entries = {
-        name: {"target": full_target(target), **({"kwargs": own} if own else {}), **limit}
+        name: {"target": full_target(target), **({"kwargs": own} if own else {}), **of_each}
         for (name, target), own in zip(names_of(targets).items(), kwargs, strict=True)
     }
     with open_dict(rs):
@@ -215,7 +217,7 @@ def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
             weighted = {name: {"weight": 1.0, **entry} for name, entry in entries.items()}
             rs.rewards = OmegaConf.merge(weighted, rs.rewards or {})
         else:
-            rs.reward.merge_with(*entries.values(), limit)
+            rs.reward.merge_with(*entries.values(), of_each)
 
 
 def _read_file(path: Path, defaults: DictConfig) -> dict:

@@ -4,7 +4,6 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 
-import joblib
 import numpy as np
 import torch
 from omegaconf import DictConfig, OmegaConf
@@ -18,7 +17,8 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.device import lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from nemo_aligner.rewards.names import built_in_threshold, full_target, is_majority_vote, short_name
+from nemo_aligner.rewards.function_workers import default_num_workers
+from nemo_aligner.rewards.names import built_in_threshold, is_majority_vote
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.launcher import started_layout
 from nemo_aligner.run.memory import RECOMPUTED, fits_streamed, memory_of_run, memory_there, on_host, tokens_at_a_time
@@ -29,7 +29,6 @@ _PER_PROMPT = 8  # responses
 _STEPS = 20
 _MOST_HELD_OUT = 128
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
-_MOST_GRADER_WORKERS = 8  # for each replica
 _PACK_SIZES = (4096, 8192, 16384)  # tokens
 
 Choices = Iterable[tuple[str, object]]  # keys of the configuration with their values
@@ -199,10 +198,8 @@ def refitted_batches(cfg: DictConfig) -> Choices:
 def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
     if (threshold := built_in_threshold(rs.reward.target)) is not None:
         yield "model.rs.accept.at_least", threshold
-        if num_gpus := torch.cuda.device_count():  # on a CPU, the cores are busy sampling
-            is_parallel = short_name(full_target(rs.reward.target)) == "python_tests"  # within each call
-            cores = joblib.cpu_count() // num_gpus - 1
-            yield "model.rs.reward.num_workers", 1 if is_parallel else max(1, min(_MOST_GRADER_WORKERS, cores))
+        if (num_workers := default_num_workers(rs.reward.target, has_local_model=True)) > 1:
+            yield "model.rs.reward.num_workers", num_workers
         if is_majority_vote(rs.reward.target):  # a single response has no majority
             yield "model.rs.num_val_rollouts_per_prompt", rs.num_rollouts_per_prompt
             return

@@ -55,7 +55,8 @@ class Job(contextlib.ExitStack):
         with contextlib.ExitStack() as stack, waiting("checking the prompts and the reward"):
             self.tools = stack.enter_context(having_tools(**asdict(settings.tools)))
             given = () if self.tools is None else OF_TOOLS
-            self.functions = stack.enter_context(reward_functions(self._rewards(), self.prompts.with_places(), given))
+            functions = reward_functions(self._rewards(), self.prompts.with_places(), given, self._has_local_model)
+            self.functions = stack.enter_context(functions)
             if models:
                 self._try_user_code()
             self._endpoints = {
@@ -80,8 +81,8 @@ class Job(contextlib.ExitStack):
             for _, record in self.prompts.with_places():
                 self.tools.check(record)
             self.tools.begun(self.prompts.read(range(1))[0])
-        for name, function in self.functions.items():
-            try_function(f"--reward {name}", function, self.prompts.with_places(), step=None, begun=begun)
+        for name, workers in self.functions.items():
+            try_function(f"--reward {name}", workers.functions[0], self.prompts.with_places(), step=None, begun=begun)
         if self.tools is not None:
             self.tools.keep_alive = any(each.signature.reads_environments for each in self.functions.values())
 

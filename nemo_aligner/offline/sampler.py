@@ -1,6 +1,5 @@
 """Drives the rollout phase of training over a whole prompt set, one chunk per replica at a time."""
 
-import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -74,11 +73,7 @@ class Sampler:
         scorer = scorer_of(self._functions, lambda rollout: self._store.lines[rollout])
         phase = RolloutPhase(source, scorer, termination.sync, progress.say, StepClock())
         num_done = len(self._prompts) - sum(len(self._rows(chunk)) for chunk in self.pending)
-        with (
-            contextlib.closing(scorer) if scorer else contextlib.nullcontext(),
-            termination.watching(),
-            progress.running(len(self._prompts), num_done),
-        ):
+        with termination.watching(), progress.running(len(self._prompts), num_done):
             for start in range(0, len(self.pending), num_replicas):
                 chunks = self.pending[start : start + num_replicas]
                 self._run_chunk(phase, source, chunks[replica] if replica < len(chunks) else len(self._chunks))

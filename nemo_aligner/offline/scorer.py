@@ -2,7 +2,8 @@
 
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
+from functools import partial
 
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.offline.lines import ENVIRONMENT, Line
@@ -11,6 +12,7 @@ from nemo_aligner.rewards.arguments import check_records
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.find_function import names_of
 from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, start_reward_function
+from nemo_aligner.rewards.function_workers import FunctionWorkers, default_num_workers, start_processes
 from nemo_aligner.rewards.names import full_target
 from nemo_aligner.rewards.python_reward import PythonRewardFuture
 from nemo_aligner.rewards.scoring import Scores, scores_of
@@ -19,18 +21,19 @@ from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.rollout import Rollout, RolloutBatch
 from nemo_aligner.run.command_line import reward_kwargs
 
-Functions = Mapping[str, FunctionProcess]
+Functions = Mapping[str, FunctionWorkers[FunctionProcess]]
 
 
 @contextlib.contextmanager
 def reward_functions(
-    rewards: Rewards, records: Iterable[tuple[str, dict]], given: Collection[str] = ()
+    rewards: Rewards, records: Iterable[tuple[str, dict]], given: Collection[str] = (), has_local_model: bool = False
 ) -> Iterator[Functions]:
-    """Context manager in which each reward function runs in a process of its own; gives them by name.
+    """Context manager in which each reward function runs in its own processes; yields them by name.
 
     Args:
         records: the prompts, each with its place.
         given: see `RewardFunction.problem_with`.
+        has_local_model: see `default_num_workers`.
 
     Raises:
         ConfigError: if a function cannot be loaded, or could not score the responses to one of the prompts.
@@ -42,7 +45,9 @@ def reward_functions(
     with contextlib.ExitStack() as stack:
         functions = {}
         for (name, target), kwargs in zip(targets.items(), reward_kwargs(rewards.kwargs, len(targets)), strict=True):
-            functions[name] = start_reward_function(full_target(target), kwargs, "reward", limits, len(targets) > 1)
+            start = partial(start_reward_function, full_target(target), kwargs, "reward", limits, len(targets) > 1)
+            count = rewards.num_workers or default_num_workers(target, has_local_model)
+            functions[name] = FunctionWorkers([start(), *start_processes(start, count - 1)])
             stack.callback(functions[name].close)
         if functions:
             signatures = {f"--reward {targets[name]}": function.signature for name, function in functions.items()}
@@ -50,8 +55,12 @@ def reward_functions(
         yield functions
 
 
-def score_lines(function: FunctionProcess, lines: Sequence[Mapping]) -> Scores:
-    """Call one reward function. Raises RewardError as `scores_of` does."""
+def submit_lines(workers: FunctionWorkers, lines: Sequence[Mapping]) -> Future[Scores]:
+    """Start scoring with one reward function. The future raises RewardError as `scores_of` does."""
+    return workers.submit(partial(_score_lines, lines))
+
+
+def _score_lines(lines: Sequence[Mapping], function: Callable) -> Scores:
     return scores_of(
         function,
         [_as_chat(line["prompt"], line.get("opening", {}).get("messages")) for line in lines],
@@ -70,23 +79,18 @@ def _as_chat(text: str, messages: Sequence[Mapping] | None) -> str:
 
 
 class LineScorer:
-    """Scores the lines of rollouts with one function, in a thread: a reward as `RolloutPhase` takes it."""
+    """Scores the lines of rollouts with one function, in the background: a reward as `RolloutPhase` takes it."""
 
-    def __init__(self, function: FunctionProcess, line_of: Callable[[Rollout], Line]):
-        self.description = function.signature.description
-        self._function, self._line_of = function, line_of
-        self._executor = ThreadPoolExecutor(1, "reward")
+    def __init__(self, workers: FunctionWorkers, line_of: Callable[[Rollout], Line]):
+        self.description, self.num_workers = workers.signature.description, len(workers.functions)
+        self._workers, self._line_of = workers, line_of
 
     def infer_rm(self, batch: RolloutBatch) -> PythonRewardFuture:
         """Start scoring and return at once."""
         if not is_replica_source():
             return PythonRewardFuture(None)
         lines = list(map(self._line_of, batch.rollouts))
-        return PythonRewardFuture(self._executor.submit(score_lines, self._function, lines))
-
-    def close(self) -> None:
-        """Drop pending calls."""
-        self._executor.shutdown(wait=False, cancel_futures=True)
+        return PythonRewardFuture(submit_lines(self._workers, lines))
 
 
 def scorer_of(functions: Functions, line_of: Callable[[Rollout], Line]) -> LineScorer | WeightedSum | None:

@@ -47,11 +47,12 @@ class Selection:
 
 @dataclass(frozen=True)
 class Rewards:
-    """The values of `--reward`, `--kwargs` (YAML) and `--timeout`."""
+    """The values of `--reward`, `--kwargs` (YAML), `--timeout` and `--reward-workers`."""
 
     targets: Sequence[str] = ()
     kwargs: Sequence[str] = ()
     timeout_s: float | None = None
+    num_workers: int | None = None
 
     @property
     def is_vote(self) -> bool:

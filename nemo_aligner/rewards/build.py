@@ -5,7 +5,6 @@ servers can do without.
 """
 
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
 from omegaconf import DictConfig
@@ -14,6 +13,7 @@ from pytorch_lightning.utilities import rank_zero_only
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.function_process import FunctionProcess
+from nemo_aligner.rewards.function_workers import start_processes
 from nemo_aligner.rewards.python_reward import PythonRewardModel
 from nemo_aligner.rewards.settings import RemoteSettings
 from nemo_aligner.rewards.sources import ONLY, RewardSource, reward_sources
@@ -53,8 +53,7 @@ def _build(source: RewardSource, tokenizer, end_strings, start) -> "PythonReward
         return RemoteGPTRMClient(source.remote_rm)
     functions = [start(source)]
     if is_replica_source():
-        with ThreadPoolExecutor(source.num_workers) as threads:  # each spends seconds on its imports
-            functions += threads.map(RewardSource.start, [source] * (source.num_workers - 1))
+        functions += start_processes(source.start, source.num_workers - 1)
     else:
         functions[0].close()  # this rank scores nothing
     return PythonRewardModel(functions, tokenizer, end_strings)

@@ -43,8 +43,7 @@ trainer instead.
 
 import copy
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from queue import SimpleQueue
+from functools import partial
 
 import torch
 
@@ -57,7 +56,8 @@ from nemo_aligner.generation.ends import end_strings_of, model_end_ids, text_of
 from nemo_aligner.rewards.arguments import RewardFunction, load_function
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.function_process import FunctionProcess, plain_dict, start_reward_function
-from nemo_aligner.rewards.scoring import Scores, ScoresFuture, score, scores_of, signature_of
+from nemo_aligner.rewards.function_workers import FunctionWorkers
+from nemo_aligner.rewards.scoring import Scores, ScoresFuture, score, scores_of
 from nemo_aligner.rewards.trl import ChatText
 from nemo_aligner.rollout import Rollout, RolloutBatch
 
@@ -186,24 +186,14 @@ class PythonRewardModel:
                 which batches are shared out.
             tokenizer: the policy's; see `decode_rollouts`, also for `end_strings`.
         """
-        self._functions = list(function) if isinstance(function, Sequence) else [function]
-        signature = signature_of(self._functions[0])
-        self.description = getattr(signature, "description", None)
-        self.record_keys = getattr(signature, "record_keys", frozenset())
+        functions = function if isinstance(function, Sequence) else [function]
+        # The current GPU is per thread: without this, all processes of a node would score on GPU 0.
+        self._workers = FunctionWorkers(functions, partial(torch.cuda.set_device, current_device()))
+        self.num_workers = len(functions)
+        self.description = getattr(self._workers.signature, "description", None)
+        self.record_keys = getattr(self._workers.signature, "record_keys", frozenset())
         self._tokenizer = tokenizer
         self._end_strings = tuple(end_strings)
-        self._idle = SimpleQueue()
-        for each in self._functions:
-            self._idle.put(each)
-        # The current GPU is per thread: without this, all processes of a node would score on GPU 0.
-        self._executor = ThreadPoolExecutor(
-            len(self._functions), "reward", initializer=torch.cuda.set_device, initargs=(current_device(),)
-        )
-
-    @property
-    def num_workers(self) -> int:
-        """Calls that run side by side."""
-        return len(self._functions)
 
     def infer_rm(self, rollout_batch: Mapping) -> "PythonRewardFuture":
         """Start scoring and return at once. Local; every rank of a replica calls it with the same rollouts.
@@ -214,24 +204,17 @@ class PythonRewardModel:
         if not is_replica_source():
             return PythonRewardFuture(None)
         columns = rollout_batch if isinstance(rollout_batch, RolloutBatch) else copy.deepcopy(dict(rollout_batch))
-        return PythonRewardFuture(self._executor.submit(self._score_rollouts, columns))
+        return PythonRewardFuture(self._workers.submit(partial(self._score_rollouts, columns)))
 
     def close(self) -> None:
         """End the function's processes, or its thread after the current call; pending calls are dropped."""
-        self._executor.shutdown(wait=False, cancel_futures=True)
-        for function in self._functions:
-            if isinstance(function, FunctionProcess):
-                function.close()
+        self._workers.close()
 
-    def _score_rollouts(self, rollout_batch: Mapping) -> Scores:
+    def _score_rollouts(self, rollout_batch: Mapping, function: Callable) -> Scores:
         batch = RolloutBatch.of(rollout_batch)
         columns = decode_rollouts(batch.rollouts, self._tokenizer, self._end_strings)
         records, step = [rollout.prompt.record for rollout in batch.rollouts], [batch.step] * len(batch.rollouts)
-        function = self._idle.get()
-        try:
-            return scores_of(function, records=records, **columns, step=step)
-        finally:
-            self._idle.put(function)
+        return scores_of(function, records=records, **columns, step=step)
 
 
 class PythonRewardFuture(ScoresFuture):

@@ -68,6 +68,12 @@ def test_a_whole_config_file_is_reproduced_and_flags_win(dry_run, tiny_nemo):
     assert changed.model.rs.reward.target == GRADERS["majority_vote"]
 
 
+@pytest.mark.parametrize("others", [[], ["--reward", "math"]])
+def test_reward_workers_apply_to_each_reward(dry_run, tiny_nemo, others):
+    rs = dry_run(tiny_nemo, *DATA, *others, "--reward-workers", 3)[0].model.rs
+    assert {reward.num_workers for reward in (rs.rewards.values() if others else [rs.reward])} == {3}
+
+
 def test_a_part_of_a_config_file_leaves_the_rest_to_be_chosen(dry_run, tiny_nemo):
     Path("part.yaml").write_text("model: {rs: {num_rollout_samples: 4, reward: {target: exact_match}}}")
     cfg, _ = dry_run(tiny_nemo, "--prompts", "prompts.jsonl", "--config", "part.yaml")
