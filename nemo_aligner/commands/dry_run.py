@@ -28,6 +28,7 @@ from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.trained import beginning_of, model_of_run
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.user_code import UserCode
+from nemo_aligner.settings import leaves
 
 
 @exit_on_config_error()
@@ -42,8 +43,8 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
         model = Path(folder)
     cfg, _ = complete_settings(request, Path(request.model), stored)
     resolved = resolve_config(cfg, stored).values
-    print(OmegaConf.to_yaml(cfg, resolve=True))
-    for line in [*_prompt(request, resolved, model, user_code.tools(resolved)), *_memory(resolved)]:
+    print(OmegaConf.to_yaml(cfg))
+    for line in [*_derived(cfg), *_prompt(request, resolved, model, user_code.tools(resolved)), *_memory(resolved)]:
         print(f"# {line}".rstrip())
     check_user_code(resolved, user_code, str(model))
     check_responses(request, resolved, model)
@@ -55,6 +56,15 @@ def _config_and_tokenizer(model: str) -> Path:
     path = local_model(model, needs_weights=False)
     path = model_of_run(path) if is_run(path) else path
     return beginning_of(path) if (path / "common.pt").exists() else path
+
+
+def _derived(cfg: DictConfig) -> Iterator[str]:
+    """The YAML keeps its references, so that they follow flags such as --lr when it is reused with `--config`."""
+    yield "Values of the references above:"
+    for key, value in leaves(OmegaConf.to_container(cfg, resolve=False)):
+        if str(value).startswith("${") and isinstance(number := OmegaConf.select(cfg, key), (int, float)):
+            yield f"  {key}: {number}"
+    yield ""
 
 
 def _prompt(request: TrainRequest, cfg: DictConfig, model: Path, tools: EnvironmentPool | None) -> Iterator[str]:

@@ -68,6 +68,13 @@ def test_a_whole_config_file_is_reproduced_and_flags_win(dry_run, tiny_nemo):
     assert changed.model.rs.reward.target == GRADERS["majority_vote"]
 
 
+def test_derived_values_follow_flags_when_a_dry_run_is_reused(dry_run, tiny_nemo):
+    Path("run.yaml").write_text(dry_run(tiny_nemo, *DATA, "--lr", 1e-3)[1])
+    cfg, text = dry_run("--config", "run.yaml", "--lr", 1e-4, "--max-steps", 7, "--batch-size", 4)
+    assert (cfg.model.optim.sched.min_lr, cfg.trainer.max_steps, cfg.trainer.rs.model_gbs) == (1e-4, 7, 4)
+    assert "#   model.optim.sched.min_lr: 0.0001" in text
+
+
 @pytest.mark.parametrize("others", [[], ["--reward", "math"]])
 def test_reward_workers_apply_to_each_reward(dry_run, tiny_nemo, others):
     rs = dry_run(tiny_nemo, *DATA, *others, "--reward-workers", 3)[0].model.rs
