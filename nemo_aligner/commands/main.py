@@ -314,7 +314,7 @@ def evaluate(
 def score(
     context: typer.Context,
     rollouts_file: Annotated[
-        Path, typer.Argument(exists=True, dir_okay=False, help="JSON Lines file of responses, such as generate writes")
+        Path, typer.Argument(exists=True, dir_okay=False, help="JSON Lines or Parquet file of responses")
     ],
     reward: options.Reward,
     kwargs: options.Kwargs = None,

@@ -24,6 +24,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.lines import as_json, or_null
 from nemo_aligner.offline.scorer import Functions, reward_functions, submit_lines
 from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.offline.writing import replace_parquet_columns
 from nemo_aligner.report.scores import by_prompt, with_error
 from nemo_aligner.rewards.arguments import OF_A_RUN
 from nemo_aligner.rewards.names import GRADERS
@@ -41,12 +42,12 @@ _FEWEST, _MOST, _SMALL_PART = 8, 256, 0.05
 @exit_on_config_error()
 @exit_on_reward_error()
 def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
-    """Write the rewards into a JSON Lines file, which is replaced once all are known.
+    """Write the rewards into a JSON Lines or Parquet file, which is replaced once all are known.
 
     If a reward fails, the next call continues after the responses that were scored.
     """
     kept = path.with_name(f".rewards-{path.name}")
-    open_file = _open_json_lines(path)
+    replace_file = _replacer(path)
     lines, responses = read_responses(path, form)
     places = [(response["place"], response["record"]) for response in responses]
     given = OF_A_RUN if all(response["step"] is not None for response in responses) else ()
@@ -55,7 +56,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
         if rewards.is_vote:
             check_grouped(path, responses)
         add_rewards(lines, continued(kept, responses, functions))
-    replace_lines(path, lines, open_file)
+    replace_file(lines)
     kept.unlink(missing_ok=True)
     console.print(f"{len(lines)} responses: {_means(lines)}")
 
@@ -177,10 +178,13 @@ def replace_lines(path: Path, lines: Sequence[dict], open_file: Callable = open)
     partial.replace(path)
 
 
-def _open_json_lines(path: Path) -> Callable:
-    """What opens the file to be written in the same form."""
+def _replacer(path: Path) -> Callable[[Sequence[dict]], None]:
+    """A function that replaces the file with scored lines, in its own format."""
     with open(path, "rb") as file:
-        open_file = gzip.open if file.read(2) == b"\x1f\x8b" else open
+        magic = file.read(4)
+    if magic == b"PAR1":
+        return lambda lines: replace_parquet_columns(path, lines, _is_reward_column)
+    open_file = gzip.open if magic.startswith(b"\x1f\x8b") else open
     try:
         with open_file(path, "rb") as file:
             head = file.read(1000).replace(b"\0", b"")  # UTF-16 has one beside each ASCII character
@@ -188,8 +192,12 @@ def _open_json_lines(path: Path) -> Callable:
     except (OSError, EOFError):
         is_table = False  # RecordFile has the words for a damaged file
     if is_table:
-        raise ConfigError(f"{path}: rewards can only be written into JSON Lines; save the responses in that format")
-    return open_file
+        raise ConfigError(f"{path}: rewards can only be written into JSON Lines or Parquet; convert the file")
+    return lambda lines: replace_lines(path, lines, open_file)
+
+
+def _is_reward_column(name: str) -> bool:
+    return name in ("reward", "details") or name.startswith(PART_PREFIX)
 
 
 def add_rewards(lines: Sequence[dict], rewards: Iterator[dict]) -> None:

@@ -40,7 +40,7 @@ def groups_of_file(path: str, form: RecordForm) -> Iterator[list[Line]]:
 def _lines(file: RecordFile, rows: list[int], form: RecordForm) -> Iterator[Line]:
     for row, fields in zip(rows, file.read(rows), strict=True):
         try:
-            record, response = read_response(dict(fields), form)
+            record, response = read_response(dict(fields), form, default_reward=None)
         except ValueError as error:
             raise ConfigError(f"{file.place(row)}: {error}") from None
         yield {**response, **{key: fields[key] for key in _KEPT if fields.get(key) is not None}, "record": record}

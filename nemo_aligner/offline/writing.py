@@ -5,7 +5,7 @@ import gzip
 import hashlib
 import json
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -61,6 +61,17 @@ def _as_parquet(source: Path, target: Path) -> None:
             writer.write_table(pa.table({name: _column(rows, name, kind) for name, kind in types.items()}))
 
 
+def replace_parquet_columns(path: Path, rows: Sequence[Mapping], is_replaced: Callable[[str], bool]) -> None:
+    """Atomically replace some columns of a Parquet file with those of `rows`. The others keep their types."""
+    table = pq.read_table(path)
+    table = table.drop_columns(list(filter(is_replaced, table.column_names)))
+    for name in filter(is_replaced, dict.fromkeys(name for row in rows for name in row)):
+        table = table.append_column(name, _column(rows, name, _exact_type([row.get(name) for row in rows])))
+    partial = path.with_name(f".partial-{path.name}")
+    pq.write_table(table, partial)
+    partial.replace(path)
+
+
 def _batches(path: Path) -> Iterator[list[dict]]:
     with open(path, "rb") as file:
         while rows := list(map(json.loads, islice(file, _ROWS_PER_GROUP))):
@@ -76,7 +87,7 @@ def _exact_type(values: list) -> pa.DataType:
     return array.type if is_exact and "struct<>" not in str(array.type) else pa.json_()  # Parquet has no empty struct
 
 
-def _column(rows: list[dict], name: str, kind: pa.DataType) -> pa.Array:
+def _column(rows: Sequence[Mapping], name: str, kind: pa.DataType) -> pa.Array:
     values = [row.get(name) for row in rows]
     if kind == pa.json_():
         values = [None if value is None else json.dumps(value) for value in values]

@@ -1,6 +1,10 @@
 """Datasets from scored files, as `datasets` and our own reader see them."""
 
+from datetime import date
+
 import datasets
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -31,8 +35,33 @@ def test_selection_from_a_file(cli, flags, expected):
     assert ("reward of 0 or less" in said) == (flags == "")
 
 
-def test_files_without_anything_to_keep(cli):
-    write("new.jsonl", [{"prompt": "a", "response": "b", "reward": None}])
+def test_lines_without_a_reward_are_not_examples(cli):
+    write("mixed.jsonl", [{"prompt": "a", "response": "b"}, {"prompt": "c", "response": "d", "reward": 1}])
+    assert "1 without a reward" in cli("generate mixed.jsonl --keep 1 --output out.jsonl")
+    assert [row["completion"] for row in read("out.jsonl")] == ["d"]
+
+
+def test_parquet_rollouts_can_be_scored_and_selected(cli, server):
+    write("chats.jsonl", [{"question": f"q{n}", "answer": n, "note": [{"a": 1}, "b"][n % 2]} for n in range(6)])
+    for name in ("out.jsonl", "out.parquet"):
+        cli("generate", server.url, "--prompts chats.jsonl -n 4 --output", name)
+        cli("score", name, "--reward mine.py:even --reward mine.py:length")
+        cli("score", name, "--reward mine.py:even")
+        cli("generate", name, f"--keep 2 --output {name}.sft.jsonl")
+    assert read("out.parquet.sft.jsonl") == read("out.jsonl.sft.jsonl") != []
+    assert list(datasets.Dataset.from_parquet("out.parquet", cache_dir="cache")) == read("out.jsonl")
+
+
+def test_score_keeps_the_other_columns_of_a_parquet_file(cli):
+    table = pa.table({"prompt": ["a"], "response": ["bc"], "day": [date(2026, 1, 2)], "image": [b"\xff\x00"]})
+    pq.write_table(table, "own.parquet")
+    cli("score own.parquet --reward mine.py:length")
+    assert pq.read_table("own.parquet").equals(table.append_column("reward", [[1.0]]))
+
+
+@pytest.mark.parametrize("reward", [{}, {"reward": None}])
+def test_files_without_anything_to_keep(cli, reward):
+    write("new.jsonl", [{"prompt": "a", "response": "b", **reward}])
     assert "megatron-rs score" in cli("generate new.jsonl --output out.jsonl", code=2)
     assert "--temperature does not apply" in cli("generate new.jsonl --output out.jsonl --temperature 1", code=2)
 

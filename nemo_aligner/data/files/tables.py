@@ -1,5 +1,6 @@
 """Tables of Apache Arrow: Parquet files, Arrow files, and what others are made into."""
 
+import json
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
@@ -141,7 +142,11 @@ def _reader(kind: pa.DataType) -> Callable[[pa.Scalar], object]:
         return methodcaller("as_py")
     if isinstance(kind, (pa.ListType, pa.LargeListType, pa.FixedSizeListType)) and types.is_floating(kind.value_type):
         return _numbers
-    return _nested
+    return _decoded if isinstance(kind, pa.JsonType) else _nested
+
+
+def _decoded(value: pa.Scalar):
+    return json.loads(value.as_py()) if value.is_valid else None
 
 
 def _nested(value: pa.Scalar):

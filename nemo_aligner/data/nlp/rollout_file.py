@@ -65,11 +65,14 @@ def _records(file: RecordFile, form: RecordForm) -> list[dict]:
     return list(by_prompt.values())
 
 
-def read_response(fields: dict, form: RecordForm, may_be_answer: bool = False) -> tuple[dict, dict]:
+def read_response(
+    fields: dict, form: RecordForm, may_be_answer: bool = False, default_reward: float | None = 1.0
+) -> tuple[dict, dict]:
     """The prompt's record of a line, and its response, as they stand in a `RolloutFile`.
 
     Args:
         may_be_answer: without a response, the right answer is taken for one.
+        default_reward: for a line without a reward column.
 
     Raises:
         ValueError: with the fix, without the place.
@@ -107,7 +110,7 @@ def read_response(fields: dict, form: RecordForm, may_be_answer: bool = False) -
         raise ValueError(f'"finished" is {finished!r:.40}; make it true or false')
     return record, {
         "response": response,
-        "reward": _reward(of_response),
+        "reward": _reward(of_response, default_reward),
         "finished": finished or finished == "",  # the cell of a table may be empty
         "response_tokens": parsed(of_response.get("response_tokens")) or None,
         **({"messages": transcript.turns, "is_sampled": is_sampled} if transcript and is_transcript else {}),
@@ -151,9 +154,9 @@ def _given(fields: dict) -> dict:
     return {key.lower(): fields[key] for key in sorted(fields) if key.lower() in _OF_A_RESPONSE}  # ours after capitals
 
 
-def _reward(fields: dict) -> float | None:
+def _reward(fields: dict, default: float | None) -> float | None:
     key = next((key for key in ("reward", "score") if key in fields), None)
-    reward = 1.0 if key is None else fields[key]
+    reward = default if key is None else fields[key]
     if isinstance(reward, str):  # of a table, perhaps with a decimal comma
         is_number = _NUMBER.fullmatch(reward) and not re.search(r",\d{3}$", reward)
         reward = float(reward.replace(",", ".")) if is_number else _IN_WORDS.get(reward.lower(), reward.strip() or None)
