@@ -31,6 +31,9 @@ from nemo_aligner.workers.retry import MAX_SERVER_ERRORS, pause_s
 
 REQUEST_TIMEOUT_S = 1800.0  # a reasoning model may think for a long time
 RETRY_FOR_S = TimeLimits.total
+# Values of finish_reason, from OpenAI and from servers that extend its API
+_COMPLETE = ("stop", "tool_calls", "function_call", "eos", "eos_token", "stop_sequence", "end_turn", "tool_use")
+_TRUNCATED = ("length", "content_filter", "model_length", "max_tokens")
 _SAVED = "the responses so far are saved, and the same command continues"
 
 
@@ -179,10 +182,18 @@ def _as_sent(messages: Sequence[Mapping]) -> list[dict]:
 
 
 def _turn_of(choice: Any) -> Turn:
-    is_finished = choice.finish_reason not in ("length", "content_filter")
+    reason = str(choice.finish_reason or "stop").lower()  # some servers give none
+    if reason not in (*_COMPLETE, *_TRUNCATED):
+        warn_once(f"responses with the unknown finish_reason {reason!r} count as truncated")
     message = getattr(choice, "message", None)
     if message is None:
-        return Turn(getattr(choice, "text", None) or "", is_finished)
+        return Turn(_valid_unicode(getattr(choice, "text", None) or ""), reason in _COMPLETE)
     reasoning = getattr(message, "reasoning_content", None) or getattr(message, "reasoning", None)
+    reasoning = _valid_unicode(reasoning) if isinstance(reasoning, str) else ""
     calls = [call.model_dump() for call in message.tool_calls or ()]
-    return Turn(text_of(message.content), is_finished, reasoning if isinstance(reasoning, str) else "", calls)
+    return Turn(_valid_unicode(text_of(message.content)), reason in _COMPLETE, reasoning, calls)
+
+
+def _valid_unicode(text: str) -> str:
+    """Replace lone surrogates, which JSON allows but tokenizers and Arrow reject, with U+FFFD."""
+    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")

@@ -36,7 +36,7 @@ def rollout_table(paths: Iterable[Path]) -> pd.DataFrame:
             for line in file:
                 if line.endswith(b"\n"):  # a run may be writing the last one
                     values = json.loads(line)
-                    rows.append({name: values[name] for name in values if name not in TEXTS})
+                    rows.append({name: x for name, x in values.items() if name not in TEXTS and not isinstance(x, str)})
                     of_reward = values.get("details") or {}
                     rows[-1] |= {f"{_DETAIL}{name}": x for name, x in of_reward.items() if isinstance(x, (int, float))}
                     rows[-1] |= {"path": path, "offset": offset}
@@ -52,6 +52,7 @@ def texts_of(rollouts: pd.DataFrame) -> Iterator[tuple[str, str, dict, list[dict
         with open(path, "rb") as file:
             file.seek(offset)
             line = json.loads(file.readline())
+        line = json.loads(json.dumps(line, ensure_ascii=False).encode(errors="replace"))  # Arrow rejects surrogates
         # earlier versions did not log the record
         yield line["prompt"], line["response"], line.get("record", {}), line.get("messages", [])
 

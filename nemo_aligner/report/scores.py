@@ -56,6 +56,9 @@ def comparison(measured: Mapping[str, pd.DataFrame], difference: str, has_passes
             for name, of in scores.items()
         }
     )
+    counts = {name: str(of.notna().any(axis=1).sum()) for name, of in scores.items()}
+    if len(set(counts.values())) > 1:
+        table.loc["scored prompts"] = pd.Series(counts)
     for name in others:
         gained = scores[name] - scores[first]
         label = difference if len(others) == 1 else f"{difference}, {name}"

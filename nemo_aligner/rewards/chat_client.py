@@ -27,6 +27,7 @@ _OPTIONAL = {
     "seed": re.compile(r"\bseed\b"),
     "system": re.compile(r"\broles?\b", re.IGNORECASE),
 }
+_ABORTED = ("abort", "error", "insufficient_system_resource")  # values of finish_reason after a server-side failure
 _TITLE = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
 
 
@@ -127,12 +128,20 @@ class ChatClient:
                 raise BadReply("the reply is incomplete", status_code=502) from None
             if isinstance(reply, str):
                 self._check_sender(reply, status_code=502)
-            if not getattr(reply, "choices", None):  # routers pass on the errors of their providers like this
-                passed_on = getattr(reply, "error", None) or {}
-                code = passed_on.get("code") if isinstance(passed_on, dict) else None
-                raise BadReply(self._redacted(f"{passed_on or 'empty reply'}"), code if isinstance(code, int) else None)
+            self._check_choices(reply)
             self.unsupported |= without
             return reply
+
+    def _check_choices(self, reply: Any) -> None:
+        """Raise `BadReply` if a reply with status 200 reports a failure. With status 500 it is retried a few times."""
+        choices, error = getattr(reply, "choices", None), getattr(reply, "error", None)
+        if choices == [] and not error:
+            raise BadReply("empty reply", status_code=500)
+        if not choices:  # routers pass on the errors of their providers like this
+            code = error.get("code") if isinstance(error, dict) else None
+            raise BadReply(self._redacted(f"{error or 'empty reply'}"), code if isinstance(code, int) else None)
+        if choices[0].finish_reason in _ABORTED:
+            raise BadReply(f"the response ended with finish_reason {choices[0].finish_reason!r}", status_code=500)
 
     def _problem(self, error: Any) -> str:
         """The setting because of which every request will fail."""

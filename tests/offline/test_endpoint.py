@@ -1,6 +1,7 @@
 """`generate` and `evaluate` with an endpoint: selection, resuming, failures and tools."""
 
 import json
+import re
 import time
 from collections import Counter
 from pathlib import Path
@@ -103,6 +104,35 @@ def test_busy_servers_are_retried_and_rejected_prompts_reported(cli, server, mon
     monkeypatch.setattr(endpoint, "RETRY_FOR_S", 0.05)
     server.answer = lambda request: error(503, "down")
     assert "same command continues" in cli("generate", server.url, "--prompts chats.jsonl --output b.jsonl", code=1)
+
+
+@pytest.mark.parametrize("failure", [reply("cut", "abort"), reply("cut", "error"), (200, {"choices": []})])
+def test_failures_with_status_200_are_retried(cli, server, monkeypatch, failure):
+    monkeypatch.setattr(retry, "FIRST_PAUSE_S", 1e-4)
+    server.answer = lambda request: failure if len(server.requests) == 2 else seeded(request)
+    cli("generate", server.url, "--prompts chats.jsonl --concurrency 1 --output out.jsonl")
+    assert [line["response"] for line in read("out.jsonl")] == [str(drawn(prompt, 1)[0]) for prompt in range(6)]
+
+
+def test_only_known_finish_reasons_count_as_complete(cli, server):
+    reasons = ["stop", None, "eos_token", "length", "model_length", "repetition"]
+    server.answer = lambda request: reply("2", reasons[int(request["messages"][0]["content"][1])])
+    cli("generate", server.url, "--prompts chats.jsonl --output out.jsonl")
+    assert [line["finished"] for line in read("out.jsonl")] == [True] * 3 + [False] * 3
+
+
+def test_evaluate_with_lone_surrogates_and_a_rejected_prompt(cli, server):
+    def answer(request):
+        is_rejected = request["messages"][0]["content"] == "q0"
+        return error(400, "too long") if is_rejected else reply("\U0001f600 \ud83d", reasoning_content="\ud83d")
+
+    server.answer = answer
+    write("old.jsonl", [{"question": f"q{n}", "response": "2" if n else "\ud83d"} for n in range(6)])
+    said = cli(
+        "evaluate old.jsonl", f"{server.url}#teacher", "--prompts chats.jsonl --reward mine.py:length --output ev"
+    )
+    assert re.search(r"scored prompts +6 +5", said) and Path("ev/report.html").exists()
+    assert {line["response"] for line in read("ev/teacher.jsonl")} == {"\U0001f600 \ufffd"}
 
 
 def test_wrong_urls_and_flags_fail_before_sampling(cli, server):
