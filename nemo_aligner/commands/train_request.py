@@ -11,15 +11,16 @@ from typing import Any
 from huggingface_hub.utils import WeakFileLock
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from nemo_aligner.commands.config_file import read_file, remove, replaced_keys, select
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.find_function import names_of
 from nemo_aligner.rewards.names import full_target, is_majority_vote
-from nemo_aligner.run.command_line import configuration, mapping, read_config_file, reward_kwargs
+from nemo_aligner.run.command_line import configuration, mapping, reward_kwargs
 from nemo_aligner.run.typed_text import with_escapes_read
-from nemo_aligner.settings import leaves, misspelt
+from nemo_aligner.settings import leaves
 
 SAMPLES_PER_KEPT = 32  # the default budget of adaptive sampling
 _NUM_EMPTY_PROMPTS = 4096
@@ -48,23 +49,6 @@ _KEYS = {
     "tensor_parallel": "model.tensor_model_parallel_size",
 }
 _OF_EACH_REWARD = {"timeout": "timeout_s", "reward_workers": "num_workers"}
-_BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
-_SPLIT = ("model.data.held_out", "model.data.splits_string", "model.rs.num_val_samples")
-_FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl", *_SPLIT)
-# Keys of a config file that no longer fit once a flag is given; they are chosen again.
-_REPLACED_BY = {
-    "prompts": _FILES,
-    "rollouts": _FILES,
-    "validation": ("model.data.data_prefix", "model.data.validation_impl", *_SPLIT),
-    "reward": ("model.rs.reward.target", "model.rs.reward.kwargs", "model.rs.rewards"),
-    "batch_size": (*_BATCHES, "trainer.rs.max_epochs"),
-    "keep": (*_BATCHES, "model.rs.max_rollouts_per_prompt"),
-    "n": ("model.rs.max_rollouts_per_prompt",),
-    "max_steps": ("trainer.rs.max_epochs",),
-    "epochs": ("trainer.rs.max_steps",),
-    "sft_epochs": ("model.rs.sft_steps", "trainer.rs.max_epochs"),
-    "columns": ("model.data.columns",),
-}
 
 
 @dataclass(frozen=True)
@@ -123,13 +107,13 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     for flag, key, _ in of_flags:
         if key in typed:
             raise ConfigError(f"--{flag.replace('_', '-')} and {key} set the same thing; give one of them")
-    of_file = _read_file(flags["config"], cfg) if "config" in flags else {}
+    of_file = read_file(flags["config"], cfg) if "config" in flags else {}
     data = _data(flags, of_file, cfg)
-    folder = Path(flags.get("run") or _select(of_file, "exp_manager.explicit_log_dir") or folder)
-    for key in [*typed, *(key for flag in flags for key in _REPLACED_BY.get(flag, ()))]:
-        _remove(of_file, key)
+    folder = Path(flags.get("run") or select(of_file, "exp_manager.explicit_log_dir") or folder)
+    for key in [*typed, *replaced_keys(of_file, flags)]:
+        remove(of_file, key)
     given = [*typed, *(key for key, _ in leaves(of_file) if key), *(key for _, key, _ in of_flags)]
-    if _select(of_file, "model.data.data_prefix") is not None:
+    if select(of_file, "model.data.data_prefix") is not None:
         given.append("model.data.data_prefix")
     with open_dict(cfg):
         cfg.merge_with(of_file)
@@ -220,45 +204,15 @@ def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
             rs.reward.merge_with(*entries.values(), of_each)
 
 
-def _read_file(path: Path, defaults: DictConfig) -> dict:
-    content = read_config_file(path)
-    for key, meant in misspelt(content, map(str, defaults)):
-        if key == "defaults":
-            raise ConfigError(f"{path} has a Hydra defaults list; run it with examples/nlp/gpt/train_gpt_rs_actor.py")
-        if meant is not None or not isinstance(content[key], dict):
-            sections = f"the sections are {', '.join(map(str, defaults))}"
-            raise ConfigError(f"{path}: {pointer(key) or f'{key} is not a known section; {sections}'}")
-    for key in ("trainer", "exp_manager", "model", "model.data", "model.rs", "pretrained_checkpoint"):
-        if not isinstance(_select(content, key, {}), dict):
-            raise ConfigError(f"{path}: {key} must be a section with keys")
-    return content
-
-
-def _select(content: Any, key: str, default: object = None) -> Any:
-    for name in key.split("."):
-        content = content.get(name, default) if isinstance(content, dict) else default
-    return content
-
-
-def _remove(content: dict, key: str) -> None:
-    """Remove a dotted key, or the value that stands where one of its sections would be."""
-    first, _, rest = key.partition(".")
-    if rest and isinstance(content.get(first), dict):
-        _remove(content[first], rest)
-        if content[first]:
-            return
-    content.pop(first, None)
-
-
 def _data(flags: Mapping[str, Any], of_file: dict, cfg: DictConfig) -> Data:
     if "prompts" in flags and "rollouts" in flags:
         raise ConfigError("give either --prompts and --reward, or --rollouts")
     own = flags.get("prompts") or flags.get("rollouts")
-    trained: Any = cfg.model.data.data_prefix or _select(of_file, "model.data.data_prefix")
+    trained: Any = cfg.model.data.data_prefix or select(of_file, "model.data.data_prefix")
     validation = None
     if isinstance(trained, Mapping):
         trained, validation = trained.get("train"), trained.get("validation")
-        if validation == trained and _select(of_file, "model.data.data_impl") == "rollouts":
+        if validation == trained and select(of_file, "model.data.data_impl") == "rollouts":
             validation = None  # such a run has no validation set, and repeats its training files there
     return Data(own or _paths(trained), flags.get("validation") or _paths(validation), flags.get("sft_epochs", 0))
 

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -66,6 +67,27 @@ def test_a_whole_config_file_is_reproduced_and_flags_win(dry_run, tiny_nemo):
                          "model.rs.num_val_rollouts_per_prompt=4")  # fmt: skip
     assert (changed.model.seed, changed.model.optim.lr, changed.exp_manager.explicit_log_dir) == (3, 1e-3, "other")
     assert changed.model.rs.reward.target == GRADERS["majority_vote"]
+
+
+@pytest.mark.parametrize(
+    "flags",
+    ["--lora", "--temperature 0", "--reward majority_vote", "--reward mine.py:length", "--prompts few.jsonl"],
+)
+def test_a_flag_has_the_same_effect_with_a_saved_config(dry_run, tiny_nemo, flags):
+    Path("few.jsonl").write_text("".join(Path("prompts.jsonl").read_text().splitlines(keepends=True)[:15]))
+    first = {"--prompts": "prompts.jsonl", "--reward": "exact_match", "--batch-size": 4, "--epochs": 1}
+    Path("run.yaml").write_text(dry_run(tiny_nemo, *chain(*first.items()))[1])
+    first.pop(flags.split()[0], None)
+    expected, _ = dry_run(tiny_nemo, *chain(*first.items()), *flags.split())
+    assert dry_run("--config", "run.yaml", *flags.split())[0] == expected
+
+
+def test_a_partial_config_keeps_its_split_and_threshold(dry_run, invoke, tiny_nemo):
+    Path("part.yaml").write_text("model: {data: {held_out: 6}, rs: {accept: {at_least: 3}}}")
+    cfg, text = dry_run(tiny_nemo, *DATA, "--config", "part.yaml")
+    assert (cfg.model.data.held_out, cfg.model.rs.accept.at_least) == (6, 3)
+    Path("run.yaml").write_text(text)
+    assert "--rollouts does not fit" in invoke("train", "--config", "run.yaml", "--rollouts", "prompts.jsonl").output
 
 
 def test_derived_values_follow_flags_when_a_dry_run_is_reused(dry_run, tiny_nemo):

@@ -1,0 +1,94 @@
+"""The file of `megatron-rs train --config`, and which of its settings the flags replace."""
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig
+
+from nemo_aligner.commands.other_names import pointer
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.names import full_target
+from nemo_aligner.run.command_line import read_config_file
+from nemo_aligner.settings import misspelt
+
+_BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
+_BUDGET = "model.rs.max_rollouts_per_prompt"
+_FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl")
+_SPLIT = ("model.data.held_out", "model.data.splits_string")
+_VALIDATION_SIZES = ("model.rs.num_val_samples", "model.rs.val_rollout_micro_batch_size")
+_REPLACED_BY = {
+    "prompts": _FILES,
+    "rollouts": _FILES,
+    "validation": ("model.data.data_prefix", "model.data.validation_impl", *_SPLIT),
+    "reward": ("model.rs.reward.target", "model.rs.reward.kwargs", "model.rs.rewards"),
+    "batch_size": (*_BATCHES, "trainer.rs.max_epochs"),
+    "keep": (*_BATCHES, _BUDGET),
+    "n": (_BUDGET,),
+    "max_steps": ("trainer.rs.max_epochs",),
+    "epochs": ("trainer.rs.max_steps",),
+    "sft_epochs": ("model.rs.sft_steps", "trainer.rs.max_epochs"),
+    "columns": ("model.data.columns",),
+}
+
+
+def replaced_keys(content: dict, flags: Mapping[str, Any]) -> list[str]:
+    """The keys of a config file that no longer fit, given these flags; their values are chosen again.
+
+    Raises:
+        ConfigError: if the flags turn a run on prompts into a run on existing responses, or the reverse.
+    """
+    data_impl = select(content, "model.data.data_impl")
+    wrong = "prompts" if data_impl == "rollouts" else "rollouts"
+    if data_impl is not None and wrong in flags:
+        raise ConfigError(
+            f"--{wrong} does not fit {flags['config']}, which has model.data.data_impl={data_impl}; copy the settings "
+            "that you need to a new file"
+        )
+    return [*(key for flag in flags for key in _REPLACED_BY.get(flag, ())), *_outdated_keys(content, flags)]
+
+
+def _outdated_keys(content: dict, flags: Mapping[str, Any]) -> Iterator[str]:
+    """Keys that were set for the file's own data, reward or training method. A file that names none keeps them."""
+    if select(content, "model.data.data_prefix") and flags.keys() & {"prompts", "rollouts", "validation"}:
+        yield from (*_SPLIT, *_VALIDATION_SIZES)
+    rewards = [select(content, "model.rs.reward"), *(select(content, "model.rs.rewards") or {}).values()]
+    targets = {full_target(target) for reward in rewards if (target := select(reward, "target"))}
+    if targets and "reward" in flags and targets != set(map(full_target, flags["reward"])):
+        yield from ("model.rs.accept", _BUDGET, "model.rs.reward.num_workers", "model.rs.num_val_rollouts_per_prompt")
+    if flags.keys() & {"lora", "lora_rank"} and select(content, "model.peft.peft_scheme") not in (None, "lora"):
+        yield from ("model.peft.lora_tuning.target_modules", "model.optim.lr", "model.optim.name")
+    if flags.get("temperature") == 0:
+        yield _BUDGET
+
+
+def read_file(path: Path, defaults: DictConfig) -> dict:
+    """The file's content. Raises ConfigError if its sections are not those of `defaults`."""
+    content = read_config_file(path)
+    for key, meant in misspelt(content, map(str, defaults)):
+        if key == "defaults":
+            raise ConfigError(f"{path} has a Hydra defaults list; run it with examples/nlp/gpt/train_gpt_rs_actor.py")
+        if meant is not None or not isinstance(content[key], dict):
+            sections = f"the sections are {', '.join(map(str, defaults))}"
+            raise ConfigError(f"{path}: {pointer(key) or f'{key} is not a known section; {sections}'}")
+    for key in ("trainer", "exp_manager", "model", "model.data", "model.rs", "pretrained_checkpoint"):
+        if not isinstance(select(content, key, {}), dict):
+            raise ConfigError(f"{path}: {key} must be a section with keys")
+    return content
+
+
+def select(content: Any, key: str, default: object = None) -> Any:
+    """The value at a dotted key."""
+    for name in key.split("."):
+        content = content.get(name, default) if isinstance(content, dict) else default
+    return content
+
+
+def remove(content: dict, key: str) -> None:
+    """Remove a dotted key, or the value that stands where one of its sections would be."""
+    first, _, rest = key.partition(".")
+    if rest and isinstance(content.get(first), dict):
+        remove(content[first], rest)
+        if content[first]:
+            return
+    content.pop(first, None)
