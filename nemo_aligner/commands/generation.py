@@ -88,6 +88,7 @@ def _report_examples(tally: Tally, selection: Selection, output: Path, remedy: s
             f"no {kind} were written: no prompt has {lacking}; check --reward and --min-reward, or {remedy}"
         )
     share = f"{tally.num_solved:,} of {tally.num_prompts:,} prompts"
-    say(f"dataset    {output}: {tally.num_examples:,} {kind}, from {share}")
+    threshold = "" if selection.min_reward is None else f", accepted with a reward of {selection.min_reward:g} or more"
+    say(f"dataset    {output}: {tally.num_examples:,} {kind}, from {share}{threshold}")
     if tally.num_unrewarded and selection.min_reward is None:
         say(f"warning: {tally.num_unrewarded:,} examples have a reward of 0 or less; --min-reward leaves them out")

@@ -6,7 +6,7 @@ import json
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from itertools import groupby
 from pathlib import Path
@@ -20,7 +20,7 @@ from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.lines import as_json, or_null
 from nemo_aligner.offline.scorer import Functions, reward_functions, submit_lines
 from nemo_aligner.offline.settings import Rewards
@@ -55,10 +55,13 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
         check_columns(responses, functions)
         if rewards.is_vote:
             check_grouped(path, responses)
-        add_rewards(lines, continued(kept, responses, functions))
-    replace_file(lines)
+        changed = add_rewards(lines, continued(kept, responses, functions))
+    replace_file(lines, changed)
     kept.unlink(missing_ok=True)
-    console.print(f"{len(lines)} responses: {_means(lines)}")
+    parts = [f"{PART_PREFIX}{name}" for name in functions if len(functions) > 1]
+    console.print(f"{len(lines)} responses: {_means(lines, ['reward', *parts])}")
+    if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
+        console.print(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
 
 
 def check_grouped(path: Path, responses: Sequence[Mapping]) -> None:
@@ -96,7 +99,7 @@ def _scored_batches(responses: Sequence[Mapping], functions: Functions) -> Itera
     is_vote = any(each.signature.description.startswith(GRADERS["majority_vote"]) for each in functions.values())
     num_workers = min(len(workers.functions) for workers in functions.values())
     quick_s = _SMALL_PART * min(workers.functions[0].limits.call for workers in functions.values())
-    in_flight: deque[tuple[float, dict[str, Future[Scores]]]] = deque()
+    in_flight: deque[tuple[float, str | None, dict[str, Future[Scores]]]] = deque()
     first, size = 0, _FEWEST
     while first < len(responses) or in_flight:
         while first < len(responses) and len(in_flight) < num_workers:
@@ -104,10 +107,13 @@ def _scored_batches(responses: Sequence[Mapping], functions: Functions) -> Itera
             while is_vote and end < len(responses) and _prompt_of(responses[end]) == _prompt_of(responses[end - 1]):
                 end += 1
             futures = {name: submit_lines(workers, responses[first:end]) for name, workers in functions.items()}
-            in_flight.append((time.monotonic(), futures))
+            in_flight.append((time.monotonic(), responses[first].get("place"), futures))
             first = end
-        started, futures = in_flight.popleft()
-        yield {name: future.result() for name, future in futures.items()}
+        started, place, futures = in_flight.popleft()
+        try:
+            yield {name: future.result() for name, future in futures.items()}
+        except RewardError as error:
+            raise RewardError(f"{error}; row 0 is {place}" if place else str(error)) from error.__cause__
         if time.monotonic() - started < quick_s:
             size = min(2 * size, _MOST)
 
@@ -142,7 +148,8 @@ def read_responses(path: Path, form: RecordForm) -> tuple[list[dict], list[dict]
     file, lines, responses, whole = RecordFile(str(path), form.encoding, form.delimiter), [], [], {}
     for row, fields in enumerate(file):
         try:
-            record, rollout = read_response(dict(fields), form)
+            # An earlier reward is about to be replaced, so it need not be valid.
+            record, rollout = read_response(fields | {"reward": None}, form)
         except ValueError as error:
             raise ConfigError(f"{file.place(row)}: {error}") from None
         prompt = fields.get("prompt") if isinstance(fields.get("prompt"), str) else record.get("text")
@@ -178,12 +185,12 @@ def replace_lines(path: Path, lines: Sequence[dict], open_file: Callable = open)
     partial.replace(path)
 
 
-def _replacer(path: Path) -> Callable[[Sequence[dict]], None]:
-    """A function that replaces the file with scored lines, in its own format."""
+def _replacer(path: Path) -> Callable[[Sequence[dict], Collection[str]], None]:
+    """A function of the lines and their changed columns, which replaces the file in its own format."""
     with open(path, "rb") as file:
         magic = file.read(4)
     if magic == b"PAR1":
-        return lambda lines: replace_parquet_columns(path, lines, _is_reward_column)
+        return lambda lines, changed: replace_parquet_columns(path, lines, changed)
     open_file = gzip.open if magic.startswith(b"\x1f\x8b") else open
     try:
         with open_file(path, "rb") as file:
@@ -193,24 +200,33 @@ def _replacer(path: Path) -> Callable[[Sequence[dict]], None]:
         is_table = False  # RecordFile has the words for a damaged file
     if is_table:
         raise ConfigError(f"{path}: rewards can only be written into JSON Lines or Parquet; convert the file")
-    return lambda lines: replace_lines(path, lines, open_file)
+    return lambda lines, changed: replace_lines(path, lines, open_file)
 
 
-def _is_reward_column(name: str) -> bool:
-    return name in ("reward", "details") or name.startswith(PART_PREFIX)
+def add_rewards(lines: Sequence[dict], rewards: Iterator[dict]) -> set[str]:
+    """Add the rewards to the lines; returns the keys that were written or removed.
+
+    The fields of an earlier reward are removed only from lines that this library has sampled, which keep the user's
+    columns under `record`. In other lines, `details` or `reward_model` may be the user's.
+    """
+    changed: set[str] = set()
+    for line, new in zip(lines, counting(rewards, "scoring", len(lines)), strict=True):
+        details = line.get("details")
+        if isinstance(line.get("record"), dict):
+            for name in [name for name in line if name == "details" or name.startswith(PART_PREFIX)]:
+                del line[name]
+                changed.add(name)
+        elif isinstance(details, dict) and ("details" in new or "unjudged" in details):
+            new["details"] = {key: details[key] for key in details if key != "unjudged"} | new.get("details", {})
+        elif details is not None and "details" in new:
+            new["reward_details"] = new.pop("details")
+        line.update(new)
+        changed.update(new)
+    return changed
 
 
-def add_rewards(lines: Sequence[dict], rewards: Iterator[dict]) -> None:
-    """Complete the lines, in place of what an earlier reward may have left there."""
-    for line, of_line in zip(lines, counting(rewards, "scoring", len(lines)), strict=True):
-        for name in [name for name in line if name == "details" or name.startswith(PART_PREFIX)]:
-            del line[name]
-        line.update(of_line)
-
-
-def _means(lines: Sequence[dict]) -> str:
+def _means(lines: Sequence[dict], rewards: Sequence[str]) -> str:
     """Of the rewards, with their standard errors, over the responses that were judged."""
-    rewards = dict.fromkeys(name for line in lines for name in line if name.startswith("reward"))
     table = pd.DataFrame([[line.get(name) for name in rewards] for line in lines], columns=list(rewards), dtype=float)
     table["prompt"] = [line.get("prompt_index", row) for row, line in enumerate(lines)]
     unjudged = table.reward.isna().mean()

@@ -5,7 +5,7 @@ import gzip
 import hashlib
 import json
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -61,12 +61,15 @@ def _as_parquet(source: Path, target: Path) -> None:
             writer.write_table(pa.table({name: _column(rows, name, kind) for name, kind in types.items()}))
 
 
-def replace_parquet_columns(path: Path, rows: Sequence[Mapping], is_replaced: Callable[[str], bool]) -> None:
-    """Atomically replace some columns of a Parquet file with those of `rows`. The others keep their types."""
+def replace_parquet_columns(path: Path, rows: Sequence[Mapping], names: Collection[str]) -> None:
+    """Atomically replace the named columns of a Parquet file with those of `rows`. The others keep their types."""
     table = pq.read_table(path)
-    table = table.drop_columns(list(filter(is_replaced, table.column_names)))
-    for name in filter(is_replaced, dict.fromkeys(name for row in rows for name in row)):
+    table = table.drop_columns([name for name in table.column_names if name in names])
+    for name in dict.fromkeys(name for row in rows for name in row if name in names):
         table = table.append_column(name, _column(rows, name, _exact_type([row.get(name) for row in rows])))
+    if dtypes := table.schema.pandas_metadata:  # pandas would cast the new columns to the old types
+        dtypes["columns"] = [column for column in dtypes["columns"] if column["name"] not in names]
+        table = table.replace_schema_metadata(table.schema.metadata | {b"pandas": json.dumps(dtypes)})
     partial = path.with_name(f".partial-{path.name}")
     pq.write_table(table, partial)
     partial.replace(path)

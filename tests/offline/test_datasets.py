@@ -1,8 +1,10 @@
 """Datasets from scored files, as `datasets` and our own reader see them."""
 
 from datetime import date
+from pathlib import Path
 
 import datasets
+import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -10,7 +12,7 @@ import pytest
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.offline.writing import writing
-from tests.offline.conftest import read, write
+from tests.offline.conftest import read, reply, write
 
 SCORED = [
     ("a", "x", 0.1, True), ("b", "u", 0.0, True), ("a", "y", 0.9, True), ("a", " y\n", 1.0, True),
@@ -57,6 +59,51 @@ def test_score_keeps_the_other_columns_of_a_parquet_file(cli):
     pq.write_table(table, "own.parquet")
     cli("score own.parquet --reward mine.py:length")
     assert pq.read_table("own.parquet").equals(table.append_column("reward", [[1.0]]))
+
+
+@pytest.mark.parametrize("name", ["own.jsonl", "own.parquet"])
+def test_score_keeps_the_users_columns(cli, name):
+    own = {"prompt": [{"role": "user", "content": "a"}], "response": "4", "reward_model": {"ground_truth": "4"}}
+    own |= {"reward_v1": 0.5, "details": "mine"}
+    with writing(Path(name)) as write_row:
+        write_row({**own, "reward": "n/a"})
+    Path("verl.py").write_text("def f(responses, answer):\n    return [{'score': responses == answer, 'tries': 1}]\n")
+    for _ in range(2):
+        cli("score", name, "--reward verl.py:f")
+    rows = read(name) if name == "own.jsonl" else pq.read_table(name).to_pylist()
+    assert rows == [{**own, "reward": 1.0, "reward_details": {"tries": 1}}]
+
+
+def test_pandas_reads_a_scored_parquet_file(cli):
+    pd.DataFrame({"prompt": ["a"], "response": ["b"], "reward": [True]}).convert_dtypes().to_parquet("own.parquet")
+    cli("score own.parquet --reward mine.py:length")
+    assert pd.read_parquet("own.parquet").reward.tolist() == [0.5]
+
+
+def test_score_names_the_column_that_it_writes_and_the_line_of_an_error(cli):
+    write("own.jsonl", [{"prompt": "a", "response": "2", "rm": 0, "answer": 3 * (row == 10)} for row in range(12)])
+    assert "`rm` is unchanged" in cli("""score own.jsonl --reward mine.py:even --columns {"reward":"rm"}""")
+    Path("broken").touch()
+    said = cli("score own.jsonl --reward mine.py:even", code=1)
+    assert "row 2 of 4" in said and "row 0 is own.jsonl, line 9" in said
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_parquet_with_chats_and_raw_texts(tmp_path, order):
+    with writing(path := tmp_path / "mixed.parquet") as write_row:
+        for row in [chat(), {"prompt": "x", "completion": "1"}, {"prompt": "y", "completion": "2"}][::order]:
+            write_row(row)
+    records = list(RolloutFile(str(path), RecordForm()))[::order]
+    assert [each.get("text") for each in records] == [None, "x", "y"]
+    assert [each["rollouts"][0]["response"] for each in records] == ["a", "1", "2"]
+
+
+def test_rollouts_keep_the_reasoning_of_an_endpoint(cli, server):
+    server.answer = lambda request: reply("2", reasoning_content="1 + 1")
+    cli("generate", server.url, "--prompts chats.jsonl --reward mine.py:even --keep 1 --output sft.jsonl")
+    for name in ("sft.jsonl", "sft.rollouts.jsonl"):
+        (turn,) = RolloutFile(str(Path(name).absolute()), RecordForm())[0]["rollouts"][0]["messages"]
+        assert (turn["content"], turn["reasoning_content"]) == ("2", "1 + 1")
 
 
 @pytest.mark.parametrize("reward", [{}, {"reward": None}])

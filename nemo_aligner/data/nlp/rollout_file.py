@@ -78,8 +78,10 @@ def read_response(
         ValueError: with the fix, without the place.
     """
     is_sampled = isinstance(fields.get("record"), dict)
-    sampled_turns = fields.get("messages") if is_sampled else None
+    sampled_turns = _sampled_turns(fields) if is_sampled else None
     fields, of_response = _apart(fields, form)
+    # In a table with both chats and raw texts, each row has nulls in the columns of the other kind.
+    fields = {key: value for key, value in fields.items() if value is not None or key not in (*PROMPT_KEYS, "prompt")}
     form = replace(form, columns=(), allow_empty_prompts=form.allow_empty_prompts or is_sampled)
     fields = fields if is_sampled else with_standard_columns(fields)
     is_text = isinstance(fields.get("prompt"), str) and not is_chat(fields["prompt"])
@@ -103,7 +105,7 @@ def read_response(
     if isinstance(response, list) and len(response) == 1 and isinstance(response[0], dict):
         response = response[0].get("content")
     if not isinstance(response, str):
-        raise ValueError('no text under "response"; put it there, or name its key: model.data.columns={response: ...}')
+        raise ValueError('no text under "response"; put it there, or map its key with --columns or model.data.columns')
     finished = of_response.get("finished", "")
     finished = _IN_WORDS.get(str(finished).lower(), finished)
     if finished != "" and not isinstance(finished, bool):
@@ -115,6 +117,13 @@ def read_response(
         "response_tokens": parsed(of_response.get("response_tokens")) or None,
         **({"messages": transcript.turns, "is_sampled": is_sampled} if transcript and is_transcript else {}),
     }
+
+
+def _sampled_turns(fields: dict) -> list | None:
+    """The messages of an episode, or of a response from an endpoint that returned its reasoning separately."""
+    if fields.get("messages") or not fields.get("reasoning_content"):
+        return fields.get("messages")
+    return [{"role": "assistant", "content": fields.get("response"), "reasoning_content": fields["reasoning_content"]}]
 
 
 def _transcript(fields: dict, response: object, all_turns: bool, is_sampled: bool) -> Transcript | None:
