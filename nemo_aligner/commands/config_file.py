@@ -52,7 +52,8 @@ def _outdated_keys(content: dict, flags: Mapping[str, Any]) -> Iterator[str]:
     """Keys that were set for the file's own data, reward or training method. A file that names none keeps them."""
     if select(content, "model.data.data_prefix") and flags.keys() & {"prompts", "rollouts", "validation"}:
         yield from (*_SPLIT, *_VALIDATION_SIZES)
-    rewards = [select(content, "model.rs.reward"), *(select(content, "model.rs.rewards") or {}).values()]
+    several = select(content, "model.rs.rewards")
+    rewards = [select(content, "model.rs.reward"), *(several.values() if isinstance(several, dict) else ())]
     targets = {full_target(target) for reward in rewards if (target := select(reward, "target"))}
     if targets and "reward" in flags and targets != set(map(full_target, flags["reward"])):
         yield from ("model.rs.accept", _BUDGET, "model.rs.reward.num_workers", "model.rs.num_val_rollouts_per_prompt")

@@ -97,7 +97,7 @@ def rewards_of(responses: Sequence[Mapping], functions: Functions) -> Iterator[d
 def _scored_batches(responses: Sequence[Mapping], functions: Functions) -> Iterator[dict[str, Scores]]:
     """Each function's scores of consecutive batches, with one batch in flight per worker."""
     is_vote = any(each.signature.description.startswith(GRADERS["majority_vote"]) for each in functions.values())
-    num_workers = min(len(workers.functions) for workers in functions.values())
+    num_workers = max(len(workers.functions) for workers in functions.values())
     quick_s = _SMALL_PART * min(workers.functions[0].limits.call for workers in functions.values())
     in_flight: deque[tuple[float, str | None, dict[str, Future[Scores]]]] = deque()
     first, size = 0, _FEWEST
@@ -148,8 +148,7 @@ def read_responses(path: Path, form: RecordForm) -> tuple[list[dict], list[dict]
     file, lines, responses, whole = RecordFile(str(path), form.encoding, form.delimiter), [], [], {}
     for row, fields in enumerate(file):
         try:
-            # An earlier reward is about to be replaced, so it need not be valid.
-            record, rollout = read_response(fields | {"reward": None}, form)
+            record, rollout = read_response(dict(fields), form)
         except ValueError as error:
             raise ConfigError(f"{file.place(row)}: {error}") from None
         prompt = fields.get("prompt") if isinstance(fields.get("prompt"), str) else record.get("text")
@@ -206,20 +205,18 @@ def _replacer(path: Path) -> Callable[[Sequence[dict], Collection[str]], None]:
 def add_rewards(lines: Sequence[dict], rewards: Iterator[dict]) -> set[str]:
     """Add the rewards to the lines; returns the keys that were written or removed.
 
-    The fields of an earlier reward are removed only from lines that this library has sampled, which keep the user's
-    columns under `record`. In other lines, `details` or `reward_model` may be the user's.
+    Lines that this library has sampled keep the user's columns under `record`, so all their reward fields are replaced.
+    In other files, `details` and `reward_model` may be the user's, and are kept.
     """
+    is_sampled = all(isinstance(line.get("record"), dict) for line in lines)
+    details = "details" if is_sampled or not any("details" in line for line in lines) else "reward_details"
     changed: set[str] = set()
     for line, new in zip(lines, counting(rewards, "scoring", len(lines)), strict=True):
-        details = line.get("details")
-        if isinstance(line.get("record"), dict):
-            for name in [name for name in line if name == "details" or name.startswith(PART_PREFIX)]:
-                del line[name]
-                changed.add(name)
-        elif isinstance(details, dict) and ("details" in new or "unjudged" in details):
-            new["details"] = {key: details[key] for key in details if key != "unjudged"} | new.get("details", {})
-        elif details is not None and "details" in new:
-            new["reward_details"] = new.pop("details")
+        if "details" in new:
+            new[details] = new.pop("details")
+        for name in [name for name in line if name == details or (is_sampled and name.startswith(PART_PREFIX))]:
+            del line[name]
+            changed.add(name)
         line.update(new)
         changed.update(new)
     return changed

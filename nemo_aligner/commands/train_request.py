@@ -202,6 +202,9 @@ def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
             rs.rewards = OmegaConf.merge(weighted, rs.rewards or {})
         else:
             rs.reward.merge_with(*entries.values(), of_each)
+            for reward in rs.rewards.values() if isinstance(rs.rewards, Mapping) else ():
+                if isinstance(reward, DictConfig) and reward.get("target"):
+                    reward.merge_with(of_each)
 
 
 def _data(flags: Mapping[str, Any], of_file: dict, cfg: DictConfig) -> Data:

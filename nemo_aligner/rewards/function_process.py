@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
+from threading import Event
 
 from omegaconf import OmegaConf
 
@@ -52,7 +53,7 @@ class FunctionProcess:
         completions: str = "text",
     ):
         self._source, self.limits, self.is_one_of_several = source, limits, is_one_of_several
-        self._first_limit_s = limits.first_call
+        self._first_limit_s, self._closed = limits.first_call, Event()
         self._pool = WorkerPool(RewardService(source, constants, completions))
         try:
             self.signature = self._start()
@@ -84,10 +85,11 @@ class FunctionProcess:
         def attempt(rows: list[int], left_s: float) -> list | Failure:
             return self(**{name: [column[row] for row in rows] for name, column in columns.items()}, within_s=left_s)
 
-        return retry_batch(attempt, len(columns["prompts"]), self.limits.total, "the reward function")
+        return retry_batch(attempt, len(columns["prompts"]), self.limits.total, "the reward function", self._closed)
 
     def close(self) -> None:
         """End the process and those that it has started."""
+        self._closed.set()
         self._pool.close()
 
     def _start(self) -> RewardFunction:

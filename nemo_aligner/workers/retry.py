@@ -11,6 +11,7 @@ import itertools
 import random
 import time
 from collections.abc import Callable, Iterable
+from threading import Event
 from typing import Any, TypeVar
 
 from nemo_aligner.log import log
@@ -33,12 +34,14 @@ def retry(attempt: Callable[[], T | Failure], total_s: float) -> T | Failure:
     deadline, retries = time.monotonic() + total_s, itertools.count()
     while True:
         result = attempt()
-        if not (isinstance(result, Failure) and result.kind == "busy" and _sleep([result], next(retries), deadline)):
+        if not (
+            isinstance(result, Failure) and result.kind == "busy" and _sleep([result], next(retries), deadline, Event())
+        ):
             return result
 
 
 def retry_batch(
-    attempt: Callable[[list[int], float], list | Failure], size: int, total_s: float, subject: str
+    attempt: Callable[[list[int], float], list | Failure], size: int, total_s: float, subject: str, closed: Event
 ) -> list | Failure:
     """Get a value for each of `size` inputs within `total_s` seconds. Values that have arrived are kept.
 
@@ -46,6 +49,7 @@ def retry_batch(
         attempt: takes the indices of some inputs and the seconds left. Returns a value or `Failure` for each, or one
             `Failure` for the whole call.
         subject: what is called, for a warning.
+        closed: ends the retries once it is set.
 
     Returns:
         A value or `Failure` for each input; or the first "error" failure of a whole call.
@@ -61,7 +65,7 @@ def retry_batch(
         failures = [batch.values[row] for rows in calls for row in rows]
         if failures and num_retries == 1:
             log.warning(f"{subject} {failures[0].reason}; retrying for up to {total_s:.0f} s")
-        if not (failures and _sleep(failures, num_retries, batch.deadline)):
+        if not (failures and _sleep(failures, num_retries, batch.deadline, closed)):
             return batch.values
 
 
@@ -99,10 +103,7 @@ class _Batch:
         return [rows for rows in calls if rows]
 
 
-def _sleep(failures: list[Failure], num_retries: int, deadline: float) -> bool:
-    """Pause before a retry; False, without a pause, if it would pass the deadline."""
+def _sleep(failures: list[Failure], num_retries: int, deadline: float, closed: Event) -> bool:
+    """Pause before a retry; False if the pause would pass the deadline, or is cut short by `closed`."""
     seconds = pause_s(failures, num_retries)
-    if time.monotonic() + seconds >= deadline:
-        return False
-    time.sleep(seconds)
-    return True
+    return time.monotonic() + seconds < deadline and not closed.wait(seconds)

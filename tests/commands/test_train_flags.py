@@ -99,7 +99,9 @@ def test_derived_values_follow_flags_when_a_dry_run_is_reused(dry_run, tiny_nemo
 
 @pytest.mark.parametrize("others", [[], ["--reward", "math"]])
 def test_reward_workers_apply_to_each_reward(dry_run, tiny_nemo, others):
-    rs = dry_run(tiny_nemo, *DATA, *others, "--reward-workers", 3)[0].model.rs
+    Path("run.yaml").write_text(dry_run(tiny_nemo, *DATA, *others, "--reward-workers", 2)[1])
+    assert "num_workers: 2" in Path("run.yaml").read_text()
+    rs = dry_run("--config", "run.yaml", "--reward-workers", 3)[0].model.rs
     assert {reward.num_workers for reward in (rs.rewards.values() if others else [rs.reward])} == {3}
 
 

@@ -66,12 +66,18 @@ def test_score_keeps_the_users_columns(cli, name):
     own = {"prompt": [{"role": "user", "content": "a"}], "response": "4", "reward_model": {"ground_truth": "4"}}
     own |= {"reward_v1": 0.5, "details": "mine"}
     with writing(Path(name)) as write_row:
-        write_row({**own, "reward": "n/a"})
-    Path("verl.py").write_text("def f(responses, answer):\n    return [{'score': responses == answer, 'tries': 1}]\n")
-    for _ in range(2):
-        cli("score", name, "--reward verl.py:f")
-    rows = read(name) if name == "own.jsonl" else pq.read_table(name).to_pylist()
-    assert rows == [{**own, "reward": 1.0, "reward_details": {"tries": 1}}]
+        write_row(own)
+        write_row(own | {"details": None})
+    Path("verl.py").write_text(
+        "def f(responses, answer):\n    return [{'score': int(a) / 4, 'n': 1} for a in answer]\n"
+    )
+    for reward, added in [
+        ("verl.py:f", {"reward": 1, "reward_details": {"n": 1}}),
+        ("mine.py:length", {"reward": 0.5}),
+    ]:
+        cli("score", name, "--reward", reward)
+        rows = read(name) if name == "own.jsonl" else pq.read_table(name).to_pylist()
+        assert rows == [own | added, own | added | {"details": None}]
 
 
 def test_pandas_reads_a_scored_parquet_file(cli):

@@ -1,12 +1,15 @@
 """Rewards in several worker processes."""
 
 from pathlib import Path
+from threading import Event
 
 import joblib
 import pytest
 import torch
 
-from nemo_aligner.rewards.function_workers import default_num_workers
+from nemo_aligner.rewards.function_process import start_reward_function
+from nemo_aligner.rewards.function_workers import FunctionWorkers, default_num_workers
+from nemo_aligner.workers import retry
 from tests.offline.conftest import read, write
 
 # A call returns only once two processes have been called, so calls that do not overlap time out.
@@ -37,6 +40,17 @@ def test_generate_scores_concurrently(cli, server):
     cli("generate", server.url, "--prompts chats.jsonl -n 22 --output out.jsonl", FLAGS)
     lines = read("out.jsonl")
     assert len(lines) == 6 * 22 and all(line["reward"] == int(line["response"]) for line in lines)
+
+
+def test_closing_ends_a_pause_between_retries(cli, monkeypatch):
+    pauses = Event()
+    monkeypatch.setattr(retry, "pause_s", lambda *arguments: pauses.set() or 1000)
+    Path("busy.py").write_text("def f(responses):\n    raise ConnectionError\n")
+    workers = FunctionWorkers([start_reward_function("busy.py:f")])
+    future = workers.submit(lambda function: function.with_retries({"prompts": ["a"], "responses": ["b"]}))
+    assert pauses.wait(60)
+    workers.close()
+    assert [failure.kind for failure in future.result(60)] == ["busy"]
 
 
 @pytest.mark.parametrize(

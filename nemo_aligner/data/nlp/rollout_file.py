@@ -78,7 +78,7 @@ def read_response(
         ValueError: with the fix, without the place.
     """
     is_sampled = isinstance(fields.get("record"), dict)
-    sampled_turns = _sampled_turns(fields) if is_sampled else None
+    sampled_turns, reasoning = (fields.get(key) if is_sampled else None for key in ("messages", "reasoning_content"))
     fields, of_response = _apart(fields, form)
     # In a table with both chats and raw texts, each row has nulls in the columns of the other kind.
     fields = {key: value for key, value in fields.items() if value is not None or key not in (*PROMPT_KEYS, "prompt")}
@@ -88,6 +88,8 @@ def read_response(
     if is_text and not {"text", "messages"} & fields.keys():
         fields["text"] = fields.pop("prompt")
     response = of_response.get("response", of_response.get("completion"))
+    if reasoning and not sampled_turns:  # an endpoint returns it separately
+        sampled_turns = [{"role": "assistant", "content": response, "reasoning_content": reasoning}]
     transcript = _transcript(fields, sampled_turns or response, form.assistant_turns == "all", is_sampled)
     if transcript is not None:
         others = {key: value for key, value in fields.items() if key not in (chat_column(fields), "tools")}
@@ -117,13 +119,6 @@ def read_response(
         "response_tokens": parsed(of_response.get("response_tokens")) or None,
         **({"messages": transcript.turns, "is_sampled": is_sampled} if transcript and is_transcript else {}),
     }
-
-
-def _sampled_turns(fields: dict) -> list | None:
-    """The messages of an episode, or of a response from an endpoint that returned its reasoning separately."""
-    if fields.get("messages") or not fields.get("reasoning_content"):
-        return fields.get("messages")
-    return [{"role": "assistant", "content": fields.get("response"), "reasoning_content": fields["reasoning_content"]}]
 
 
 def _transcript(fields: dict, response: object, all_turns: bool, is_sampled: bool) -> Transcript | None:
