@@ -14,8 +14,8 @@ import torch
 
 from nemo_aligner.generation.ends import model_end_ids
 from nemo_aligner.log import log
-from nemo_aligner.rewards.python_reward import RewardError, decode_rollouts, signature_of
-from nemo_aligner.rewards.scoring import scores_of
+from nemo_aligner.rewards.python_reward import RewardError, decode_rollouts
+from nemo_aligner.rewards.scoring import scores_of, signature_of
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.requests import answer_separately, check_ids, check_request_size, read_sentences, read_tokens
