@@ -15,7 +15,7 @@ import torch
 
 from nemo_aligner import device
 from nemo_aligner.compat.megatron import no_triton
-from nemo_aligner.compat.torch import cpu_linear
+from nemo_aligner.compat.torch import cpu_linear, mkl_first_call
 
 
 def enable() -> None:
@@ -40,6 +40,7 @@ def enable() -> None:
     _redirect_optimizers()
     schedules.torch = _TorchWithoutCudaDevice()
     cpu_linear.use_in_megatron()
+    mkl_first_call.apply()
     # The RNG tracker uses the CPU's generator.
     random._set_cuda_rng_state = lambda state, device=-1: torch.set_rng_state(state)
     if "nemo.collections.nlp" in sys.modules:
