@@ -10,7 +10,9 @@ from collections.abc import Iterable, Iterator
 from datetime import timedelta
 
 from rich.console import Console
+from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.spinner import Spinner
 from rich.text import Text
 
 from nemo_aligner.log import NOTE
@@ -22,6 +24,25 @@ console = Console(stderr=True, highlight=False, markup=False, force_terminal=_IS
 _REFRESH_S = 0.5
 _LINE_EVERY_S = 30.0
 _STYLES = {logging.WARNING: "yellow", logging.ERROR: "red"}
+# While rich starts or stops a live display, the line is on screen but the streams are not redirected.
+_REDIRECTION_LOCK = threading.Lock()
+
+
+def write_lines(stream: str, lines: str) -> None:
+    """Write whole lines to `sys.stdout` or `sys.stderr`, by name, from any thread, above a spinner or progress bar."""
+    with _REDIRECTION_LOCK:
+        getattr(sys, stream).write(lines)
+
+
+@contextlib.contextmanager
+def _showing(display: Live | Progress) -> Iterator[None]:
+    with _REDIRECTION_LOCK:
+        display.__enter__()
+    try:
+        yield
+    finally:
+        with _REDIRECTION_LOCK:
+            display.__exit__(None, None, None)
 
 
 class Heartbeat:
@@ -41,7 +62,8 @@ def counting(items: Iterable, what: str, total: int | None = None) -> Iterable:
     """The items, with their progress as a bar on a terminal, and as lines in a file."""
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     heartbeat = Heartbeat()
-    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
+    progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    with _showing(progress):
         for done, item in enumerate(progress.track(items, total, description=what)):
             heartbeat.say(f"{what}: {done}" + ("" if total is None else f" of {total}"))
             yield item
@@ -51,6 +73,7 @@ def counting(items: Iterable, what: str, total: int | None = None) -> Iterable:
 def waiting(what: str) -> Iterator[None]:
     """Context manager that says what takes its time: a spinner on a terminal, and lines in a file."""
     heartbeat, is_over = Heartbeat(), threading.Event()
+    spinner = Spinner("dots", Text(what), style="status.spinner")
 
     def beat() -> None:
         while not is_over.wait(_LINE_EVERY_S):
@@ -59,7 +82,7 @@ def waiting(what: str) -> Iterator[None]:
     thread = threading.Thread(target=beat, daemon=True)
     thread.start()
     try:
-        with console.status(what):
+        with _showing(Live(spinner, console=console, transient=True, refresh_per_second=12.5)):
             yield
     finally:
         is_over.set()
@@ -106,7 +129,7 @@ class ProgressLine:
         """Context manager in which the line is on the terminal."""
         self._progress.reset(self._task, total=total, completed=completed)
         self._progress.advance(self._task, 0)  # from here on the time is taken
-        with self._progress:
+        with _showing(self._progress):
             console.show_cursor(True)  # a process that is killed would leave it hidden
             yield
 

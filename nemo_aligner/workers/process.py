@@ -1,14 +1,15 @@
 """Starts a worker in a new interpreter: its environment variables and its output. Imports neither torch nor NeMo."""
 
-import codecs
 import os
 import subprocess
 import sys
 from collections.abc import Mapping
-from io import BufferedReader
+from io import TextIOWrapper
 from threading import Thread
+from typing import BinaryIO
 
 from nemo_aligner.new_process import python
+from nemo_aligner.terminal import write_lines
 
 _LAST_LINES_S = 1.0  # for printing what an ended process has written
 _OF_THE_JOB = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_", "TORCHELASTIC_")
@@ -24,34 +25,36 @@ class SpawnedProcess:
     def __init__(self, connection_fd: int, lifeline: int, variables: Mapping[str, str]):
         fds = (connection_fd, lifeline)
         # Terminal output goes through this process, which may be showing a progress line.
-        relayed = [name for name in ("stdout", "stderr") if (stream := getattr(sys, name)) and stream.isatty()]
+        terminals = [name for name in ("stdout", "stderr") if (stream := getattr(sys, name)) and stream.isatty()]
+        # One pipe for both streams keeps their lines in order.
+        pipes = dict(zip(terminals, (subprocess.PIPE, subprocess.STDOUT), strict=False))
         self._process = subprocess.Popen(
             python(f"from nemo_aligner.workers.service import main; main{fds}"),
             pass_fds=fds,
             env={**_worker_environment(), **variables},
             start_new_session=True,
-            stdout=subprocess.PIPE if "stdout" in relayed else None,
-            stderr=subprocess.PIPE if "stderr" in relayed else None,
+            stdout=pipes.get("stdout"),
+            stderr=pipes.get("stderr"),
         )
         self.pid = self._process.pid
-        self._relays = [
-            Thread(target=_relay, args=(getattr(self._process, name), name), daemon=True) for name in relayed
-        ]
-        for relay in self._relays:
-            relay.start()
+        self._relay = None
+        if terminals:
+            self._relay = Thread(target=_relay, args=(getattr(self._process, terminals[0]), terminals[0]), daemon=True)
+            self._relay.start()
 
     def wait(self) -> int:
         """The exit code; negative for a signal."""
         code = self._process.wait()
-        for relay in self._relays:
-            relay.join(_LAST_LINES_S)
+        if self._relay is not None:
+            self._relay.join(_LAST_LINES_S)
         return code
 
 
-def _relay(output: BufferedReader, stream: str) -> None:
-    decoder = codecs.getincrementaldecoder("utf-8")("replace")
-    while part := output.read1(2**16):
-        getattr(sys, stream).write(decoder.decode(part))
+def _relay(output: BinaryIO, stream: str) -> None:
+    """Line by line, so that workers do not write into each other's lines. A progress bar's lines end with "\\r"."""
+    with TextIOWrapper(output, "utf-8", "replace", newline="") as lines:
+        for line in lines:
+            write_lines(stream, line if line.endswith(("\n", "\r")) else f"{line}\n")
 
 
 def place_on_node() -> int:

@@ -98,6 +98,35 @@ def test_nothing_is_drawn_anew_in_a_notebook(monkeypatch):
     assert written([sys.executable, "-c", program]) == "step 1/2\r\nFalse\r\n"
 
 
+def test_worker_output_stays_whole_while_spinners_start_and_stop(tmp_path):
+    (tmp_path / "rewards.py").write_text(REWARD)
+    program = f"""if True:
+        from threading import Thread
+        from nemo_aligner.rewards.function_process import start_reward_function
+        from nemo_aligner.terminal import waiting
+        reward = start_reward_function("{tmp_path}/rewards.py:length")
+        calls = Thread(target=lambda: [reward(["prompt"], ["response"]) for _ in range(90)])
+        calls.start()
+        while calls.is_alive():
+            with waiting("converting [/models]"):
+                calls.join(0.002)
+        reward.close()
+    """
+    assert on_terminal([sys.executable, "-c", program], 80) == ["scoring", "half a line and the rest"] * 90
+
+
+def test_workers_do_not_write_into_each_others_lines(tmp_path):
+    (tmp_path / "rewards.py").write_text("def echo(responses):\n    print(responses[0], end='')\n    return [0.0]\n")
+    program = f"""if True:
+        from nemo_aligner.rewards.function_process import start_reward_function
+        first, second = (start_reward_function("{tmp_path}/rewards.py:echo") for _ in range(2))
+        for worker, text in ((first, "one"), (second, "two"), (first, " and\\n"), (second, " without an end")):
+            worker(["prompt"], [text])
+        first.close(), second.close()
+    """
+    assert on_terminal([sys.executable, "-c", program], 80) == ["one and", "two without an end"]
+
+
 @pytest.mark.one_in(2)
 @pytest.mark.parametrize("width", [80, 120])
 def test_a_run_on_a_terminal(command, width):
