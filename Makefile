@@ -49,7 +49,7 @@ quickstart: $(INSTALLED)
 # Three processes suit two cores, as tests often wait for others that they start; more threads would only wait for each
 # other. Files start in alphabetical order, as those that take longest come first.
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder
-QUICK_FOLDERS := algorithms checkpoint commands compat convert data generation layers models optim rewards run servers
+QUICK_FOLDERS := algorithms checkpoint commands compat convert data generation layers models optim rewards run servers workers
 QUICK_FILES := api_names engine loss packing prompt_forms rs_trainer selection train_settings
 
 test: $(SMOLLM2).nemo | browser .megatron

@@ -104,7 +104,7 @@ class EnvironmentPool(Environments):
 
     @property
     def is_closed(self) -> bool:
-        return self._workers.is_closed
+        return self._workers.closed.is_set()
 
     def close(self) -> None:
         """Close every instance and end the workers. Can be called repeatedly."""

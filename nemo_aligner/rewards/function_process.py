@@ -4,7 +4,6 @@ import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from threading import Event
 
 from omegaconf import OmegaConf
 
@@ -53,7 +52,7 @@ class FunctionProcess:
         completions: str = "text",
     ):
         self._source, self.limits, self.is_one_of_several = source, limits, is_one_of_several
-        self._first_limit_s, self._closed = limits.first_call, Event()
+        self._first_limit_s = limits.first_call
         self._pool = WorkerPool(RewardService(source, constants, completions))
         try:
             self.signature = self._start()
@@ -65,7 +64,7 @@ class FunctionProcess:
         self, prompts: list[str], responses: list[str], *, within_s: float = math.inf, **columns: object
     ) -> list | Failure:
         """One attempt, of at most `within_s` seconds: a value or `Failure` per response, or one `Failure` for all."""
-        if not (self._worker.is_alive or self._pool.is_closed):
+        if not (self._worker.is_alive or self._pool.closed.is_set()):
             try:
                 self._start()
             except ConfigError as error:  # it started before, so this may pass, as when a judge is restarting
@@ -85,11 +84,11 @@ class FunctionProcess:
         def attempt(rows: list[int], left_s: float) -> list | Failure:
             return self(**{name: [column[row] for row in rows] for name, column in columns.items()}, within_s=left_s)
 
-        return retry_batch(attempt, len(columns["prompts"]), self.limits.total, "the reward function", self._closed)
+        size = len(columns["prompts"])
+        return retry_batch(attempt, size, self.limits.total, "the reward function", self._pool.closed)
 
     def close(self) -> None:
         """End the process and those that it has started."""
-        self._closed.set()
         self._pool.close()
 
     def _start(self) -> RewardFunction:

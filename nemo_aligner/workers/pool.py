@@ -50,6 +50,9 @@ class WorkerPool:
     """Workers that each run a copy of `service`, one request at a time.
 
     Use a pool from one thread; only `close` may be called from another.
+
+    Attributes:
+        closed: set by `close`.
     """
 
     def __init__(self, service: Service):
@@ -59,7 +62,7 @@ class WorkerPool:
         self._busy: set[Worker] = set()
         self._stopping: set[Worker] = set()
         self._lock = threading.RLock()
-        self.is_closed = False
+        self.closed = threading.Event()
 
     def spawn(self, variables: Mapping[str, str] | None = None) -> Worker:
         """Start a worker in a new interpreter, with these additional environment variables."""
@@ -109,7 +112,7 @@ class WorkerPool:
     def call(self, worker: Worker, method: str, *arguments: object, timeout_s: float) -> Any:
         """Submit a request and wait for its value or `Failure`. A `ConfigError` of the service is returned, too."""
         self.submit(worker, method, *arguments, timeout_s=timeout_s)
-        while not self.is_closed:
+        while not self.closed.is_set():
             if found := self._collect([worker], _POLL_S):
                 return found[0][1]
         return _CLOSED
@@ -132,9 +135,9 @@ class WorkerPool:
     def close(self) -> None:
         """Stop all workers and wait until they have ended. Can be called repeatedly."""
         with self._lock:
-            if self.is_closed:
+            if self.closed.is_set():
                 return
-            self.is_closed = True
+            self.closed.set()
             for worker in reversed(self._workers[:]):
                 self.stop(worker)
             while self._stopping:
@@ -149,7 +152,7 @@ class WorkerPool:
         next_deadline = min((worker.deadline for worker in watched), default=0.0)
         readable = _readable(watched, min(timeout_s, _POLL_S, next_deadline - time.monotonic()))
         with self._lock:
-            return [] if self.is_closed else self._handle(workers, readable)
+            return [] if self.closed.is_set() else self._handle(workers, readable)
 
     def _handle(self, busy: Collection[Worker], readable: Collection[Worker]) -> list[tuple[Worker, Any]]:
         """Read answers, enforce timeouts, and reap workers that were stopped."""

@@ -20,6 +20,8 @@ from nemo_aligner.workers.failure import Failure, failed
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
 MAX_SERVER_ERRORS = 8  # for one input, while the service answers others
 
+_NOT_CALLED = Failure("busy", "was not called")
+
 T = TypeVar("T")
 
 
@@ -32,12 +34,12 @@ def pause_s(failures: Iterable[Failure], num_retries: int) -> float:
 def retry(attempt: Callable[[], T | Failure], total_s: float) -> T | Failure:
     """Call `attempt` until its result is not a "busy" failure, or the next pause would end after `total_s` seconds."""
     deadline, retries = time.monotonic() + total_s, itertools.count()
-    while True:
-        result = attempt()
-        if not (
-            isinstance(result, Failure) and result.kind == "busy" and _sleep([result], next(retries), deadline, Event())
-        ):
-            return result
+    while isinstance(result := attempt(), Failure) and result.kind == "busy":
+        seconds = pause_s([result], next(retries))
+        if time.monotonic() + seconds >= deadline:
+            break
+        time.sleep(seconds)
+    return result
 
 
 def retry_batch(
@@ -65,14 +67,17 @@ def retry_batch(
         failures = [batch.values[row] for rows in calls for row in rows]
         if failures and num_retries == 1:
             log.warning(f"{subject} {failures[0].reason}; retrying for up to {total_s:.0f} s")
-        if not (failures and _sleep(failures, num_retries, batch.deadline, closed)):
+        if not failures:
+            return batch.values
+        seconds = pause_s(failures, num_retries)
+        if time.monotonic() + seconds >= batch.deadline or closed.wait(seconds):
             return batch.values
 
 
 class _Batch:
     def __init__(self, attempt: Callable[[list[int], float], list | Failure], size: int, deadline: float):
         self._attempt, self.deadline = attempt, deadline
-        self.values: list[Any] = [Failure("busy", "was not called")] * size
+        self.values: list[Any] = [_NOT_CALLED] * size
         self.error: Failure | None = None
         self._num_server_errors = [0] * size
 
@@ -85,6 +90,8 @@ class _Batch:
         if isinstance(result, Failure) and result.kind == "error":
             self.error = result
             return []
+        if failed(result, "lost") and time.monotonic() >= self.deadline and self.values[rows[0]] is not _NOT_CALLED:
+            return []  # the deadline has cut a retry short; the earlier failure tells the cause
         if failed(result, "lost", "rejected") and len(rows) > 1:
             return [later for row in rows for later in self.run([row])]
         for row, value in zip(rows, [result] * len(rows) if isinstance(result, Failure) else result, strict=True):
@@ -101,9 +108,3 @@ class _Batch:
             return calls
         calls = [[row for row in rows if self._num_server_errors[row] < MAX_SERVER_ERRORS] for rows in calls]
         return [rows for rows in calls if rows]
-
-
-def _sleep(failures: list[Failure], num_retries: int, deadline: float, closed: Event) -> bool:
-    """Pause before a retry; False if the pause would pass the deadline, or is cut short by `closed`."""
-    seconds = pause_s(failures, num_retries)
-    return time.monotonic() + seconds < deadline and not closed.wait(seconds)
