@@ -12,7 +12,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 from nemo_aligner.commands.interruptions import ending_in_one_line
-from nemo_aligner.commands.scoring import add_rewards, check_grouped, read_responses, replace_lines, rewards_of
+from nemo_aligner.commands.scoring import add_rewards, check_grouped, read_responses, rewards_of
 from nemo_aligner.data.files.sources import is_data_file
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -22,6 +22,7 @@ from nemo_aligner.offline.journal import remove_folder
 from nemo_aligner.offline.lines import response_line
 from nemo_aligner.offline.ranks import from_first_process
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
+from nemo_aligner.offline.writing import replace_lines
 from nemo_aligner.report.evaluation import print_evaluation, read_notes, responses_file, write_notes
 from nemo_aligner.report.page import write_page
 from nemo_aligner.run.launcher import is_first_process

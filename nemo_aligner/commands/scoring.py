@@ -1,12 +1,11 @@
 """Rewards for a file of responses: the command `score`, and files in place of models in `evaluate`."""
 
-import gzip
 import hashlib
 import json
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from itertools import groupby
 from pathlib import Path
@@ -21,10 +20,10 @@ from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.errors import ConfigError, RewardError
-from nemo_aligner.offline.lines import as_json, or_null
+from nemo_aligner.offline.lines import or_null
 from nemo_aligner.offline.scorer import Functions, reward_functions, submit_lines
 from nemo_aligner.offline.settings import Rewards
-from nemo_aligner.offline.writing import replace_parquet_columns
+from nemo_aligner.offline.writing import replacer
 from nemo_aligner.report.scores import by_prompt, with_error
 from nemo_aligner.rewards.arguments import OF_A_RUN
 from nemo_aligner.rewards.names import GRADERS
@@ -47,7 +46,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
     If a reward fails, the next call continues after the responses that were scored.
     """
     kept = path.with_name(f".rewards-{path.name}")
-    replace_file = _replacer(path)
+    replace_file = replacer(path)
     lines, responses = read_responses(path, form)
     places = [(response["place"], response["record"]) for response in responses]
     given = OF_A_RUN if all(response["step"] is not None for response in responses) else ()
@@ -113,7 +112,8 @@ def _scored_batches(responses: Sequence[Mapping], functions: Functions) -> Itera
         try:
             yield {name: future.result() for name, future in futures.items()}
         except RewardError as error:
-            raise RewardError(f"{error}; row 0 is {place}" if place else str(error)) from error.__cause__
+            where = f"; rows are counted from 0, starting at {place}" if place else ""
+            raise RewardError(f"{error}{where}") from error.__cause__
         if time.monotonic() - started < quick_s:
             size = min(2 * size, _MOST)
 
@@ -174,32 +174,6 @@ def check_columns(responses: Sequence[Mapping], functions: Functions) -> None:
             raise ConfigError(
                 f"{asking[0]} takes {column}, but the file has no {name}; `megatron-rs generate` writes it"
             )
-
-
-def replace_lines(path: Path, lines: Sequence[dict], open_file: Callable = open) -> None:
-    """Replace a file atomically."""
-    partial = path.with_name(f".partial-{path.name}")
-    with open_file(partial, "wt", encoding="utf-8", errors="backslashreplace") as file:
-        file.writelines(map(as_json, lines))
-    partial.replace(path)
-
-
-def _replacer(path: Path) -> Callable[[Sequence[dict], Collection[str]], None]:
-    """A function of the lines and their changed columns, which replaces the file in its own format."""
-    with open(path, "rb") as file:
-        magic = file.read(4)
-    if magic == b"PAR1":
-        return lambda lines, changed: replace_parquet_columns(path, lines, changed)
-    open_file = gzip.open if magic.startswith(b"\x1f\x8b") else open
-    try:
-        with open_file(path, "rb") as file:
-            head = file.read(1000).replace(b"\0", b"")  # UTF-16 has one beside each ASCII character
-        is_table = not head.lstrip(b"\xef\xbb\xbf\xff\xfe \t\r\n").startswith(b"{")
-    except (OSError, EOFError):
-        is_table = False  # RecordFile has the words for a damaged file
-    if is_table:
-        raise ConfigError(f"{path}: rewards can only be written into JSON Lines or Parquet; convert the file")
-    return lambda lines, changed: replace_lines(path, lines, open_file)
 
 
 def add_rewards(lines: Sequence[dict], rewards: Iterator[dict]) -> set[str]:

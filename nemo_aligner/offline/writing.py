@@ -1,17 +1,21 @@
-"""Output files that appear complete or not at all, written in constant memory."""
+"""Output files that appear complete or not at all. New files are written in constant memory."""
 
 import contextlib
 import gzip
 import hashlib
 import json
+import shutil
 import sqlite3
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from nemo_aligner.data.files.formats import PARQUET
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.lines import as_json
 
 _ROWS_PER_GROUP = 1024
@@ -61,8 +65,49 @@ def _as_parquet(source: Path, target: Path) -> None:
             writer.write_table(pa.table({name: _column(rows, name, kind) for name, kind in types.items()}))
 
 
-def replace_parquet_columns(path: Path, rows: Sequence[Mapping], names: Collection[str]) -> None:
-    """Atomically replace the named columns of a Parquet file with those of `rows`. The others keep their types."""
+def replacer(path: Path) -> Callable[[Sequence[Mapping], Collection[str]], None]:
+    """A function that replaces the file in its own format, given all rows and the names of the changed columns.
+
+    Raises:
+        ConfigError: if the file is neither JSON Lines, optionally gzipped, nor Parquet.
+    """
+    with open(path, "rb") as file:
+        magic = file.read(len(PARQUET))
+    if magic == PARQUET:
+        return partial(_replace_parquet_columns, path)
+    open_file: Callable = gzip.open if magic.startswith(b"\x1f\x8b") else open
+    try:
+        with open_file(path, "rb") as file:
+            head = file.read(1000).replace(b"\0", b"")  # UTF-16 has one beside each ASCII character
+        is_table = not head.lstrip(b"\xef\xbb\xbf\xff\xfe \t\r\n").startswith(b"{")
+    except (OSError, EOFError):
+        is_table = False  # reading the records reports the damage
+    if is_table:
+        raise ConfigError(f"{path}: rewards can only be written into JSON Lines or Parquet; convert the file")
+    return lambda rows, changed: replace_lines(path, rows, open_file)
+
+
+def replace_lines(path: Path, rows: Sequence[Mapping], open_file: Callable = open) -> None:
+    """Atomically write or replace a JSON Lines file."""
+    with _replacing(path) as new, open_file(new, "wt", encoding="utf-8", errors="backslashreplace") as file:
+        file.writelines(map(as_json, rows))
+
+
+@contextlib.contextmanager
+def _replacing(path: Path) -> Iterator[Path]:
+    """Yields a temporary path, which then replaces `path` and keeps its permissions."""
+    new = path.with_name(f".partial-{path.name}")
+    try:
+        yield new
+        if path.exists():
+            shutil.copymode(path, new)
+        new.replace(path)
+    finally:
+        new.unlink(missing_ok=True)
+
+
+def _replace_parquet_columns(path: Path, rows: Sequence[Mapping], names: Collection[str]) -> None:
+    """The other columns keep their types."""
     table = pq.read_table(path)
     table = table.drop_columns([name for name in table.column_names if name in names])
     for name in dict.fromkeys(name for row in rows for name in row if name in names):
@@ -70,9 +115,8 @@ def replace_parquet_columns(path: Path, rows: Sequence[Mapping], names: Collecti
     if dtypes := table.schema.pandas_metadata:  # pandas would cast the new columns to the old types
         dtypes["columns"] = [column for column in dtypes["columns"] if column["name"] not in names]
         table = table.replace_schema_metadata(table.schema.metadata | {b"pandas": json.dumps(dtypes)})
-    partial = path.with_name(f".partial-{path.name}")
-    pq.write_table(table, partial)
-    partial.replace(path)
+    with _replacing(path) as new:
+        pq.write_table(table, new)
 
 
 def _batches(path: Path) -> Iterator[list[dict]]:

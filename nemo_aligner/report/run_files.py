@@ -8,7 +8,7 @@ import pandas as pd
 
 PAGE = "report.html"
 _DETAIL = "reward/"  # as among a run's metrics
-TEXTS = ("prompt", "response", "messages", "raw_response", "response_tokens", "record", "details")
+TEXTS = ("prompt", "response", "messages", "raw_response", "response_tokens", "record", "details", "reasoning_content")
 
 
 def read_rollouts(run: Path, split: str) -> pd.DataFrame:
@@ -36,7 +36,7 @@ def rollout_table(paths: Iterable[Path]) -> pd.DataFrame:
             for line in file:
                 if line.endswith(b"\n"):  # a run may be writing the last one
                     values = json.loads(line)
-                    rows.append({name: x for name, x in values.items() if name not in TEXTS and not isinstance(x, str)})
+                    rows.append({name: x for name, x in values.items() if name not in TEXTS})
                     of_reward = values.get("details") or {}
                     rows[-1] |= {f"{_DETAIL}{name}": x for name, x in of_reward.items() if isinstance(x, (int, float))}
                     rows[-1] |= {"path": path, "offset": offset}

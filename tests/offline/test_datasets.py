@@ -80,6 +80,15 @@ def test_score_keeps_the_users_columns(cli, name):
         assert rows == [own | added, own | added | {"details": None}]
 
 
+@pytest.mark.parametrize("name", ["own.jsonl", "own.jsonl.gz", "own.parquet"])
+def test_score_keeps_a_private_file_private(cli, name):
+    with writing(path := Path(name)) as write_row:
+        write_row({"prompt": "a", "response": "b"})
+    path.chmod(0o600)
+    cli("score", name, "--reward", "mine.py:length")
+    assert path.stat().st_mode & 0o777 == 0o600 and not list(Path().glob(f".*{name}"))
+
+
 def test_pandas_reads_a_scored_parquet_file(cli):
     pd.DataFrame({"prompt": ["a"], "response": ["b"], "reward": [True]}).convert_dtypes().to_parquet("own.parquet")
     cli("score own.parquet --reward mine.py:length")
@@ -91,7 +100,7 @@ def test_score_names_the_column_that_it_writes_and_the_line_of_an_error(cli):
     assert "`rm` is unchanged" in cli("""score own.jsonl --reward mine.py:even --columns {"reward":"rm"}""")
     Path("broken").touch()
     said = cli("score own.jsonl --reward mine.py:even", code=1)
-    assert "row 2 of 4" in said and "row 0 is own.jsonl, line 9" in said
+    assert "row 2 of 4" in said and "starting at own.jsonl, line 9" in said
 
 
 @pytest.mark.parametrize("order", [1, -1])

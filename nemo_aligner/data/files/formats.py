@@ -5,7 +5,7 @@ from nemo_aligner.data.files.json_lines import JsonLines
 from nemo_aligner.data.files.unpacking import Content, in_utf8, unpack
 from nemo_aligner.hub import LFS_POINTER
 
-_ARROW, _PARQUET = (b"ARROW1", b"\xff\xff\xff\xff"), b"PAR1"  # a file of Arrow's, and a stream
+_ARROW, PARQUET = (b"ARROW1", b"\xff\xff\xff\xff"), b"PAR1"  # a file of Arrow's, and a stream
 _TABLES = (".csv", ".tsv", ".tab")
 
 
@@ -15,7 +15,7 @@ def open_records(path: str, encoding: str | None, delimiter: str | None):
     head = content.head()
     if head.startswith(LFS_POINTER):
         raise ValueError("this is a Git LFS pointer, not the data; run `git lfs pull` in its repository")
-    if head.startswith((*_ARROW, _PARQUET)):
+    if head.startswith((*_ARROW, PARQUET)):
         return _open_table(content, head)
     content = in_utf8(content, encoding)
     is_json = content.head().removeprefix(b"\xef\xbb\xbf").lstrip()[:1] in (b"{", b"[")
@@ -32,7 +32,7 @@ def _open_table(content: Content, head: bytes):
     from nemo_aligner.data.files.tables import ArrowBlocks, ParquetBlocks, TableRecords
 
     try:
-        blocks = ParquetBlocks(content) if head.startswith(_PARQUET) else ArrowBlocks(content)
+        blocks = ParquetBlocks(content) if head.startswith(PARQUET) else ArrowBlocks(content)
         return TableRecords(blocks)
     except (pyarrow.ArrowException, OSError) as error:
         raise ValueError(f"damaged ({error}); download or write the file again") from None
