@@ -52,15 +52,18 @@ def _outdated_keys(content: dict, flags: Mapping[str, Any]) -> Iterator[str]:
     """Keys that were set for the file's own data, reward or training method. A file that names none keeps them."""
     if select(content, "model.data.data_prefix") and flags.keys() & {"prompts", "rollouts", "validation"}:
         yield from (*_SPLIT, *_VALIDATION_SIZES)
-    several = select(content, "model.rs.rewards")
-    rewards = [select(content, "model.rs.reward"), *(several.values() if isinstance(several, dict) else ())]
-    targets = {full_target(target) for reward in rewards if (target := select(reward, "target"))}
-    if targets and "reward" in flags and targets != set(map(full_target, flags["reward"])):
+    if "reward" in flags and _targets(content) not in (set(), set(map(full_target, flags["reward"]))):
         yield from ("model.rs.accept", _BUDGET, "model.rs.reward.num_workers", "model.rs.num_val_rollouts_per_prompt")
     if flags.keys() & {"lora", "lora_rank"} and select(content, "model.peft.peft_scheme") not in (None, "lora"):
         yield from ("model.peft.lora_tuning.target_modules", "model.optim.lr", "model.optim.name")
     if flags.get("temperature") == 0:
         yield _BUDGET
+
+
+def _targets(content: dict) -> set[str]:
+    several = select(content, "model.rs.rewards")
+    rewards = [select(content, "model.rs.reward"), *(several.values() if isinstance(several, dict) else ())]
+    return {full_target(target) for reward in rewards if (target := select(reward, "target"))}
 
 
 def read_file(path: Path, defaults: DictConfig) -> dict:

@@ -37,12 +37,14 @@ from nemo_aligner.run.pretrained import archive_for_run
 from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.training import run
 from nemo_aligner.run.user_code import UserCode
+from nemo_aligner.settings import leaves
 from nemo_aligner.terminal import console
 
 _KIND_OF_RUN = (
     "pretrained_checkpoint.restore_from_path", "model.data.data_impl", "model.data.data_prefix",
     "model.rs.reward.target", "model.rs.rewards",
 )  # fmt: skip
+_LIMITS = ("timeout_s", "first_timeout_s", "total_timeout_s", "num_workers")
 
 
 @exit_on_config_error()
@@ -145,11 +147,19 @@ def _earlier_settings(folder: Path) -> DictConfig | None:
 def _check_earlier_run(folder: Path, earlier: DictConfig, cfg: DictConfig) -> None:
     """A run continues what is in its folder, so that has to be a run of the same kind."""
     for key in _KIND_OF_RUN:
-        if OmegaConf.select(earlier, key) != OmegaConf.select(cfg, key):
+        if _without_limits(earlier, key) != _without_limits(cfg, key):
             raise ConfigError(
                 f"{folder} holds a run with another {key}, {OmegaConf.select(earlier, key)}, which this one would "
                 "continue; give another --run"
             )
+
+
+def _without_limits(cfg: DictConfig, key: str) -> object:
+    """The value at `key`, without the rewards' timeouts and numbers of workers, which a resumed run may change."""
+    value = OmegaConf.select(cfg, key)
+    if key != "model.rs.rewards" or not isinstance(value, DictConfig):
+        return value
+    return {name: x for name, x in leaves(OmegaConf.to_container(value)) if name.split(".")[-1] not in _LIMITS}
 
 
 def _has_ended(cfg: DictConfig, state: Mapping, folder: Path) -> bool:

@@ -18,6 +18,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.find_function import names_of
 from nemo_aligner.rewards.names import full_target, is_majority_vote
+from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.run.command_line import configuration, mapping, reward_kwargs
 from nemo_aligner.run.typed_text import with_escapes_read
 from nemo_aligner.settings import leaves
@@ -190,10 +191,9 @@ def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig, folder: Path) -
 
 def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
     rs, targets = cfg.model.rs, flags.get("reward", ())
-    of_each = {key: flags[flag] for flag, key in _OF_EACH_REWARD.items() if flag in flags}
     kwargs = reward_kwargs(flags.get("kwargs", ()), len(targets))
     entries = {
-        name: {"target": full_target(target), **({"kwargs": own} if own else {}), **of_each}
+        name: {"target": full_target(target), **({"kwargs": own} if own else {})}
         for (name, target), own in zip(names_of(targets).items(), kwargs, strict=True)
     }
     with open_dict(rs):
@@ -201,10 +201,9 @@ def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
             weighted = {name: {"weight": 1.0, **entry} for name, entry in entries.items()}
             rs.rewards = OmegaConf.merge(weighted, rs.rewards or {})
         else:
-            rs.reward.merge_with(*entries.values(), of_each)
-            for reward in rs.rewards.values() if isinstance(rs.rewards, Mapping) else ():
-                if isinstance(reward, DictConfig) and reward.get("target"):
-                    reward.merge_with(of_each)
+            rs.reward.merge_with(*entries.values())
+        for reward in function_sections(rs).values():
+            reward.merge_with({key: flags[flag] for flag, key in _OF_EACH_REWARD.items() if flag in flags})
 
 
 def _data(flags: Mapping[str, Any], of_file: dict, cfg: DictConfig) -> Data:

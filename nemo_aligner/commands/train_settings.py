@@ -19,6 +19,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import built_in_threshold, is_majority_vote
+from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.launcher import started_layout
 from nemo_aligner.run.memory import RECOMPUTED, fits_streamed, memory_of_run, memory_there, on_host, tokens_at_a_time
@@ -196,10 +197,12 @@ def refitted_batches(cfg: DictConfig) -> Choices:
 
 
 def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
+    if not is_given("model.rs.reward.num_workers", given):  # --reward-workers sets it, and applies to every reward
+        for key, reward in function_sections(rs).items():
+            if reward.target and (count := default_num_workers(reward.target, has_local_model=True)) > 1:
+                yield f"{key}.num_workers", count
     if (threshold := built_in_threshold(rs.reward.target)) is not None:
         yield "model.rs.accept.at_least", threshold
-        if (num_workers := default_num_workers(rs.reward.target, has_local_model=True)) > 1:
-            yield "model.rs.reward.num_workers", num_workers
         if is_majority_vote(rs.reward.target):  # a single response has no majority
             yield "model.rs.num_val_rollouts_per_prompt", rs.num_rollouts_per_prompt
             return

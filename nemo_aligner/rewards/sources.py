@@ -48,6 +48,14 @@ def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
     return {name: RewardSource(key, f"{key}.remote_rm", **rs.rewards[name]) for name, key in keys.items()}
 
 
+def function_sections(rs: DictConfig) -> dict[str, DictConfig]:
+    """The sections of `model.rs` that can configure a reward function, by their full keys. `rs` need not be valid."""
+    if not isinstance(rs.rewards, DictConfig):
+        return {ONLY: rs.reward}
+    entries = {f"model.rs.rewards.{name!s}": entry for name, entry in rs.rewards.items()}
+    return {key: entry for key, entry in entries.items() if isinstance(entry, DictConfig) and entry.get("target")}
+
+
 def with_environment_reward(sources: dict[str, RewardSource], weight: float) -> dict[str, RewardSource]:
     """The sources and, under the name "environment", what the environment's `get_reward` returns."""
     if not sources or weight == 0 or any(source.target == ENVIRONMENT_REWARD for source in sources.values()):

@@ -11,10 +11,14 @@ from typer.testing import CliRunner
 
 from nemo_aligner import terminal
 from nemo_aligner.algorithms.run_settings import with_implicit_settings
+from nemo_aligner.commands import train_settings
 from nemo_aligner.commands.main import app
+from nemo_aligner.commands.train import _check_earlier_run
 from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.package_info import __version__
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.run.config_checks import check_rs_config
 from nemo_aligner.run.first_checks import check_files_and_rewards
@@ -103,6 +107,24 @@ def test_reward_workers_apply_to_each_reward(dry_run, tiny_nemo, others):
     assert "num_workers: 2" in Path("run.yaml").read_text()
     rs = dry_run("--config", "run.yaml", "--reward-workers", 3)[0].model.rs
     assert {reward.num_workers for reward in (rs.rewards.values() if others else [rs.reward])} == {3}
+
+
+def test_each_built_in_grader_gets_several_workers_by_default(dry_run, tiny_nemo, monkeypatch):
+    monkeypatch.setattr(train_settings, "default_num_workers", lambda target, **_: default_num_workers(target, False))
+    monkeypatch.setattr("joblib.cpu_count", lambda: 4)
+    for flags, expected in (([], 3), (["--reward-workers", 1], 1), (["+model.rs.rewards.math.num_workers=2"], 2)):
+        rewards = dry_run(tiny_nemo, *DATA, "--reward", "math", *flags)[0].model.rs.rewards
+        assert (rewards.math.num_workers, rewards.length.get("num_workers", 1)) == (expected, 1)
+
+
+def test_a_run_with_several_rewards_resumes_with_other_limits_but_not_with_other_rewards(dry_run, tiny_nemo):
+    earlier, changed, other = (
+        dry_run(tiny_nemo, *DATA, "--reward", *flags)[0]
+        for flags in (["math"], ["math", "--timeout", 900, "--reward-workers", 2], ["exact_match"])
+    )
+    _check_earlier_run(Path("run"), earlier, changed)
+    with pytest.raises(ConfigError, match=r"run holds a run with another model\.rs\.rewards"):
+        _check_earlier_run(Path("run"), earlier, other)
 
 
 def test_a_part_of_a_config_file_leaves_the_rest_to_be_chosen(dry_run, tiny_nemo):
