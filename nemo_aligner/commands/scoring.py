@@ -58,7 +58,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
     replace_file(lines, changed)
     kept.unlink(missing_ok=True)
     parts = [f"{PART_PREFIX}{name}" for name in functions if len(functions) > 1]
-    console.print(f"{len(lines)} responses: {_means(lines, ['reward', *parts])}")
+    console.print(f"{len(lines)} responses: {_means(lines, responses, ['reward', *parts])}")
     if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
         console.print(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
 
@@ -196,10 +196,10 @@ def add_rewards(lines: Sequence[dict], rewards: Iterator[dict]) -> set[str]:
     return changed
 
 
-def _means(lines: Sequence[dict], rewards: Sequence[str]) -> str:
-    """Of the rewards, with their standard errors, over the responses that were judged."""
+def _means(lines: Sequence[dict], responses: Sequence[Mapping], rewards: Sequence[str]) -> str:
+    """The mean of each reward over the prompts, with its standard error. Unscored responses are left out."""
     table = pd.DataFrame([[line.get(name) for name in rewards] for line in lines], columns=list(rewards), dtype=float)
-    table["prompt"] = [line.get("prompt_index", row) for row, line in enumerate(lines)]
+    table["prompt"] = [content_of(response["record"]) for response in responses]
     unjudged = table.reward.isna().mean()
     means = [f"{name} {with_error(*by_prompt(table, name))}" for name in rewards]
     return ", ".join([*means, *([f"unscored {unjudged:.0%}"] if unjudged else [])])

@@ -89,6 +89,11 @@ def test_score_keeps_a_private_file_private(cli, name):
     assert path.stat().st_mode & 0o777 == 0o600 and not list(Path().glob(f".*{name}"))
 
 
+def test_the_standard_error_of_score_is_over_prompts(cli):
+    write("own.jsonl", [{"prompt": "a", "response": "xx"}, {"prompt": "b", "response": "xxx"}] * 8)
+    assert "16 responses: reward 0.500 ± 0.500" in cli("score own.jsonl --reward mine.py:length")
+
+
 def test_pandas_reads_a_scored_parquet_file(cli):
     pd.DataFrame({"prompt": ["a"], "response": ["b"], "reward": [True]}).convert_dtypes().to_parquet("own.parquet")
     cli("score own.parquet --reward mine.py:length")
