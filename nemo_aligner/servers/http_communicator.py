@@ -24,6 +24,7 @@ MAX_BAD_ANSWERS = 6
 # Answers of a proxy in front of a server that is down.
 UNAVAILABLE_STATUS = (502, 503, 504)
 MAX_REQUESTS_AT_ONCE = 8
+_BACKOFF = tenacity.wait_exponential(multiplier=0.5, max=15) + tenacity.wait_random(0, 0.5)
 
 Check = Callable[[dict[str, np.ndarray]], None]
 
@@ -176,9 +177,9 @@ class PersistentClient:
         try:
             return tenacity.Retrying(
                 retry=tenacity.retry_if_exception_type((NoAnswer, BadAnswer)),
-                wait=tenacity.wait_exponential(multiplier=0.5, max=15) + tenacity.wait_random(0, 0.5),
+                wait=self._pause_s,
                 stop=tenacity.stop_any(
-                    tenacity.stop_before_delay(self.retry_deadline_s),
+                    tenacity.stop_after_delay(self.retry_deadline_s),
                     tenacity.stop_when_event_set(self._closed),
                     lambda state: num_bad_answers >= MAX_BAD_ANSWERS,
                 ),
@@ -219,6 +220,10 @@ class PersistentClient:
         except Exception as error:  # a server with another protocol can cause any error
             raise BadAnswer(one_line(f"{type(error).__name__}: {error}")) from error
         return reply
+
+    def _pause_s(self, state: tenacity.RetryCallState) -> float:
+        """The last pause is shortened, so that the last attempt is made at the deadline."""
+        return min(_BACKOFF(state), max(0.0, self.retry_deadline_s - state.seconds_since_start))
 
     def _log_retry(self, state: tenacity.RetryCallState) -> None:
         if state.attempt_number & (state.attempt_number - 1):  # only attempts 1, 2, 4, ...: an outage has thousands

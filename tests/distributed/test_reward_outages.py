@@ -101,7 +101,7 @@ def test_a_server_that_hangs_is_given_up_at_the_deadline(connect, tmp_path):
         started = time.monotonic()
         with pytest.raises(RewardError, match=r"last: no answer in [12] s$"):
             client.infer_rm(rollouts(1)).result()
-        assert 3 < time.monotonic() - started < 10
+        assert 5 <= time.monotonic() - started < 10
 
 
 def test_a_server_that_goes_away_for_good_is_given_up_at_the_deadline(connect, tmp_path):
@@ -111,7 +111,7 @@ def test_a_server_that_goes_away_for_good_is_given_up_at_the_deadline(connect, t
         started = time.monotonic()
         with pytest.raises(RewardError, match=r"last: ConnectionRefusedError: .*Connection refused$"):
             client.infer_rm(rollouts(1)).result()
-        assert 2 < time.monotonic() - started < 10
+        assert 4 <= time.monotonic() - started < 10
 
 
 def test_a_server_that_never_came_is_named(connect):
