@@ -25,7 +25,7 @@ _REFRESH_S = 0.5
 _LINE_EVERY_S = 30.0
 _STYLES = {logging.WARNING: "yellow", logging.ERROR: "red"}
 # While rich starts or stops a live display, the line is on screen but the streams are not redirected.
-_REDIRECTION_LOCK = threading.Lock()
+_REDIRECTION_LOCK = threading.RLock()  # reentrant, as garbage collection may end a `counting` generator in any thread
 
 
 def write_lines(stream: str, lines: str) -> None:
