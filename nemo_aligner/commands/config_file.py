@@ -4,14 +4,22 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.names import full_target
-from nemo_aligner.run.command_line import read_config_file
+from nemo_aligner.run.command_line import configuration, read_config_file
 from nemo_aligner.settings import misspelt
 
+# The sections that the command reads before the config is validated. An optional one may be null.
+_REQUIRED = (
+    "trainer", "trainer.rs", "exp_manager", "pretrained_checkpoint", "model", "model.data", "model.optim", "model.rs",
+)  # fmt: skip
+_OPTIONAL = (
+    "model.peft",
+    *(f"model.rs.{name}" for name in ("reward", "environment", "accept", "selection", "generation", "training")),
+)
 _BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
 _BUDGET = "model.rs.max_rollouts_per_prompt"
 _FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl")
@@ -75,10 +83,22 @@ def read_file(path: Path, defaults: DictConfig) -> dict:
         if meant is not None or not isinstance(content[key], dict):
             sections = f"the sections are {', '.join(map(str, defaults))}"
             raise ConfigError(f"{path}: {pointer(key) or f'{key} is not a known section; {sections}'}")
-    for key in ("trainer", "exp_manager", "model", "model.data", "model.rs", "pretrained_checkpoint"):
-        if not isinstance(select(content, key, {}), dict):
+    for key in (*_REQUIRED, *_OPTIONAL):
+        section = select(content, key, {})
+        if not isinstance(section, dict) and (section is not None or key in _REQUIRED):
             raise ConfigError(f"{path}: {key} must be a section with keys")
     return content
+
+
+def fill_null_sections(cfg: DictConfig) -> None:
+    """Replace null optional sections with their defaults. Raises ConfigError if another section is not a mapping."""
+    for key in (*_REQUIRED, *_OPTIONAL):
+        section = OmegaConf.select(cfg, key)
+        if section is None and key in _OPTIONAL:
+            default = select(OmegaConf.to_container(configuration("gpt_rs_actor", [])), key)
+            OmegaConf.update(cfg, key, default, merge=False, force_add=True)
+        elif not isinstance(section, DictConfig):
+            raise ConfigError(f"{key}={section} must be a section with keys; set single keys, as {key}.NAME=VALUE")
 
 
 def select(content: Any, key: str, default: object = None) -> Any:

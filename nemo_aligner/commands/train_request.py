@@ -11,7 +11,7 @@ from typing import Any
 from huggingface_hub.utils import WeakFileLock
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from nemo_aligner.commands.config_file import read_file, remove, replaced_keys, select
+from nemo_aligner.commands.config_file import fill_null_sections, read_file, remove, replaced_keys, select
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
@@ -104,6 +104,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     for advice in filter(None, map(pointer, typed)):
         raise ConfigError(advice)
     cfg = configuration("gpt_rs_actor", settings)
+    fill_null_sections(cfg)
     of_flags = list(_flag_settings(flags))
     for flag, key, _ in of_flags:
         if key in typed:
@@ -118,6 +119,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
         given.append("model.data.data_prefix")
     with open_dict(cfg):
         cfg.merge_with(of_file)
+    fill_null_sections(cfg)
     for _, key, value in of_flags:
         OmegaConf.update(cfg, key, value, merge=False, force_add=True)
     for key, value in _implied_settings(flags, cfg, folder):

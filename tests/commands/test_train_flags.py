@@ -127,6 +127,24 @@ def test_a_run_with_several_rewards_resumes_with_other_limits_but_not_with_other
         _check_earlier_run(Path("run"), earlier, other)
 
 
+def test_an_optional_section_that_is_null_has_its_defaults(dry_run, tiny_nemo):
+    Path("null.yaml").write_text(
+        "model: {peft: null, rs: {reward: null, environment: null, rewards: {m: {target: math, weight: 1}}}}"
+    )
+    typed = ["model.rs.selection=null", "model.rs.training=null"]
+    model = dry_run(tiny_nemo, "--prompts", "prompts.jsonl", "--config", "null.yaml", *typed)[0].model
+    assert (model.peft.peft_scheme, model.rs.selection.method, model.rs.rewards.m.target) == ("none", "raft", "math")
+
+
+@pytest.mark.parametrize("setting", ["trainer.rs=null", "model.optim=adam", "model.rs.reward=math"])
+def test_a_value_in_place_of_a_section_is_an_error(invoke, tiny_nemo, setting):
+    OmegaConf.save(OmegaConf.from_dotlist([setting]), "wrong.yaml")
+    for arguments in ([setting], ["--config", "wrong.yaml"]):
+        result = invoke("train", tiny_nemo, *DATA, *arguments)
+        assert result.exit_code == 2 and "must be a section with keys" in result.output
+        assert setting.partition("=")[0] in result.output
+
+
 def test_a_part_of_a_config_file_leaves_the_rest_to_be_chosen(dry_run, tiny_nemo):
     Path("part.yaml").write_text("model: {rs: {num_rollout_samples: 4, reward: {target: exact_match}}}")
     cfg, _ = dry_run(tiny_nemo, "--prompts", "prompts.jsonl", "--config", "part.yaml")
