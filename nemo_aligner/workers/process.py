@@ -3,13 +3,13 @@
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from io import TextIOWrapper
 from threading import Thread
 from typing import BinaryIO
 
 from nemo_aligner.new_process import python
-from nemo_aligner.terminal import write_lines
 
 _LAST_LINES_S = 1.0  # for printing what an ended process has written
 _OF_THE_JOB = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_", "TORCHELASTIC_")
@@ -39,7 +39,10 @@ class SpawnedProcess:
         self.pid = self._process.pid
         self._relay = None
         if terminals:
-            self._relay = Thread(target=_relay, args=(getattr(self._process, terminals[0]), terminals[0]), daemon=True)
+            from nemo_aligner.terminal import write_lines  # here, so that graders that only fork do not import rich
+
+            output, write = getattr(self._process, terminals[0]), partial(write_lines, terminals[0])
+            self._relay = Thread(target=_relay, args=(output, write), daemon=True)
             self._relay.start()
 
     def wait(self) -> int:
@@ -50,11 +53,11 @@ class SpawnedProcess:
         return code
 
 
-def _relay(output: BinaryIO, stream: str) -> None:
+def _relay(output: BinaryIO, write: Callable[[str], None]) -> None:
     """Line by line, so that workers do not write into each other's lines. A progress bar's lines end with "\\r"."""
     with TextIOWrapper(output, "utf-8", "replace", newline="") as lines:
         for line in lines:
-            write_lines(stream, line if line.endswith(("\n", "\r")) else f"{line}\n")
+            write(line if line.endswith(("\n", "\r")) else f"{line}\n")
 
 
 def place_on_node() -> int:
