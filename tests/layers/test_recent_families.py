@@ -154,6 +154,9 @@ def check_lora(folder, output):
     actor.save_to(str(output / "adapters.nemo"))
     export(folder / "model.nemo", output / "merged", lora_path=output / "adapters.nemo")
     merged = AutoModelForCausalLM.from_pretrained(output / "merged", attn_implementation="eager").eval()
+    if merged.config.model_type == "gpt_oss":  # transformers 5.17 ignores the config's limit
+        for layer in merged.model.layers:
+            layer.mlp.experts.limit = merged.config.swiglu_limit
     check_shared_prompts(actor, merged)
     actor.prepare_for_inference()
     for each in next(iter(actor.roll_out([prompts_of([[5, 6, 7], list(range(1, 70))])], 1))):
