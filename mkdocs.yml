@@ -24,12 +24,12 @@ nav:
   - training.md
   - datasets.md
   - many_gpus.md
-  - datasets.md
   - python.md
   - reference.md
   - coming_from.md
   - how_it_works.md
   - benchmarks.md
+  - hardware.md
   - settings.md
   - troubleshooting.md
 validation: { omitted_files: warn, unrecognized_links: warn, anchors: warn }
