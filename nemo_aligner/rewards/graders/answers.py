@@ -26,9 +26,16 @@ _CHOICE_IN_WORDS = re.compile(r"\b(?:option|choice|letter)(?: is\b(?! not\b)|[ \
 _IN_CONDITION = re.compile(
     r"(?:^|[.,;:!?\n])\W*(?:if|unless)\b[^.,;:!?\n]*$", re.IGNORECASE
 )  # "If the answer is 4, ..."
+_LEAD_IN = re.compile(r"[,;]?(?: (?:and|so|thus|therefore|hence|the|my|final|correct),?)+ $", re.IGNORECASE)
 _LONGEST_CONDITION = 80  # characters
 _LONGEST_LINE = 1000  # characters of a statement
 _END = 100_000  # characters of a response in which statements in words are looked for
+
+_JSON_OBJECT = re.compile(r"""\{\s*(["'])\w[\w ]*\1\s*:""")
+_JSON_KEY = re.compile(r"""(?:\{|\.?["']?\s{0,9}[\]}]?,)\s*(["'])(\w[\w ]*)\1\s*:\s*["']?""")
+_JSON_END = re.compile(r"""["']\s{0,9}\}|\}(?=[\s`]*\Z)""")
+_JSON_ESCAPE = re.compile(r'\\([\\"])|\\n(?!eq?\b|u\b)')
+_ALTERNATIVE_KEY = re.compile(rf"(?<![a-z])(?:alternat|other|guess)|{HEDGE.pattern}", re.IGNORECASE)
 
 _CORRECTS = re.compile(
     r"\b(?:wait|no|but|actually|however|correction|sorry|oops|wrong|incorrect|mistake)\b", re.IGNORECASE
@@ -108,7 +115,7 @@ def stated_answers(said: str, is_answer: Callable[[str], object] = bool) -> list
         final = [part for each in _final(marked, said) for part in [*_in_words(each.text)][-1:] or [each]]
         hedges = _reservation(said[marked[-1].end :], is_answer)
         return [*hedges, *(plain(part.text) for part in final)]
-    said = said[-_END:]
+    said = _fields_as_lines(said[-_END:])
     for words in (_IN_WORDS, _CHOICE_IN_WORDS):
         if found := [statement for statement in _in_words(said, words) if is_answer(statement.text)]:
             correction = said[found[-1].end : found[-1].end + _LONGEST_LINE]
@@ -129,6 +136,24 @@ def solution_answers(solution: str) -> list[str]:
     while boxes and _BETWEEN_PARTS.fullmatch(text, boxes[-1].end, parts[0].start):
         parts.insert(0, boxes.pop())
     return list(dict.fromkeys(plain(part.text) for part in parts))
+
+
+def _fields_as_lines(text: str) -> str:
+    """Rewrite the fields of a JSON object as lines "key: value.", so that a statement ends with its field.
+
+    Models often write invalid JSON, with raw line breaks and LaTeX, so it is not parsed.
+    """
+    if not (opening := _JSON_OBJECT.search(text)):
+        return text
+
+    def line(field: re.Match[str]) -> str:
+        key = re.sub(r"[_\d]", " ", field[2]).strip()
+        if not re.search(r"answer$", key, re.IGNORECASE):
+            key = field[2]  # "answer_type" is no marker
+        return " or " if _ALTERNATIVE_KEY.search(key) else f".\n{key}: "
+
+    fields = _JSON_KEY.sub(line, _JSON_END.sub("\n", text[opening.start() :]))
+    return text[: opening.start()] + _JSON_ESCAPE.sub(lambda escape: escape[1] or "\n", fields.removeprefix("."))
 
 
 def _reservation(behind: str, is_answer: Callable[[str], object]) -> list[str]:
@@ -180,7 +205,8 @@ def _in_words(text: str, words: re.Pattern = _IN_WORDS) -> Iterator[Statement]:
         rest = text[found.end() : min(found.end() + _LONGEST_LINE, limit)]
         begun = rest.lstrip(" \t\r\n:")
         sentence = first_sentence(begun.partition("\n")[0])
-        yield Statement(plain(sentence), found.start(), found.end() + len(rest) - len(begun) + len(sentence))
+        end = found.end() + len(rest) - len(begun) + len(sentence)
+        yield Statement(plain(_LEAD_IN.sub("", sentence)), found.start(), end)
 
 
 def _tagged(text: str) -> Iterator[Statement]:
@@ -188,8 +214,16 @@ def _tagged(text: str) -> Iterator[Statement]:
     while start >= 0:
         following = text.find("<answer>", start + 1)
         part = text[start + len("<answer>") : following if following >= 0 else None].partition("</answer>")[0]
-        yield Statement(part, start, start + len("<answer>") + len(part))
+        if not _is_one_box(part):  # the box is a statement already
+            yield Statement(part, start, start + len("<answer>") + len(part))
         start = following
+
+
+def _is_one_box(text: str) -> bool:
+    boxes = _boxed(text)
+    return (
+        len(boxes) == 1 and re.fullmatch(r"[\s$\\()\[\].]*", text[: boxes[0].start] + text[boxes[0].end :]) is not None
+    )
 
 
 def _boxed(text: str) -> list[Statement]:

@@ -15,6 +15,7 @@ _LABEL = re.compile(
 _ONLY_LABELS = re.compile(rf"(?:\W|\b\w\b|{AND})*")
 _MAX_WORDS = 16
 _OPTION = re.compile(r"^\W*([A-Za-z]|\d)[).:\]]*\s+(\S.*?)\s*$", re.MULTILINE)
+_INLINE_LABEL = re.compile(r"\(([A-J])\)\}?|(?<!\S)([A-J])[).:](?= )")
 
 
 class ChoiceMatcher:
@@ -72,6 +73,22 @@ def listed_options(question: str) -> dict[str, str]:
             options = {}
         options[label.upper()] = text
     return options
+
+
+def inline_options(question: str) -> dict[str, str]:
+    """The texts of the choices that a question lists within a line, "(A) 36 (B) 42", by their labels."""
+    labels: list[re.Match[str]] = []
+    for found in _INLINE_LABEL.finditer(question):
+        if (label := found[1] or found[2]) == "A":
+            labels = []
+        if label == string.ascii_uppercase[len(labels)]:
+            labels.append(found)
+    if len(labels) < 2:
+        return {}
+    ends = [*(found.start() for found in labels[1:]), len(question)]
+    texts = (question[found.end() : end].strip() for found, end in zip(labels, ends, strict=True))
+    cut = (re.split(r"\n|\\q?quad|\\[a-z]+\s?\{$", text, maxsplit=1)[0] for text in texts)
+    return dict(zip(string.ascii_uppercase, cut, strict=False))
 
 
 def _words(text: str) -> str:

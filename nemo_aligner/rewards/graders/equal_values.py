@@ -12,6 +12,7 @@ import sympy
 from math_verify import LatexExtractionConfig, parse, verify
 
 from nemo_aligner.rewards.graders.answers import plain
+from nemo_aligner.rewards.graders.rationals import DECIMAL, GROUPED, WITH_COMMA, parse_decimal, parse_rational
 from nemo_aligner.rewards.graders.units import split_unit
 
 _LONGEST = 1000  # characters of an answer
@@ -24,7 +25,6 @@ _NOT_WORKED_OUT = (sympy.Integral, sympy.Derivative, sympy.Limit, sympy.Sum, sym
 _PERCENTAGE = re.compile(r"(-?\d+(?:\.\d+)?)(?:\\?[ ,;])*(?:\\?%|percent)")
 _SIGN = re.compile(r"\^?\{?(?:\\circ|°)\}?(?:\s*[CF]\b)?|\\?%|\\\$|[€£¥¢]")  # of degrees, percent and currencies
 _TIME = re.compile(r"0?(\d{1,2}:[0-5]\d)(?:\W*(?:text\W*)?([ap])\.?m\W*)?", re.IGNORECASE)
-_RATIONAL = re.compile(r"(-?)(?:\\[dt]?frac\{(\d+)\}\{([1-9]\d*)\}|(\d+)/([1-9]\d*))")
 _ROUNDING = 1e-4  # relative; math-verify's tolerance is absolute, so it takes all tiny numbers for equal
 _ASSIGNMENT = re.compile(
     r"^[$\s]*[A-Za-z]\s*=(?=(?:[^A-Za-z=]|\\(?:[dt]?frac|sqrt|pi))*$)"
@@ -34,12 +34,9 @@ _QUOTIENT = re.compile(rf"\)\s*/\s*\(|\\[dt]?frac\{{{_VARIABLE}\}}\{{{_VARIABLE}
 _RELATION = re.compile(r"\\(?:leq?|geq?|lt|gt|neq?)(?![a-z])|[<>≤≥≠]")
 _ROUGHLY = re.compile(r"≈|\\approx(?![a-z])")
 _TOLERANCE = 0.02  # between the sides of ≈
+_PLACES = re.compile(r"-?\d+\.(\d{2,15})")
 _BASE = re.compile(r"(?<=\d)_\{?(\w+)")
 _LAYOUT = re.compile(r"\\left|\\right|\\[,;!]|\$|(?<!\d)\s+|\s+(?!\d)")
-
-_DECIMAL = re.compile(r"[-+]?(?:\d+(?:\.\d*)?|\.\d+)")
-_GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}(?:([,. ~])\d{3})(?:\1\d{3})*(?:[.,]\d+)?")  # 1,000 and 1.000,50
-_WITH_COMMA = re.compile(r"[-+]?\d+,\d+")
 
 _IN_LATEX = str.maketrans({
     "−": "-", "–": "-", "×": r"\times ", "·": r"\cdot ", "⋅": r"\cdot ", "∗": "*", "÷": "/", "⁄": "/",  # noqa: RUF001
@@ -74,7 +71,7 @@ def is_right(answer: str, right: str, question: str, tolerance: float = 0.0) -> 
         )
     if (time := _TIME.fullmatch(_bare(plain(right)))) and (given := _TIME.fullmatch(_bare(plain(answer)))):
         return time[1] == given[1] and (not time[2] or not given[2] or time[2].lower() == given[2].lower())
-    if _DECIMAL.fullmatch(right):  # then the m of 18m is no variable
+    if DECIMAL.fullmatch(right):  # then the m of 18m is no variable
         sides = [re.sub(r"(?<=\d)(?=[A-Za-z/]+\s*$)", " ", side) for side in sides]
     for one, other in _with_percentages("".join(sides), right):
         (value, unit), (reference, reference_unit) = _quantity(one), _quantity(other)
@@ -83,6 +80,32 @@ def is_right(answer: str, right: str, question: str, tolerance: float = 0.0) -> 
         if _bare(one) == _bare(other) or _equals(value, reference, question, tolerance):
             return True
     return False
+
+
+def is_rounded(decimal: str, exact: str) -> bool:
+    """Whether `decimal` is a fraction or an irrational number, rounded to two or more places."""
+    rounded, value = _quantity(decimal)[0], _quantity(exact)[0]
+    places = _PLACES.fullmatch(rounded)
+    if not places or parse_decimal(value) is not None:
+        return False
+    return _is_close(rounded, value) and is_right(decimal, exact, "", tolerance=0.5 / 10 ** len(places[1]))
+
+
+def satisfies(solution: str, equation: str) -> bool:
+    """Whether a solution such as "n = 36" makes an equation true."""
+    if equation.count("=") != 1 or len(solution + equation) > _LONGEST:
+        return False
+    texts = solution.partition("=")[0], solution.rpartition("=")[2], *equation.split("=")
+    sides = [parsed[0] for text in texts if (parsed := parse_value(_quantity(text)[0]))]
+    if len(sides) != len(texts) or not all(isinstance(side, sympy.Expr) and not side.is_Matrix for side in sides):
+        return False
+    unknown, value, left, right = sides
+    return bool(sympy.expand((left - right).subs(unknown, value).doit()).is_zero)
+
+
+def unit_of(answer: str) -> str | None:
+    """The symbol of an answer's unit, if it has a known one."""
+    return _quantity(answer)[1]
 
 
 @functools.lru_cache(maxsize=4096)
@@ -132,27 +155,13 @@ def _quantity(answer: str) -> tuple[str, str | None]:
     return split_unit(plain(latex.removesuffix(".")))
 
 
-def _number(text: str) -> Fraction | None:
-    """The value of a decimal number. A single point is a decimal point; a comma before three digits groups them."""
-    if _DECIMAL.fullmatch(text):
-        return Fraction(text)
-    if grouped := _GROUPED.fullmatch(text):
-        return Fraction(text.replace(grouped[1], "").replace(",", "."))
-    return Fraction(text.replace(",", ".")) if _WITH_COMMA.fullmatch(text) else None
-
-
-def _rational(text: str) -> Fraction | None:
-    found = _RATIONAL.fullmatch(text)
-    return Fraction(f"{found[1]}{found[2] or found[4]}/{found[3] or found[5]}") if found else _number(text)
-
-
 def _equals(answer: str, right: str, question: str, tolerance: float) -> bool:
     if _bare(answer) == _bare(right):
         return True
-    if _WITH_COMMA.fullmatch(right) and not _GROUPED.fullmatch(right) and answer.split(",") == right.split(",")[::-1]:
+    if WITH_COMMA.fullmatch(right) and not GROUPED.fullmatch(right) and answer.split(",") == right.split(",")[::-1]:
         return True  # two values in either order
     # Most answers are rational, and parsing LaTeX takes a hundred times as long as this.
-    if (given := _rational(answer)) is not None and (wanted := _rational(right)) is not None:
+    if (given := parse_rational(answer)) is not None and (wanted := parse_rational(right)) is not None:
         if not _FRACTION.search(answer + right):
             return abs(given - wanted) <= Fraction(str(tolerance))
         if abs(given - wanted) > max(tolerance, _ROUNDING * abs(wanted)):
@@ -164,7 +173,7 @@ def _equals(answer: str, right: str, question: str, tolerance: float) -> bool:
         size, distance = abs(value[0].evalf()), abs(value[0].evalf() - found[0].evalf())
         if distance.is_Number and size and distance > max(tolerance, _ROUNDING * size):
             return False
-        if distance.is_Number and 0 < distance <= tolerance and _number(answer) is not None:
+        if distance.is_Number and 0 < distance <= tolerance and parse_decimal(answer) is not None:
             return True
     if not verify(value, found, allow_set_relation_comp=True):
         return False

@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+from collections.abc import Callable
 
 from pydantic.dataclasses import dataclass
 
@@ -10,9 +11,11 @@ from nemo_aligner.rewards.graders.equal_values import is_right, parse_value
 from nemo_aligner.rewards.graders.fences import code_blocks
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
+from nemo_aligner.rewards.graders.literals import is_literal, join_literals
 from nemo_aligner.rewards.graders.phrases import PhraseMatcher
-from nemo_aligner.rewards.graders.prose import asserts, concludes
-from nemo_aligner.rewards.graders.right_answers import check_solution, right_solutions
+from nemo_aligner.rewards.graders.prose import THEREFORE, asserts, concludes, with_plain_punctuation
+from nemo_aligner.rewards.graders.restatements import all_agree, stated_label
+from nemo_aligner.rewards.graders.right_answers import check_solution, offered_options, right_solutions
 from nemo_aligner.rewards.graders.values import ValueMatcher, has_words, is_words
 
 _AND = re.compile(r"(?<=[\d}$]) and (?=[-$\\\d])")  # between the values of an answer
@@ -53,32 +56,50 @@ class MathAnswer(Grader):
 
 
 def _judge(reply: Reply, answer, error) -> float:
-    said, question = reply.said, reply.question
-    right, tolerance = [_AND.sub(", ", each) for each in right_solutions(answer)], _tolerance(error)
-    matcher: PhraseMatcher | ValueMatcher
+    right, question = [_AND.sub(", ", each) for each in right_solutions(answer)], reply.question
     if all(map(is_words, right)):
-        matcher = PhraseMatcher(right, _as_words, question)
-    else:
-        right = right if len(right) == 1 or is_right(right[1], right[0], "") else [", ".join(right)]
-        matcher = ValueMatcher(right, question, said, tolerance)
+        return float(_is_correct(reply, right, PhraseMatcher(right, _as_words, question)))
+    right = right if len(right) == 1 or is_right(right[1], right[0], "") else [", ".join(right)]
+    matcher = ValueMatcher(right, question, reply.said, _tolerance(error))
+    if _is_correct(reply, right, matcher, matcher.restates):
+        return 1.0
+    if asserts(right[0], matcher, question):
+        return 0.0
+    # The reference answer is not read as one value, like "3 hours 20 minutes", so it is searched token by token.
+    joined = join_literals(with_plain_punctuation(reply.said), right[0])
+    return float(_is_correct(reply._replace(said=joined), right, matcher, matcher.restates))
+
+
+def _is_correct(
+    reply: Reply,
+    right: list[str],
+    matcher: PhraseMatcher | ValueMatcher,
+    restates: Callable[[str], bool] | None = None,
+) -> bool:
+    said, question = reply.said, reply.question
 
     def states_right(answer: str) -> bool:
-        if answer.replace("$", "") in (each.replace("$", "") for each in right):
+        if any(is_literal(answer, each) for each in right):
             return True
-        return asserts(answer, matcher, question) if has_words(answer) else matcher.equals(answer)
+        if has_words(answer):
+            return asserts(answer, matcher, question)
+        is_derivation = "=" in answer and THEREFORE.search(answer) is not None
+        return matcher.equals(answer) or (is_derivation and asserts(answer, matcher, question))
 
-    def agrees(earlier: str) -> bool:
-        return states_right(earlier) or (not has_words(earlier) and is_right(stated[-1], earlier, question))
+    def names_answer_or_label(text: str) -> bool:
+        return bool(stated_label(text)) or matcher.has_candidate(text)
 
-    stated = stated_answers(said, matcher.has_candidate)
-    if stated:
-        if states_right(stated[-1]) and all(map(agrees, stated[:-1])):  # 6/36 may precede 1/6
-            return 1.0
-        return float(len(stated) > 1 and states_right(", ".join(each.rstrip(" .") for each in stated)))
+    if stated := stated_answers(said, names_answer_or_label if stated_label(right[0]) else matcher.has_candidate):
+        options = offered_options(reply.record, question)
+        labels = stated_answers(said, names_answer_or_label) if options else []
+        if all_agree([*stated, *filter(stated_label, labels)], right, options, states_right, restates):
+            return True
+        may_be_parts = len(stated) > 1 and not states_right(stated[0])
+        return may_be_parts and states_right(", ".join(each.rstrip(" .") for each in stated))
     if not re.search(r"\w", question):
-        return 0.0  # nothing is asked, so a value that is not marked is no answer
+        return False  # nothing is asked, so a value that is not marked is no answer
     text = code_blocks(said)[1] if "```" in said or "~~~" in said else said
-    return float(reply.is_finished and concludes(text, matcher, question))
+    return reply.is_finished and (is_literal(text, right[0]) or concludes(text, matcher, question, restates))
 
 
 def _as_words(text: str) -> str:

@@ -58,10 +58,14 @@ class PhraseMatcher:
         forms = text, text.removesuffix("."), re.sub(r"(?<=\w)[\"'`*} .!,;:]+$|^[\"'`*{ ]+(?=\w)", "", text)
         return any(self._forms(each) & self._references for each in forms)
 
+    def join_references(self, response: str) -> str:
+        """Put en spaces into a reference answer such as "Yahoo! Mail", so that it is not split into two sentences."""
+        for reference in self._punctuated:
+            response = re.sub(re.escape(reference), lambda found: found[0].replace(" ", "\u2002"), response, flags=re.I)
+        return response
+
     def without_elaboration(self, response: str) -> str:
         """Drop sentences that only repeat an answer which the first sentence has given."""
-        for reference in self._punctuated:  # en spaces keep "Yahoo! Mail" from being split into two sentences
-            response = re.sub(re.escape(reference), lambda found: found[0].replace(" ", "\u2002"), response, flags=re.I)
         first, *rest = prose.sentences(response) or [""]
         if self._is_yes_or_no or not self._find(first):
             return response

@@ -13,7 +13,7 @@ _PUNCTUATION = str.maketrans(
     | {"\u2018": "'", "\u2019": "'", "\u00ab": '"', "\u00bb": '"'}
 )
 CJK = "[\u3040-\u30ff\u4e00-\u9fff\uac00-\ud7af]"
-_CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-~])|(?<=[!-~])(?={CJK})")
+_CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-}}])|(?<=[!-}}])(?={CJK})")  # "~" joins words
 _STRUCK_OUT = re.compile(r"~~[^~\n]+~~")
 _STEP_NUMBER = re.compile(r"^[ \t#*]*(?:step \d+\b[.:]?|\d{1,2}[.)](?= .*\w)|[-\u2022] )", re.IGNORECASE | re.MULTILINE)
 _ABBREVIATION = r"(?<!\b[A-Z]\.)(?<!\.[a-z]\.)(?<!\b(?:Mr|Ms|Dr|St|Mt|Jr|vs)\.)(?<!\bMrs\.)"
@@ -113,8 +113,12 @@ def asserts(sentence: str, matcher: Matcher, question: str) -> bool:
     return matcher.is_correct(sentence) and not matcher.lists_several(sentence)
 
 
-def concludes(response: str, matcher: Matcher, question: str) -> bool:
-    """Whether the last sentence that names an answer asserts the reference answer, as do its alternatives."""
+def concludes(response: str, matcher: Matcher, question: str, restates: Callable[[str], bool] | None = None) -> bool:
+    """Whether the last sentence that names an answer asserts the reference answer, as do its alternatives.
+
+    Args:
+        restates: recognizes an earlier form of the answer, such as "n = 72/2" before "n = 36".
+    """
     parts = sentences(response)
     is_copy = len(parts) > 1 and all(part in question for part in parts)
     if is_copy or len(CORRECTION.findall(" ".join(parts[-4:]))) > _MAX_CORRECTIONS:
@@ -138,9 +142,11 @@ def concludes(response: str, matcher: Matcher, question: str) -> bool:
     if final[0] not in (*parts[:_EDGE], *parts[-_EDGE:]):  # a mention in the middle must confirm the opening
         final.append(parts[0])
     # A wrong answer to an open question is no candidate, and is recognized by the pattern of its sentence.
-    pattern = _pattern(final[0])
+    pattern = "" if "=" in final[0] else _pattern(final[0])
     final += [part for part in parts if pattern and _pattern(part) == pattern and not matcher.has_candidate(part)]
-    return all(asserts(sentence, matcher, question) for sentence in final)
+    return asserts(final[0], matcher, question) and all(
+        asserts(sentence, matcher, question) or (restates is not None and restates(sentence)) for sentence in final[1:]
+    )
 
 
 def is_tentative(sentence: str) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from nemo_aligner.data.nlp.choices import label_of, options_of
 from nemo_aligner.rewards.graders.answers import question_of, solution_answers
-from nemo_aligner.rewards.graders.choices import listed_options
+from nemo_aligner.rewards.graders.choices import inline_options, listed_options
 from nemo_aligner.rewards.graders.prose import with_plain_punctuation
 
 # Where SQuAD, TriviaQA and DROP have answers within an object.
@@ -80,10 +80,7 @@ def right_choice(answer, record: Mapping, question: str) -> tuple[str, dict[str,
     Raises:
         ValueError: if it is none of these.
     """
-    try:
-        options = options_of(record)[0] or listed_options(question)
-    except ValueError:  # a column of that name that has something else
-        options = listed_options(question)
+    options = _options(record, question)
     (answer, *_) = answer if isinstance(answer, list) and len(answer) == 1 else [answer]
     if isinstance(answer, float) and answer.is_integer():
         answer = int(answer)
@@ -95,6 +92,19 @@ def right_choice(answer, record: Mapping, question: str) -> tuple[str, dict[str,
     if not isinstance(right, str) or not re.fullmatch(r"[A-Za-z]|\d", right):
         raise ValueError(f"answer={answer!r:.200} is neither a letter nor the index of a choice")
     return right.upper(), options
+
+
+def offered_options(record: Mapping, question: str) -> dict[str, str]:
+    """The texts of a prompt's choices by label, also if the question lists them within a line; empty without any."""
+    options = _options(record, question)
+    return options if len(options) > 1 else inline_options(question)
+
+
+def _options(record: Mapping, question: str) -> dict[str, str]:
+    try:
+        return options_of(record)[0] or listed_options(question)
+    except ValueError:  # a column of that name that has something else
+        return listed_options(question)
 
 
 def _typed(value):

@@ -13,8 +13,15 @@ from nemo_aligner.rewards.graders.choices import ChoiceMatcher
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.graders.phrases import PhraseMatcher
-from nemo_aligner.rewards.graders.prose import Matcher, asserts, concludes
-from nemo_aligner.rewards.graders.right_answers import check_answer, check_choice, right_answers, right_choice
+from nemo_aligner.rewards.graders.prose import asserts, concludes
+from nemo_aligner.rewards.graders.restatements import all_agree
+from nemo_aligner.rewards.graders.right_answers import (
+    check_answer,
+    check_choice,
+    offered_options,
+    right_answers,
+    right_choice,
+)
 
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
 # What is within a number, or its sign, stays.
@@ -38,8 +45,18 @@ class ExactMatch(Grader):
         return judge_each(self._judge, list(zip(replies(responses, prompts, records, finished), answer, strict=True)))
 
     def _judge(self, reply: Reply, answer) -> float:
-        matcher = PhraseMatcher(right_answers(answer), self._form, reply.question)
-        return _is_right(reply, matcher, matcher.without_elaboration(reply.said))
+        references = right_answers(answer)
+        matcher = PhraseMatcher(references, self._form, reply.question)
+        said = matcher.join_references(reply.said)
+
+        def is_correct(text: str) -> bool:
+            return matcher.equals(text) or asserts(text, matcher, reply.question)
+
+        if stated := stated_answers(said, matcher.has_candidate):
+            return float(all_agree(stated, references, offered_options(reply.record, reply.question), is_correct))
+        if not reply.is_finished:
+            return 0.0
+        return float(matcher.equals(said) or concludes(matcher.without_elaboration(said), matcher, reply.question))
 
     def _form(self, text: str) -> str:
         """See https://arxiv.org/abs/1606.05250, section 6.1, for what is normalized."""
@@ -66,15 +83,11 @@ class MultipleChoice(Grader):
 
 def _judge_choice(reply: Reply, answer) -> float:
     right, options = right_choice(answer, reply.record, reply.question)
-    return _is_right(reply, ChoiceMatcher(right, options), reply.said)
-
-
-def _is_right(reply: Reply, matcher: Matcher, unmarked: str) -> float:
-    """Whether every marked answer, or else the conclusion of `unmarked`, is the reference answer."""
-    stated = stated_answers(reply.said, matcher.has_candidate)
-    if stated:
-        return float(all(asserts(each, matcher, reply.question) for each in stated))
-    return float(reply.is_finished and concludes(unmarked, matcher, reply.question))
+    matcher = ChoiceMatcher(right, options)
+    if stated := stated_answers(reply.said, matcher.has_candidate):
+        options = offered_options(reply.record, reply.question)
+        return float(all_agree(stated, [right], options, lambda text: asserts(text, matcher, reply.question)))
+    return float(reply.is_finished and concludes(reply.said, matcher, reply.question))
 
 
 @dataclass(frozen=True)

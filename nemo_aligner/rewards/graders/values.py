@@ -4,8 +4,9 @@ import functools
 import re
 from collections.abc import Sequence
 
-from nemo_aligner.rewards.graders.equal_values import is_right
+from nemo_aligner.rewards.graders.equal_values import is_right, is_rounded, satisfies, unit_of
 from nemo_aligner.rewards.graders.latex_numbers import with_plain_numbers
+from nemo_aligner.rewards.graders.literals import is_literal
 from nemo_aligner.rewards.graders.number_words import spelled_numbers
 from nemo_aligner.rewards.graders.prose import AND, HEDGE, answering_clause
 from nemo_aligner.rewards.graders.units import unit_symbol
@@ -15,6 +16,7 @@ _LATEX = re.compile(
     r"\$\$(.{1,500}?)\$\$|\$(?=\S)([^$\n]{1,500})(?<=\S)\$(?!\d)|\\\((.{1,500}?)\\\)|\\\[(.{1,500}?)\\\]", re.DOTALL
 )
 _TEXT = re.compile(r"\\(?:text|mathrm|textbf|mathbf|textit)\s?\{([^{}]*)\}(?:\^\{?[23]\}?)?")
+_UNIT_WITH_POWER = re.compile(r"(\\(?:text|mathrm)\s?\{[^{}]*)\}\^(?:([23])|\{([23])\})")
 _SPACE = re.compile(r"(?<!\\)\\(?:[,;:! ]|q?quad(?![a-z]))")
 _DELIMITER = re.compile(
     r"(?<=\d)/(?!sqrt|log|sin|cos|tan|exp)[a-z]{3,}\b|(?<=\d),-|\\?[$\u20ac\u00a3\u00a5\u00a2]|\\[()\[\]]|\*\*"
@@ -49,6 +51,12 @@ _RESULT_VERB = re.compile(
 _AS_PERCENTAGE = re.compile(r"([\d./]+),? or ([\d.]+%)")
 _PREDICATE = re.compile(rf"(?:(?! is ).)*\d(?:(?! is |, | and ).)* is (\$?{_NUMBER}\D*)")  # 30% of 10 is 3
 _RESULT = re.compile(rf"=[\s\\$*]*({_NUMBER})")
+_OPERATION = re.compile(r"frac|/|\d\s*(?:[-+*^\u00d7\u00f7]|\\(?:times|cdot|div))")
+_CALCULATION = re.compile(r"=|.*(?<!_)\d.*=|[a-z] ?[-+*/] ?[a-z][^=]*=")  # 6 * 5 = 30, x + y = 8
+_RELATION = r"[=<>\u2264\u2265]|\\[lg]eq?(?![a-z])"
+_SOLVED = re.compile(rf"((?:[A-Za-z]|\\[a-z]+)(?:_\{{?\w+\}}?)?)\s*(?:{_RELATION})(.*)")  # n = 36, x_1 > 3
+_SOLVED_IN_WORDS = re.compile(rf"(?<=\b{_VARIABLE}) is (?=-?\d)")
+_MAX_UNIT_WORDS = 4  # metres per second squared
 
 
 class ValueMatcher:
@@ -58,27 +66,46 @@ class ValueMatcher:
         self._references, self._question, self._tolerance = references, question, tolerance
         last_result = _numbers("".join(_RESULT.findall(response)[-1:]))
         self._given = _numbers(with_plain_numbers(question)) - last_result
+        self._unit = unit_of(references[0])
 
     def equals(self, formula: str) -> bool:
-        return any(is_right(formula, each, self._question, self._tolerance) for each in self._references)
+        return any(
+            is_right(formula, each, self._question, self._tolerance) or is_literal(formula, each)
+            for each in self._references
+        )
+
+    def restates(self, text: str) -> bool:
+        """Whether the text has the reference answer's value, though not worked out or rounded: 6/36 or 0.17 for 1/6."""
+        found = [text]
+        if has_words(text):
+            found = [formula.rpartition("=")[2] for formula in self._candidates(text)]
+            if any(map(self.equals, found)):
+                return False  # the words decide, as in "more than 30"
+        return bool(found) and all(
+            any(
+                is_right(each, form, "", self._tolerance) or is_rounded(form, each) or is_rounded(each, form)
+                for each in self._references
+            )
+            for form in found
+        )
 
     def has_candidate(self, text: str) -> bool:
-        return bool(_candidates(text))
+        return bool(self._candidates(text))
 
     def lists_several(self, text: str) -> bool:
         if HEDGE.search(text) and ("=" not in text or re.search("=.* or .*=", text)):
-            return not self._all_correct(_candidates(text))
+            return not self._all_correct(self._without_steps(text))
         listed = _LIST.search(text)
         return (
             listed is not None
-            and not self._all_correct(_candidates(listed[0]))
-            and not self._all_correct(_candidates(text))
+            and not self._all_correct(self._candidates(listed[0]))
+            and not self._all_correct(self._without_steps(text))
         )
 
     def is_correct(self, text: str) -> bool:
         text = _BOUND.sub("", text)
         if any(map(_SEVERAL.search, self._references)):
-            return self._all_correct(_candidates(text)) or self._all_correct(self._results(text))
+            return self._all_correct(self._candidates(text)) or self._all_correct(self._results(text))
         found = self._results(text)
         if len(found) == 2 and (restated := _AS_PERCENTAGE.search(text)) and is_right(restated[2], restated[1], ""):
             found = found[1:]
@@ -89,11 +116,31 @@ class ValueMatcher:
             found = self._results(predicate[1])
         return self._all_correct(found)
 
+    def _candidates(self, text: str) -> list[str]:
+        return _candidates(text, self._unit)
+
+    def _without_steps(self, text: str) -> list[str]:
+        """The candidates without the equations that lead to a solution: "n = 36" in "10n = 360, and n = 36"."""
+        found = self._candidates(_SOLVED_IN_WORDS.sub(" = ", text) if "=" in text else text)
+        unknowns = [_solved_for(formula) for formula in found]
+        last = max((place for place, unknown in enumerate(unknowns) if unknown), default=0)
+        steps = [
+            place
+            for place, formula in enumerate(found[:last])
+            if unknowns[place] != unknowns[last] and re.search(_RELATION, formula) and _has(formula, unknowns[last])
+        ]
+        if not steps:
+            return self._candidates(text)
+        if HEDGE.search(text):  # "2n = 4, or n = 2" is one answer, and "2n = 4 or n = 3" are two
+            return [each for place, each in enumerate(found) if place not in steps or not satisfies(found[last], each)]
+        solved = set(unknowns[steps[-1] + 1 :]) - {""}
+        return [each for place, each in enumerate(found) if place > last or unknowns[place] in solved]
+
     def _results(self, text: str) -> list[str]:
         """The values from the last calculation on, without those that only repeat the question."""
-        found = _candidates(text)
+        found = self._without_steps(text)
         equations = [place for place, formula in enumerate(found) if "=" in formula]
-        calculations = [place for place in equations if re.match(r"=|.*(?<!_)\d.*=", found[place])]
+        calculations = [place for place in equations if _CALCULATION.match(found[place])]
         found = found[max(calculations, default=min(equations, default=0)) :]
         return [formula for formula in found if "=" in formula or not _numbers(formula) <= self._given] or found
 
@@ -110,13 +157,24 @@ class ValueMatcher:
             return True
         correct = next(filter(self.equals, results), None)
         return correct is not None and all(
-            self.equals(each) or (re.search("/|frac", each) and is_right(correct, each, "")) for each in results
+            self.equals(each) or (_OPERATION.search(each) and is_right(correct, each, "")) for each in results
         )
 
 
 @functools.lru_cache(maxsize=64)  # each step of the rule asks again
-def _candidates(text: str) -> list[str]:
-    return formulas(text) or _ORDINAL.findall(text) or spelled_numbers(text)
+def _candidates(text: str, unit: str | None) -> list[str]:
+    return formulas(text, unit) or _ORDINAL.findall(text) or spelled_numbers(text)
+
+
+def _solved_for(formula: str) -> str:
+    """The unknown that stands alone on the left of a relation, and not on its right; empty if there is none."""
+    found = _SOLVED.fullmatch(formula)
+    return found[1] if found and not _has(found[2], found[1]) else ""
+
+
+def _has(formula: str, unknown: str) -> bool:
+    """Whether the unknown occurs in the formula, other than as a letter of a LaTeX command or a unit."""
+    return unknown in re.sub(r"\\[A-Za-z]+|[a-z]{3,}", lambda name: unknown if name[0] == unknown else " ", formula)
 
 
 def has_words(text: str) -> bool:
@@ -129,20 +187,28 @@ def is_words(text: str) -> bool:
     return not formulas(text) and _WORD.search(text) is not None and "\\" not in _TEXT.sub("", text)
 
 
-def formulas(text: str) -> list[str]:
+def formulas(text: str, unit: str | None = None) -> list[str]:
     """The different formulas with a value, in their order: "48 - 16 = 32" and "2" in "48 - 16 = 32 apples, or 2 bags".
 
     An equation that a unit interrupts goes on with its "=": "= 60" in "150 km / 2.5 h = 60 km/h".
+
+    Args:
+        unit: the reference answer's unit, which is also recognized in several words, such as "miles per hour".
     """
     text = _LATEX.sub(_as_words, _PERCENT.sub("%", _MINUS.sub("-", text)))
     text = _SPACED_NUMBER.sub(lambda number: number[0].replace(" ", ""), _DELIMITER.sub("", text))
     found, parts = [], []
-    for word in [*text.split(), ""]:
+    words = text.split()
+    for place, word in enumerate([*words, ""]):
         bare = word.rstrip(".,;:!?")
         is_part = _is_part(bare)
         if parts and (not is_part or (bare[0].isdigit() and parts[-1][-1].isdigit())):
             has_unit = bare != "in" and parts[-1][-1].isdigit() and unit_symbol(bare)
-            found.append(" ".join([*parts, bare] if has_unit else parts))
+            if has_unit and unit and _begins_with_unit(words[place : place + _MAX_UNIT_WORDS], unit):
+                parts.append(unit)
+            elif has_unit:
+                parts.append(bare)
+            found.append(" ".join(parts))
             parts = []
         if is_part:
             is_within = _num_open([*parts, bare]) > 0
@@ -153,6 +219,10 @@ def formulas(text: str) -> list[str]:
     found = [re.sub(r"^\(([^(),]*)\)$", r"\1", formula) for formula in found]
     found = [formula if _num_open([formula]) == 0 else formula.strip("()[]{}") for formula in found]
     return list(dict.fromkeys(formula.rstrip(" =").replace("~", " ") for formula in found if _VALUE.search(formula)))
+
+
+def _begins_with_unit(words: list[str], unit: str) -> bool:
+    return any(unit_symbol(" ".join(words[: count + 1]).rstrip(",;:!?")) == unit for count in range(len(words)))
 
 
 def _num_open(parts: list[str]) -> int:
@@ -170,8 +240,13 @@ def _is_part(word: str) -> bool:
     return has_value or _SYMBOLS.fullmatch(word) is not None
 
 
+def _with_raised_power(unit: re.Match[str]) -> str:
+    r"""Move the power of \text{cm}^2 into the braces, as a superscript that is not taken for a value."""
+    return unit[1] + ("\u00b2}" if "2" in unit.group(2, 3) else "\u00b3}")
+
+
 def _as_words(latex: re.Match) -> str:
     r"""LaTeX in which a formula is one word; what is in \text{} stays text."""
-    pieces = _TEXT.split(next(filter(None, latex.groups())))
+    pieces = _TEXT.split(_UNIT_WITH_POWER.sub(_with_raised_power, next(filter(None, latex.groups()))))
     formula_pieces = ["~".join(_SPACE.sub(" ", piece).split()) for piece in pieces[::2]]
     return f" {' '.join(part for pair in zip(formula_pieces, [*pieces[1::2], ''], strict=True) for part in pair)} "

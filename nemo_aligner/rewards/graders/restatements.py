@@ -1,0 +1,106 @@
+"""Recognizes one answer that is stated twice: in two forms, or as a value and as the label of its choice."""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
+
+from nemo_aligner.rewards.graders.literals import is_literal, without_fonts
+from nemo_aligner.rewards.graders.number_words import spelled_numbers
+from nemo_aligner.rewards.graders.rationals import parse_rational
+from nemo_aligner.rewards.graders.units import split_unit
+
+_LABEL = re.compile(r"(?i:option |choice )?\(?([A-J])\)?")
+_MARKUP = re.compile(r"(?<!\\)\\[,;:! ()\[\]]|\\?\$|\*\*|~")
+_TWO_FORMS = re.compile(r"(\([A-J]\)|[A-J]\))\s*(.+)|(.+) \(([^()]+)\)|(.+?),? or (.+)")
+_QUANTITY = re.compile(r"(.*[\d}]) ?(\\?%|\u00b0|[^\W\d]\D*|)")
+_MAX_CHARACTERS = 200  # of an answer that can restate another
+
+
+def stated_label(answer: str) -> str | None:
+    """The letter, if the answer is only the label of a choice."""
+    found = _LABEL.fullmatch(_bare(answer))
+    return found[1] if found else None
+
+
+def all_agree(
+    stated: Sequence[str],
+    references: Sequence[str],
+    options: Mapping[str, str],
+    is_correct: Callable[[str], bool],
+    restates: Callable[[str], bool] | None = None,
+) -> bool:
+    """Whether one stated answer is correct, and each other one is the same answer.
+
+    Args:
+        options: the choices' texts by label; empty if the prompt lists none.
+        restates: recognizes further forms of the reference answer, which do not count as an answer on their own.
+    """
+    correct: list[str] = []
+    others: list[str] = []
+    for answer in dict.fromkeys(stated):
+        if is_correct(answer):
+            correct.append(answer)
+            continue
+        for form in _forms(answer):
+            (correct if form != answer and is_correct(form) else others).append(form)
+    if not others:
+        return bool(correct)
+    labels = {label for answer in (*correct, *others) if (label := stated_label(answer))}
+    has_correct_label = len(others) > 1 and stated_label(references[0]) in labels
+    if len(labels) > 1 or not (correct or has_correct_label):
+        return False
+
+    def resolve(answer: str) -> str:
+        return options.get(stated_label(answer) or "", answer)
+
+    def agrees(answer: str) -> bool:
+        text = resolve(answer)
+        # The exact text of a choice names that choice, even if another one has the same number with a unit.
+        named = {label for label, option in options.items() if is_literal(_bare(text), _bare(option))}
+        if named and labels - named:
+            return False
+        if any(_is_same(text, resolve(reference)) for reference in references):
+            return True
+        return (text != answer and is_correct(text)) or (restates is not None and restates(text))
+
+    conflicts = {_bare(answer) for answer in others if not agrees(answer)}
+    if len(conflicts) != 1 or options:
+        return not conflicts
+    # Without the list of choices, one number and one label cannot contradict each other.
+    pair = conflicts.pop(), references[0]
+    return any(stated_label(one) and _quantity(other)[0] is not None for one, other in (pair, pair[::-1]))
+
+
+def _forms(answer: str) -> list[str]:
+    """Split "(B) 42", "1/2 (0.5)" and "1/2 or 0.5" in two."""
+    found = _TWO_FORMS.fullmatch(_bare(answer)) if len(answer) <= _MAX_CHARACTERS else None
+    return [form for form in found.groups() if form] if found else [answer]
+
+
+def _is_same(one: str, other: str) -> bool:
+    if label := stated_label(one):
+        return label == stated_label(other)
+    (value, unit), (other_value, other_unit) = _quantity(one), _quantity(other)
+    if value is None or other_value is None:
+        return is_literal(_bare(one).casefold(), _bare(other).casefold())
+    return value == other_value and (not unit or not other_unit or is_literal(unit, other_unit))
+
+
+def _quantity(answer: str) -> tuple[Fraction | None, str]:
+    """The rational value of an answer, if it has one, and the words after the value."""
+    text = _bare(answer)
+    if len(text) > _MAX_CHARACTERS:
+        return None, ""
+    if text.isalpha():
+        text = "".join(spelled_numbers(text))
+    found = _QUANTITY.fullmatch(text)
+    if not found or (value := parse_rational(found[1])) is None:
+        return None, ""
+    if found[2].endswith("%"):
+        return value / 100, ""
+    is_variable = found[2][:1].isalpha() and split_unit(text)[0] == text  # 30x
+    return (None, "") if is_variable else (value, found[2])
+
+
+def _bare(answer: str) -> str:
+    return " ".join(_MARKUP.sub(" ", without_fonts(answer)).split()).rstrip(".,; ").strip('" ')
