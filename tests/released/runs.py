@@ -42,13 +42,13 @@ SETTINGS = (
 )  # fmt: skip
 ONE = "model.rs.reward.target=rewards.py:length"
 TWO = "{length: {weight: 1, target: 'rewards.py:length'}, brief: {weight: 0.5, target: 'rewards.py:brief'}}"
-# Of each case: its own settings, and during which call of the reward function it is told to stop. There are two calls a
-# step and, after two steps, two for the validation.
+# Of each case: its own settings, and during which call of the reward function it is told to stop. After one trial call,
+# there are two calls a step and, after two steps, two for the validation.
 CASES = {
-    "in_the_middle": ([ONE], 3),
-    "adapters": ([ONE, "model.peft.peft_scheme=lora", "model.peft.lora_tuning.adapter_dim=2"], 5),
-    "several_rewards": ([f"model.rs.rewards={TWO}"], 5),
-    "validation_pending": ([ONE], 5),
+    "in_the_middle": ([ONE], 4),
+    "adapters": ([ONE, "model.peft.peft_scheme=lora", "model.peft.lora_tuning.adapter_dim=2"], 6),
+    "several_rewards": ([f"model.rs.rewards={TWO}"], 6),
+    "validation_pending": ([ONE], 6),
     "finished": ([ONE], None),
 }
 # Runs of `megatron-rs train`, which chooses most settings itself. They stop after two steps and resume for two more.
@@ -85,28 +85,32 @@ def make(checkout: Path, target: Path) -> None:
         _write_inputs(folder)
         for part in ("examples/nlp/gpt", "configs"):
             shutil.copytree(checkout / part, folder / part, ignore=shutil.ignore_patterns("__pycache__"))
-        _start([checkout / CONVERT, "--input", "tiny", "--output", "tiny.nemo"], checkout, folder)
+        start([checkout / CONVERT, "--input", "tiny", "--output", "tiny.nemo"], checkout, folder)
         settings = {case: [*SETTINGS, *own] for case, (own, _) in CASES.items()}
         (folder / "settings.json").write_text(json.dumps(settings, indent=1))
         for case, (_, call) in CASES.items():
             print(f"{case} ...", flush=True)
             words = [checkout / TRAIN, *settings[case]]
-            _start([*words, f"exp_manager.explicit_log_dir={case}"], checkout, folder, call)
+            start([*words, f"exp_manager.explicit_log_dir={case}"], checkout, folder, call)
             if call is not None:
                 went_on = Path("went_on", case)
                 shutil.copytree(folder / case, folder / went_on)
-                _start([*words, f"exp_manager.explicit_log_dir={went_on}"], checkout, folder)
+                start([*words, f"exp_manager.explicit_log_dir={went_on}"], checkout, folder)
                 for checkpoint in (folder / went_on).glob("checkpoints/*/"):
                     shutil.rmtree(checkpoint)
         _run_commands(checkout, folder)
         trained = "finished/checkpoints/megatron_gpt_rs_actor.nemo"
-        _start([checkout / EXPORT, "--input", trained, "--output", "exported"], checkout, folder)
-        for log in (log for pattern in LOGS for log in folder.rglob(pattern)):
-            log.unlink()
-        target.mkdir(parents=True, exist_ok=True)
-        with tarfile.open(target / "runs.tar.xz", "w:xz") as archive:
-            archive.add(folder, ".", filter=_plain)
-        print(f"{target / 'runs.tar.xz'}: {(target / 'runs.tar.xz').stat().st_size / 2**20:.2f} MiB")
+        start([checkout / EXPORT, "--input", trained, "--output", "exported"], checkout, folder)
+        pack(folder, target / "runs.tar.xz")
+
+
+def pack(folder: Path, path: Path) -> None:
+    for log in (log for pattern in LOGS for log in folder.rglob(pattern)):
+        log.unlink()
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with tarfile.open(path, "w:xz") as archive:
+        archive.add(folder, ".", filter=_plain)
+    print(f"{path}: {path.stat().st_size / 2**20:.2f} MiB")
 
 
 def _run_commands(checkout: Path, folder: Path) -> None:
@@ -114,11 +118,11 @@ def _run_commands(checkout: Path, folder: Path) -> None:
     for case, arguments in COMMANDS.items():
         print(f"{case} ...", flush=True)
         words = [Path(sys.executable).with_name("megatron-rs"), *arguments]
-        _start([*words, "--run", case, "trainer.rs.max_steps=2"], checkout, folder)
+        start([*words, "--run", case, "trainer.rs.max_steps=2"], checkout, folder)
         went_on = Path("went_on", case)
         shutil.copytree(folder / case, folder / went_on)
         shutil.copy(folder / f"{case}.yaml", folder / went_on.parent)
-        _start([*words, "--run", went_on, "trainer.rs.max_steps=4"], checkout, folder)
+        start([*words, "--run", went_on, "trainer.rs.max_steps=4"], checkout, folder)
         shutil.rmtree(folder / went_on / "checkpoints")
 
 
@@ -137,15 +141,16 @@ def _write_inputs(folder: Path) -> None:
     (folder / "rewards.py").write_text(REWARDS)
 
 
-def _start(words: list, checkout: Path, folder: Path, stop_at_call: int | None = None) -> None:
+def start(words: list, checkout: Path, folder: Path, stop_at_call: int | None = None) -> None:
     own = {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
     stop = {} if stop_at_call is None else {"STOP_AT_CALL": str(stop_at_call)}
     started = subprocess.Popen([sys.executable, *map(str, words)], cwd=folder, env={**os.environ, **own, **stop})
     (folder / "pid").write_text(str(started.pid))
-    code, expected = started.wait(), 0 if stop_at_call is None else 128 + signal.SIGTERM
+    # `score` has no handler, so the signal itself ends it
+    code, expected = started.wait(), (0,) if stop_at_call is None else (128 + signal.SIGTERM, -signal.SIGTERM)
     (folder / "pid").unlink()
-    if code != expected:
-        raise SystemExit(f"{words[0]} ended with {code} instead of {expected}")
+    if code not in expected:
+        raise SystemExit(f"{words[0]} ended with {code} instead of {expected[0]}")
 
 
 def _plain(member: tarfile.TarInfo) -> tarfile.TarInfo:
