@@ -31,6 +31,8 @@ UNTRACKED_KEYS = {f"model.optim.{key}" for key in DISTRIBUTED_OPTIMIZER_KEYS if 
 # Version 0.1.0 had these settings, but did not store them.
 NOT_STORED_BEFORE = {*(f"trainer.{key}" for key in TRACKED_TRAINER_KEYS), *(f"model.{key}" for key in DROPOUTS)}
 SYSTEM_COLUMN = "model.data.system_column"
+_ENVIRONMENT = "model.rs.environment"
+_REWARD_WEIGHT = f"{_ENVIRONMENT}.reward_weight"
 _DEFAULTS = {
     f"{path}.{name}": field.default
     for root, kind in (
@@ -71,6 +73,8 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
             plain = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
             settings.update(leaves(plain, f"model.{key}"))
     settings["model.peft.peft_scheme"] = settings["model.peft.peft_scheme"] or "none"
+    if settings.get(f"{_ENVIRONMENT}.target"):  # its absence marks a run of version 0.3.0
+        settings.setdefault(_REWARD_WEIGHT, _DEFAULTS[_REWARD_WEIGHT])
     targets = settings.get(TARGET_MODULES)
     if targets is not None:
         settings[TARGET_MODULES] = sorted({module for target in targets for module in TARGETS[target]})
@@ -80,9 +84,15 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
 def with_implicit_settings(stored: dict) -> dict:
     """A checkpoint's settings, and those that its release had no key for.
 
-    Until release a7aec6e, the last that did not store the precision, a column `system` was ordinary data.
+    Until version 0.2.0, the last that did not store the precision, a column `system` was ordinary data. Version 0.3.0,
+    whose environment section has no weight, did not add `get_reward` to the reward.
     """
-    return {SYSTEM_COLUMN: False, **stored} if stored and "trainer.precision" not in stored else stored
+    implicit: dict[str, object] = {}
+    if stored and "trainer.precision" not in stored:
+        implicit[SYSTEM_COLUMN] = False
+    if stored.get(f"{_ENVIRONMENT}.target") and f"{_ENVIRONMENT}.num_at_once" in stored:
+        implicit[_REWARD_WEIGHT] = 0.0
+    return {**implicit, **stored}
 
 
 def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
@@ -105,7 +115,10 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
     stored = state.get("settings")
     if stored is None:
         return
-    as_it_was = {**_DEFAULTS, **stored}  # version 0.1.0 had fewer settings, and stored none that was null
+    as_it_was = {
+        **_DEFAULTS,
+        **with_implicit_settings(stored),
+    }  # version 0.1.0 had fewer settings, and stored none that was null
     not_compared = UNTRACKED_KEYS | ({*NOT_STORED_BEFORE, SYSTEM_COLUMN} - stored.keys())
     changed = [key for key in {**stored, **own} if key not in not_compared and as_it_was.get(key) != own.get(key)]
     for key in changed:

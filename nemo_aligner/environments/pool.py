@@ -7,7 +7,7 @@ import contextlib
 import inspect
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, get_type_hints
 
@@ -20,6 +20,7 @@ from nemo_aligner.environments.worker import EnvironmentService
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.environments import Environments, Opening, opening_messages
 from nemo_aligner.log import log, warn_once
+from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.environment_state import EnvironmentState
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.workers.failure import Failure
@@ -57,6 +58,7 @@ class EnvironmentPool(Environments):
     Attributes:
         tools: the schemas of all tools.
         has_reward: an environment has `get_reward`.
+        takes_reward: `get_reward` is called when an episode ends; see `prepare_for`.
         has_state: there is an environment, not only standalone tools.
         description: identifies the user's code and the contents of its files.
 
@@ -91,7 +93,8 @@ class EnvironmentPool(Environments):
             self._descriptions[name] = self._checked(described, "creating it")
             for warning in described.warnings:
                 log.warning(warning)
-        self.has_reward = any(each.has_reward for each in self._descriptions.values())
+        self._reward_methods = frozenset().union(*(each.reward_methods for each in self._descriptions.values()))
+        self.has_reward = self.takes_reward = bool(self._reward_methods)
         by_name = {_name_of(tool): tool for each in self._descriptions.values() for tool in each.tools}
         self.tools = tuple(by_name.values())
 
@@ -101,6 +104,21 @@ class EnvironmentPool(Environments):
         if isinstance(result, Failure):
             raise self._source.error(f"{action} {result.reason}", "fix that code")
         return result
+
+    def needs_reward_added(self, functions: Mapping[str, RewardFunction]) -> bool:
+        """Whether there is a `get_reward` that none of these functions, given by name, already calls."""
+        for name, function in functions.items():
+            if function.environment_attributes & self._reward_methods:
+                warn_once(
+                    f"{name} calls the environment's get_reward, so that is not added to the reward a second time"
+                )
+                return False
+        return self.has_reward
+
+    def prepare_for(self, functions: Collection[RewardFunction]) -> None:
+        """End episodes as these reward functions need: call `get_reward`, and keep the instance alive."""
+        self.takes_reward = any(each.is_environment_reward for each in functions)
+        self.keep_alive = any(each.reads_environments for each in functions)
 
     @property
     def is_closed(self) -> bool:
@@ -155,7 +173,7 @@ class EnvironmentPool(Environments):
         self._submit(self._of_episode[episode], "reply", text)
 
     def end(self, episode: int) -> None:
-        self._submit(self._of_episode[episode], "end", self.keep_alive or episode == _DRY_RUN)
+        self._submit(self._of_episode[episode], "end", self.keep_alive or episode == _DRY_RUN, self.takes_reward)
 
     def drop(self, episode: int) -> None:
         self._queued = deque(each for each in self._queued if each[0] != episode)

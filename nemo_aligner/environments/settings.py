@@ -29,7 +29,7 @@ class EnvironmentSettings(Section):
         description="maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length",
     )
     reward_weight: float = Field(
-        1.0, description="weight of the environment's get_reward in the sum of rewards; 0 ignores it"
+        1.0, description="weight of get_reward in the sum of rewards; not added if a reward function calls it itself"
     )
     timeout_s: float = Field(
         60.0, gt=0, description="timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward"

@@ -18,6 +18,7 @@ from nemo_aligner.environments.mcp_tools import McpServer, McpUnavailable, is_mc
 from nemo_aligner.environments.user_tools import Tool, function_tool, warm_up
 from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.rewards.arguments import wait_for
+from nemo_aligner.rewards.attribute_use import methods_calling
 from nemo_aligner.rewards.environment_state import EnvironmentState
 from nemo_aligner.rewards.find_function import Source, digest_of_files, find_named
 from nemo_aligner.rewards.live_environment import EnvironmentServer
@@ -32,10 +33,15 @@ _BUGS = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
 
 @dataclass(frozen=True)
 class Description:
-    """An environment before any episode: its tool schemas, whether it has `get_reward`, and warnings for the user."""
+    """An environment before any episode.
+
+    Attributes:
+        tools: their schemas.
+        reward_methods: `get_reward` and the methods and properties that call it; empty if there is none.
+    """
 
     tools: Sequence[dict]
-    has_reward: bool
+    reward_methods: frozenset[str]
     warnings: Sequence[str]
 
 
@@ -98,8 +104,9 @@ class EnvironmentService(Service):
         self._prepare(name)
         instance, schemas = self._instance, [tool.schema for tool in self._tools.values()]
         if instance is None:
-            return Description(schemas, has_reward=False, warnings=())
-        return Description(schemas, instance.has_reward, instance.warnings())
+            return Description(schemas, reward_methods=frozenset(), warnings=())
+        methods = methods_calling(type(instance.environment), "get_reward") if instance.has_reward else frozenset()
+        return Description(schemas, methods, instance.warnings())
 
     def begin(self, name: str | None, record: Mapping, seed: int, retry_s: float) -> Opening | Failure:
         """Reset the environment, retrying for up to `retry_s` seconds while a service behind it is busy."""
@@ -142,13 +149,13 @@ class EnvironmentService(Service):
         is_done = reply is None or self._instance.is_done
         return Outcome([] if reply is None else [reply], is_done, self._instance.is_marked_done)
 
-    def end(self, keep_alive: bool) -> EnvironmentState | None:
+    def end(self, keep_alive: bool, with_reward: bool) -> EnvironmentState | None:
         """Finish the episode. With `keep_alive`, answer the queries of reward functions until the next request."""
         for server in self._mcp_servers:
             server.close()
         if self._source is None or self._instance is None:
             return None
-        environment, reward = self._instance.environment, self._instance.reward()
+        environment, reward = self._instance.environment, self._instance.reward() if with_reward else None
         self._server = EnvironmentServer(environment, wait_for) if keep_alive else None
         address = None if self._server is None else self._server.address
         return EnvironmentState.of(self._source, environment, reward, address)

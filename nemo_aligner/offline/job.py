@@ -4,7 +4,7 @@ import contextlib
 import shutil
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +18,9 @@ from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scorer import reward_functions
-from nemo_aligner.offline.settings import OfflineSettings, Rewards, is_endpoint
+from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.rewards.arguments import OF_TOOLS
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.terminal import console, counting, waiting
@@ -55,7 +54,8 @@ class Job(contextlib.ExitStack):
         with contextlib.ExitStack() as stack, waiting("checking the prompts and the reward"):
             self.tools = stack.enter_context(having_tools(**asdict(settings.tools)))
             given = () if self.tools is None else OF_TOOLS
-            functions = reward_functions(self._rewards(), self.prompts.with_places(), given, self._has_local_model)
+            records = self.prompts.with_places()
+            functions = reward_functions(settings.rewards, records, given, self._has_local_model, self.tools)
             self.functions = stack.enter_context(functions)
             if models:
                 self._try_user_code()
@@ -66,25 +66,15 @@ class Job(contextlib.ExitStack):
             }
             self.enter_context(stack.pop_all())
 
-    def _rewards(self) -> Rewards:
-        """Those of the settings, and the environment's own if it has one."""
-        rewards, has_own = self.settings.rewards, self.tools is not None and self.tools.has_reward
-        if ENVIRONMENT_REWARD not in rewards.targets:
-            return replace(rewards, targets=[*rewards.targets, ENVIRONMENT_REWARD]) if has_own else rewards
-        if not has_own:
-            raise ConfigError("there is no reward: give --reward, or an --environment with a get_reward method")
-        return rewards
-
     def _try_user_code(self) -> None:
         begun = None if self.tools is None else self.tools.begun
         if self.tools is not None:
             for _, record in self.prompts.with_places():
                 self.tools.check(record)
+            self.tools.prepare_for([workers.signature for workers in self.functions.values()])
             self.tools.begun(self.prompts.read(range(1))[0])
         for name, workers in self.functions.items():
             try_function(f"--reward {name}", workers.functions[0], self.prompts.with_places(), step=None, begun=begun)
-        if self.tools is not None:
-            self.tools.keep_alive = any(each.signature.reads_environments for each in self.functions.values())
 
     def _connect(self, url: str) -> Any:
         from nemo_aligner.offline.endpoint import Endpoint

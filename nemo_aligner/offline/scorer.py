@@ -6,6 +6,8 @@ from concurrent.futures import Future
 from functools import partial
 
 from nemo_aligner.distributed.agreement import is_replica_source
+from nemo_aligner.environments.pool import EnvironmentPool
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.lines import ENVIRONMENT, Line
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.arguments import check_records
@@ -26,7 +28,11 @@ Functions = Mapping[str, FunctionWorkers[FunctionProcess]]
 
 @contextlib.contextmanager
 def reward_functions(
-    rewards: Rewards, records: Iterable[tuple[str, dict]], given: Collection[str] = (), has_local_model: bool = False
+    rewards: Rewards,
+    records: Iterable[tuple[str, dict]],
+    given: Collection[str] = (),
+    has_local_model: bool = False,
+    tools: EnvironmentPool | None = None,
 ) -> Iterator[Functions]:
     """Context manager in which each reward function runs in its own processes; yields them by name.
 
@@ -34,21 +40,33 @@ def reward_functions(
         records: the prompts, each with its place.
         given: see `RewardFunction.problem_with`.
         has_local_model: see `default_num_workers`.
+        tools: if their environment has a reward that none of the functions includes, it is added as "environment".
 
     Raises:
         ConfigError: if a function cannot be loaded, or could not score the responses to one of the prompts.
     """
     named, limits = names_of(rewards.targets).items(), TimeLimits()
     targets = {"environment" if target == ENVIRONMENT_REWARD else name: target for name, target in named}
+    if ENVIRONMENT_REWARD in rewards.targets and (tools is None or not tools.has_reward):
+        raise ConfigError("there is no reward: give --reward, or an --environment with a get_reward method")
     if (seconds := rewards.timeout_s) is not None:
         limits = TimeLimits(max(limits.first_call, seconds), seconds, max(limits.total, 2 * seconds))
     with contextlib.ExitStack() as stack:
-        functions = {}
-        for (name, target), kwargs in zip(targets.items(), reward_kwargs(rewards.kwargs, len(targets)), strict=True):
-            start = partial(start_reward_function, full_target(target), kwargs, "reward", limits, len(targets) > 1)
+
+        def workers_for(target: str, kwargs: dict) -> FunctionWorkers[FunctionProcess]:
+            start = partial(start_reward_function, full_target(target), kwargs, "reward", limits)
             count = rewards.num_workers or default_num_workers(target, has_local_model)
-            functions[name] = FunctionWorkers([start(), *start_processes(start, count - 1)])
-            stack.callback(functions[name].close)
+            workers = FunctionWorkers([start(), *start_processes(start, count - 1)])
+            stack.callback(workers.close)
+            return workers
+
+        all_kwargs = reward_kwargs(rewards.kwargs, len(targets))
+        functions = dict(zip(targets, map(workers_for, targets.values(), all_kwargs), strict=True))
+        by_target = {targets[name]: workers.signature for name, workers in functions.items()}
+        if tools is not None and ENVIRONMENT_REWARD not in by_target and tools.needs_reward_added(by_target):
+            targets["environment"], functions["environment"] = ENVIRONMENT_REWARD, workers_for(ENVIRONMENT_REWARD, {})
+        for process in (process for workers in functions.values() for process in workers.functions):
+            process.is_one_of_several = len(functions) > 1
         if functions:
             signatures = {f"--reward {targets[name]}": function.signature for name, function in functions.items()}
             check_records(signatures, records, given=given)

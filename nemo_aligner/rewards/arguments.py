@@ -15,6 +15,7 @@ from inspect import Parameter
 from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trl
+from nemo_aligner.rewards.attribute_use import attributes_used
 from nemo_aligner.rewards.environment_state import environment_reward
 from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function
 from nemo_aligner.rewards.graders.grader import Grader
@@ -106,7 +107,9 @@ class RewardFunction:
         optional_keys: those of the prompts' keys that it takes, but does not need. A batch without one has None there.
         is_grader: it is one of this library's.
         reads_tokens: what it reads may depend on the model's tokenizer and chat template.
+        is_environment_reward: it returns the result of the environments' own `get_reward`.
         reads_environments: it may query the episodes' environments, which must then stay alive until it has returned.
+        environment_attributes: the names of the attributes and methods that it may use on them.
         on_error: makes the value of a response from what the function raised for it, if it is called for one response
             at a time; by default, that ends the call.
     """
@@ -153,7 +156,9 @@ class RewardFunction:
         names_tokens = bool(self.named & {"prompts", "response_tokens"})
         uses_all = self._takes_all and _uses(function, parameters[-1].name)
         self.reads_tokens = names_tokens or uses_all
-        self.reads_environments = (uses_all or "environments" in self._keys) and function is not environment_reward
+        self.is_environment_reward = function is environment_reward
+        self.reads_environments = (uses_all or "environments" in self._keys) and not self.is_environment_reward
+        self.environment_attributes = attributes_used(function) if self.reads_environments else frozenset()
         self.columns = {
             *self._rollout_columns.values(),
             *(["records"] if {*self._needed_keys} - {*NO_KEYS} else []),

@@ -1,14 +1,15 @@
 """What reward functions receive of an episode's environment, which runs in another process."""
 
-import functools
 import pickle
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from nemo_aligner.rewards.environment_objects import detached_copy, mirror
 from nemo_aligner.rewards.find_function import Source, find_named
-from nemo_aligner.rewards.live_environment import Proxy, pickled
+from nemo_aligner.rewards.live_environment import live_class
+from nemo_aligner.rewards.object_state import attributes_of, pickled
 from nemo_aligner.workers.failure import Failure
 
 ENVIRONMENT_REWARD = "nemo_aligner.rewards.environment_state.environment_reward"
@@ -38,7 +39,7 @@ class EnvironmentState:
     def of(
         cls, source: Source, environment: object, final_reward: float | str | None, live_address: str | None
     ) -> "EnvironmentState":
-        copies = {name: pickled(value) for name, value in getattr(environment, "__dict__", {}).items()}
+        copies = {name: pickled(value) for name, value in attributes_of(environment).items()}
         attributes = {name: copy for name, copy in copies.items() if copy is not None}
         left_out = tuple(name for name in copies if name not in attributes)
         class_path = f"{type(environment).__module__}:{type(environment).__qualname__}"
@@ -51,18 +52,17 @@ class EnvironmentState:
 
     def restored(self) -> Any:
         """An object of the user's class with the attributes of the snapshot."""
-        environment: Any = object.__new__(_stand_in_class(self._class(), _Snapshot))
-        vars(environment).update({name: pickle.loads(value) for name, value in self.attributes.items()})
-        vars(environment)["_left_out"] = self.left_out
-        return environment
+        kind = self._class()  # first, as unpickling needs the user's modules
+        return detached_copy(
+            kind, {name: pickle.loads(value) for name, value in self.attributes.items()}, self.left_out
+        )
 
     def for_reward(self) -> Any:
-        """An object of the user's class that forwards to the live instance if there is one, else `restored()`."""
+        """A mirror of the live instance if there is one, else `restored()`."""
         if self.live_address is None:
             return self.restored()
-        environment: Any = object.__new__(_stand_in_class(self._class(), _Live))
-        vars(environment)["_proxy"] = Proxy(self.live_address)
-        return environment
+        kind = self._class()
+        return mirror((live_class(self.live_address) or kind) if kind is _Unknown else kind, self.live_address)
 
     def _class(self) -> type:
         target = find_named(self.source, "class")  # which also makes the user's modules importable
@@ -82,30 +82,3 @@ def environment_reward(environments: Sequence[EnvironmentState]) -> list[float |
 
 class _Unknown:
     """Stands for a class that this process cannot import."""
-
-
-class _Snapshot:
-    def __getattr__(self, name: str) -> Any:
-        if name in vars(self).get("_left_out", ()):
-            raise AttributeError(
-                f"{name!r} stayed in the environment's own process, as it cannot be pickled; read it in the "
-                "environment's get_reward, or store what you need in a plain attribute"
-            )
-        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-
-
-class _Live:
-    def __getattribute__(self, name: str) -> Any:
-        if name.startswith("__"):
-            return object.__getattribute__(self, name)
-        return getattr(vars(self)["_proxy"], name)
-
-    def __setattr__(self, name: str, value: object) -> None:
-        setattr(vars(self)["_proxy"], name, value)
-
-
-@functools.lru_cache(maxsize=64)
-def _stand_in_class(kind: type, mixin: type) -> type:
-    """A subclass, so that `isinstance` works. It has no finalizer: only the real instance may release resources."""
-    bases = (mixin, kind) if mixin is _Live else (kind, mixin)
-    return type(kind.__name__, bases, {"__del__": lambda self: None})

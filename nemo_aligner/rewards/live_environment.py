@@ -1,26 +1,36 @@
 """Lets a reward function query an environment that is still alive in its own worker process.
 
 Attribute access and calls travel over a Unix socket. Plain values come back as copies; methods, and objects that cannot
-be copied, such as a database connection, come back as proxies.
+be copied, such as a database connection, come back as proxies. Each call carries the attributes that the reward
+function has changed on its side, and returns the environment's attributes as they are afterwards.
 """
 
 import asyncio
 import contextlib
 import inspect
-import io
 import operator
 import os
 import pickle
 import socket
 import struct
 import uuid
+import weakref
 from collections.abc import Callable, Coroutine
 from multiprocessing.connection import Connection, wait
-from typing import Any
+from typing import Any, NoReturn
 
 import cloudpickle
 
+from nemo_aligner.rewards.object_state import attributes_of, pickled, set_attributes
+
+ENVIRONMENT = 0  # its index among the objects that a server has handed out
+
+_Changes = dict[str, bytes | None]  # pickled attributes; None for a deleted one
+_Remote = tuple[int, bytes | None]  # an object's index, and its pickle if it can be copied
+
 _OPERATIONS: dict[str, Callable[..., Any]] = {
+    "sync": lambda target: None,
+    "class": lambda target: pickled(type(target)),
     "__getattr__": getattr,
     "__setattr__": setattr,
     "__call__": lambda target, /, *arguments, **keywords: target(*arguments, **keywords),
@@ -31,6 +41,8 @@ _OPERATIONS: dict[str, Callable[..., Any]] = {
     "__len__": len,
     "__bool__": bool,
     "__str__": str,
+    "__repr__": repr,
+    "__dir__": dir,
     "__enter__": lambda target: target.__enter__(),
     "__exit__": lambda target, kind, error: target.__exit__(kind, error, None),
 }
@@ -38,23 +50,6 @@ _OPERATIONS: dict[str, Callable[..., Any]] = {
 
 class EnvironmentGone(RuntimeError):
     """The environment's process ended, or moved on to another episode, before the reward function was done."""
-
-
-class _Pickler(cloudpickle.Pickler):
-    def reducer_override(self, value: Any) -> Any:
-        if hasattr(type(value), "__del__"):
-            raise pickle.PicklingError("a copy would release the original's resource when it is deleted")
-        return super().reducer_override(value)
-
-
-def pickled(value: object) -> bytes | None:
-    """`value` as bytes; None if it cannot be pickled or contains an object with a finalizer."""
-    buffer = io.BytesIO()
-    try:
-        _Pickler(buffer).dump(value)
-    except Exception:  # objects raise all kinds of errors when they refuse
-        return None
-    return buffer.getvalue()
 
 
 class EnvironmentServer:
@@ -66,7 +61,7 @@ class EnvironmentServer:
 
     def __init__(self, environment: object, run: Callable[[Coroutine], Any]):
         self.address = f"nemo_aligner-{uuid.uuid4().hex}"
-        self._objects, self._run = [environment], run
+        self._objects, self._indices, self._run = [environment], {id(environment): ENVIRONMENT}, run
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.bind(f"\0{self.address}")  # an abstract address leaves no file behind when the worker is killed
         self._socket.listen()
@@ -78,47 +73,115 @@ class EnvironmentServer:
                 with contextlib.suppress(EOFError, OSError), _connection(self._socket.accept()[0]) as client:
                     client.send(self._answer(client.recv_bytes()))
 
-    def _answer(self, request: bytes) -> tuple[str, Any, bool]:
-        """The kind of the result, the result, and whether it came from a coroutine."""
+    def _answer(self, request: bytes) -> tuple[str, Any, bool, dict[str, _Remote] | None]:
+        """The kind of the result, the result, whether it came from a coroutine, and the attributes if asked for."""
+        environment, changes, was_awaited = self._objects[ENVIRONMENT], None, False
         try:
-            index, operation, arguments, keywords = pickle.loads(request)
+            index, operation, arguments, keywords, changes = pickle.loads(request)
+            if changes:
+                kept = {name: value for name, value in attributes_of(environment).items() if name not in changes}
+                set_attributes(environment, kept | {name: pickle.loads(new) for name, new in changes.items() if new})
             value = _OPERATIONS[operation](self._objects[index], *arguments, **keywords)
             was_awaited = inspect.iscoroutine(value)
             value = self._run(value) if was_awaited else value
+            copy = None if operation == "__iter__" else _copy_of(value)
+            kind = "proxy" if copy is None else "copy"
+            result: int | bytes | None = self._index_of(value) if copy is None else copy
         except Exception as error:
-            return "error", pickled(error) or pickled(RuntimeError(f"{type(error).__name__}: {error}")), False
-        copy = None if callable(value) or operation == "__iter__" else pickled(value)
-        if copy is not None:
-            return "copy", copy, was_awaited
-        self._objects.append(value)
-        return "proxy", len(self._objects) - 1, was_awaited
+            kind, result = "error", pickled(error) or pickled(RuntimeError(f"{type(error).__name__}: {error}"))
+        if changes is None:
+            return kind, result, was_awaited, None
+        attributes = {name: (self._index_of(x), _copy_of(x)) for name, x in attributes_of(environment).items()}
+        return kind, result, was_awaited, attributes
+
+    def _index_of(self, value: object) -> int:
+        if id(value) not in self._indices:
+            self._indices[id(value)] = len(self._objects)
+            self._objects.append(value)
+        return self._indices[id(value)]
+
+
+def _copy_of(value: object) -> bytes | None:
+    """A callable is not copied: it has to run where the state that it uses is."""
+    return None if callable(value) else pickled(value)
+
+
+def live_class(address: str) -> type | None:
+    """The class of a running environment, also one defined inside a factory; None if it cannot be pickled."""
+    _, result, _, _ = _request(address, pickle.dumps((ENVIRONMENT, "class", (), {}, None)))
+    copy = pickle.loads(result)
+    return None if copy is None else pickle.loads(copy)
+
+
+class LiveLink:
+    """The client of an `EnvironmentServer`. It keeps the attributes of `mirror` in step with the environment's."""
+
+    def __init__(self, address: str, mirror: object):
+        self._address, self._mirror = address, weakref.ref(mirror)
+        self._received: dict[str, _Remote] = {}
+        self._unchanged: dict[str, bytes | None] = {}  # pickled again here, as a copy's pickle may differ
+
+    def request(self, index: int, operation: str, /, *arguments: object, **keywords: object) -> Any:
+        """Apply one of `_OPERATIONS` to a remote object. Raises what that raises, or EnvironmentGone."""
+        mirror = self._mirror() if index == ENVIRONMENT or operation in ("__call__", "__setattr__") else None
+        changes = None if mirror is None else self._take_changes(mirror)
+        request = cloudpickle.dumps((index, operation, arguments, keywords, changes))
+        kind, result, was_awaited, attributes = _request(self._address, request)
+        if attributes is not None:
+            self._update(mirror, attributes)
+        if kind == "error":
+            raise pickle.loads(result)
+        value = Proxy(self, result) if kind == "proxy" else pickle.loads(result)
+        return asyncio.sleep(0, value) if was_awaited else value
+
+    def _take_changes(self, mirror: object) -> _Changes:
+        before, self._unchanged = self._unchanged, {name: pickled(x) for name, x in attributes_of(mirror).items()}
+        changed = {name: copy for name, copy in self._unchanged.items() if copy and copy != before.get(name)}
+        return dict.fromkeys(before.keys() - self._unchanged.keys()) | changed
+
+    def _update(self, mirror: object, attributes: dict[str, _Remote]) -> None:
+        deleted = self._received.keys() - attributes.keys()
+        kept = {name: value for name, value in attributes_of(mirror).items() if name not in deleted}
+        new = {name: self._local(*remote) for name, remote in attributes.items() if remote != self._received.get(name)}
+        set_attributes(mirror, kept | new)
+        self._received = attributes
+        self._unchanged = {name: self._unchanged.get(name) for name in kept} | {
+            name: pickled(new[name]) for name in new
+        }
+
+    def _local(self, index: int, copy: bytes | None) -> object:
+        try:
+            return Proxy(self, index) if copy is None else pickle.loads(copy)
+        except Exception:  # its class may be one that only the environment's process can import
+            return Proxy(self, index)
 
 
 class Proxy:
-    """An object in an environment's process; index 0 is the environment itself."""
+    """An object in an environment's process."""
 
-    def __init__(self, address: str, index: int = 0):
-        object.__setattr__(self, "_location", (address, index))
+    __slots__ = ("_location",)
+
+    def __init__(self, link: LiveLink, index: int):
+        object.__setattr__(self, "_location", (link, index))
+
+    def __reduce_ex__(self, protocol: object) -> NoReturn:
+        raise TypeError("an object that stayed in the environment's own process cannot be copied or pickled")
 
 
 def _forward(operation: str) -> Callable[..., Any]:
     def method(self: Proxy, /, *arguments: object, **keywords: object) -> Any:
-        address, index = vars(self)["_location"]
+        link, index = object.__getattribute__(self, "_location")
         arguments = arguments[:2] if operation == "__exit__" else arguments  # a traceback cannot be pickled
-        kind, result, was_awaited = _request(address, cloudpickle.dumps((index, operation, arguments, keywords)))
-        if kind == "error":
-            raise pickle.loads(result)
-        value = Proxy(address, result) if kind == "proxy" else pickle.loads(result)
-        return asyncio.sleep(0, value) if was_awaited else value
+        return link.request(index, operation, *arguments, **keywords)
 
     return method
 
 
-for _operation in _OPERATIONS:
+for _operation in _OPERATIONS.keys() - {"sync", "class"}:
     setattr(Proxy, _operation, _forward(_operation))
 
 
-def _request(address: str, request: bytes) -> tuple[str, Any, bool]:
+def _request(address: str, request: bytes) -> tuple[str, Any, bool, dict[str, _Remote] | None]:
     try:
         with socket.socket(socket.AF_UNIX) as client:
             client.connect(f"\0{address}")

@@ -58,7 +58,5 @@ def function_sections(rs: DictConfig) -> dict[str, DictConfig]:
 
 def with_environment_reward(sources: dict[str, RewardSource], weight: float) -> dict[str, RewardSource]:
     """The sources and, under the name "environment", what the environment's `get_reward` returns."""
-    if not sources or weight == 0 or any(source.target == ENVIRONMENT_REWARD for source in sources.values()):
-        return sources
     named = {name or next(iter(names_of([each.target or "server"]))): each for name, each in sources.items()}
     return {**named, "environment": RewardSource("model.rs.environment", "", ENVIRONMENT_REWARD, weight=weight)}

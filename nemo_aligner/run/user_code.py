@@ -47,13 +47,17 @@ class UserCode(contextlib.ExitStack):
         return self._tools[1]
 
     def reward_sources(self, cfg: DictConfig) -> dict[str, RewardSource]:
-        """The configured rewards, and the environment's own if it has one."""
+        """The configured rewards, and the environment's own if none of them includes it."""
         sources, tools = reward_sources(cfg), self.tools(cfg)
-        if tools is None or not tools.has_reward:
-            if any(source.target == ENVIRONMENT_REWARD for source in sources.values()):
+        if any(source.target == ENVIRONMENT_REWARD for source in sources.values()):
+            if tools is None or not tools.has_reward:
                 raise ConfigError("there is no reward: give --reward, or an --environment with a get_reward method")
             return sources
-        return with_environment_reward(sources, EnvironmentSettings.of(cfg.model.rs.environment).reward_weight)
+        weight = EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY).reward_weight
+        if tools is None or not sources or weight == 0:
+            return sources
+        functions = {each.target: self.function(each).signature for each in sources.values() if each.target}
+        return with_environment_reward(sources, weight) if tools.needs_reward_added(functions) else sources
 
     def close_tools(self) -> None:
         """End the tools' processes; the pool's attributes stay readable."""
@@ -77,9 +81,8 @@ class UserCode(contextlib.ExitStack):
         if tools is not None:
             for _, record in records:
                 tools.check(record)
+            tools.prepare_for([function.signature for function in functions.values()])
         try_functions(functions, records, len(sources), tokenize, None if tools is None else tools.begun)
-        if tools is not None:
-            tools.keep_alive = any(function.signature.reads_environments for function in functions.values())
         return functions
 
 

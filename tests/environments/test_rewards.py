@@ -1,0 +1,233 @@
+"""Reward functions see an environment as an ordinary object, and its `get_reward` counts once."""
+
+import contextlib
+import json
+from pathlib import Path
+
+import pytest
+
+from nemo_aligner.algorithms.run_settings import with_implicit_settings
+from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.environments.pool import with_tools
+from nemo_aligner.offline.scorer import reward_functions
+from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.rewards.find_function import Source, find_named
+from nemo_aligner.rewards.python_reward import start_reward_function
+from nemo_aligner.run.user_code import UserCode
+from tests.environments.test_life_cycle import play, score
+
+OBJECTS = '''
+import copy, dataclasses, pickle, threading
+
+written = []
+
+
+class Methods:
+    __slots__ = ()
+
+    def reset(self):
+        self.notes = []
+        written.clear()
+
+    def write(self, text: str) -> str:
+        """Take a note."""
+        self.notes.append(text)
+        written.append(text)
+        return "noted"
+
+    def size(self):
+        return len(self.notes)
+
+    def written_here(self):
+        return list(written)
+
+
+class Plain(Methods):
+    pass
+
+
+class Slots(Methods):
+    __slots__ = ("notes", "__hidden", "unset", "extra")
+
+    def reset(self):
+        super().reset()
+        self.__hidden = 3
+
+
+@dataclasses.dataclass(slots=True)
+class Data(Methods):
+    notes: list = None
+    extra: int = 0
+
+
+class Locked(Plain):
+    def __init__(self):
+        self.lock = threading.Lock()
+
+
+def factory():
+    class Local(Plain):
+        def double(self):
+            return 2 * self.size()
+
+    return Local()
+
+
+def observe(env):
+    def attempt(function):
+        try:
+            return function()
+        except (AttributeError, TypeError) as error:
+            return type(error).__name__
+
+    seen = {"dir": dir(env), "vars": attempt(lambda: sorted(vars(env))), "class": env.__class__.__name__}
+    seen["notes"] = attempt(lambda: list(vars(env)["notes"]))
+    seen["asdict"] = attempt(lambda: dataclasses.asdict(env))
+    seen["hidden"] = attempt(lambda: env._Slots__hidden)
+    seen["unset"] = attempt(lambda: env.unset)
+    if not hasattr(env, "lock"):
+        twin = copy.deepcopy(env)
+        seen["equal"] = env == twin
+        twin.notes.append("only in the copy")
+        seen["sizes"] = twin.size(), env.size(), copy.copy(env).size()
+        seen["pickled"] = attempt(lambda: "Local" in seen["class"] or pickle.loads(pickle.dumps(env)).notes)
+    env.notes.append("from the reward")
+    env.extra = 5
+    seen["changed"] = env.size(), env.write("by a method"), list(env.notes), env.extra, env.written_here()
+    return repr(seen)
+
+
+def reward(environments):
+    return [{"score": 0, "seen": observe(env)} for env in environments]
+
+
+def copies(environments):
+    twin = copy.deepcopy(environments[0])
+    with environments[0].lock:
+        return [twin.size() + hasattr(twin, "lock") + ("lock" in vars(environments[0]))]
+'''
+
+CALLERS = '''
+import functools, operator
+import helpers
+
+
+class Lake:
+    calls = 0
+
+    def reset(self): ...
+
+    def write(self, text: str) -> str:
+        """Take a note."""
+        return "noted"
+
+    def get_reward(self):
+        self.calls += 1
+        return 0.5 * self.calls
+
+    def total(self):
+        return self.bonus + 1
+
+    @property
+    def bonus(self):
+        return self.get_reward()
+
+    def depth(self):
+        return 7
+
+
+def direct(environments): return [each.get_reward() for each in environments]
+def gated(responses, **more):
+    return [x.get_reward() if r == "?" else 0 for r, x in zip(responses, more["environments"])]
+def by_method(environments): return [each.total() for each in environments]
+def by_helper(environments): return list(map(helpers.own_reward, environments))
+def by_name(environments): return [getattr(each, "get_reward")() for each in environments]
+def unbound(environments): return list(map(Lake.get_reward, environments))
+TABLE = {"own": operator.methodcaller("get_reward")}
+def by_table(environments): return list(map(TABLE["own"], environments))
+def _scaled(environments, scale): return [scale * value for value in direct(environments)]
+scaled = functools.partial(_scaled, scale=2)
+
+
+class ByClass:
+    def __call__(self, environments): return [self._one(each) for each in environments]
+    def _one(self, environment): return environment.get_reward()
+
+
+def other_method(environments): return [each.depth() for each in environments if isinstance(each, Lake)]
+def other_module(environments): return [helpers.get_reward(each) for each in environments]
+def no_environment(responses): return [1.0] * len(responses)
+
+
+class OwnMethod:
+    def __call__(self, environments): return [self.get_reward(each) for each in environments]
+    def get_reward(self, environment): return environment.depth()
+'''
+HELPERS = "def own_reward(x): return x.get_reward()\ndef get_reward(x): return x.depth()\n"
+CALLING = ["direct", "gated", "by_method", "by_helper", "by_name", "unbound", "by_table", "scaled", "ByClass"]
+NOT_CALLING = ["other_method", "other_module", "no_environment", "OwnMethod"]
+
+
+@pytest.fixture(scope="module")
+def closing(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
+        patch.chdir(tmp_path_factory.mktemp("environments"))
+        for name, code in {"notebooks": OBJECTS, "lakes": CALLERS, "helpers": HELPERS}.items():
+            Path(f"{name}.py").write_text(code)
+        Path("prompts.jsonl").write_text(json.dumps({"question": "?"}))
+        yield lambda resource: stack.enter_context(contextlib.closing(resource))
+
+
+@pytest.fixture(scope="module")
+def observer(closing):
+    return closing(start_reward_function("notebooks.py:reward"))
+
+
+@pytest.mark.parametrize("name", ["Plain", "Slots", "Data", "Locked", "factory"])
+def test_a_reward_observes_what_it_would_in_the_environments_own_process(closing, observer, name):
+    local = find_named(Source("", f"notebooks.py:{name}"), "class")()
+    local.reset()
+    local.write("a")
+    expected = find_named(Source("", "notebooks.py:observe"), "function")(local)
+    with contextlib.closing(with_tools(f"notebooks.py:{name}", ())) as pool:
+        pool.prepare_for([observer.signature])
+        state = play(pool, "a")
+        assert score(observer, [state]).details[0]["seen"] == expected
+    assert state.restored().notes == ["a"]
+
+
+def test_a_deep_copy_leaves_out_what_cannot_be_copied(closing):
+    pool, function = (
+        closing(with_tools("notebooks.py:Locked", ())),
+        closing(start_reward_function("notebooks.py:copies")),
+    )
+    pool.prepare_for([function.signature])
+    assert score(function, [play(pool, "a", "b")]).rewards.tolist() == [2 + 0 + 1]
+
+
+@pytest.fixture(scope="module")
+def lake(closing):
+    return closing(with_tools("lakes.py:Lake", ()))
+
+
+@pytest.mark.parametrize("name", [*CALLING, *NOT_CALLING])
+def test_get_reward_is_added_unless_the_reward_calls_it(lake, name):
+    with reward_functions(Rewards([f"lakes.py:{name}"], num_workers=1), [], tools=lake) as functions:
+        assert list(functions) == ([name] if name in CALLING else [name, "environment"])
+
+
+def test_training_calls_get_reward_once(closing):
+    flags = {"environment": "lakes.py:Lake", "reward": ["lakes.py:direct"], "prompts": ["prompts.jsonl"]}
+    cfg = train_request("model", flags, [], Path("run")).cfg
+    with UserCode() as user_code:
+        (source,) = user_code.reward_sources(cfg).values()
+        function, pool = user_code.function(source), user_code.tools(cfg)
+        pool.prepare_for([function.signature])
+        assert score(function, [play(pool)]).rewards.tolist() == [0.5]
+
+
+def test_a_run_of_version_0_3_resumes_without_get_reward():
+    section = "model.rs.environment"
+    stored = {"trainer.precision": 32, f"{section}.target": "lakes.py:Lake", f"{section}.num_at_once": 256}
+    assert with_implicit_settings(stored)[f"{section}.reward_weight"] == 0
+    assert with_implicit_settings({**stored, f"{section}.reward_weight": 1})[f"{section}.reward_weight"] == 1
