@@ -22,7 +22,7 @@ _IS_TERMINAL = False if "JPY_PARENT_PID" in os.environ else None  # None: to be 
 # no markup, as paths may have [brackets]
 console = Console(stderr=True, highlight=False, markup=False, force_terminal=_IS_TERMINAL)
 _REFRESH_S = 0.5
-_LINE_EVERY_S = 30.0
+_FIRST_LINE_S, _LINE_EVERY_S = 10.0, 30.0
 _STYLES = {logging.WARNING: "yellow", logging.ERROR: "red"}
 # While rich starts or stops a live display, the line is on screen but the streams are not redirected.
 _REDIRECTION_LOCK = threading.RLock()  # reentrant, as garbage collection may end a `counting` generator in any thread
@@ -49,23 +49,38 @@ class Heartbeat:
     """Prints progress as plain lines, at most one every `_LINE_EVERY_S` seconds, if the output is not a terminal."""
 
     def __init__(self) -> None:
-        self._started = self._printed = time.monotonic()
+        self._started = time.monotonic()
+        self._due_at = self._started + min(_FIRST_LINE_S, _LINE_EVERY_S)
 
-    def say(self, what: str) -> None:
-        now = time.monotonic()
-        if not console.is_terminal and now - self._printed >= _LINE_EVERY_S:
-            self._printed = now
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() >= self._due_at and not console.is_terminal
+
+    def say(self, what: str, seconds_left: float | None = None) -> None:
+        if self.is_due:
+            now = time.monotonic()
+            self._due_at = now + _LINE_EVERY_S
+            what += f"; about {duration_in_words(seconds_left)} left" if (seconds_left or 0) >= 1 else ""
             console.print(f"{'':11}[{timedelta(seconds=round(now - self._started))}] {what}", soft_wrap=True)
+
+
+def duration_in_words(seconds: float) -> str:
+    """An estimate, such as "40 s", "12 min" or "3.5 h"."""
+    if seconds < 90:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 90 * 60 else f"{seconds / 3600:,.1f} h"
 
 
 def counting(items: Iterable, what: str, total: int | None = None) -> Iterable:
     """The items, with their progress as a bar on a terminal, and as lines in a file."""
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    heartbeat = Heartbeat()
+    columns = (TextColumn("{task.description}", markup=False), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    heartbeat, started = Heartbeat(), time.monotonic()
     progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
     with _showing(progress):
         for done, item in enumerate(progress.track(items, total, description=what)):
-            heartbeat.say(f"{what}: {done}" + ("" if total is None else f" of {total}"))
+            if heartbeat.is_due:
+                left = (time.monotonic() - started) * (total - done) / done if total and done else None
+                heartbeat.say(f"{what}: {done:,}" + ("" if total is None else f" of {total:,}"), left)
             yield item
 
 
@@ -76,7 +91,7 @@ def waiting(what: str) -> Iterator[None]:
     spinner = Spinner("dots", Text(what), style="status.spinner")
 
     def beat() -> None:
-        while not is_over.wait(_LINE_EVERY_S):
+        while not is_over.wait(1.0):
             heartbeat.say(what)
 
     thread = threading.Thread(target=beat, daemon=True)
@@ -138,7 +153,9 @@ class ProgressLine:
         self._progress.update(self._task, description=what, refresh=True)
         if self._heartbeat is not None:
             (task,) = self._progress.tasks
-            self._heartbeat.say(f"{self._unit} {task.completed:.0f} of {task.total:.0f} done; {what}")
+            self._heartbeat.say(
+                f"{self._unit} {task.completed:.0f} of {task.total:.0f} done; {what}", task.time_remaining
+            )
 
     def advance(self, count: int = 1) -> None:
         """That many steps are done."""

@@ -50,7 +50,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
     lines, responses = read_responses(path, form)
     places = [(response["place"], response["record"]) for response in responses]
     given = OF_A_RUN if all(response["step"] is not None for response in responses) else ()
-    with reward_functions(rewards, places, given) as functions:
+    with reward_functions(rewards, counting(places, "checking", len(places)), given) as functions:
         check_columns(responses, functions)
         if rewards.is_vote:
             check_grouped(path, responses)
@@ -146,7 +146,7 @@ def continued(file: Path, responses: Sequence[Mapping], functions: Functions) ->
 def read_responses(path: Path, form: RecordForm) -> tuple[list[dict], list[dict]]:
     """The lines of a file, and what `rewards_of` takes of each."""
     file, lines, responses, whole = RecordFile(str(path), form.encoding, form.delimiter), [], [], {}
-    for row, fields in enumerate(file):
+    for row, fields in enumerate(file.scan()):
         try:
             record, rollout = read_response(dict(fields), form)
         except ValueError as error:

@@ -4,8 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
-
-_ROWS_AT_ONCE = 4096
+from nemo_aligner.terminal import counting
 
 
 class PromptSet:
@@ -29,6 +28,5 @@ class PromptSet:
     def with_places(self) -> Iterator[tuple[str, dict]]:
         """All records, each with its place for messages."""
         for file in self.files:
-            for start in range(0, len(file), _ROWS_AT_ONCE):
-                records = file.read(range(start, min(len(file), start + _ROWS_AT_ONCE)))
-                yield from ((f"{file.path}, prompt {row}", record) for row, record in enumerate(records, start + 1))
+            for row, record in enumerate(counting(file, f"checking {file.path}", len(file))):
+                yield file.place(row), record

@@ -2,7 +2,7 @@
 
 import contextlib
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import groupby
 from operator import itemgetter
 
@@ -15,7 +15,6 @@ from nemo_aligner.offline.lines import Line
 from nemo_aligner.offline.writing import text_digest
 from nemo_aligner.terminal import counting
 
-_ROWS_AT_ONCE = 4096
 _KEPT = ("opening", "reasoning_content", "well_formed")
 
 
@@ -28,16 +27,15 @@ def groups_of_file(path: str, form: RecordForm) -> Iterator[list[Line]]:
     file = RecordFile(path, form.encoding, form.delimiter)
     with contextlib.closing(sqlite3.connect("")) as index:
         index.execute("CREATE TABLE lines (row INTEGER PRIMARY KEY, prompt BLOB)")
-        for start in counting(range(0, len(file), _ROWS_AT_ONCE), "reading", -(-len(file) // _ROWS_AT_ONCE)):
-            rows = range(start, min(len(file), start + _ROWS_AT_ONCE))
-            prompts = (text_digest(content_of(line["record"])) for line in _lines(file, list(rows), form))
-            index.executemany("INSERT INTO lines VALUES (?, ?)", zip(rows, prompts, strict=True))
+        lines = counting(_lines(file, range(len(file)), form), f"reading {path}", len(file))
+        prompts = (text_digest(content_of(line["record"])) for line in lines)
+        index.executemany("INSERT INTO lines VALUES (?, ?)", enumerate(prompts))
         ordered = index.execute("SELECT min(row) OVER (PARTITION BY prompt) AS first, row FROM lines ORDER BY 1, 2")
-        for _, same in groupby(ordered, key=itemgetter(0)):
+        for _, same in groupby(counting(ordered, "selecting", len(file)), key=itemgetter(0)):
             yield list(_lines(file, [row for _, row in same], form))
 
 
-def _lines(file: RecordFile, rows: list[int], form: RecordForm) -> Iterator[Line]:
+def _lines(file: RecordFile, rows: Sequence[int], form: RecordForm) -> Iterator[Line]:
     for row, fields in zip(rows, file.read(rows), strict=True):
         try:
             record, response = read_response(dict(fields), form, default_reward=None)

@@ -17,6 +17,7 @@ import pyarrow.parquet as pq
 from nemo_aligner.data.files.formats import PARQUET
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.lines import as_json
+from nemo_aligner.terminal import counting
 
 _ROWS_PER_GROUP = 1024
 
@@ -90,7 +91,7 @@ def replacer(path: Path) -> Callable[[Sequence[Mapping], Collection[str]], None]
 def replace_lines(path: Path, rows: Sequence[Mapping], open_file: Callable = open) -> None:
     """Atomically write or replace a JSON Lines file."""
     with _replacing(path) as new, open_file(new, "wt", encoding="utf-8", errors="backslashreplace") as file:
-        file.writelines(map(as_json, rows))
+        file.writelines(map(as_json, counting(rows, f"writing {path}", len(rows))))
 
 
 @contextlib.contextmanager
@@ -121,7 +122,8 @@ def _replace_parquet_columns(path: Path, rows: Sequence[Mapping], names: Collect
 
 def _batches(path: Path) -> Iterator[list[dict]]:
     with open(path, "rb") as file:
-        while rows := list(map(json.loads, islice(file, _ROWS_PER_GROUP))):
+        lines = iter(counting(file, "converting to Parquet"))
+        while rows := list(map(json.loads, islice(lines, _ROWS_PER_GROUP))):
             yield rows
 
 

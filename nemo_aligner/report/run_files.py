@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pandas as pd
 
+from nemo_aligner.terminal import counting
+
 PAGE = "report.html"
 _DETAIL = "reward/"  # as among a run's metrics
 TEXTS = ("prompt", "response", "messages", "raw_response", "response_tokens", "record", "details", "reasoning_content")
@@ -33,7 +35,7 @@ def rollout_table(paths: Iterable[Path]) -> pd.DataFrame:
     for path in paths:
         offset = 0
         with open(path, "rb") as file:
-            for line in file:
+            for line in counting(file, f"reading {path}"):
                 if line.endswith(b"\n"):  # a run may be writing the last one
                     values = json.loads(line)
                     rows.append({name: x for name, x in values.items() if name not in TEXTS})

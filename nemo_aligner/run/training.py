@@ -1,6 +1,7 @@
 """A training run, from its configuration to its end."""
 
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
 
 import torch
@@ -49,6 +50,7 @@ from nemo_aligner.run.setup import (
     join_started_processes,
     retrieve_custom_trainer_state_dict,
 )
+from nemo_aligner.run.used_prompts import used_prompts
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode, warn_of_hidden_keys
 
 
@@ -73,7 +75,7 @@ def train(cfg: DictConfig, user_code: UserCode | None = None) -> bool:
 
 
 def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = None) -> None:
-    """Try the reward functions and tools with the model's tokenizer, and check every reference answer.
+    """Try the reward functions and tools with the model's tokenizer, and check the reference answers that it will use.
 
     Args:
         model: where the tokenizer is; by default in the pretrained checkpoint.
@@ -88,7 +90,7 @@ def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = No
 
     records = list(first_scored_records(cfg.model.data, NUM_CHECKED_RECORDS))
     functions = user_code.try_out(cfg, records, tokenize)
-    check_references(functions, first_scored_records(cfg.model.data, None), len(user_code.reward_sources(cfg)))
+    check_references(functions, chain(records, used_prompts(cfg)), len(user_code.reward_sources(cfg)))
     warn_of_hidden_keys(functions, records)
 
 

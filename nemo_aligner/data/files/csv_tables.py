@@ -11,6 +11,7 @@ from nemo_aligner.data.files.csv_rows import Row, find_dialect, read_rows
 from nemo_aligner.data.files.tables import MemoryBlocks, TableRecords
 from nemo_aligner.data.files.unpacking import Content, decoded
 from nemo_aligner.log import log, note
+from nemo_aligner.terminal import counting
 
 _ROWS_PER_BATCH = 10_000
 _MMLU_HEADER = ["question", "A", "B", "C", "D", "answer"]
@@ -32,7 +33,7 @@ def read_csv(content: Content, delimiter: str | None) -> TableRecords:
         rows, header = chain([(line, header)], rows), _MMLU_HEADER
     if len(header) > 1:
         rows = _without_totals(rows, content.path)
-    numbers, batches = [], []
+    rows, numbers, batches = iter(counting(rows, f"reading {content.path}")), [], []
     while part := list(islice(rows, _ROWS_PER_BATCH)):
         numbers += [number for number, _ in part]
         columns = zip(*(_fitted(row, len(header), line) for row in part), strict=True)

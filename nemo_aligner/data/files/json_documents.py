@@ -9,6 +9,7 @@ import numpy as np
 
 from nemo_aligner.data.files.json_lines import LONGEST_RECORD, TOO_DEEP, JsonLines
 from nemo_aligner.data.files.unpacking import Content, decoded
+from nemo_aligner.terminal import counting
 
 _BLANKS = re.compile(r"[ \t\r\n]*")
 _HOLDERS = ("data", "rows", "records", "examples", "instances", "items", "train", "validation", "test")
@@ -34,7 +35,7 @@ def read_document(content: Content) -> JsonLines:
     """The records of such a text, in memory."""
     text = decoded(content)
     lines, numbers, number, counted = [], [], 1, 0
-    for position, line in _records(text):
+    for position, line in counting(_records(text), f"reading {content.path}"):
         number, counted = number + text.count("\n", counted, position), position
         lines.append(line)
         numbers.append(number)

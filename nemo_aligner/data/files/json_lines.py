@@ -1,6 +1,7 @@
 """JSON Lines: one object a line."""
 
 import json
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import BinaryIO
@@ -29,7 +30,7 @@ class JsonLines:
     def __init__(self, content: Content, numbers: np.ndarray | None = None):
         self._content, self._numbers = content, numbers
         with content.open() as file:
-            self._offsets = _line_offsets(file)
+            self._offsets, self._rows_after_blanks = _line_offsets(file)
             self.num_bytes = file.seek(0, 2)
         lengths = np.diff(self._offsets, append=self.num_bytes)
         if len(lengths) and lengths.max() > LONGEST_RECORD:
@@ -57,8 +58,7 @@ class JsonLines:
     def place(self, row: int) -> str:
         if self._numbers is not None:
             return f"line {self._numbers[row]}"
-        with self._content.open() as file:
-            return f"line {1 + _count_line_ends(file, self._offsets[row])}"
+        return f"line {1 + row + bisect_right(self._rows_after_blanks, row)}"
 
 
 def parse_object(line: bytes) -> dict:
@@ -103,8 +103,8 @@ def _read_line(file: BinaryIO, offset: int) -> dict:
     return parse_object(file.readline())
 
 
-def _line_offsets(file: BinaryIO) -> np.ndarray:
-    """Byte offsets of the lines that are not blank, int64."""
+def _line_offsets(file: BinaryIO) -> tuple[np.ndarray, list[int]]:
+    """Byte offsets of the lines that are not blank, int64, and for each blank line the number of records before it."""
     offsets, may_be_blank = [np.empty(0, np.int64)], [np.empty(0, bool)]
     position, last_byte = 0, b"\n"
     while block := file.read(BLOCK_BYTES):
@@ -117,9 +117,5 @@ def _line_offsets(file: BinaryIO) -> np.ndarray:
     for row in np.flatnonzero(is_blank):
         file.seek(offsets[row])
         is_blank[row] = file.readline().isspace()
-    return offsets[~is_blank]
-
-
-def _count_line_ends(file: BinaryIO, end: int) -> int:
-    blocks = (file.read(min(BLOCK_BYTES, end - start)) for start in range(0, end, BLOCK_BYTES))
-    return sum(block.count(b"\n") for block in blocks)
+    blanks = np.flatnonzero(is_blank)
+    return offsets[~is_blank], (blanks - np.arange(len(blanks))).tolist()

@@ -4,12 +4,13 @@ import copy
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache, partial
-from itertools import accumulate, groupby
+from itertools import accumulate, groupby, tee
 
 from nemo_aligner.data.files.formats import open_records
 from nemo_aligner.data.files.sources import find_files
 from nemo_aligner.data.files.versions import FileVersion, status
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.terminal import counting
 
 CHECKED_BYTES = 32 * 2**20
 
@@ -64,14 +65,18 @@ class RecordFile(Sequence):
             version, records = self._files[number]
             version.check()
             start = self._ends[number] - len(records)
-            of_file = [row - start for row in of_file]
-            contents = records.read(of_file, self._names)
-            for row in of_file:
+            own_rows, asked = tee(row - start for row in of_file)
+            contents = records.read(asked, self._names)
+            for row in own_rows:
                 try:
                     record = next(contents)
                 except ValueError as error:
                     raise ConfigError(f"{version.path}, {records.place(row)}: {error}") from None
                 yield record
+
+    def scan(self) -> Iterable[dict]:
+        """All records, with their progress on the terminal."""
+        return counting(self, f"reading {self.source}", len(self))
 
     @property
     def columns(self) -> tuple[str, ...]:

@@ -41,7 +41,7 @@ def data_in_words(data: DictConfig) -> list[str]:
     return lines if len(paths) == 1 else [f"{path}: {line}" for path, line in zip(shown, lines, strict=True)]
 
 
-def first_scored_records(data: DictConfig, count: int | None) -> Iterator[tuple[str, dict]]:
+def first_scored_records(data: DictConfig, count: int) -> Iterator[tuple[str, dict]]:
     """Up to `count` records of each file whose prompts may be rolled out, each with its place, for messages."""
     lists = [files for files, impl in _file_lists(data, without=("test",)) if impl != "rollouts"]
     for path in dict.fromkeys(path for files in lists for _, path in _weights_and_paths(files)):

@@ -219,6 +219,11 @@ class BlendedDataset(Dataset):
         row = _wrap(index, len(self))
         return self.datasets[int(self._component[row])].answer(self._row[row])
 
+    def split_by_file(self, indices: np.ndarray) -> list[tuple[RLHFDataset, np.ndarray]]:
+        """Each dataset, with its own indices of those of these items that it has."""
+        components, rows = self._component[indices], self._row[indices]
+        return [(dataset, rows[components == number]) for number, dataset in enumerate(self.datasets)]
+
     def count_over_long(self) -> int:
         """As in `RLHFDataset`, the sum over the files; a prompt that the blend repeats counts once."""
         return sum(dataset.count_over_long() for dataset in self.datasets)

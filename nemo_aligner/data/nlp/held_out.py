@@ -15,6 +15,7 @@ from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, TASK_INDEX, Record
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.log import log
+from nemo_aligner.terminal import counting
 
 _VERSIONS = "versions.json"
 _SYSTEM_PROMPT = "system_prompt.json"  # the one that the files have got
@@ -80,7 +81,7 @@ def _sample_held_out(files: Sequence, count: int, seed: int, system_prompt: str 
         raise ValueError(f"model.data.held_out={count} must be less than the {len(different)} different prompts")
     left, splits = different[:count], []
     for of_file in digests:
-        firsts = np.sort([np.flatnonzero(of_file == digest)[0] for digest in np.intersect1d(left, of_file)])
+        firsts = np.sort(np.intersect1d(left, of_file, return_indices=True)[2])
         splits.append((np.flatnonzero(~np.isin(of_file, different[:count])), firsts.astype(int), np.arange(0)))
         left = np.setdiff1d(left, of_file)
     return splits
@@ -89,7 +90,8 @@ def _sample_held_out(files: Sequence, count: int, seed: int, system_prompt: str 
 @functools.lru_cache(maxsize=16)  # a run needs them to check its configuration, and to build its data
 def digests_of(file: Sequence[dict], seed: int, system_prompt: str | None) -> np.ndarray:
     """A number for the content of each prompt of a file, as in `_digests`."""
-    return _digests(file.prompts_alone() if isinstance(file, PromptFile) else file, seed, system_prompt)
+    records = file.prompts_alone() if isinstance(file, PromptFile) else file
+    return _digests(counting(records, "looking for duplicate prompts", len(file)), seed, system_prompt)
 
 
 def _digests(records: Iterable[dict], seed: int, system_prompt: str | None) -> np.ndarray:

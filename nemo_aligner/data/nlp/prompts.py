@@ -4,7 +4,7 @@ import copy
 import functools
 import json
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import islice, tee
 from pathlib import Path
 
 from nemo_aligner.data.files.records import RecordFile
@@ -57,8 +57,8 @@ class PromptFile:
 
     def read(self, rows: Iterable[int]) -> Iterator[dict]:
         """The prompts with these numbers; faster than one after the other."""
-        rows = list(map(int, rows))
-        for row, record in zip(rows, self._records.read(rows), strict=True):
+        rows, asked = tee(map(int, rows))
+        for row, record in zip(rows, self._records.read(asked), strict=True):
             yield self._prompt(record, row)
 
     def _prompt(self, record: dict, row: int) -> dict:
@@ -99,8 +99,8 @@ class PromptFile:
         return self._records.place(row)
 
 
-def first_records(path: str, count: int | None, form: RecordForm) -> Iterator[tuple[str, dict]]:
-    """Up to `count` records (None: all) from the beginning of a prompt file, each with its place, for messages."""
+def first_records(path: str, count: int, form: RecordForm) -> Iterator[tuple[str, dict]]:
+    """Up to `count` records from the beginning of a prompt file, each with its place, for messages."""
     records = RecordFile(path, form.encoding, form.delimiter)
     for row, record in enumerate(islice(records, count)):
         yield records.place(row), _prompt(record, records, row, form)

@@ -50,7 +50,7 @@ class RolloutFile:
 @functools.lru_cache(maxsize=4)  # a run opens each file several times
 def _records(file: RecordFile, form: RecordForm) -> list[dict]:
     by_prompt: dict[str, dict] = {}
-    for row, fields in enumerate(file):
+    for row, fields in enumerate(file.scan()):
         try:
             record, rollout = read_response(fields, form, may_be_answer=True)
         except ValueError as error:

@@ -13,6 +13,13 @@ class PaddingRow(int):
     """A row number that only fills a batch: a dataset flags its item, so that it can be ignored."""
 
 
+def epoch_order(num_rows: int, seed: int | None, epoch: int) -> torch.Tensor:
+    """The rows in the order in which an epoch takes them, int64 [num_rows]; without a seed, in their own order."""
+    if seed is None:
+        return torch.arange(num_rows)
+    return torch.randperm(num_rows, generator=torch.Generator().manual_seed(seed + epoch))
+
+
 class _BatchSampler:
     """Base of both samplers; the trainer reads the attributes.
 
@@ -92,10 +99,7 @@ class RandomBatchSampler(_BatchSampler):
                 f"consumed_samples={self.consumed_samples} lies inside a batch of {self._run_size} prompts; resume "
                 f"with a count of whole steps of {self.global_batch_size}"
             )
-        order = torch.arange(self._rows_per_epoch)
-        if self.seed is not None:
-            generator = torch.Generator().manual_seed(self.seed + epoch)
-            order = torch.randperm(self.total_samples, generator=generator)[: self._rows_per_epoch]
+        order = epoch_order(self.total_samples, self.seed, epoch)[: self._rows_per_epoch]
         for start in range(offset, self._rows_per_epoch, self._run_size):
             run = order[start : start + self._run_size].tolist()
             # Counted before yielding: the iterator may not be advanced again after the last batch of an epoch.

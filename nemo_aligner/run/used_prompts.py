@@ -1,0 +1,36 @@
+"""The prompts that a run will sample responses to, known before its model is loaded."""
+
+from collections.abc import Iterator
+
+import numpy as np
+from omegaconf import DictConfig
+
+from nemo_aligner.algorithms.settings import LoopSettings, RSSettings
+from nemo_aligner.data.nlp.builders import build_train_valid_test_rlhf_datasets
+from nemo_aligner.data.nlp.datasets import BlendedDataset, RLHFDataset
+from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.nlp.samplers import epoch_order
+from nemo_aligner.data.settings import DataSettings
+from nemo_aligner.terminal import counting
+
+
+def used_prompts(cfg: DictConfig) -> Iterator[tuple[str, dict]]:
+    """The records of the validation set and of the training steps, each with its place. Only prompt files have any."""
+    model, data = cfg.model, cfg.model.data
+    train, validation, _ = build_train_valid_test_rlhf_datasets(
+        model, data.data_prefix, data.data_impl, data.splits_string, [-1, -1, -1], data.seq_length, model.seed, None
+    )
+    rs, max_steps = RSSettings.view(model.rs), LoopSettings.view(cfg.trainer.rs).max_steps
+    order = epoch_order(len(train), None if DataSettings.view(data).in_order else model.seed, epoch=0).numpy()
+    num_used = (rs.sft_steps + max_steps) * rs.num_rollout_samples
+    is_within_one_epoch = max_steps >= 0 and num_used <= len(train)
+    yield from _records(validation, np.arange(len(validation))[: rs.num_val_samples])
+    yield from _records(train, order[:num_used] if is_within_one_epoch else order)
+
+
+def _records(dataset: RLHFDataset | BlendedDataset, indices: np.ndarray) -> Iterator[tuple[str, dict]]:
+    for part, rows in dataset.split_by_file(indices) if isinstance(dataset, BlendedDataset) else [(dataset, indices)]:
+        file, lines = part.data, np.unique(part.documents[rows])
+        if isinstance(file, PromptFile):
+            records = zip(map(file.place, lines.tolist()), file.read(lines), strict=True)
+            yield from counting(records, f"checking the reference answers in {file.path}", len(lines))
