@@ -6,6 +6,7 @@ from itertools import chain, count, islice
 import torch
 from megatron.core import parallel_state
 
+from nemo_aligner.algorithms.first_estimate import FirstEstimate
 from nemo_aligner.algorithms.judging import MOST_LOST, Judging, Wanted, reward_failed
 from nemo_aligner.algorithms.rollout_store import RolloutStore
 from nemo_aligner.algorithms.step_clock import StepClock, timed
@@ -70,11 +71,15 @@ class RolloutPhase:
         sync: takes whether this rank is done, and returns whether all are; collective over the job. What it raises ends
             the phase.
         say: is told how far the phase is.
+
+    Attributes:
+        estimate: if set, it observes the sampling speed.
     """
 
     def __init__(self, model, rm, sync: Callable[[bool], bool], say: Callable[[str], None], timer: StepClock):
         self.model, self.rm, self.sync, self.say, self.timer = model, rm, sync, say, timer
         self._has_judged = False
+        self.estimate: FirstEstimate | None = None
 
     def run(
         self,
@@ -140,6 +145,8 @@ class RolloutPhase:
                 store.add_responses(ended)
                 with self.timer("score"):
                     judging.add(ended)
+            if self.estimate is not None:
+                self.estimate.observe(stream.tokens_per_step, is_first_step=step == 1)
             if stream.is_waiting or step % stream.steps_between_syncs == 0:
                 self.say(f"{judging.progress} {kind}")
                 self.sync(False)

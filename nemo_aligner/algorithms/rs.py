@@ -12,6 +12,7 @@ from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
 from nemo_aligner.algorithms.distance import StartingPoint
+from nemo_aligner.algorithms.first_estimate import FirstEstimate
 from nemo_aligner.algorithms.health import HealthWatch, gap_metrics, health_metrics
 from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, Validation
 from nemo_aligner.algorithms.judging import Wanted
@@ -27,6 +28,7 @@ from nemo_aligner.algorithms.progress import (
     check_num_prompts,
     check_sizes,
     compute_num_rollout_microbatches,
+    count_validated,
 )
 from nemo_aligner.algorithms.rollout_log import TRAINED_ON, RolloutLog
 from nemo_aligner.algorithms.rollout_metrics import (
@@ -184,6 +186,7 @@ class RSTrainer(Position):
                 the rollouts at hand.
         """
         with self._supervision():
+            self.rollout_phase.estimate = FirstEstimate(self._max_tokens_left())
             self._finish_earlier_start()
             while self.step < self.max_steps and not self._is_time_up:
                 rollouts = self.generate(self._next_prompts())
@@ -193,6 +196,7 @@ class RSTrainer(Position):
                 self.step += 1
                 note(f"{self._place()} {in_words(self.report.metrics['train'], self.num_prompts_per_step, loss)}")
                 self.progress.advance()
+                self.rollout_phase.estimate = None  # the progress line now estimates from whole steps
                 validates, saves, is_train_end = self._what_is_due()
                 if validates:
                     self.run_validation()
@@ -397,6 +401,17 @@ class RSTrainer(Position):
         }, {}
 
     # Parts of a step
+
+    def _max_tokens_left(self) -> int:
+        """Tokens that a replica samples in the rest of the run, with one turn per response, if all are truncated."""
+        num_steps = 0 if self.has_responses else self.max_steps - max(self.step, self.num_sft_steps)
+        num_responses = (
+            num_steps * self.num_prompts_per_step * (self.max_rollouts_per_prompt or self.num_rollouts_per_prompt)
+        )
+        if (interval := self._loop.val_check_interval) > 0:
+            num_validations = 1 + (self.max_steps - self.step) // interval
+            num_responses += num_validations * count_validated(self.val_dataloader) * self.num_val_rollouts_per_prompt
+        return num_responses * self.model.length_params["max_length"] // parallel_state.get_data_parallel_world_size()
 
     def _store(self, split: str) -> StepStore:
         return StepStore(self.rollout_log, self.unscored, split, self.step)

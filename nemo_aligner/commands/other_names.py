@@ -5,6 +5,8 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
+from nemo_aligner.commands.help import set_placeholders
+
 _OURS = {
     "learning_rate": "--lr",
     "max_steps": "--max-steps",
@@ -72,3 +74,7 @@ class CommandWithPointers(TyperCommand):
             if name not in known and (advice := pointer(name)):
                 raise typer.BadParameter(advice, ctx)
         return super().parse_args(ctx, args)
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        set_placeholders(self.get_params(ctx))
+        super().format_help(ctx, formatter)

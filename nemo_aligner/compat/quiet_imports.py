@@ -14,6 +14,8 @@ for category in (DeprecationWarning, FutureWarning):
     warnings.filterwarnings("ignore", category=category, module=r"(torch|megatron|nemo|pytorch_lightning|hydra)\.")
 warnings.filterwarnings("ignore", category=UserWarning, module=r"(megatron|hydra)\.")
 warnings.filterwarnings("ignore", message="IProgress not found")  # tqdm's, in a notebook without ipywidgets
+for client in ("httpx", "httpx2"):  # they log each request to the hub at INFO, which Hydra prints
+    logging.getLogger(client).setLevel(logging.WARNING)
 # NeMo imports CLIPImageProcessor for its vision models.
 logging.getLogger("transformers.utils.import_utils").addFilter(lambda record: "CLIPImage" not in record.getMessage())
 with warnings.catch_warnings(record=True):  # torch warns of this name, used by megatron-core, despite filters

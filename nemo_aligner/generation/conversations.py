@@ -97,6 +97,10 @@ class ConversationStream(RolloutStream):
         return len(self._under_way) + len(self._unscored) < self._environments.num_at_once
 
     @property
+    def tokens_per_step(self) -> int:
+        return self._engine.tokens_per_step
+
+    @property
     def has_few_left(self) -> bool:
         return self._engine.has_few_rows and not (self._may_begin or self._may_grow)
 

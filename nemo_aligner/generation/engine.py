@@ -172,6 +172,11 @@ class Engine:
         return self._num_ended_idle >= len(self.lanes) and not self.is_done
 
     @property
+    def tokens_per_step(self) -> int:
+        """How many tokens a step samples for the running sequences."""
+        return sum(lane.tokens_per_turn for lane in self.lanes)
+
+    @property
     def has_few_rows(self) -> bool:
         """Whether no row waits, and at most half of the slots are occupied and a tenth of the prompts may get more."""
         if any_rows(self._waiting) or not all(lane.is_at_most_half_full for lane in self.lanes):

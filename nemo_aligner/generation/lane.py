@@ -119,6 +119,10 @@ class Lane:
     def in_flight(self) -> list[Row]:
         return self._schedule.in_flight
 
+    @property
+    def tokens_per_turn(self) -> int:
+        return len(self.in_flight) * self._steps_a_turn
+
     # Memory
 
     def begin(

@@ -188,6 +188,10 @@ class EngineStream(RolloutStream):
         return self._engine.is_waiting
 
     @property
+    def tokens_per_step(self) -> int:
+        return self._engine.tokens_per_step
+
+    @property
     def has_few_left(self) -> bool:
         return self._engine.has_few_rows
 

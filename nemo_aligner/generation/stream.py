@@ -20,6 +20,11 @@ class RolloutStream(ABC):
     steps_between_syncs = 1
 
     @property
+    def tokens_per_step(self) -> int:
+        """About how many tokens the last step has sampled; 0 if that is not known."""
+        return 0
+
+    @property
     @abstractmethod
     def is_done(self) -> bool:
         """Whether all rollouts have ended, and there will be no more."""

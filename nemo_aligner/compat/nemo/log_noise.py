@@ -4,15 +4,16 @@ import functools
 import logging
 
 # NeMo warns once for each of about 60 fields that it leaves at megatron-core's default, each time a config is built.
-_NOISE = ("does not have field.name:",)
+# Lightning 2.6 advertises its cloud services whenever a trainer is built. Removal: once it has a switch for that.
+_NOISE = ("does not have field.name:", "Tip: For seamless cloud")
 
 
 def apply() -> None:
     from nemo.utils import logging as nemo_logging
 
-    logger = nemo_logging._logger
-    if not any(isinstance(existing, _DropNoise) for existing in logger.filters):
-        logger.addFilter(_DropNoise())
+    for logger in (nemo_logging._logger, logging.getLogger("pytorch_lightning.utilities.rank_zero")):
+        if not any(isinstance(existing, _DropNoise) for existing in logger.filters):
+            logger.addFilter(_DropNoise())
     logging.getLogger("megatron.core.num_microbatches_calculator").setLevel(logging.WARNING)
     # it warns of random numbers drawn on the CPU in place of the GPU, as they are without one: for each router, say
     logging.getLogger("megatron.core.tensor_parallel.random").setLevel(logging.ERROR)

@@ -1,0 +1,36 @@
+"""An upper bound on a run's duration from its sampling speed, for runs whose first step takes minutes."""
+
+import time
+
+from nemo_aligner.log import note
+from nemo_aligner.terminal import duration_in_words
+
+MEASURED_S = 20.0
+
+
+class FirstEstimate:
+    """Prints one estimate once sampling has run for `MEASURED_S` seconds.
+
+    Args:
+        max_tokens: that this replica samples in the rest of the run, if every response reaches the length limit.
+    """
+
+    def __init__(self, max_tokens: int):
+        self._max_tokens = max_tokens
+        self._last_step: float | None = None
+        self._seconds, self._num_tokens, self._is_over = 0.0, 0, False
+
+    def observe(self, num_tokens: int, is_first_step: bool) -> None:
+        """Count an engine step. The first of a phase only starts the clock: it prefills prompts and loads kernels."""
+        now = time.monotonic()
+        if not is_first_step and self._last_step is not None:
+            self._seconds += now - self._last_step
+            self._num_tokens += num_tokens
+        self._last_step = now
+        if self._is_over or self._seconds < MEASURED_S or self._num_tokens == 0:
+            return
+        self._is_over, speed = True, self._num_tokens / self._seconds
+        note(
+            f"estimate   {duration_in_words(self._max_tokens / speed)} of sampling at {speed:,.0f} tokens/s, if every "
+            "prompt needs all its responses at full length"
+        )
