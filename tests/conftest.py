@@ -9,16 +9,20 @@ import os
 import random
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import huggingface_hub.constants
 import pytest
 import torch
 
 from nemo_aligner.compat import cpu
 from nemo_aligner.log import log, warn_once
 
+_MODEL_CACHE = tempfile.TemporaryDirectory(prefix="model_cache_")  # the tests must not evict the user's models
+os.environ["HF_ASSETS_CACHE"] = huggingface_hub.constants.HF_ASSETS_CACHE = _MODEL_CACHE.name
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 if not torch.cuda.is_available():
     os.environ["TORCHDYNAMO_DISABLE"] = "1"  # compiling megatron-core's activations takes longer than running them

@@ -1,6 +1,7 @@
-"""The file of `megatron-rs train --config`, and which of its settings the flags replace."""
+"""The file of `megatron-rs train --config`, and which of its settings are chosen again."""
 
-from collections.abc import Iterator, Mapping
+import json
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,11 @@ from nemo_aligner.rewards.names import full_target
 from nemo_aligner.run.command_line import configuration, read_config_file
 from nemo_aligner.settings import misspelt
 
+_AUTOMATIC = "automatic"
+_AUTOMATIC_COMMENT = """
+# These values were chosen automatically, and --config chooses them again for the model, data and machine.
+# To set one yourself, change it above. To keep one as it is, delete its line here.
+"""
 # The sections that the command reads before the config is validated. An optional one may be null.
 _REQUIRED = (
     "trainer", "trainer.rs", "exp_manager", "pretrained_checkpoint", "model", "model.data", "model.optim", "model.rs",
@@ -21,6 +27,7 @@ _OPTIONAL = (
     *(f"model.rs.{name}" for name in ("reward", "environment", "accept", "selection", "generation", "training")),
 )
 _BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
+_MAX_STEPS, _MAX_EPOCHS = "trainer.rs.max_steps", "trainer.rs.max_epochs"
 _BUDGET = "model.rs.max_rollouts_per_prompt"
 _FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl")
 _SPLIT = ("model.data.held_out", "model.data.splits_string")
@@ -30,12 +37,12 @@ _REPLACED_BY = {
     "rollouts": _FILES,
     "validation": ("model.data.data_prefix", "model.data.validation_impl", *_SPLIT),
     "reward": ("model.rs.reward.target", "model.rs.reward.kwargs", "model.rs.rewards"),
-    "batch_size": (*_BATCHES, "trainer.rs.max_epochs"),
+    "batch_size": (*_BATCHES, _MAX_EPOCHS),
     "keep": (*_BATCHES, _BUDGET),
     "n": (_BUDGET,),
-    "max_steps": ("trainer.rs.max_epochs",),
-    "epochs": ("trainer.rs.max_steps",),
-    "sft_epochs": ("model.rs.sft_steps", "trainer.rs.max_epochs"),
+    "max_steps": (_MAX_EPOCHS,),
+    "epochs": (_MAX_STEPS,),
+    "sft_epochs": ("model.rs.sft_steps", _MAX_EPOCHS),
     "columns": ("model.data.columns",),
 }
 
@@ -74,9 +81,33 @@ def _targets(content: dict) -> set[str]:
     return {full_target(target) for reward in rewards if (target := select(reward, "target"))}
 
 
+def as_yaml(cfg: DictConfig, automatic: Iterable[str]) -> str:
+    """A file for `--config` with all settings, and a list of those that the user has not chosen."""
+    content = OmegaConf.to_container(cfg)
+    entries = [_entry(content, key) for key in sorted(automatic)]
+    return OmegaConf.to_yaml(cfg) + _AUTOMATIC_COMMENT + OmegaConf.to_yaml({_AUTOMATIC: entries})
+
+
+def _entry(content: object, key: str) -> str:
+    return f"{key}={json.dumps(select(content, key))}"
+
+
+def _remove_automatic(content: dict, path: Path) -> None:
+    """Remove the values that are listed as automatic and have not been edited since."""
+    entries = content.pop(_AUTOMATIC, None) or []
+    if not isinstance(entries, list) or not all(isinstance(entry, str) and "=" in entry for entry in entries):
+        raise ConfigError(f"{path}: {_AUTOMATIC} must be a list of key=value, as a run writes it; restore or delete it")
+    is_unedited = {(key := entry.partition("=")[0]): entry == _entry(content, key) for entry in entries}
+    for key in filter(is_unedited.get, is_unedited):
+        remove(content, key)
+    if is_unedited.get(_MAX_STEPS) and select(content, _MAX_EPOCHS) is not None and _MAX_EPOCHS in is_unedited:
+        content["trainer"]["rs"]["max_steps"] = -1  # as with --epochs
+
+
 def read_file(path: Path, defaults: DictConfig) -> dict:
-    """The file's content. Raises ConfigError if its sections are not those of `defaults`."""
+    """The settings that the user has chosen. Raises ConfigError if the sections are not those of `defaults`."""
     content = read_config_file(path)
+    _remove_automatic(content, path)
     for key, meant in misspelt(content, map(str, defaults)):
         if key == "defaults":
             raise ConfigError(f"{path} has a Hydra defaults list; run it with examples/nlp/gpt/train_gpt_rs_actor.py")

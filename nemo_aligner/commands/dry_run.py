@@ -9,6 +9,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.commands.config_file import as_yaml
 from nemo_aligner.commands.train import check_responses, complete_settings
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.convert.hf_source import open_source
@@ -41,9 +42,9 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
         folder = user_code.enter_context(tempfile.TemporaryDirectory())
         open_source(model).tokenizer().save_pretrained(folder)
         model = Path(folder)
-    cfg, _ = complete_settings(request, Path(request.model), stored)
+    cfg, _, automatic = complete_settings(request, stored)
     resolved = resolve_config(cfg, stored).values
-    print(OmegaConf.to_yaml(cfg))
+    print(as_yaml(cfg, automatic))
     for line in [*_derived(cfg), *_prompt(request, resolved, model, user_code.tools(resolved)), *_memory(resolved)]:
         print(f"# {line}".rstrip())
     check_user_code(resolved, user_code, str(model))

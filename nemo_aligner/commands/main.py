@@ -9,12 +9,14 @@ from urllib.parse import urlsplit
 import typer
 
 from nemo_aligner.commands import options
+from nemo_aligner.commands.help import GroupWithPlaceholders
 from nemo_aligner.commands.options import DATA, OUTPUT, SAMPLING, TOOLS, TRAINING
 from nemo_aligner.commands.other_names import CommandWithPointers
 from nemo_aligner.package_info import __version__
 
 app = typer.Typer(
     help="Rejection-sampling fine-tuning and dataset generation for GPT models, on Megatron-Core.",
+    cls=GroupWithPlaceholders,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -154,15 +156,17 @@ def train(
     flags, settings = _given_flags(context), _settings(context)
     if "=" in model and not Path(model).exists() and context.default_map:  # the model is in the config file
         model, settings = context.default_map["model"], [model, *settings]
-    options.check_model(model)
-    from nemo_aligner.commands.train_request import train_request
+    from nemo_aligner.commands.output import check_output, make_parent
+    from nemo_aligner.commands.train_request import run_folder, train_request
     from nemo_aligner.run.command_line import exit_on_config_error
+    from nemo_aligner.run.fast_imports import long_lived_objects
     from nemo_aligner.run.first_checks import check_files_and_rewards
-    from nemo_aligner.run.pretrained import fetch_for_run
+    from nemo_aligner.run.pretrained import check_model_for_run, preparing_for_run
     from nemo_aligner.run.user_code import UserCode
     from nemo_aligner.terminal import waiting
 
     with exit_on_config_error(), UserCode() as user_code:
+        check_model_for_run(model, run_folder(flags, run))
         request = train_request(model, flags, settings, run)
         data = request.data
         with waiting("checking the data and the reward"):
@@ -171,8 +175,11 @@ def train(
             from nemo_aligner.commands.dry_run import dry_run as show
 
             return show(request, user_code)
-        fetch_for_run(model, request.folder)
-        with waiting("loading"):
+        make_parent(request.folder)
+        if output is not None:
+            make_parent(output)
+            check_output(output, request.folder)
+        with preparing_for_run(model, request.folder), waiting("loading"), long_lived_objects():
             from nemo_aligner.commands.train import train
 
         train(request, user_code, output)

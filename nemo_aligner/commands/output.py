@@ -6,7 +6,6 @@ from pathlib import Path
 
 from omegaconf import DictConfig
 
-from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.terminal import console
 
@@ -16,6 +15,14 @@ _WRITTEN = "output.json"  # in a run's folder: what it has written elsewhere
 def trained_model(folder: Path) -> Path:
     """The archive that a run leaves in its folder."""
     return folder / "checkpoints" / f"{folder.name}.nemo"
+
+
+def make_parent(path: Path) -> None:
+    """Raises ConfigError if the folder in which `path` is to be written cannot be made."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be made ({error.strerror}); give another path") from None
 
 
 def check_output(output: Path, folder: Path) -> None:
@@ -34,6 +41,8 @@ def hand_over(folder: Path, output: Path, cfg: DictConfig) -> None:
     if output.suffix == ".nemo":
         shutil.copyfile(trained, partial)
     else:
+        from nemo_aligner.convert import nemo_to_hf  # here, as the checks above run before NeMo is imported
+
         precision = "bf16" if "bf16" in str(cfg.trainer.precision) else "32"
         whole, lora = (cfg.pretrained_checkpoint.restore_from_path, str(trained)) if has_adapters else (trained, None)
         nemo_to_hf.export(str(whole), str(partial), precision, lora)
@@ -50,5 +59,6 @@ def _remove(path: Path) -> None:
 
 def _written_by(folder: Path) -> dict[str, int]:
     """Paths, each with the time when it was written, in nanoseconds."""
-    file = folder / _WRITTEN
-    return json.loads(file.read_text()) if file.exists() else {}
+    # At every start, NeMo moves the files in a run's folder to the next of run_0, run_1 and so on.
+    files = [*sorted(folder.glob(f"run_*/{_WRITTEN}"), key=lambda file: file.stat().st_mtime_ns), folder / _WRITTEN]
+    return {path: time for file in files if file.exists() for path, time in json.loads(file.read_text()).items()}

@@ -10,13 +10,16 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import torch
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.algorithms.run_settings import PRETRAINED
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
-from nemo_aligner.commands.output import check_output, hand_over, trained_model
+from nemo_aligner.commands.config_file import as_yaml
+from nemo_aligner.commands.output import hand_over, trained_model
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.commands.train_settings import (
     choices,
     fit_learning_rate,
+    for_epochs,
     for_spare_memory,
     is_given,
     refitted_batches,
@@ -33,7 +36,7 @@ from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.continuing import continue_settings
 from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.pretrained import archive_for_run
+from nemo_aligner.run.pretrained import archive_for_run, is_same_model
 from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.training import run
 from nemo_aligner.run.user_code import UserCode
@@ -41,9 +44,10 @@ from nemo_aligner.settings import leaves
 from nemo_aligner.terminal import console
 
 _KIND_OF_RUN = (
-    "pretrained_checkpoint.restore_from_path", "model.data.data_impl", "model.data.data_prefix",
-    "model.rs.reward.target", "model.rs.rewards",
+    "model.data.data_impl", "model.data.data_prefix", "model.rs.reward.target", "model.rs.rewards",
 )  # fmt: skip
+# Chosen from flags that have no key of their own, so a saved file needs them.
+_FROM_FLAGS = ("model.data.data_prefix", "model.data.validation_impl", "model.rs.sft_steps")
 _LIMITS = ("timeout_s", "first_timeout_s", "total_timeout_s", "num_workers")
 
 
@@ -56,19 +60,16 @@ def train(request: TrainRequest, user_code: UserCode, output: Path | None = None
     """
     show_only_notes()
     folder, is_first = request.folder, is_first_process()
-    _make_place(folder)
-    if output is not None:
-        _make_place(output)
-        check_output(output, folder)
     archive = archive_for_run(request.model, folder)
-    cfg, state = complete_settings(request, archive, load_checkpoint_model_config(str(archive)))
+    cfg, state, automatic = complete_settings(request, load_checkpoint_model_config(str(archive)))
     if is_first:
         check_responses(request, cfg, archive)
         if (earlier := _earlier_settings(folder)) is not None:
             _check_earlier_run(folder, earlier, cfg)
         file = _settings_file(folder)
-        OmegaConf.save(cfg, file)
+        file.write_text(as_yaml(cfg, automatic), encoding="utf-8")
         console.print(f"settings   {file} (reuse it with --config)", soft_wrap=True)
+    cfg.pretrained_checkpoint.restore_from_path = str(archive)
     if _has_ended(cfg, state, folder):
         if is_first and output is not None:
             hand_over(folder, output, cfg)
@@ -82,37 +83,43 @@ def train(request: TrainRequest, user_code: UserCode, output: Path | None = None
             hand_over(folder, output, cfg)
 
 
-def complete_settings(request: TrainRequest, archive: Path, stored: DictConfig) -> tuple[DictConfig, Mapping]:
+def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictConfig, Mapping, list[str]]:
     """The request's settings, then those of the run that it resumes, then those that suit the machine and the data.
 
     Changes neither the request nor any file.
 
     Args:
-        archive, stored: the model to start from, and its config.
+        stored: the config of the model to start from.
 
     Returns:
-        The configuration, and the state of the checkpoint to resume from (empty for a new run).
+        The configuration, the state of the checkpoint to resume from (empty for a new run), and the keys whose values
+        were chosen automatically.
     """
     cfg, given, data, folder = copy.deepcopy(request.cfg), request.given, request.data, request.folder
-    cfg.pretrained_checkpoint.restore_from_path = str(archive)
+    cfg.pretrained_checkpoint.restore_from_path = request.model
     cfg.exp_manager.explicit_log_dir, cfg.exp_manager.name = str(folder), folder.name
     earlier = _earlier_settings(folder)
     is_split = data.validation or cfg.model.data.held_out is not None or cfg.model.data.splits_string is not None
     if earlier is not None and not is_split:
         for key in ("held_out", "splits_string"):  # the validation set stays the same
             cfg.model.data[key] = earlier.model.data.get(key)
-    take(choices(stored, data, cfg, given), cfg, given)
+    chosen = take(choices(stored, data, cfg, given), cfg, given)
+    if cfg.exp_manager.create_wandb_logger:
+        chosen |= take([("exp_manager.wandb_logger_kwargs.name", folder.name)], cfg, given)
     if continue_settings(cfg, [*given, *_KIND_OF_RUN]):
-        take(refitted_batches(cfg), cfg, given)
+        chosen |= take(refitted_batches(cfg), cfg, given)
     if earlier is None or not earlier.model.rs.offload_adam_states:  # a run that offloaded keeps doing so
-        take(for_spare_memory(stored, cfg), cfg, given)
+        chosen |= take(for_spare_memory(stored, cfg), cfg, given)
     checkpoint = newest_complete_checkpoint(folder / "checkpoints", settles=False)
     state = {} if checkpoint is None else read_run_state(checkpoint)
     if not is_given("model.optim.lr", given):
         fit_learning_rate(cfg, state.get("settings"))
+        chosen |= {} if state else {"model.optim.lr": cfg.model.optim.lr}
     if data.sft_epochs and cfg.model.rs.sft_steps == 0:
         raise ConfigError(f"{folder} holds a run that started without --sft-epochs; give another --run")
-    return cfg, state
+    chosen |= take(for_epochs(cfg, state), cfg, given)
+    automatic = [key for key, value in chosen.items() if key not in _FROM_FLAGS and OmegaConf.select(cfg, key) == value]
+    return cfg, state, automatic
 
 
 def check_responses(request: TrainRequest, cfg: DictConfig, model: Path) -> None:
@@ -123,14 +130,6 @@ def check_responses(request: TrainRequest, cfg: DictConfig, model: Path) -> None
         transcripts = [each for each in records if any(given.get("messages") for given in each["rollouts"])]
         if transcripts:
             GivenRollouts(load_tokenizer(model), cfg.model.data.seq_length).check(transcripts)
-
-
-def _make_place(path: Path) -> None:
-    """Before anything that takes long."""
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be made ({error.strerror}); give another path") from None
 
 
 def _settings_file(folder: Path) -> Path:
@@ -146,12 +145,14 @@ def _earlier_settings(folder: Path) -> DictConfig | None:
 
 def _check_earlier_run(folder: Path, earlier: DictConfig, cfg: DictConfig) -> None:
     """A run continues what is in its folder, so that has to be a run of the same kind."""
-    for key in _KIND_OF_RUN:
-        if _without_limits(earlier, key) != _without_limits(cfg, key):
-            raise ConfigError(
-                f"{folder} holds a run with another {key}, {OmegaConf.select(earlier, key)}, which this one would "
-                "continue; give another --run"
-            )
+    models = (each.pretrained_checkpoint.restore_from_path for each in (earlier, cfg))
+    changed = [] if is_same_model(*models, folder) else [PRETRAINED]
+    changed += [key for key in _KIND_OF_RUN if _without_limits(earlier, key) != _without_limits(cfg, key)]
+    if changed:
+        raise ConfigError(
+            f"{folder} holds a run with another {changed[0]}, {OmegaConf.select(earlier, changed[0])}, which this one "
+            "would continue; give another --run"
+        )
 
 
 def _without_limits(cfg: DictConfig, key: str) -> object:

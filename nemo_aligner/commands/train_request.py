@@ -19,7 +19,7 @@ from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.find_function import names_of
 from nemo_aligner.rewards.names import full_target, is_majority_vote
 from nemo_aligner.rewards.sources import function_sections
-from nemo_aligner.run.command_line import configuration, mapping, reward_kwargs
+from nemo_aligner.run.command_line import configuration, mapping, read_config_file, reward_kwargs
 from nemo_aligner.run.typed_text import with_escapes_read
 from nemo_aligner.settings import leaves
 
@@ -111,7 +111,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
             raise ConfigError(f"--{flag.replace('_', '-')} and {key} set the same thing; give one of them")
     of_file = read_file(flags["config"], cfg) if "config" in flags else {}
     data = _data(flags, of_file, cfg)
-    folder = Path(flags.get("run") or select(of_file, "exp_manager.explicit_log_dir") or folder)
+    folder = run_folder(flags, folder)
     for key in [*typed, *replaced_keys(of_file, flags)]:
         remove(of_file, key)
     given = [*typed, *(key for key, _ in leaves(of_file) if key), *(key for _, key, _ in of_flags)]
@@ -122,7 +122,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     fill_null_sections(cfg)
     for _, key, value in of_flags:
         OmegaConf.update(cfg, key, value, merge=False, force_add=True)
-    for key, value in _implied_settings(flags, cfg, folder):
+    for key, value in _implied_settings(flags, cfg):
         if key not in given or (key not in typed and OmegaConf.select(cfg, key) is None):
             OmegaConf.update(cfg, key, value, merge=False, force_add=True)
             given.append(key)
@@ -132,6 +132,12 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
         request = _completed_by_environment(request)
     _check_inputs(request)
     return request
+
+
+def run_folder(flags: Mapping[str, Any], default: Path) -> Path:
+    """That of `--run`, or else of the config file."""
+    of_file = read_config_file(flags["config"]) if "config" in flags else {}
+    return Path(flags.get("run") or select(of_file, "exp_manager.explicit_log_dir") or default)
 
 
 def _completed_by_environment(request: TrainRequest) -> TrainRequest:
@@ -175,7 +181,7 @@ def _flag_settings(flags: Mapping[str, Any]) -> Iterator[tuple[str, str, object]
         yield "best", "exp_manager.checkpoint_callback_params.save_best_model", True
 
 
-def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig, folder: Path) -> Iterator[tuple[str, object]]:
+def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig) -> Iterator[tuple[str, object]]:
     """What follows from the flags, unless the user says otherwise."""
     if "rollouts" in flags:
         yield "model.data.data_impl", "rollouts"
@@ -183,8 +189,6 @@ def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig, folder: Path) -
         yield "model.data.validation_impl", "jsonl"
     if "epochs" in flags:
         yield "trainer.rs.max_steps", -1
-    if "wandb" in flags:
-        yield "exp_manager.wandb_logger_kwargs.name", folder.name
     if "keep" in flags and cfg.model.data.data_impl != "rollouts":
         yield "model.rs.accept.at_least", 1.0
         if not any(map(is_majority_vote, flags.get("reward") or [cfg.model.rs.reward.target])):
@@ -230,7 +234,9 @@ def _check_inputs(request: TrainRequest) -> None:
     data, has_responses = request.data, request.cfg.model.data.data_impl == "rollouts"
     if not data.trained or not (has_responses or request.has_reward):
         raise ConfigError("give either --prompts and --reward, or --rollouts")
-    if has_responses and bool(data.validation) != request.has_reward:
+    rs = request.cfg.model.rs
+    has_function = rs.reward.target or rs.rewards  # a saved config always has a section for a reward server
+    if has_responses and (not request.has_reward if data.validation else has_function):
         raise ConfigError("with --rollouts, --validation and --reward must be given together")
     if has_responses and data.sft_epochs:
         raise ConfigError("--sft-epochs needs --prompts; with --rollouts, every step is SFT, so use --epochs")

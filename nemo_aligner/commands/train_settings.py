@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.algorithms.run_settings import data_position
 from nemo_aligner.commands.train_request import SAMPLES_PER_KEPT, Data
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
@@ -58,11 +59,14 @@ def is_given(key: str, given: Sequence[str]) -> bool:
     return any(f"{key}.".startswith(f"{section}.") for section in given)
 
 
-def take(chosen: Choices, cfg: DictConfig, given: Sequence[str] = ()) -> None:
-    """Set those that are not `given`, each before the next is chosen."""
+def take(chosen: Choices, cfg: DictConfig, given: Sequence[str] = ()) -> dict[str, object]:
+    """Set those that are not `given`, each before the next is chosen. Returns the values that were set."""
+    taken = {}
     for key, value in chosen:
         if not is_given(key, given):
             OmegaConf.update(cfg, key, value, force_add=True)
+            taken[key] = value
+    return taken
 
 
 def _warn_of_trained_prompts(data: Data, cfg: DictConfig) -> None:
@@ -126,8 +130,16 @@ def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
     yield from _for_steps(num_trained, cfg)
     yield "model.rs.sft_steps", data.sft_epochs * (num_trained // cfg.model.rs.num_rollout_samples)
     yield "trainer.rs.max_steps", _STEPS
-    num_rolled_out = max(1, cfg.trainer.rs.max_steps) * cfg.model.rs.num_rollout_samples
-    yield "trainer.rs.max_epochs", data.sft_epochs - (-num_rolled_out // num_trained)
+
+
+def for_epochs(cfg: DictConfig, state: Mapping) -> Choices:
+    """Enough epochs for `trainer.rs.max_steps`, after those of the checkpoint with this `state` (empty: a new run)."""
+    rs, max_steps = cfg.model.rs, cfg.trainer.rs.max_steps
+    num_trained, _ = count_split_prompts(cfg.model.data, cfg.model.seed)
+    steps_per_epoch = max(1, num_trained // rs.num_rollout_samples)
+    position = data_position(state, num_trained, rs.num_rollout_samples)[0] if state else 0
+    num_steps = position // rs.num_rollout_samples + rs.sft_steps + max(1, max_steps) - state.get("step", 0)
+    yield "trainer.rs.max_epochs", max(1, -(-num_steps // steps_per_epoch))
 
 
 def _by_split(trained: Sequence[str], validation: Sequence[str]) -> dict[str, list[str]]:

@@ -207,7 +207,7 @@ def _copy_weights(source: HFFolder | GGUFFile, gpt_model: torch.nn.Module) -> No
     for name, taken, parameter in counting(parameters, "converting"):
         tensors = [turned(source.tensor(hf_name), hf_name) for hf_name in taken]
         for hf_name, tensor in zip(taken, tensors, strict=True):
-            if not tensor.isfinite().all():
+            if not all(bound.isfinite() for bound in tensor.aminmax()):  # no temporary of the tensor's size
                 raise ValueError(f"{source.path}: the tensor {hf_name!r} has values that are NaN or infinite")
         packed = tensor_map.pack(name, tensors) if tensors else torch.zeros_like(parameter)
         if name in OF_VOCABULARY:

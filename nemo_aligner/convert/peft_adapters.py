@@ -19,6 +19,7 @@ from nemo_aligner.convert.nemo_to_hf import check_is_new, matching_family
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_config, stored_lora_settings
 
 _KEY = "--input"
@@ -41,7 +42,7 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": OmegaConf.select(cfg, "hf_base_model.name"),
+        "base_model_name_or_path": _base_model(cfg),
         "revision": OmegaConf.select(cfg, "hf_base_model.revision"),
         "r": lora.adapter_dim,
         "lora_alpha": lora.shapes["alpha"],
@@ -60,6 +61,18 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
         write_sharded(folder, shapes, PRECISIONS[precision], tensors.items(), name="adapter_model")
         folder.replace(output_path)
+
+
+def _base_model(cfg: DictConfig) -> str | None:
+    """Its name on the hub, or its folder if that exists; the merged model of another LoRA run has neither."""
+    name = OmegaConf.select(cfg, "hf_base_model.name")
+    if name is not None and (not Path(name).is_absolute() or Path(name).exists()):
+        return name
+    log.warning(
+        "the adapters name no base model, as it is neither on the hub nor in a Hugging Face folder here; export the "
+        "model that their run started from with `megatron-rs convert`, and load them on top of that"
+    )
+    return None
 
 
 def _tensors(path: str, cfg: DictConfig, family: Family) -> Iterator[tuple[str, torch.Tensor]]:

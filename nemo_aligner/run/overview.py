@@ -17,7 +17,7 @@ from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.data.nlp.data_files import data_in_words
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
-from nemo_aligner.log import note
+from nemo_aligner.log import log, note
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
@@ -71,6 +71,12 @@ def tell_beginning(
     note(f"folder     {log_dir} (full log, rollouts, checkpoints)")
     if model.trainer.ckpt_path is not None:
         note(f"continues  {model.trainer.ckpt_path}")
+    loop, num_steps = settings.trainer.rs, trainer.max_steps - trainer.num_sft_steps
+    if num_steps < loop.max_steps:
+        log.warning(
+            f"trainer.rs.max_epochs={loop.max_epochs} ends the run after {max(0, num_steps)} steps, before "
+            f"trainer.rs.max_steps={loop.max_steps}; raise max_epochs to take all of them"
+        )
 
 
 def _millions(parameters: Iterable[torch.Tensor]) -> float:

@@ -3,14 +3,19 @@
 import contextlib
 import tarfile
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from nemo_aligner import convert
+from huggingface_hub.utils import WeakFileLock
+
 from nemo_aligner.checkpoint.archive import CONFIG_FILE
-from nemo_aligner.convert.hub import local_model
+from nemo_aligner.convert.hub import check_given, local_model
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run.converting import convert_apart, kept_for
+from nemo_aligner.log import log
+from nemo_aligner.run.converting import kept_for
+from nemo_aligner.run.launcher import is_first_process
+from nemo_aligner.run.model_cache import cache_entry, convert_cached
 from nemo_aligner.terminal import waiting
 
 
@@ -62,11 +67,8 @@ def archive_for_run(model: str | Path, run: Path) -> Path:
 
     Of several processes that call this, one converts, and the others wait.
     """
-    from huggingface_hub.utils import WeakFileLock
-
     kept = _kept_archive(model, run)
-    # the hub may have another version by now, and a run another best model
-    if kept.exists() and (not Path(model).exists() or (is_run(Path(model)) and is_run(run))):
+    if _is_final(kept, model, run):
         return kept
     path = locate(model)
     if is_archive(path):
@@ -75,21 +77,42 @@ def archive_for_run(model: str | Path, run: Path) -> Path:
         kept.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"{kept.parent} cannot be made ({error.strerror}); give the run another folder") from None
-    sources = [path] if path.is_file() else [path, *path.iterdir()]
-    if is_run(Path(model)):
-        sources.append(path.parent)  # in which another may have become the best
-    changed_at = _changed_at(sources)
     with WeakFileLock(f"{kept}.lock"):
-        if not _is_since(changed_at, kept) and not _linked_from_another_run(kept, run, changed_at):
+        if not _is_current(kept, model, path):
             with waiting(f"converting {model}"):
                 _convert(path, kept, None)
     return kept
 
 
-def fetch_for_run(model: str | Path, run: Path) -> None:
-    """Have all of `archive_for_run` done that needs the hub. Imports neither torch nor NeMo."""
+def check_model_for_run(model: str, run: Path) -> None:
+    """As `check_given`, but a run that has its converted model no longer needs the original."""
     if not _kept_archive(model, run).exists():
-        local_model(model)
+        check_given(model)
+
+
+@contextlib.contextmanager
+def preparing_for_run(model: str | Path, run: Path) -> Iterator[None]:
+    """Context manager: downloads the model, then converts it while the body runs, so that `archive_for_run` is quick.
+
+    Imports neither torch nor NeMo. Raises ConfigError as `as_archive` does.
+    """
+    kept = _kept_archive(model, run)
+    path = None if _is_final(kept, model, run) else local_model(model)
+    is_foreign = path is not None and not (is_run(path) or _is_checkpoint(path) or is_archive(path))
+    if path is None or not is_foreign or _is_current(kept, model, path) or not is_first_process():
+        yield
+        return
+    with ThreadPoolExecutor(1) as thread:
+        conversion = thread.submit(cache_entry, path, None)
+        yield
+        with waiting(f"converting {model}"):
+            conversion.result()
+
+
+def is_same_model(first: str, second: str, run: Path) -> bool:
+    """Whether two names stand for one model in a run. Either may be the path of the run's converted copy."""
+    paths = [{Path(model).resolve(), _kept_archive(model, run).resolve()} for model in (first, second)]
+    return not paths[0].isdisjoint(paths[1])
 
 
 def _kept_archive(model: str | Path, run: Path) -> Path:
@@ -97,30 +120,27 @@ def _kept_archive(model: str | Path, run: Path) -> Path:
     of_earlier_run = folder / f"{Path(model).stem}.nemo"  # version 0.1 gave this name; the run resumes with it
     if of_earlier_run.exists():
         return of_earlier_run
-    name = Path(model).resolve().relative_to("/") if Path(model).exists() else model
-    return folder / f"{name}.nemo"
+    of_local = folder / f"{Path(model).resolve().relative_to('/')}.nemo"
+    return (
+        of_local if Path(model).exists() or Path(model).is_absolute() or of_local.exists() else folder / f"{model}.nemo"
+    )
 
 
-def _linked_from_another_run(kept: Path, run: Path, changed_at: float) -> bool:
-    """Share the archive of a run in the same folder, if this version of the converter wrote it."""
-    since = max(changed_at, _changed_at(Path(convert.__file__).parent.glob("*.py")))
-    for folder in run.parent.glob(kept_for(Path("*")).name):
-        other = folder / kept.relative_to(kept_for(run))
-        if _is_since(since, other):
-            with contextlib.suppress(OSError):  # not all file systems have links
-                kept.unlink(missing_ok=True)
-                kept.hardlink_to(other)
-                return True
-    return False
+def _is_final(kept: Path, model: str | Path, run: Path) -> bool:
+    """The hub may have another version by now, and a run another best model."""
+    return kept.exists() and (not Path(model).exists() or (is_run(Path(model)) and is_run(run)))
 
 
-def _changed_at(files: Iterable[Path]) -> float:
-    """When the last one was written, moved or copied here: a copy may keep the time of its content."""
-    return max(file.stat().st_ctime for file in files)
+def _is_current(kept: Path, model: str | Path, path: Path) -> bool:
+    """Whether it is newer than the model at `path`. A copied file may keep its mtime, but not its ctime."""
+    sources = [path] if path.is_file() else [path, *path.iterdir()]
+    if is_run(Path(model)):
+        sources.append(path.parent)  # in which another may have become the best
+    return kept.exists() and kept.stat().st_mtime >= max(file.stat().st_ctime for file in sources)
 
 
-def _is_since(time: float, archive: Path) -> bool:
-    return archive.exists() and archive.stat().st_mtime >= time
+def _is_checkpoint(path: Path) -> bool:
+    return (path / "common.pt").exists()
 
 
 def is_archive(path: Path) -> bool:
@@ -131,9 +151,10 @@ def is_archive(path: Path) -> bool:
 
 
 def _convert(source: Path, archive: Path, precision: str | None) -> None:
-    if (source / "common.pt").exists():
+    if _is_checkpoint(source):
         from nemo_aligner.run.trained import convert_checkpoint
 
         convert_checkpoint(source, archive)
     else:
-        convert_apart(source, archive, precision)
+        for warning in convert_cached(source, archive, precision):
+            log.warning(warning)

@@ -8,7 +8,7 @@ from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_ru
 from nemo_aligner.checkpoint.to_archive import write_archive
 from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.log import note
+from nemo_aligner.log import log, note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.report.best_step import best_checkpoint
 from nemo_aligner.run.converting import convert_apart, kept_for
@@ -44,7 +44,8 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
         with tempfile.TemporaryDirectory(dir=archive.parent) as folder:
             merged = Path(folder) / "merged"
             nemo_to_hf.export(began_with, merged, "32", archive)
-            convert_apart(merged, archive, None)
+            for warning in convert_apart(merged, archive, None):
+                log.warning(warning)
 
 
 def beginning_of(checkpoint: Path) -> Path:

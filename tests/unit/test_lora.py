@@ -180,6 +180,15 @@ def test_adapters_name_the_hub_model_unless_its_weights_were_trained_since(tiny_
         assert (config["base_model_name_or_path"], config["revision"]) == expected
 
 
+def test_adapters_do_not_name_a_folder_that_is_gone(tiny_hf, tmp_path, log_lines):
+    convert(shutil.copytree(tiny_hf, tmp_path / "merged"), tmp_path / "base.nemo")
+    shutil.rmtree(tmp_path / "merged")
+    adapted(tmp_path / "base.nemo").save_to(str(tmp_path / "adapters.nemo"))
+    export_adapters(tmp_path / "adapters.nemo", tmp_path / "peft")
+    assert json.loads((tmp_path / "peft/adapter_config.json").read_text())["base_model_name_or_path"] is None
+    assert any("name no base model" in line for line in log_lines)
+
+
 def test_norms_of_heads_follow_the_adapters(tmp_path):
     qwen3 = save_tiny_llama(tmp_path / "hf", config_class=Qwen3Config, model_class=Qwen3ForCausalLM, head_dim=16)
     convert(qwen3, tmp_path / "model.nemo")

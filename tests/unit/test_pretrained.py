@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.run import pretrained
+from nemo_aligner.run import model_cache, pretrained
 
 
 @pytest.fixture
@@ -18,8 +18,10 @@ def converted(tmp_path, monkeypatch):
     def convert(source, archive, precision):
         sources.append(str(source))
         archive.write_text(f"{source.resolve()} {len(sources)}")
+        return ["the vision encoder is left out"]
 
-    monkeypatch.setattr(pretrained, "convert_apart", convert)
+    monkeypatch.setattr(model_cache, "convert_apart", convert)
+    monkeypatch.setattr(model_cache.constants, "HF_ASSETS_CACHE", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
     for folder in ("a/Qwen2.5-0.5B", "b/Qwen2.5-0.5B"):
         Path(folder).mkdir(parents=True)
@@ -36,9 +38,45 @@ def test_a_run_converts_its_model_once(converted):
     assert converted == ["a/Qwen2.5-0.5B", "b/Qwen2.5-0.5B"]
 
 
-def test_runs_in_one_folder_share_it(converted):
-    first, second = (pretrained.archive_for_run("a/Qwen2.5-0.5B", Path(f"runs/{name}")) for name in ("one", "two"))
+def test_runs_share_it_through_the_cache(converted, log_lines):
+    with pretrained.preparing_for_run("a/Qwen2.5-0.5B", Path("runs/one")):
+        pass
+    assert len(converted) == 1
+    first, second = (pretrained.archive_for_run("a/Qwen2.5-0.5B", Path(run)) for run in ("runs/one", "elsewhere/two"))
     assert first != second and first.samefile(second) and len(converted) == 1
+    assert log_lines == ["the vision encoder is left out"] * 2
+    shutil.rmtree("cache")
+    assert pretrained.archive_for_run("a/Qwen2.5-0.5B", Path("runs/one")).exists() and len(converted) == 1
+
+
+def test_the_cache_keeps_the_models_that_were_used_last(converted, monkeypatch):
+    monkeypatch.setattr(model_cache, "MAX_MODELS", 2)
+    shutil.copytree("a", "c")
+    for folder in "abacab":
+        time.sleep(0.01)  # the resolution of file times
+        with pretrained.as_archive(f"{folder}/Qwen2.5-0.5B") as archive:
+            assert f"/{folder}/Qwen" in archive.read_text()
+    assert [source[0] for source in converted] == [*"abcb"] and len(list(Path("cache").rglob("*.nemo"))) == 2
+
+
+@pytest.mark.parametrize("problem", ["unwritable", "full"])
+def test_a_run_does_not_need_the_cache(converted, monkeypatch, problem):
+    if problem == "full":
+        monkeypatch.setattr(model_cache, "_FREE_SPACE_PER_BYTE", 2**60)
+    else:
+        Path("cache").write_text("a file in place of the folder")
+    assert pretrained.archive_for_run("a/Qwen2.5-0.5B", Path("runs/one")).exists()
+    assert len(list(Path().rglob("*.nemo"))) == len(converted) == 1
+
+
+def test_a_run_resumes_after_its_original_model_is_deleted(converted):
+    model, run = str(Path("a/Qwen2.5-0.5B").absolute()), Path("runs/one")
+    archive = pretrained.archive_for_run(model, run)
+    shutil.rmtree("a")
+    pretrained.check_model_for_run(model, run)
+    assert pretrained.archive_for_run(model, run) == archive
+    assert pretrained.is_same_model(model, str(archive), run)
+    assert not pretrained.is_same_model(model, "b/Qwen2.5-0.5B", run)
 
 
 def test_another_model_in_the_same_place_is_converted_anew(converted):

@@ -9,7 +9,7 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.commands import train_settings
 from nemo_aligner.commands.output import check_output, hand_over
-from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate, refitted_batches, take
+from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate, for_epochs, refitted_batches, take
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.command_line import configuration
@@ -30,6 +30,7 @@ def chosen(tmp_path, monkeypatch):
     def choose(data: Data, *settings: str):
         cfg, given = configuration("gpt_rs_actor", settings), [setting.partition("=")[0] for setting in settings]
         take(choices(MODEL, data, cfg, given), cfg, given)
+        take(for_epochs(cfg, {}), cfg, given)
         if "model.optim.lr" not in given:
             fit_learning_rate(cfg, None)
         return cfg

@@ -1,0 +1,16 @@
+"""Keeps the garbage collector away from the million objects that importing torch and NeMo creates."""
+
+import contextlib
+import gc
+from collections.abc import Iterator
+
+
+@contextlib.contextmanager
+def long_lived_objects() -> Iterator[None]:
+    """Context manager: no collection runs within it, and no later one, nor the exit, visits what exists at its end."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()

@@ -1,0 +1,73 @@
+"""A saved config stands for the command that wrote it: automatic values are chosen again, edited ones are kept."""
+
+import os
+from pathlib import Path
+
+import pytest
+from omegaconf import OmegaConf
+
+from nemo_aligner.commands.output import check_output, hand_over
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.run import combinations
+from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
+
+
+@pytest.fixture
+def edited(dry_run):  # noqa: F811
+    def run(arguments, changes):
+        saved, _ = dry_run(*arguments)
+        OmegaConf.save(OmegaConf.merge(saved, OmegaConf.from_dotlist(changes)), "saved.yaml")
+        return dry_run("--config", "saved.yaml")[0]
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("change", "flags"),
+    [
+        ("trainer.rs.max_steps=50", "--max-steps 50"),
+        ("trainer.rs.max_epochs=3", "--epochs 3"),
+        ("model.rs.num_rollout_samples=6", "--batch-size 6"),
+        ("model.rs.top_n_rollouts=2", "model.rs.top_n_rollouts=2"),
+        ("model.data.held_out=3", "model.data.held_out=3"),
+        ("model.optim.lr=0.25", "--lr 0.25"),
+    ],
+)
+def test_an_edit_has_the_effect_of_the_flag(edited, dry_run, tiny_nemo, change, flags):  # noqa: F811
+    assert edited([tiny_nemo, *DATA], [change]) == dry_run(tiny_nemo, *DATA, *flags.split())[0]
+
+
+def test_epochs_suffice_for_the_steps(edited, dry_run, tiny_nemo):  # noqa: F811
+    """16 prompts are for training, so an epoch has one step of 9."""
+    assert dry_run(tiny_nemo, *DATA, "--batch-size", 9, "--max-steps", 7)[0].trainer.rs.max_epochs == 7
+    cfg = edited([tiny_nemo, *DATA, "--batch-size", 8, "--sft-epochs", 2], ["trainer.rs.max_steps=30"])
+    assert (cfg.model.rs.sft_steps, cfg.trainer.rs.max_epochs) == (4, 2 + 15)
+    assert edited([tiny_nemo, "--rollouts", "prompts.jsonl"], ["trainer.rs.max_steps=9"]).trainer.rs.max_epochs == 5
+
+
+def test_a_value_stays_if_its_automatic_entry_is_deleted(edited, dry_run, tiny_nemo):  # noqa: F811
+    first, _ = dry_run(tiny_nemo, *DATA)
+    cfg = edited(
+        [tiny_nemo, *DATA],
+        ["automatic=[]", "model.rs.num_rollout_samples=32", "model.data.data_prefix=[prompts.jsonl,prompts.jsonl]"],
+    )
+    assert (cfg.model.optim.lr, cfg.model.global_batch_size) == (first.model.optim.lr, first.model.global_batch_size)
+
+
+def test_the_wandb_name_follows_the_folder(dry_run, tiny_nemo, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(combinations, "has_package", lambda name: name == "wandb")
+    Path("saved.yaml").write_text(dry_run(tiny_nemo, *DATA, "--wandb", "project", "--run", "first")[1])
+    assert dry_run("--config", "saved.yaml", "--run", "second")[0].exp_manager.wandb_logger_kwargs.name == "second"
+
+
+def test_an_output_is_recognized_after_later_starts(tmp_path):
+    run, output = tmp_path / "run", tmp_path / "model.nemo"
+    (run / "checkpoints").mkdir(parents=True)
+    (run / "checkpoints/run.nemo").write_text("weights")
+    hand_over(run, output, OmegaConf.create({"model": {"peft": {"peft_scheme": None}}}))
+    (run / "run_0").mkdir()
+    (run / "output.json").rename(run / "run_0/output.json")  # as NeMo does
+    check_output(output, run)
+    os.utime(output, (1, 1))
+    with pytest.raises(ConfigError, match="exists already"):
+        check_output(output, run)
