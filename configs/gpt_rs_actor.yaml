@@ -200,7 +200,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       tools: null
       max_turns: 8 # maximum assistant turns per episode, including tool calls
       max_tokens: null # maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length
-      reward_weight: 1.0 # weight of the environment's get_reward in the sum of rewards; 0 ignores it
+      reward_weight: 1.0 # weight of get_reward in the sum of rewards; not added if a reward function calls it itself
       timeout_s: 60.0 # timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward
       first_timeout_s: 1200.0 # timeout in seconds for importing the code and creating the first instance
       num_at_once: 256 # maximum concurrent episodes per replica; each has an environment instance in its own process
