@@ -172,10 +172,10 @@ def _has_ended(cfg: DictConfig, state: Mapping, folder: Path) -> bool:
     archive, loop = trained_model(folder), cfg.trainer.rs
     if not state or not is_current(archive, cfg.exp_manager.checkpoint_callback_params.save_best_model):
         return False
-    if 0 < loop.max_steps <= state["step"] - cfg.model.rs.sft_steps:
-        more = f"--max-steps {2 * loop.max_steps}"  # from which the number of epochs follows
+    if 0 < loop.max_steps <= (num_steps := state["step"] - cfg.model.rs.sft_steps):
+        more = f"--max-steps {2 * num_steps}"  # from which the number of epochs follows
     elif state["epoch"] >= loop.max_epochs:
-        more = f"--epochs {2 * loop.max_epochs}"
+        more = f"--epochs {2 * state['epoch']}"
     else:
         return False
     console.print(f"finished   all {state['step']} steps; the report is {folder / PAGE}", soft_wrap=True)

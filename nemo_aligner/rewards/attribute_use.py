@@ -5,15 +5,18 @@ Calling the function once would show only the branch that it takes for that inpu
 
 import dis
 import functools
+import importlib.util
 import inspect
 import operator
 import sys
 import sysconfig
-from collections.abc import Iterator, Mapping
+from itertools import islice, pairwise
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 _UNKNOWN = object()
+_WITH_ARGUMENTS = "(...)"
+_MAX_ITEMS = 1000  # of a container; a longer one holds data, not functions
 _LOADS_OF_VARIABLES = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_FAST")
 _LIBRARY_FOLDERS = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 
@@ -21,22 +24,28 @@ _LIBRARY_FOLDERS = tuple(sysconfig.get_path(name) for name in ("stdlib", "pureli
 def attributes_used(function: object) -> frozenset[str]:
     """The attribute names that `function`, or the user's code that it refers to, reads from arguments and locals.
 
-    Installed packages other than the function's own are not searched.
+    A method that is called with arguments is listed as "name(...)". Installed packages other than the function's own
+    are not searched.
     """
     search = _Search(_package_of(function))
     search.pending.append(function)
     while search.pending:
-        search.visit(search.pending.pop())
+        while search.pending:
+            search.visit(search.pending.pop())
+        search.add_used_members()
     return frozenset(search.names)
 
 
 def methods_calling(kind: type, name: str) -> frozenset[str]:
-    """`name`, and the methods and properties of a class that use it, directly or through each other."""
+    """`name`, and the methods and properties of a class that call it without arguments, directly or indirectly.
+
+    They are listed as in `attributes_used`.
+    """
     members = {key: value for base in reversed(kind.__mro__[:-1]) for key, value in vars(base).items()}
-    used = {key: attributes_used(value) for key, value in members.items() if not key.startswith("__")}
+    used = {key: attributes_used(value) for key, value in members.items() if key != name and not key.startswith("__")}
     found = {name}
     while more := {key for key, names in used.items() if names & found} - found:
-        found |= more
+        found |= {*more, *(key + _WITH_ARGUMENTS for key in more)}
     return frozenset(found)
 
 
@@ -46,6 +55,7 @@ class _Search:
         self.pending: list[object] = []
         self._package = package
         self._visited: dict[int, object] = {}  # keeps the objects alive, so that their ids stay unique
+        self._owners: list[tuple[object, set[str]]] = []  # the user's classes and instances, with the members visited
 
     def visit(self, value: Any) -> None:
         if id(value) in self._visited or isinstance(value, (str, bytes, int, float, ModuleType)):
@@ -57,25 +67,25 @@ class _Search:
             self._read_function(value.__func__, value.__self__)
         elif isinstance(value, FunctionType):
             self._read_function(value, _UNKNOWN)
-        else:
-            self.pending += self._parts_of(value)
-
-    def _parts_of(self, value: Any) -> Iterator[object]:
-        if isinstance(value, (dict, list, tuple)):
-            yield from filter(callable, value.values() if isinstance(value, dict) else value)
+        elif isinstance(value, (dict, list, tuple)):
+            self.pending += islice(value.values() if isinstance(value, dict) else value, _MAX_ITEMS)
         elif isinstance(value, functools.partial):
-            yield from (value.func, value.args, value.keywords)
+            self.pending += (value.func, value.args, value.keywords)
         elif isinstance(value, (property, functools.cached_property)):
-            yield value.fget if isinstance(value, property) else value.func
+            self.pending.append(value.fget if isinstance(value, property) else value.func)
         elif isinstance(value, (staticmethod, classmethod)):
-            yield value.__func__
+            self.pending.append(value.__func__)
         elif not self._is_users(value):
-            yield inspect.getattr_static(value, "__wrapped__", None)
-        elif isinstance(value, type):
-            # An environment class is not called by a reward that only names it, as in `isinstance`.
-            yield from () if _is_environment(value) else (*vars(value).values(), *value.__bases__)
-        elif callable(value):
-            yield _attribute(value, "__call__")
+            self.pending.append(inspect.getattr_static(value, "__wrapped__", None))
+        elif not _is_environment(value):  # a reward may name that class without calling it, as in `isinstance`
+            self._owners.append((value, set()))
+
+    def add_used_members(self) -> None:
+        """A name that is read from an unknown object may be a member of any object that the code can reach."""
+        names = {"__init__", "__call__", *(name.removesuffix(_WITH_ARGUMENTS) for name in self.names)}
+        for owner, visited in self._owners:
+            self.pending += (_attribute(owner, name) for name in names - visited)
+            visited |= names
 
     def _read_function(self, function: FunctionType, owner: object) -> None:
         self.pending.append(getattr(function, "__wrapped__", None))
@@ -89,32 +99,50 @@ class _Search:
         self.pending += (function.__defaults__, function.__kwdefaults__)
         self._read_code(code, known)
 
-    def _read_code(self, code: CodeType, known: Mapping[str, object]) -> None:
-        top = _UNKNOWN  # the value on top of the stack
-        reads_by_name = not {"getattr", "methodcaller", "attrgetter"}.isdisjoint(code.co_names)
-        for instruction in dis.get_instructions(code):
+    def _read_code(self, code: CodeType, known: dict[str, object]) -> None:
+        top = module = _UNKNOWN  # the value on top of the stack, and the module that was imported last
+        texts = [constant for constant in code.co_consts if isinstance(constant, str)]
+        for instruction, following in pairwise(dis.get_instructions(code)):
             operation, argument = instruction.opname, instruction.argval
-            if operation in ("LOAD_ATTR", "LOAD_METHOD"):
-                is_of_given_object = top is _UNKNOWN or _is_environment(top)
-                top = _UNKNOWN if is_of_given_object else _attribute(top, argument)
-                self.names.update([argument] if is_of_given_object else ())
+            if operation in ("LOAD_ATTR", "LOAD_METHOD") and (top is _UNKNOWN or _is_environment(top)):
+                is_method = operation == "LOAD_METHOD" or "NULL|self" in instruction.argrepr
+                has_arguments = top is _UNKNOWN and is_method and following.opname.startswith("LOAD")
+                self.names.add(argument + _WITH_ARGUMENTS * has_arguments)
+                top = _UNKNOWN
+            elif operation in ("LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM"):
+                top = _attribute(module if operation == "IMPORT_FROM" else top, argument)
             elif operation.startswith(_LOADS_OF_VARIABLES):
                 top = known.get(argument[-1] if isinstance(argument, tuple) else argument, _UNKNOWN)
+            elif operation == "IMPORT_NAME":
+                top = module = _users_module(argument)
+            elif operation in ("STORE_FAST", "STORE_DEREF"):
+                known[argument], top = top, _UNKNOWN
             elif operation != "EXTENDED_ARG":
                 top = _UNKNOWN
             self.pending.append(top)
-        for constant in code.co_consts:
-            if isinstance(constant, CodeType):
-                self._read_code(constant, {**known, **dict.fromkeys(constant.co_varnames, _UNKNOWN)})
-            elif reads_by_name and isinstance(constant, str):
-                self.names.add(constant)
+            texts += [top] if isinstance(top, str) else ()
+        if not {"getattr", "methodcaller", "attrgetter"}.isdisjoint(code.co_names):
+            self.names.update(texts)
+        for inner in (constant for constant in code.co_consts if isinstance(constant, CodeType)):
+            self._read_code(inner, {**known, **dict.fromkeys(inner.co_varnames, _UNKNOWN)})
 
     def _is_users(self, value: object) -> bool:
         package = _package_of(value)
-        if package == self._package:
-            return True
-        file = getattr(sys.modules.get(package), "__file__", None) or ""
-        return package not in sys.stdlib_module_names and not file.startswith(_LIBRARY_FOLDERS)
+        return package == self._package or not _is_library(package, getattr(sys.modules.get(package), "__file__", None))
+
+
+def _is_library(package: str, file: str | None) -> bool:
+    return package in sys.stdlib_module_names or (file or "").startswith(_LIBRARY_FOLDERS)
+
+
+def _users_module(name: str) -> object:
+    """What an import statement within a function will import, unless that is a library."""
+    package = name.partition(".")[0]
+    try:
+        spec = importlib.util.find_spec(package)
+        return _UNKNOWN if spec is None or _is_library(package, spec.origin) else importlib.import_module(name)
+    except Exception:  # the function reports it when it runs that statement
+        return _UNKNOWN
 
 
 def _package_of(value: object) -> str:
@@ -129,7 +157,7 @@ def _is_environment(value: object) -> bool:
 
 def _attribute(owner: object, name: str) -> object:
     """Without running the owner's code, such as a property."""
-    value = inspect.getattr_static(owner, name, None)
+    value = inspect.getattr_static(owner, name, _UNKNOWN)
     is_method = isinstance(value, FunctionType) and value is inspect.getattr_static(type(owner), name, None)
     return MethodType(value, owner) if is_method else value
 

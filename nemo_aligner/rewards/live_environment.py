@@ -7,6 +7,7 @@ function has changed on its side, and returns the environment's attributes as th
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import operator
 import os
@@ -25,7 +26,7 @@ from nemo_aligner.rewards.object_state import attributes_of, pickled, set_attrib
 
 ENVIRONMENT = 0  # its index among the objects that a server has handed out
 
-_Changes = dict[str, bytes | None]  # pickled attributes; None for a deleted one
+_Changes = tuple[bytes, set[str]]  # the changed attributes, in one pickle that keeps shared values; the deleted ones
 _Remote = tuple[int, bytes | None]  # an object's index, and its pickle if it can be copied
 
 _OPERATIONS: dict[str, Callable[..., Any]] = {
@@ -35,6 +36,7 @@ _OPERATIONS: dict[str, Callable[..., Any]] = {
     "__setattr__": setattr,
     "__call__": lambda target, /, *arguments, **keywords: target(*arguments, **keywords),
     "__getitem__": operator.getitem,
+    "__setitem__": operator.setitem,
     "__contains__": operator.contains,
     "__iter__": iter,
     "__next__": next,
@@ -78,9 +80,9 @@ class EnvironmentServer:
         environment, changes, was_awaited = self._objects[ENVIRONMENT], None, False
         try:
             index, operation, arguments, keywords, changes = pickle.loads(request)
-            if changes:
-                kept = {name: value for name, value in attributes_of(environment).items() if name not in changes}
-                set_attributes(environment, kept | {name: pickle.loads(new) for name, new in changes.items() if new})
+            if changes is not None:
+                kept = {name: value for name, value in attributes_of(environment).items() if name not in changes[1]}
+                set_attributes(environment, kept | pickle.loads(changes[0]))
             value = _OPERATIONS[operation](self._objects[index], *arguments, **keywords)
             was_awaited = inspect.iscoroutine(value)
             value = self._run(value) if was_awaited else value
@@ -102,8 +104,8 @@ class EnvironmentServer:
 
 
 def _copy_of(value: object) -> bytes | None:
-    """A callable is not copied: it has to run where the state that it uses is."""
-    return None if callable(value) else pickled(value)
+    """A function is not copied: it has to run where the state that it uses is."""
+    return None if callable(value) and not isinstance(value, type) else pickled(value)
 
 
 def live_class(address: str) -> type | None:
@@ -123,7 +125,9 @@ class LiveLink:
 
     def request(self, index: int, operation: str, /, *arguments: object, **keywords: object) -> Any:
         """Apply one of `_OPERATIONS` to a remote object. Raises what that raises, or EnvironmentGone."""
-        mirror = self._mirror() if index == ENVIRONMENT or operation in ("__call__", "__setattr__") else None
+        mirror = (
+            self._mirror() if index == ENVIRONMENT or operation in ("__call__", "__setattr__", "__setitem__") else None
+        )
         changes = None if mirror is None else self._take_changes(mirror)
         request = cloudpickle.dumps((index, operation, arguments, keywords, changes))
         kind, result, was_awaited, attributes = _request(self._address, request)
@@ -135,14 +139,16 @@ class LiveLink:
         return asyncio.sleep(0, value) if was_awaited else value
 
     def _take_changes(self, mirror: object) -> _Changes:
-        before, self._unchanged = self._unchanged, {name: pickled(x) for name, x in attributes_of(mirror).items()}
-        changed = {name: copy for name, copy in self._unchanged.items() if copy and copy != before.get(name)}
-        return dict.fromkeys(before.keys() - self._unchanged.keys()) | changed
+        attributes, before = attributes_of(mirror), self._unchanged
+        self._unchanged = {name: pickled(value) for name, value in attributes.items()}
+        changed = [name for name, copy in self._unchanged.items() if copy and copy != before.get(name)]
+        return cloudpickle.dumps({name: attributes[name] for name in changed}), before.keys() - attributes.keys()
 
     def _update(self, mirror: object, attributes: dict[str, _Remote]) -> None:
         deleted = self._received.keys() - attributes.keys()
         kept = {name: value for name, value in attributes_of(mirror).items() if name not in deleted}
-        new = {name: self._local(*remote) for name, remote in attributes.items() if remote != self._received.get(name)}
+        local = functools.cache(self._local)  # one object under two names stays one object
+        new = {name: local(*remote) for name, remote in attributes.items() if remote != self._received.get(name)}
         set_attributes(mirror, kept | new)
         self._received = attributes
         self._unchanged = {name: self._unchanged.get(name) for name in kept} | {

@@ -127,8 +127,9 @@ def _kept_archive(model: str | Path, run: Path) -> Path:
 
 
 def _is_final(kept: Path, model: str | Path, run: Path) -> bool:
-    """The hub may have another version by now, and a run another best model."""
-    return kept.exists() and (not Path(model).exists() or (is_run(Path(model)) and is_run(run)))
+    """Whether the run keeps this archive, though its source may have other weights or another best model by now."""
+    has_begun = any(run.glob("checkpoints/*/common.pt")) or (is_run(Path(model)) and is_run(run))
+    return kept.exists() and (has_begun or not Path(model).exists())
 
 
 def _is_current(kept: Path, model: str | Path, path: Path) -> bool:

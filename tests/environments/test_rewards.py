@@ -12,7 +12,7 @@ from nemo_aligner.environments.pool import with_tools
 from nemo_aligner.offline.scorer import reward_functions
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.find_function import Source, find_named
-from nemo_aligner.rewards.python_reward import start_reward_function
+from nemo_aligner.rewards.python_reward import load_reward_function, start_reward_function
 from nemo_aligner.run.user_code import UserCode
 from tests.environments.test_life_cycle import play, score
 
@@ -64,6 +64,10 @@ class Locked(Plain):
     def __init__(self):
         self.lock = threading.Lock()
 
+    def reset(self):
+        super().reset()
+        self.alias, self.kind = self.notes, Plain
+
 
 def factory():
     class Local(Plain):
@@ -94,6 +98,7 @@ def observe(env):
     env.notes.append("from the reward")
     env.extra = 5
     seen["changed"] = env.size(), env.write("by a method"), list(env.notes), env.extra, env.written_here()
+    seen["shared"] = attempt(lambda: (env.alias is env.notes, env.kind is Plain))
     return repr(seen)
 
 
@@ -109,7 +114,7 @@ def copies(environments):
 
 CALLERS = '''
 import functools, operator
-import helpers
+import lake_helpers as helpers
 
 
 class Lake:
@@ -154,6 +159,27 @@ class ByClass:
     def _one(self, environment): return environment.get_reward()
 
 
+class Rubric:
+    def outcome(self, environment): return environment.get_reward()
+    def get_reward(self, text): return len(text)
+
+
+PARTS, WEIGHTED, NAME = [Rubric()], {"all": [(2, helpers.own_reward)]}, "get_reward"
+def by_object(environments): return [part.outcome(each) for part in PARTS for each in environments]
+def nested(environments): return [w * part(each) for w, part in WEIGHTED["all"] for each in environments]
+def by_constant(environments): return [getattr(each, NAME)() for each in environments]
+
+
+def local_import(environments):
+    from lake_helpers import own_reward
+    return [own_reward(each) for each in environments]
+
+
+def other_object(responses, environments):
+    rubric = Rubric()
+    return [rubric.get_reward(response) for response in responses]
+
+
 def other_method(environments): return [each.depth() for each in environments if isinstance(each, Lake)]
 def other_module(environments): return [helpers.get_reward(each) for each in environments]
 def no_environment(responses): return [1.0] * len(responses)
@@ -165,14 +191,15 @@ class OwnMethod:
 '''
 HELPERS = "def own_reward(x): return x.get_reward()\ndef get_reward(x): return x.depth()\n"
 CALLING = ["direct", "gated", "by_method", "by_helper", "by_name", "unbound", "by_table", "scaled", "ByClass"]
-NOT_CALLING = ["other_method", "other_module", "no_environment", "OwnMethod"]
+CALLING += ["by_object", "nested", "by_constant", "local_import"]
+NOT_CALLING = ["other_method", "other_module", "no_environment", "OwnMethod", "other_object"]
 
 
 @pytest.fixture(scope="module")
 def closing(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
         patch.chdir(tmp_path_factory.mktemp("environments"))
-        for name, code in {"notebooks": OBJECTS, "lakes": CALLERS, "helpers": HELPERS}.items():
+        for name, code in {"notebooks": OBJECTS, "lakes": CALLERS, "lake_helpers": HELPERS}.items():
             Path(f"{name}.py").write_text(code)
         Path("prompts.jsonl").write_text(json.dumps({"question": "?"}))
         yield lambda resource: stack.enter_context(contextlib.closing(resource))
@@ -212,8 +239,13 @@ def lake(closing):
 
 @pytest.mark.parametrize("name", [*CALLING, *NOT_CALLING])
 def test_get_reward_is_added_unless_the_reward_calls_it(lake, name):
-    with reward_functions(Rewards([f"lakes.py:{name}"], num_workers=1), [], tools=lake) as functions:
-        assert list(functions) == ([name] if name in CALLING else [name, "environment"])
+    assert lake.needs_reward_added({name: load_reward_function(f"lakes.py:{name}", {})}) == (name in NOT_CALLING)
+
+
+@pytest.mark.parametrize(("name", "added"), [("direct", []), ("other_method", ["environment"])])
+def test_generate_and_evaluate_count_get_reward_once(lake, name, added):
+    with reward_functions(Rewards([f"lakes.py:{name}"]), [], tools=lake) as functions:
+        assert list(functions) == [name, *added]
 
 
 def test_training_calls_get_reward_once(closing):

@@ -98,6 +98,16 @@ def test_a_run_goes_on_with_what_it_began_with(converted, monkeypatch):
     assert pretrained.archive_for_run("Qwen/Qwen2.5-0.5B@main", Path("runs/one")) == archive
 
 
+def test_a_run_with_a_checkpoint_keeps_its_model_when_the_source_changes(converted):
+    run = Path("runs/one")
+    before = pretrained.archive_for_run("a/Qwen2.5-0.5B", run).read_text()
+    (run / "checkpoints/step=1").mkdir(parents=True)
+    (run / "checkpoints/step=1/common.pt").touch()
+    time.sleep(0.01)
+    Path("a/Qwen2.5-0.5B/config.json").write_text("{ }")
+    assert pretrained.archive_for_run("a/Qwen2.5-0.5B", run).read_text() == before
+
+
 def test_a_run_of_version_0_1_goes_on(converted):
     archive = Path("runs/two_pretrained/Qwen2.5-0.nemo")  # its name for this model
     archive.parent.mkdir(parents=True)
