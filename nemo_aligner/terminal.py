@@ -60,7 +60,7 @@ class Heartbeat:
         if self.is_due:
             now = time.monotonic()
             self._due_at = now + _LINE_EVERY_S
-            what += f"; about {duration_in_words(seconds_left)} left" if (seconds_left or 0) >= 1 else ""
+            what += f"; about {duration_in_words(seconds_left)} left" if seconds_left and seconds_left >= 1 else ""
             console.print(f"{'':11}[{timedelta(seconds=round(now - self._started))}] {what}", soft_wrap=True)
 
 

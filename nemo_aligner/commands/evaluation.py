@@ -27,6 +27,7 @@ from nemo_aligner.report.evaluation import print_evaluation, read_notes, respons
 from nemo_aligner.report.page import write_page
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.run_lock import hold_log_dir
+from nemo_aligner.terminal import counting
 
 _FOLDER = Path("runs/evaluation")
 _WORK = "partial"  # in the folder, until all models are done
@@ -109,7 +110,7 @@ def _short_name(model: str) -> str:
 
 def _read_kept(path: Path, job: Job, others_are_sampled: bool) -> list[dict]:
     settings = job.settings
-    lines = _kept_responses(path, list(job.prompts.read(range(len(job.prompts))).values()), settings.form)
+    lines = _kept_responses(path, [record for _, record in job.prompts.with_places()], settings.form)
     if others_are_sampled:
         _tell_other_sampling(path, {"max_length": settings.sampling.max_length, **settings.sampling.params})
     if settings.rewards.is_vote:
@@ -119,11 +120,13 @@ def _read_kept(path: Path, job: Job, others_are_sampled: bool) -> list[dict]:
 
 def _kept_responses(path: Path, records: Sequence[dict], form: RecordForm) -> list[dict]:
     """Those that answer one of the prompts, as lines of a new file."""
-    contents = [content_of(record) for record in records]
+    contents = [content_of(record) for record in counting(records, "indexing the prompts", len(records))]
     rows = {content: row for row, content in reversed([*enumerate(contents)])}  # the first of equal ones
     lines, numbers = [], Counter()
     fields, responses = read_responses(path, replace(form, system_prompt=None))  # they have had their own
-    for of_line, response in zip(fields, responses, strict=True):
+    for of_line, response in counting(
+        zip(fields, responses, strict=True), "matching responses to prompts", len(fields)
+    ):
         content, row = content_of(response["record"]), of_line.get("prompt_index")
         if not (isinstance(row, int) and 0 <= row < len(contents) and contents[row] == content):
             row = rows.get(content)

@@ -124,7 +124,7 @@ def continued(file: Path, responses: Sequence[Mapping], functions: Functions) ->
     The caller removes the file.
     """
     call = hashlib.sha256(repr({name: of.signature.description for name, of in functions.items()}).encode())
-    for response in responses:
+    for response in counting(responses, "looking for saved scores", len(responses)):
         call.update(repr(response).encode(errors="backslashreplace"))
     first = f"{call.hexdigest()}\n"
     lines = file.read_text(encoding="utf-8").splitlines(keepends=True) if file.exists() else []
@@ -199,7 +199,7 @@ def add_rewards(lines: Sequence[dict], rewards: Iterator[dict]) -> set[str]:
 def _means(lines: Sequence[dict], responses: Sequence[Mapping], rewards: Sequence[str]) -> str:
     """The mean of each reward over the prompts, with its standard error. Unscored responses are left out."""
     table = pd.DataFrame([[line.get(name) for name in rewards] for line in lines], columns=list(rewards), dtype=float)
-    table["prompt"] = [content_of(response["record"]) for response in responses]
+    table["prompt"] = [content_of(response["record"]) for response in counting(responses, "averaging", len(responses))]
     unjudged = table.reward.isna().mean()
     means = [f"{name} {with_error(*by_prompt(table, name))}" for name in rewards]
     return ", ".join([*means, *([f"unscored {unjudged:.0%}"] if unjudged else [])])

@@ -28,5 +28,5 @@ class PromptSet:
     def with_places(self) -> Iterator[tuple[str, dict]]:
         """All records, each with its place for messages."""
         for file in self.files:
-            for row, record in enumerate(counting(file, f"checking {file.path}", len(file))):
+            for row, record in enumerate(counting(file, f"reading {file.path}", len(file))):
                 yield file.place(row), record

@@ -117,6 +117,9 @@ class _Search:
                 top = module = _users_module(argument)
             elif operation in ("STORE_FAST", "STORE_DEREF"):
                 known[argument], top = top, _UNKNOWN
+            elif operation == "STORE_FAST_LOAD_FAST":
+                known[argument[0]] = top
+                top = known.get(argument[1], _UNKNOWN)
             elif operation != "EXTENDED_ARG":
                 top = _UNKNOWN
             self.pending.append(top)
