@@ -1,6 +1,7 @@
 """Whether a mathematical answer equals the right one, however both are written; math-verify compares formulas."""
 
 import functools
+import itertools
 import logging
 import re
 import unicodedata
@@ -24,6 +25,7 @@ _CALCULATION = re.compile(  # 5^2, 2x * 3x, 2 + 8
 _NOT_WORKED_OUT = (sympy.Integral, sympy.Derivative, sympy.Limit, sympy.Sum, sympy.Product)
 _PERCENTAGE = re.compile(r"(-?\d+(?:\.\d+)?)(?:\\?[ ,;])*(?:\\?%|percent)")
 _SIGN = re.compile(r"\^?\{?(?:\\circ|°)\}?(?:\s*[CF]\b)?|\\?%|\\\$|[€£¥¢]")  # of degrees, percent and currencies
+_SCALE = re.compile(r"\\circ\W*(?:(?:text|mathrm)\W*)?([CF])\b")  # of a temperature
 _TIME = re.compile(r"0?(\d{1,2}:[0-5]\d)(?:\W*(?:text\W*)?([ap])\.?m\W*)?", re.IGNORECASE)
 _ROUNDING = 1e-4  # relative; math-verify's tolerance is absolute, so it takes all tiny numbers for equal
 _ASSIGNMENT = re.compile(
@@ -34,6 +36,7 @@ _QUOTIENT = re.compile(rf"\)\s*/\s*\(|\\[dt]?frac\{{{_VARIABLE}\}}\{{{_VARIABLE}
 _RELATION = re.compile(r"\\(?:leq?|geq?|lt|gt|neq?)(?![a-z])|[<>≤≥≠]")
 _ROUGHLY = re.compile(r"≈|\\approx(?![a-z])")
 _TOLERANCE = 0.02  # between the sides of ≈
+_ANGLE_FUNCTION = re.compile("sin|cos|tan|cot|sec|csc")
 _PLACES = re.compile(r"-?\d+\.(\d{2,15})")
 _BASE = re.compile(r"(?<=\d)_\{?(\w+)")
 _LAYOUT = re.compile(r"\\left|\\right|\\[,;!]|\$|(?<!\d)\s+|\s+(?!\d)")
@@ -93,14 +96,36 @@ def is_rounded(decimal: str, exact: str) -> bool:
 
 def satisfies(solution: str, equation: str) -> bool:
     """Whether a solution such as "n = 36" makes an equation true."""
-    if equation.count("=") != 1 or len(solution + equation) > _LONGEST:
-        return False
+    sides = _substituted(solution, equation)
+    return len(sides) == 2 and bool(sympy.expand(sides[0] - sides[1]).is_zero)
+
+
+def contradicts(solution: str, equations: list[str]) -> bool:
+    """Whether the equations cannot all hold for a solution such as "n = 36"; False if that is not evident."""
+    differences = [sympy.S.Zero]
+    for equation in equations:
+        if "%" in equation or _ANGLE_FUNCTION.search(equation):
+            continue  # percent and degree signs are dropped, which changes these equations
+        for left, right in itertools.pairwise(_substituted(solution, equation)):
+            may_be_rounded = "." in solution + equation and left.is_number and right.is_number
+            if not (may_be_rounded and abs(left - right).evalf() <= _TOLERANCE * abs(right).evalf()):
+                differences.append(left - right)
+    # Each difference is zero, so no two are a constant apart, even if they have further unknowns.
+    gaps = (sympy.expand(one - other) for one, other in itertools.combinations(differences, 2))
+    return any(gap.is_number and abs(gap).evalf() > _ROUNDING for gap in gaps)
+
+
+def _substituted(solution: str, equation: str) -> list[sympy.Expr]:
+    """The sides of an equation with the solution in place of its unknown; empty if either cannot be read."""
+    if "=" not in solution or "=" not in equation or len(solution + equation) > _LONGEST:
+        return []
     texts = solution.partition("=")[0], solution.rpartition("=")[2], *equation.split("=")
     sides = [parsed[0] for text in texts if (parsed := parse_value(_quantity(text)[0]))]
     if len(sides) != len(texts) or not all(isinstance(side, sympy.Expr) and not side.is_Matrix for side in sides):
-        return False
-    unknown, value, left, right = sides
-    return bool(sympy.expand((left - right).subs(unknown, value).doit()).is_zero)
+        return []
+    unknown, value, *sides = sides
+    substituted = [side.subs(unknown, value).doit() for side in sides]
+    return [] if any(side.has(sympy.nan, sympy.zoo, sympy.oo, -sympy.oo) for side in substituted) else substituted
 
 
 def unit_of(answer: str) -> str | None:
@@ -151,8 +176,10 @@ def _is_close(side: str, right: str) -> bool:
 
 def _quantity(answer: str) -> tuple[str, str | None]:
     """The value of an answer in LaTeX, and its unit."""
-    latex = _SIGN.sub("", to_latex(plain(answer))).replace("$", "").strip('" ')
-    return split_unit(plain(latex.removesuffix(".")))
+    latex = to_latex(plain(answer))
+    value, unit = split_unit(plain(_SIGN.sub("", latex).replace("$", "").strip('" ').removesuffix(".")))
+    scales = _SCALE.findall(latex)
+    return value, f"°{scales[-1]}" if scales else unit
 
 
 def _equals(answer: str, right: str, question: str, tolerance: float) -> bool:

@@ -2,6 +2,7 @@
 
 import re
 
+from nemo_aligner.rewards.graders.prose import HEDGE, first_sentence, sentences
 from nemo_aligner.rewards.graders.units import unit_symbol
 
 _FONT = re.compile(r"\\(?:text(?:bf|it|rm)?|math(?:bf|rm)|mbox)\s?\{([^{}]*)\}")
@@ -10,6 +11,9 @@ _TOKEN = re.compile(
     r"|(?P<word>[^\W\d_]+)\.?(?:\s*(?:,|,? and)(?=\s+\d))?"  # with the punctuation of "3 hr., and 20 min"
     r"|(?P<symbol>\\[A-Za-z]+|\\\\|\d+(?:[.,]\d+)*|[^\s\\~$\u20ac\u00a3\u00a5\u00a2])"
 )
+# A word that may extend the one before it, as in "north west". The exceptions begin another part of the sentence.
+_FURTHER_WORD = re.compile(r"[ ,;/&(*-]*(?!(?:of|from|in|at|after|is|not|so|because|since|which)\b)[^\W\d_]")
+_CONTEXT = 200  # characters on each side of an answer in which a hedge is searched
 
 
 def without_fonts(text: str) -> str:
@@ -23,19 +27,39 @@ def is_literal(answer: str, reference: str) -> bool:
     return bool(one) and one == other
 
 
+def ends_in_word(reference: str) -> bool:
+    """Whether a reference answer ends in a word other than a unit, so that a word alone can be its rival."""
+    last = re.search(r"(?<!\S)[^\W\d_]{2,}$", without_fonts(reference).rstrip(". "))
+    return last is not None and not unit_symbol(last[0])
+
+
 def join_literals(response: str, reference: str) -> str:
-    """Write each occurrence of the reference answer as one word, so that it is read as one value in one sentence."""
+    """Write each occurrence of the reference answer as one word, so that it is read as one value in one sentence.
+
+    A rival in words, as in "5 km north or south", is no value and would go unnoticed. An occurrence that is hedged or
+    extended therefore stays as it is.
+    """
     wanted = [token for token, _ in _tokens(without_fonts(reference).rstrip(". "))]
     if len(wanted) < 2:
         return response
     text = without_fonts(response)
     found = _tokens(text)
+    is_open = ends_in_word(reference)
     tokens, pieces, end = [token for token, _ in found], [], 0
     for index, (token, (start, _)) in enumerate(found):
         if token == wanted[0] and start >= end and tokens[index : index + len(wanted)] == wanted:
-            pieces += [text[end:start], "~".join(wanted)]
-            end = found[index + len(wanted) - 1][1][1]
+            stop = found[index + len(wanted) - 1][1][1]
+            before, after = text[max(start - _CONTEXT, 0) : start], text[stop : stop + _CONTEXT]
+            if not _is_hedged(before, after) and not (is_open and _FURTHER_WORD.match(after)):
+                pieces += [text[end:start], "~".join(wanted)]
+                end = stop
     return "".join(pieces) + text[end:] if pieces else response
+
+
+def _is_hedged(before: str, after: str) -> bool:
+    """Whether the sentence around an answer has a hedge, or the next one begins with a hedge."""
+    opening, rest = sentences(f"{before}_")[-1], first_sentence(after)  # "_" stands for the answer
+    return bool(HEDGE.search(f"{opening} {rest}") or HEDGE.match(after[len(rest) :].lstrip()))
 
 
 def _tokens(text: str) -> list[tuple[str, tuple[int, int]]]:

@@ -11,9 +11,9 @@ from nemo_aligner.rewards.graders.equal_values import is_right, parse_value
 from nemo_aligner.rewards.graders.fences import code_blocks
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
-from nemo_aligner.rewards.graders.literals import is_literal, join_literals
+from nemo_aligner.rewards.graders.literals import ends_in_word, is_literal, join_literals
 from nemo_aligner.rewards.graders.phrases import PhraseMatcher
-from nemo_aligner.rewards.graders.prose import THEREFORE, asserts, concludes, with_plain_punctuation
+from nemo_aligner.rewards.graders.prose import HEDGE, THEREFORE, asserts, concludes, with_plain_punctuation
 from nemo_aligner.rewards.graders.restatements import all_agree, stated_label
 from nemo_aligner.rewards.graders.right_answers import check_solution, offered_options, right_solutions
 from nemo_aligner.rewards.graders.values import ValueMatcher, has_words, is_words
@@ -83,13 +83,22 @@ def _is_correct(
             return True
         if has_words(answer):
             return asserts(answer, matcher, question)
-        is_derivation = "=" in answer and THEREFORE.search(answer) is not None
-        return matcher.equals(answer) or (is_derivation and asserts(answer, matcher, question))
+        if matcher.equals(answer):
+            return True
+        is_derivation = "=" in answer and (
+            THEREFORE.search(answer) is not None
+            or (isinstance(matcher, ValueMatcher) and matcher.solves_equation(answer))
+        )
+        return is_derivation and asserts(answer, matcher, question)
+
+    def names_answer(text: str) -> bool:
+        # "Or maybe south" has no value, but is a rival of "5 km north".
+        return matcher.has_candidate(text) or (HEDGE.match(text) is not None and ends_in_word(right[0]))
 
     def names_answer_or_label(text: str) -> bool:
-        return bool(stated_label(text)) or matcher.has_candidate(text)
+        return bool(stated_label(text)) or names_answer(text)
 
-    if stated := stated_answers(said, names_answer_or_label if stated_label(right[0]) else matcher.has_candidate):
+    if stated := stated_answers(said, names_answer_or_label if stated_label(right[0]) else names_answer):
         options = offered_options(reply.record, question)
         labels = stated_answers(said, names_answer_or_label) if options else []
         if all_agree([*stated, *filter(stated_label, labels)], right, options, states_right, restates):

@@ -11,7 +11,7 @@ from nemo_aligner.rewards.graders.units import split_unit
 
 _LABEL = re.compile(r"(?i:option |choice )?\(?([A-J])\)?")
 _MARKUP = re.compile(r"(?<!\\)\\[,;:! ()\[\]]|\\?\$|\*\*|~")
-_TWO_FORMS = re.compile(r"(\([A-J]\)|[A-J]\))\s*(.+)|(.+) \(([^()]+)\)|(.+?),? or (.+)")
+_TWO_FORMS = re.compile(r"(\([A-J]\)|[A-J]\))\s*(.+)|(.+) \(([^()]+)\)|(.+?),? (?:or|i\.e\.,?) (.+)")
 _QUANTITY = re.compile(r"(.*[\d}]) ?(\\?%|\u00b0|[^\W\d]\D*|)")
 _MAX_CHARACTERS = 200  # of an answer that can restate another
 
@@ -35,6 +35,8 @@ def all_agree(
         options: the choices' texts by label; empty if the prompt lists none.
         restates: recognizes further forms of the reference answer, which do not count as an answer on their own.
     """
+    if options and any(_is_mislabelled(answer, options) for answer in stated):
+        return False
     correct: list[str] = []
     others: list[str] = []
     for answer in dict.fromkeys(stated):
@@ -56,7 +58,7 @@ def all_agree(
     def agrees(answer: str) -> bool:
         text = resolve(answer)
         # The exact text of a choice names that choice, even if another one has the same number with a unit.
-        named = {label for label, option in options.items() if is_literal(_bare(text), _bare(option))}
+        named = _labels_of(text, options)
         if named and labels - named:
             return False
         if any(_is_same(text, resolve(reference)) for reference in references):
@@ -69,6 +71,18 @@ def all_agree(
     # Without the list of choices, one number and one label cannot contradict each other.
     pair = conflicts.pop(), references[0]
     return any(stated_label(one) and _quantity(other)[0] is not None for one, other in (pair, pair[::-1]))
+
+
+def _labels_of(text: str, options: Mapping[str, str]) -> set[str]:
+    return {label for label, option in options.items() if is_literal(_bare(text), _bare(option))}
+
+
+def _is_mislabelled(answer: str, options: Mapping[str, str]) -> bool:
+    """Whether an answer such as "B (5)" has the label of one choice and the text of another."""
+    forms = _forms(answer)
+    labels = {label for form in forms if (label := stated_label(form))}
+    named = {label for form in forms if not stated_label(form) for label in _labels_of(form, options)}
+    return bool(labels and named) and labels.isdisjoint(named)
 
 
 def _forms(answer: str) -> list[str]:

@@ -8,7 +8,14 @@ import regex
 from pydantic import Field
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.rewards.graders.answers import Reply, plain, repeats_question, replies, stated_answers
+from nemo_aligner.rewards.graders.answers import (
+    Reply,
+    has_hedged_statements,
+    plain,
+    repeats_question,
+    replies,
+    stated_answers,
+)
 from nemo_aligner.rewards.graders.choices import ChoiceMatcher
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
@@ -26,6 +33,7 @@ from nemo_aligner.rewards.graders.right_answers import (
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
 # What is within a number, or its sign, stays.
 _PUNCTUATION = re.compile(rf"(?<=\d)[-./:](?=\d)|(?<!\w)[-.](?=\d)|([{re.escape(string.punctuation)}])")
+_NOTATIONS = re.compile(r"\d+(?:\.\d+)?"), re.compile(r"\d+/\d+")
 _SECONDS = 5.0  # for the pattern of one response
 
 
@@ -53,6 +61,11 @@ class ExactMatch(Grader):
             return matcher.equals(text) or asserts(text, matcher, reply.question)
 
         if stated := stated_answers(said, matcher.has_candidate):
+            # Equal numbers can be different texts, such as the versions 3.1 and 3.10, so offering both is guessing.
+            texts = {text.rstrip(". ") for text in stated}
+            has_rival_spellings = any(sum(bool(kind.fullmatch(text)) for text in texts) > 1 for kind in _NOTATIONS)
+            if has_rival_spellings or has_hedged_statements(said, matcher.has_candidate):
+                return float(all(map(is_correct, stated)))
             return float(all_agree(stated, references, offered_options(reply.record, reply.question), is_correct))
         if not reply.is_finished:
             return 0.0

@@ -14,7 +14,7 @@ _NAME = re.compile(rf"({'|'.join(_NAMES)})(?:s\b)?")
 _SI = r"[kmcdn\u00b5\u03bcMG]?(?:mol|Wh|Hz|Pa|eV|atm|cal|[mgsLlVAWJNK\u03a9\u2126])"
 _SYMBOL = rf"(?:{_SI}|[kKMGT]B|{'|'.join(filter(str.isalpha, _NAMES.values()))})"
 _POWER = r"(?:\^\{?-?\d\}?)?"
-_KNOWN = re.compile(rf"{_SYMBOL}{_POWER}(?:/{_SYMBOL}{_POWER})?")
+_KNOWN = re.compile(rf"{_SYMBOL}{_POWER}(?:/{_SYMBOL}{_POWER})?|\u00b0[CF]")
 _POWER_IN_WORDS = re.compile(r"(?:(square|sq)|cubic|cu) (\w+)|(\w+) (?:(squared)|cubed)")
 # Shorter words are products of variables, as in "2 xy" and "2 abc", unless they read like "men" or "cup".
 _NOUN = re.compile(

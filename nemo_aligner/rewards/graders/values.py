@@ -4,7 +4,7 @@ import functools
 import re
 from collections.abc import Sequence
 
-from nemo_aligner.rewards.graders.equal_values import is_right, is_rounded, satisfies, unit_of
+from nemo_aligner.rewards.graders.equal_values import contradicts, is_right, is_rounded, satisfies, unit_of
 from nemo_aligner.rewards.graders.latex_numbers import with_plain_numbers
 from nemo_aligner.rewards.graders.literals import is_literal
 from nemo_aligner.rewards.graders.number_words import spelled_numbers
@@ -89,6 +89,11 @@ class ValueMatcher:
             for form in found
         )
 
+    def solves_equation(self, text: str) -> bool:
+        """Whether the text has nothing but equations, which lead to a solution: "2x = 8, x = 4"."""
+        found = self._candidates(text)
+        return all("=" in formula for formula in found) and self._without_steps(text) != found
+
     def has_candidate(self, text: str) -> bool:
         return bool(self._candidates(text))
 
@@ -133,6 +138,12 @@ class ValueMatcher:
             return self._candidates(text)
         if HEDGE.search(text):  # "2n = 4, or n = 2" is one answer, and "2n = 4 or n = 3" are two
             return [each for place, each in enumerate(found) if place not in steps or not satisfies(found[last], each)]
+        # Steps that do not lead to the solution are guesses, and so are new values among them.
+        known = self._given.union(*(_numbers(formula) for formula in found if re.search(_RELATION, formula)))
+        has_new_value = any(_numbers(formula) - known for formula in found[steps[0] : last])
+        is_only_root = unknowns[steps[-1] :].count(unknowns[last]) == 1  # a step may hold for just one of several
+        if has_new_value or (is_only_root and contradicts(found[last], [found[place] for place in steps])):
+            return self._candidates(text)
         solved = set(unknowns[steps[-1] + 1 :]) - {""}
         return [each for place, each in enumerate(found) if place > last or unknowns[place] in solved]
 

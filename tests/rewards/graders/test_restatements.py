@@ -44,6 +44,23 @@ def test_value_and_label_without_options(grader: Callable, reference: str) -> No
     assert_verdicts(grader, "What is 7 * 8?", reference, [r"\boxed{56} \boxed{B}"], wrong)
 
 
+def test_label_with_the_text_of_another_option() -> None:
+    right = ["The answer is B (4).", "The answer is 4 (B).", "The answer is B (even)."]
+    wrong = ["The answer is B (5).", "The answer is 5 (B).", "The answer is (B) 5."]
+    assert_verdicts(MultipleChoice, "What is 2 + 2?\nA. 3\nB. 4\nC. 5", "B", right, wrong)
+
+
+@pytest.mark.parametrize("reference, rival", [("3.10", "3.1"), ("02134", "2134"), ("1/2", "2/4"), ("1/2", "0.5")])
+def test_hedged_texts_differ_though_equal_as_numbers(reference: str, rival: str) -> None:
+    right = [rf"It is old or new. \boxed{{{reference}}}", rf"\boxed{{{reference}}} or \boxed{{{reference}}}"]
+    wrong = [
+        rf"\boxed{{{rival}}} or \boxed{{{reference}}}",
+        rf"\boxed{{{reference} or {rival}}}",
+        f"The answer is {reference}. Or maybe the answer is {rival}.",
+    ]
+    assert_verdicts(ExactMatch, "Which is it?", reference, right, wrong)
+
+
 def test_another_form_of_an_option() -> None:
     right = [r"\boxed{0.25}, so \boxed{B}", r"\boxed{B} \boxed{25\%}"]
     assert_verdicts(MultipleChoice, "Chance?\nA. 1/5\nB. 1/4", "B", right, [r"\boxed{0.2}, so \boxed{B}"])
@@ -73,10 +90,12 @@ def test_two_forms_of_a_value() -> None:
         r"\boxed{1/8} \boxed{2/16}",
         r"\boxed{\frac{1}{8} \text{ or } 0.125}",
         "The answer is 1/8 (0.125).",
+        "The answer is 1/8, i.e. 0.125.",
     ]
     wrong = [
         r"\boxed{2/16} \boxed{3/24}",
         r"\boxed{1/8} \boxed{0.14}",
+        "The answer is 1/8, i.e. 0.2.",
         r"\boxed{1/8} \boxed{0.1}",
         r"\boxed{\frac{1}{8} \text{ or } 0.2}",
         r"\boxed{1/8} \boxed{0.125x}",
@@ -98,6 +117,7 @@ def test_rounded_form() -> None:
     "reference, right, wrong",
     [
         ("0.5", "The answer is 1/2. So the answer is 0.5.", "The answer is 1/3. So the answer is 0.5."),
+        ("3.10", r"\boxed{3.10} \boxed{3.10}", r"\boxed{3.1}, \boxed{3.10}"),
         ("8", "The answer is eight. Final answer: 8", "The answer is six. Final answer: 8"),
         ("yes", "The answer is Yes. Final answer: yes", "The answer is No. Final answer: yes"),
         ("Lima", "The answer is Lima, so the answer is Lima.", "The answer is Cusco, so the answer is Lima."),

@@ -39,11 +39,29 @@ def test_checked_reference_matches_itself(grader: type[MathAnswer | ExactMatch],
         ("5 GB", "It holds 5.", "It holds 5 MB."),
         ("3 pm", "They meet at 3 PM.", "They meet at 3 am."),
         ("5 km north", "She ends up 5 kilometres north.", "She ends up 5 km south."),
+        ("25 °C", "The answer is 25 °C.", "The answer is 25 °F."),
+        ("25 °C", "It is 25 degrees.", "It is 25°F."),
+        (r"25^\circ\text{C}", r"\boxed{25}", r"\boxed{25^{\circ}\mathrm{F}}"),
         ("2 abc", r"\boxed{2abc}", r"\boxed{2}"),
     ],
 )
 def test_spellings_of_a_unit(reference: str, right: str, wrong: str) -> None:
     assert rewards(MathAnswer, reference, right, wrong) == [1, 0]
+
+
+def test_hedged_or_extended_reference() -> None:
+    right = ["She is 5 km north of the camp.", "It could be far. She ends up 5 km north, not south."]
+    wrong = [
+        "The answer is 5 km north or south.",
+        "The answer is 5 km north, or maybe south.",
+        "The answer is 5 km north. Or maybe south.",
+        "The answer is south or 5 km north.",
+        r"\boxed{5 km north or south}",
+        "The answer is 5 km north west.",
+        "The answer is 5 km north, south, east.",
+        "She is 5 km north of the camp, or south of it.",
+    ]
+    assert rewards(MathAnswer, "5 km north", *right, *wrong) == [1] * len(right) + [0] * len(wrong)
 
 
 def test_compound_quantity() -> None:
