@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import numpy as np
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.settings import LoopSettings, RSSettings
 from nemo_aligner.data.nlp.builders import build_train_valid_test_rlhf_datasets
@@ -17,8 +17,9 @@ from nemo_aligner.terminal import counting
 def used_prompts(cfg: DictConfig) -> Iterator[tuple[str, dict]]:
     """The records of the validation set and of the training steps, each with its place. Only prompt files have any."""
     model, data = cfg.model, cfg.model.data
+    splits = None if OmegaConf.is_dict(data.data_prefix) else data.splits_string  # the run itself warns of both
     train, validation, _ = build_train_valid_test_rlhf_datasets(
-        model, data.data_prefix, data.data_impl, data.splits_string, [-1, -1, -1], data.seq_length, model.seed, None
+        model, data.data_prefix, data.data_impl, splits, [-1, -1, -1], data.seq_length, model.seed, None
     )
     rs, max_steps = RSSettings.view(model.rs), LoopSettings.view(cfg.trainer.rs).max_steps
     order = epoch_order(len(train), None if DataSettings.view(data).in_order else model.seed, epoch=0).numpy()

@@ -18,7 +18,7 @@ from nemo_aligner.data.nlp.held_out import split_rows as split_rows  # scripts i
 from nemo_aligner.data.nlp.samplers import RandomBatchSampler, SequentialBatchSampler
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.layers.masks import attention_mask_and_position_ids, blocked_later
-from nemo_aligner.log import log, warn_once
+from nemo_aligner.log import log
 
 # ---- datasets
 
@@ -78,7 +78,7 @@ def build_train_valid_test_datasets(
         )
     check_split_names(data_prefix)
     if splits_string is not None:
-        warn_once("model.data.splits_string is ignored, because model.data.data_prefix names each split's files")
+        log.warning("model.data.splits_string is ignored, because model.data.data_prefix names each split's files")
     parts = {
         name: open_parts(files, impl_of(name, cfg.data, data_impl), cfg.data) for name, files in data_prefix.items()
     }
@@ -131,7 +131,7 @@ def _build_dataset(cls, cfg, parts: list[Part], num_samples, seq_length, seed, t
         return None
     for part in parts:
         if len(part.documents) == 0:
-            warn_once(f"{name}: no row of {part.path} falls into this split; the other files are blended alone")
+            log.warning(f"{name}: no row of {part.path} falls into this split; the other files are blended alone")
     if len(used) == 1 and num_samples > 0:
         available = len(used[0].documents)
         if num_samples > available:
