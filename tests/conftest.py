@@ -1,18 +1,11 @@
-"""Run the suite on the CPU, one thread of work at a time; tests in tests/gpu skip themselves without a GPU.
-
-Some tests have many similar cases, of which each fails rarely. Of these, a few are run, chosen by the commit.
-"""
+"""Run the suite on the CPU, one thread of work at a time; tests in tests/gpu skip themselves without a GPU."""
 
 import importlib.util
 import logging
 import os
-import random
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from pathlib import Path
 
 import huggingface_hub.constants
 import pytest
@@ -36,38 +29,7 @@ if importlib.util.find_spec("fla") is not None and "fla" not in sys.modules:
 
 
 def pytest_addoption(parser):
-    head = subprocess.run("git rev-parse --short=12 HEAD", shell=True, cwd=Path(__file__).parent, capture_output=True)
-    parser.addoption(
-        "--rare-cases", metavar="NAME", default=head.stdout.decode().strip() or "no-commit",
-        help="'all', or a name that chooses some of them; by default the commit's hash",
-    )  # fmt: skip
     parser.addoption("--slow-docs", action="store_true", help="also run the commands in docs/ that take minutes")
-
-
-def pytest_report_header(config):
-    return f"rare cases: --rare-cases={config.option.rare_cases}"
-
-
-def pytest_collection_modifyitems(config, items):
-    """`@pytest.mark.one_in(n)`: of a test's parameters as `one_in` chooses them."""
-    tables = {}
-    for item in items:
-        if (mark := item.get_closest_marker("one_in")) is not None:
-            tables.setdefault((item.parent, item.originalname), (*mark.args, []))[1].append(item)
-    chosen = {item for n, table in tables.values() for item in _every(n, table, config.option.rare_cases)}
-    others = [item for _, table in tables.values() for item in table if item not in chosen]
-    items[:] = [item for item in items if item not in others]
-    config.hook.pytest_deselected(items=others)
-
-
-@pytest.fixture(scope="session")
-def one_in(request) -> Callable[[int, Sequence], Sequence]:
-    """`one_in(n, cases)`: every n-th case, from one that the commit chooses; with `--rare-cases=all` all of them."""
-    return lambda n, cases: _every(n, cases, request.config.option.rare_cases)
-
-
-def _every(n: int, cases: Sequence, name: str) -> Sequence:
-    return cases if name == "all" else cases[random.Random(name).randrange(n) :: n]
 
 
 @pytest.fixture(scope="session")

@@ -73,6 +73,7 @@ def test_a_whole_config_file_is_reproduced_and_flags_win(dry_run, tiny_nemo):
     assert changed.model.rs.reward.target == GRADERS["majority_vote"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     ["--lora", "--temperature 0", "--reward majority_vote", "--reward mine.py:length", "--prompts few.jsonl"],

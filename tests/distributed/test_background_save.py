@@ -11,6 +11,8 @@ from megatron.core.dist_checkpointing.strategies import filesystem_async
 
 from tests.distributed.launch import run_ranks
 
+pytestmark = pytest.mark.slow
+
 ERRORS = {
     "full": OSError(errno.ENOSPC, "No space left on device"),
     "broken": OSError(errno.EIO, "Input/output error"),

@@ -13,6 +13,8 @@ from tests.by_need import SlowReward, accepted, all_rollouts, by_need, phase_of
 from tests.distributed.launch import end_layout, run_ranks
 from tests.tiny import load_actor, prompts_of
 
+pytestmark = pytest.mark.slow
+
 LAYOUTS = {"DP=4": (1, 1, None), "TP=2 DP=2": (2, 1, None), "PP=2 VPP=2 DP=2": (1, 2, 2), "PP=4": (1, 4, None)}
 
 

@@ -12,6 +12,8 @@ from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_co
 from tests.distributed.test_training_script import N, command, environment, rollouts, scalars, workplace
 from tests.distributed.zygote import Zygote
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["workplace"]  # a fixture
 LR, MIN_LR = 1e-3, 9e-8
 

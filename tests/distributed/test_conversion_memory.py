@@ -10,6 +10,8 @@ import torch
 from tests.distributed.launch import run_ranks
 from tests.tiny import save_tiny_llama
 
+pytestmark = pytest.mark.slow
+
 M_MMAP_THRESHOLD = -3  # from malloc.h
 SIZES = {"hidden_size": 768, "intermediate_size": 3072, "num_attention_heads": 12, "num_key_value_heads": 12}
 LAYER_MIB = (4 * 768**2 + 3 * 768 * 3072) * 4 / 2**20

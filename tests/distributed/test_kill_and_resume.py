@@ -84,9 +84,10 @@ def wait_for_checkpoint(folder: Path, pid: int) -> None:
         time.sleep(0.01)
 
 
-def test_kills_at_any_moment_change_nothing(workplace, zygote, undisturbed, one_in):
+@pytest.mark.slow
+def test_kills_at_any_moment_change_nothing(workplace, zygote, undisturbed):
     expected, seconds = undisturbed
-    moments = one_in(5, [0.8 - 0.03 * number for number in range(20)])  # as shares of an undisturbed run's time
+    moments = [0.8 - 0.03 * number for number in range(20)]  # as shares of an undisturbed run's time
     kills, attempt, num_saved = 0, 0, 0
     while kills < len(moments):
         attempt += 1
@@ -169,6 +170,7 @@ def test_a_kill_while_a_checkpoint_is_written_leaves_the_one_before(workplace, z
     assert len(names) == 2 and sum(name.endswith("-last") for name in names) == 1, names
 
 
+@pytest.mark.slow
 def test_a_run_killed_before_or_while_its_archive_was_written_writes_it(workplace, zygote, undisturbed):
     shutil.copytree(undisturbed[0], workplace / "no_archive")
     checkpoints = workplace / "no_archive/checkpoints"
@@ -187,6 +189,7 @@ def start_signalled(zygote: Zygote, workplace: Path, log_dir: str, moment: str, 
     return zygote.start(arguments(log_dir, *overrides), log, script, SIGNAL_AT=f"{moment} 0")
 
 
+@pytest.mark.slow
 def test_a_second_run_in_the_same_folder_is_refused_and_disturbs_nothing(workplace, zygote, undisturbed):
     first = start_signalled(zygote, workplace, "twice", "select 1 SIGSTOP")
     while "State:\tT" not in Path(f"/proc/{first}/status").read_text():
@@ -202,6 +205,7 @@ def test_a_second_run_in_the_same_folder_is_refused_and_disturbs_nothing(workpla
     assert_equal_runs(workplace / "twice", undisturbed[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("phase", "saved"), [("generate", 3), ("select", 4)])  # a step that has its rollouts ends
 def test_sigterm_saves_first(workplace, zygote, undisturbed, phase, saved):
     log_dir = f"stopped_{phase}"
@@ -212,6 +216,7 @@ def test_sigterm_saves_first(workplace, zygote, undisturbed, phase, saved):
     assert_equal_runs(workplace / log_dir, undisturbed[0])
 
 
+@pytest.mark.slow
 def test_by_need_a_run_that_was_stopped_learns_from_the_same_responses(workplace, zygote):
     """Which others were sampled besides depends on the moment."""
     by_need = "model.rs.max_rollouts_per_prompt=8", "model.rs.accept.at_least=6", "trainer.rs.save_interval=6"
@@ -228,6 +233,7 @@ def test_by_need_a_run_that_was_stopped_learns_from_the_same_responses(workplace
     assert all(torch.equal(resumed[name], expected[name]) for name in expected)
 
 
+@pytest.mark.slow
 def test_the_time_limit_saves_first(workplace, zygote, undisturbed):
     _, seconds = undisturbed
     limit = f"00:00:00:{max(1, int(seconds / 2)):02d}"
@@ -238,12 +244,14 @@ def test_the_time_limit_saves_first(workplace, zygote, undisturbed):
     assert_equal_runs(workplace / "timed", undisturbed[0])
 
 
+@pytest.mark.slow
 def test_without_a_step_to_train_a_run_only_validates(workplace, zygote):
     run(zygote, workplace, "no_steps", "trainer.rs.max_steps=0", "trainer.rs.val_at_start=True")
     assert {line["step"] for line in rollouts(workplace / "no_steps", "val")} == {0}
     assert "step 0 of 0: nothing left to train" in (workplace / "no_steps.log").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["a shard cut off", "a shard missing", "no table of contents", "another precision"])
 def test_a_checkpoint_that_cannot_be_restored_is_named_in_one_line(workplace, zygote, undisturbed, damage):
     name = damage.replace(" ", "_")
@@ -270,6 +278,7 @@ def test_a_checkpoint_that_cannot_be_restored_is_named_in_one_line(workplace, zy
     assert "move it away to resume from an older one" in line and "Traceback" not in log
 
 
+@pytest.mark.slow
 def test_a_run_that_could_judge_nothing_leaves_the_weights_and_continues(workplace, zygote):
     (workplace / "nulls.py").write_text("def reward(prompts, responses):\n    return [None] * len(prompts)\n")
     run(zygote, workplace, "unjudged", "model.rs.reward.target=nulls.py:reward", "trainer.rs.max_steps=1")
@@ -314,6 +323,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_reported_and_survived(workplace, zygote, undisturbed):
     (workplace / "full_disk.py").write_text(FULL_DISK)
     run(zygote, workplace, "full", script=workplace / "full_disk.py")

@@ -22,6 +22,8 @@ from tests.distributed.test_training_script import REWARD, SCRIPT, G, K, command
 from tests.tiny import load_actor, prompt_batch, save_tiny_llama
 from tests.unit.test_loss import hf_logprobs, token_loss
 
+pytestmark = pytest.mark.slow
+
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
 LORA = {
     "target_modules": ["all"], "adapter_dim": 4, "alpha": 8, "adapter_dropout": 0.0, "column_init_method": "xavier",
@@ -180,7 +182,7 @@ MCORE = "model.optim.name=mcore_distributed_optim"
 # One optimizer step per RS step, so that any number of replicas together train on the same rows. The eps keeps Adam
 # from taking a full step on a gradient that is nothing but rounding error.
 TOGETHER = (
-    f"model.global_batch_size={G * K}", f"+model.optim.sched.max_steps={STEPS}", "+model.optim.eps=1e-4",
+    f"model.global_batch_size={G * K}", f"+model.optim.sched.max_steps={STEPS}", "+model.optim.eps=3e-3",
     "model.rs.sampling_params.use_greedy=False", "trainer.rs.gradient_clip_val=0.5",
 )  # fmt: skip
 TWO_REPLICAS = ("trainer.devices=2", "model.optim.overlap_grad_sync=True", "+model.optim.overlap_param_sync=True")
@@ -190,13 +192,18 @@ LAYOUTS = {
 }  # fmt: skip
 
 
-def test_the_distributed_optimizer_of_one_process_is_adamw(run, workplace):
-    """Except for the order of summation in the norm used to clip gradients."""
-    found = run_lora(workplace, "mcore", "trainer.rs.val_at_start=True", MCORE)
+def test_the_distributed_optimizer_of_one_process_is_adamw(workplace):
+    """Bit for bit, without clipping.
+
+    The two sum the gradient's norm in different orders. Clipping would pass that last bit on to every weight, and Adam
+    would amplify it from step to step. The tests below compare runs that clip.
+    """
+    run = run_lora(workplace, "unclipped", "trainer.rs.gradient_clip_val=0")
+    found = run_lora(workplace, "mcore", "trainer.rs.gradient_clip_val=0", MCORE)
     assert_adapters_alone_have_learnt(found)
     for name, weight in run["after"].items():
-        assert (found["after"][name] - weight).norm() <= 1e-6 * weight.norm(), name
-    ours, theirs = read_adapters(archive(workplace, "mcore")), read_adapters(archive(workplace))
+        assert torch.equal(found["after"][name], weight), name
+    ours, theirs = read_adapters(archive(workplace, "mcore")), read_adapters(archive(workplace, "unclipped"))
     assert ours.keys() == theirs.keys()
     assert all(torch.equal(ours[name], found["after"][name]) for name in ours)
 
@@ -214,7 +221,6 @@ def two_steps(workplace):
     return workplace / "two_steps"
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_two_processes_that_were_interrupted_are_one_with_adamw(workplace, adamw, two_steps, layout):
     folder = shutil.copytree(two_steps, workplace / f"resumed_{layout}")
@@ -348,7 +354,6 @@ def one_process(tiny_nemo, adapters):
     [(2, 1, None), (1, 2, None), (1, 2, 2), (1, 1, None)],
     ids=["TP=2", "PP=2", "PP=2, VPP=2", "DP=2"],
 )
-@pytest.mark.one_in(2)
 def test_two_processes_equal_one(tiny_nemo, adapters, one_process, tp, pp, vpp):
     outcomes = run_ranks(run_layout, 2, str(tiny_nemo), str(adapters), str(adapters.parent), 2, tp, pp, vpp)
     expected, actual = whole(one_process, "gradients"), whole(outcomes, "gradients")

@@ -12,8 +12,10 @@ from transformers import OlmoeConfig, OlmoeForCausalLM
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.convert.hf_to_nemo import convert
 from tests.distributed.test_kill_and_resume import trajectory, weights
-from tests.distributed.test_training_script import G, K, run_script, scalars, workplace
+from tests.distributed.test_training_script import SMOOTH_ADAM, G, K, run_script, scalars, workplace
 from tests.tiny import save_tiny_llama
+
+pytestmark = pytest.mark.slow
 
 __all__ = ["workplace"]  # a fixture
 NUM_STEPS = 4
@@ -37,7 +39,7 @@ def settings(num_steps: int) -> tuple[str, ...]:
     return (
         f"trainer.rs.max_steps={num_steps}", "trainer.rs.max_epochs=2", "trainer.rs.val_check_interval=2",
         f"model.global_batch_size={G * K}", f"+model.optim.sched.max_steps={NUM_STEPS}",
-        "model.optim.weight_decay=1.0", "trainer.rs.gradient_clip_val=0.5",
+        "model.optim.weight_decay=1.0", "trainer.rs.gradient_clip_val=0.5", SMOOTH_ADAM,
     )  # fmt: skip
 
 
@@ -58,7 +60,6 @@ def half_way(workplace):
     return workplace / "half_way"
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_half_a_run_here_and_half_there_is_a_run_of_adamw(workplace, adamw, half_way, layout):
     folder = workplace / f"resumed_{layout}"
@@ -71,8 +72,16 @@ def test_half_a_run_here_and_half_there_is_a_run_of_adamw(workplace, adamw, half
     norm, expected_norm = (dict(scalars(run)["train_optim/grad_norm"])[NUM_STEPS // 2] for run in (folder, adamw))
     assert norm == pytest.approx(expected_norm, rel=1e-5) and norm > 0.5
     ours, theirs = weights(folder), weights(adamw)
-    for name in theirs:  # as a whole: Adam takes a full step on a weight whose gradient is pure rounding error
+    for name in theirs:
         assert (ours[name] - theirs[name]).norm() <= 1e-5 * theirs[name].norm(), name
+
+
+def test_a_planted_error_in_the_second_moment_exceeds_that_bound(workplace, adamw, half_way):
+    folder = shutil.copytree(half_way, workplace / "planted")
+    process = run_script(workplace, folder.name, *settings(NUM_STEPS), *MCORE, "model.optim.betas=[0.9,0.97]")
+    assert process.returncode == 0, process.stderr[-3000:]
+    ours, theirs = weights(folder), weights(adamw)
+    assert any((ours[name] - theirs[name]).norm() > 10 * 1e-5 * theirs[name].norm() for name in theirs)
 
 
 EP = "+model.expert_model_parallel_size=2"
@@ -102,7 +111,6 @@ def olmoe(workplace):
     return train_olmoe(workplace, "olmoe", 3)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("name", OF_MIXTURES)
 def test_a_mixture_resumes_with_and_without_expert_parallelism_and_is_trained_alike(workplace, olmoe, name):
     for num_steps, layout in enumerate(OF_MIXTURES[name], start=1):
@@ -114,7 +122,6 @@ def test_a_mixture_resumes_with_and_without_expert_parallelism_and_is_trained_al
         assert (ours[key] - theirs[key]).norm() <= 1e-5 * theirs[key].norm(), key
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("optimizer", ["adamw", "mcore_distributed_optim"])
 def test_a_restart_keeps_the_master_weights_of_a_model_in_bf16(workplace, optimizer):
     in_bf16 = (f"model.optim.name={optimizer}", "trainer.precision=bf16", "model.megatron_amp_O2=True")

@@ -21,10 +21,10 @@ from transformers import (
     Qwen3ForCausalLM,
 )
 
-from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.layers.mixture_layer import mixtures_of
 from tests.distributed.launch import end_layout, run_ranks
-from tests.tiny import load_actor, prompt_batch, save_gpt2_like, save_tiny_llama
+from tests.tiers import slow_except
+from tests.tiny import convert_on_cpu, load_actor, prompt_batch, save_gpt2_like, save_tiny_llama
 from tests.unit.test_families import MODELS
 
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
@@ -76,6 +76,24 @@ RECENT = {
     "gpt_oss": {"num_hidden_layers": 2},
     "ministral3": {"num_hidden_layers": 2},
 }
+CONFIGS = {
+    "qwen3": {
+        "model_class": Qwen3ForCausalLM, "config_class": Qwen3Config, "head_dim": 32, "attention_bias": True,
+        "use_sliding_window": True, "sliding_window": 6, "max_window_layers": 0, "vocab_size": 385,
+        "tie_word_embeddings": False,
+        "rope_scaling": {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 8},
+    },
+    "gemma3": {
+        "model_class": Gemma3ForCausalLM, "config_class": Gemma3TextConfig, "head_dim": 32, "initializer_range": 0.05,
+        "sliding_window": 6, "layer_types": [WINDOW, WINDOW, "full_attention", "full_attention"],
+        "query_pre_attn_scalar": 20, "attn_logit_softcapping": 9.0, "final_logit_softcapping": 50.0,
+    },
+    "olmoe": {
+        "model_class": OlmoeForCausalLM, "config_class": OlmoeConfig, "num_experts": 8, "num_experts_per_tok": 3,
+        "pad_token_id": 0,
+    },
+    **{name: {**MODELS[name], **more} for name, more in RECENT.items()},
+}  # fmt: skip
 OF_TWO = {
     "TP=2": Layout("llama", tp=2),
     "TP=2 SP": Layout("llama", tp=2, overrides=SP),
@@ -321,30 +339,21 @@ def saved_weights(path: Path) -> dict[str, torch.Tensor]:
 
 
 @pytest.fixture(scope="module")
-def archives(tiny_hf, tiny_nemo, tmp_path_factory):
-    path = save_gpt2_like(
-        tiny_hf, tmp_path_factory.mktemp("layouts") / "gpt2.nemo", num_layers=8, encoder_seq_length=64,
-        max_position_embeddings=64, share_embeddings_and_output_weights=False,
-    )  # fmt: skip
-    qwen3 = save_tiny_llama(
-        path.parent / "qwen3", model_class=Qwen3ForCausalLM, config_class=Qwen3Config, head_dim=32, attention_bias=True,
-        use_sliding_window=True, sliding_window=6, max_window_layers=0, vocab_size=385, tie_word_embeddings=False,
-        rope_scaling={"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 8},
-    )  # fmt: skip
-    gemma3 = save_tiny_llama(
-        path.parent / "gemma3", model_class=Gemma3ForCausalLM, config_class=Gemma3TextConfig, head_dim=32,
-        initializer_range=0.05, sliding_window=6, layer_types=[WINDOW, WINDOW, "full_attention", "full_attention"],
-        query_pre_attn_scalar=20, attn_logit_softcapping=9.0, final_logit_softcapping=50.0,
-    )  # fmt: skip
-    olmoe = save_tiny_llama(
-        path.parent / "olmoe", model_class=OlmoeForCausalLM, config_class=OlmoeConfig, num_experts=8,
-        num_experts_per_tok=3, pad_token_id=0,
-    )  # fmt: skip
-    recent = [save_tiny_llama(path.parent / name, **{**MODELS[name], **more}) for name, more in RECENT.items()]
-    for source in (qwen3, gemma3, olmoe, *recent):
-        convert(source, source.with_suffix(".nemo"))
-    others = {source.name: str(source.with_suffix(".nemo")) for source in (qwen3, gemma3, olmoe, *recent)}
-    return {"llama": str(tiny_nemo), "gpt2": str(path), **others}
+def archives(tiny_hf, tiny_nemo, tmp_path_factory, chosen):
+    folder = tmp_path_factory.mktemp("layouts")
+
+    def archive(model: str) -> Path:
+        if model == "gpt2":
+            return save_gpt2_like(
+                tiny_hf, folder / "gpt2.nemo", num_layers=8, encoder_seq_length=64, max_position_embeddings=64,
+                share_embeddings_and_output_weights=False,
+            )  # fmt: skip
+        if model == "llama":
+            return tiny_nemo
+        return convert_on_cpu(save_tiny_llama(folder / model, **CONFIGS[model]), folder / f"{model}.nemo")
+
+    models = {layout.model for layouts in chosen.values() for layout in layouts.values()}
+    return {model: str(archive(model)) for model in sorted(models)}
 
 
 @pytest.fixture(scope="module")
@@ -353,9 +362,10 @@ def folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def chosen(one_in):
-    """Number of processes -> the layouts that this commit runs."""
-    return {2: dict(one_in(5, [*OF_TWO.items()])), 4: dict(one_in(3, [*OF_FOUR.items()]))}
+def chosen(request):
+    """Number of processes -> the layouts of the tests that pytest has selected."""
+    names = {item.callspec.params["name"] for item in request.session.items if item.path == request.path}
+    return {size: {name: of[name] for name in of if name in names} for size, of in ((2, OF_TWO), (4, OF_FOUR))}
 
 
 @pytest.fixture(scope="module")
@@ -375,13 +385,12 @@ def of_four(archives, folder, chosen):
     return run_ranks(run_layouts, 4, archives, str(folder), 4, chosen[4])
 
 
-@pytest.mark.one_in(5)
-@pytest.mark.parametrize("name", OF_TWO)
+@pytest.mark.parametrize("name", slow_except(OF_TWO, "TP=2", "PP=2", "DP=2"))
 def test_two_processes_equal_one(of_one, of_two, folder, name):
     check(OF_TWO[name], [outcomes[name] for outcomes in of_two], of_one, folder / f"{name}.nemo")
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OF_FOUR)
 def test_four_processes_equal_one(of_one, of_four, folder, name):
     check(OF_FOUR[name], [outcomes[name] for outcomes in of_four], of_one, folder / f"{name}.nemo")

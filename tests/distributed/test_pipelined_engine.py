@@ -25,6 +25,8 @@ from tests.conversing import Echo, converse, prompts
 from tests.distributed.launch import end_layout, run_ranks
 from tests.tiny import load_actor, prompt_batch, prompts_of
 
+pytestmark = pytest.mark.slow
+
 MAX_LENGTH = 14
 # each is in a single token, which ends a row: enough of the 320 for responses of all lengths
 END_STRINGS = ["<|endoftext|>", *string.ascii_uppercase]
@@ -299,8 +301,8 @@ def of_two(tiny_nemo):
 
 
 @pytest.fixture(scope="module")
-def of_four(tiny_nemo, one_in):
-    return run_ranks(run_layouts, 4, str(tiny_nemo), 4, dict(one_in(2, [*OF_FOUR.items()])))
+def of_four(tiny_nemo):
+    return run_ranks(run_layouts, 4, str(tiny_nemo), 4, OF_FOUR)
 
 
 def test_the_rows_of_these_tests_end_at_very_different_times(of_one):
@@ -317,7 +319,6 @@ def test_two_processes_decode_as_one(of_one, of_two, name):
     check(OF_TWO[name], [outcomes[name] for outcomes in of_two], of_one)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("name", OF_FOUR)
 def test_four_processes_decode_as_one(of_one, of_four, name):
     check(OF_FOUR[name], [outcomes[name] for outcomes in of_four], of_one)

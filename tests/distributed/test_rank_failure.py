@@ -20,6 +20,8 @@ from tests.distributed.test_training_script import command, workplace
 from tests.ports import free_port
 from tests.tiny import save_tiny_llama
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["workplace"]  # a fixture
 LIMIT_S = 400  # on a busy machine; without the code under test, ranks wait for each other for ten minutes or more
 PREAMBLE = """
@@ -149,7 +151,6 @@ def start_script(
     return [finished.returncode], finished.stderr
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     ("launcher", "place", "rank", "message"),
     [
@@ -181,14 +182,14 @@ def test_prompts_that_one_rank_cannot_read_end_the_run_on_all_in_one_line(workpl
     assert stderr.splitlines()[-1] == "error: the prompts are gone" and stderr.count("the prompts are gone") == 1
 
 
-def test_a_log_folder_that_another_run_holds(workplace, one_in):
-    """Only rank 0 detects this, before the model is restored."""
+@pytest.fixture(scope="module")
+def held_folder(workplace):
     hold_log_dir(workplace / "held")
-    for launcher, codes in one_in(3, [("lightning", [2]), ("slurm", [2, 2]), ("torchrun", [1])]):
-        check_held_folder(workplace, launcher, codes)
 
 
-def check_held_folder(workplace: Path, launcher: str, codes: list[int]) -> None:
+@pytest.mark.parametrize(("launcher", "codes"), [("lightning", [2]), ("slurm", [2, 2]), ("torchrun", [1])])
+def test_a_log_folder_that_another_run_holds(workplace, held_folder, launcher, codes):
+    """Only rank 0 detects this, before the model is restored."""
     arguments = command("held", "trainer.devices=2")[2:]
     script = Path(__file__).parents[2] / "examples/nlp/gpt/train_gpt_rs_actor.py"
     started = time.monotonic()

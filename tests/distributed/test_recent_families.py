@@ -12,6 +12,8 @@ from tests.distributed.test_training_script import REWARD, run_script
 from tests.tiny import save_tiny_llama
 from tests.unit.test_families import MODELS
 
+pytestmark = pytest.mark.slow
+
 MCORE = "model.optim.name=mcore_distributed_optim"
 LORA = (
     "model.peft.peft_scheme=lora",
@@ -27,7 +29,6 @@ CASES = {
 }
 
 
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize(("name", "settings", "later"), CASES.values(), ids=CASES)
 def test_a_resumed_run_ends_with_the_weights_of_an_uninterrupted_one(tmp_path, name, settings, later):
     layers = {} if name == "nemotron_h" else {"num_hidden_layers": 2}

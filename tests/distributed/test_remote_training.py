@@ -11,6 +11,8 @@ from tests.distributed.test_training_script import G, N, command, environment, r
 from tests.hurtable_server import HurtableServer
 from tests.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["workplace"]  # a fixture
 NUM_STEPS = 3
 
@@ -53,10 +55,12 @@ def start(workplace, log_dir, *overrides) -> ForkedScript:
     return ForkedScript(command(log_dir, *overrides), workplace, environment())
 
 
-def test_an_outage_changes_nothing(workplace, server, undisturbed, one_in):
+def test_an_outage_changes_nothing(workplace, server, undisturbed):
     process = start(workplace, "outage", *settings(server.port))
     kill_after_first_step(server, process, workplace / "outage")
-    time.sleep(max(one_in(4, [15, 15, 15, 60])))
+    log = workplace / "outage/nemo_log_globalrank-0_localrank-0.txt"
+    while process.poll() is None and "attempt 4 failed" not in log.read_text():
+        time.sleep(0.05)
     assert process.poll() is None, process.communicate()[1][-3000:]
     server.start()
     output, errors = process.communicate(timeout=900)

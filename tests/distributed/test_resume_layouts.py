@@ -10,7 +10,9 @@ import pytest
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from tests.distributed.launch import ForkedScript
 from tests.distributed.test_kill_and_resume import trajectory, weights
-from tests.distributed.test_training_script import G, K, command, environment, run_script, workplace
+from tests.distributed.test_training_script import SMOOTH_ADAM, G, K, command, environment, run_script, workplace
+
+pytestmark = pytest.mark.slow
 
 __all__ = ["workplace"]  # a fixture
 NUM_STEPS = 4
@@ -31,7 +33,7 @@ def settings(layout: tuple[str, ...]) -> tuple[str, ...]:
     # One optimizer step per RS step, so that any number of replicas together train on the same rows.
     return (
         f"trainer.rs.max_steps={NUM_STEPS}", "trainer.rs.max_epochs=2", "trainer.rs.val_check_interval=1",
-        f"model.global_batch_size={G * K}", *layout,
+        f"model.global_batch_size={G * K}", SMOOTH_ADAM, *layout,
     )  # fmt: skip
 
 
@@ -61,7 +63,6 @@ def test_the_ranks_that_are_left_end_too_and_leave_a_complete_checkpoint(half_wa
     assert read_counters(newest_complete_checkpoint(half_way / "checkpoints"))["step"] in (2, 3)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_run_continues_on_another_layout(workplace, half_way, undisturbed, layout):
     folder = workplace / f"resumed_{layout}"
@@ -72,5 +73,5 @@ def test_a_run_continues_on_another_layout(workplace, half_way, undisturbed, lay
     expected, found = trajectory(undisturbed), trajectory(folder)
     assert found["loss"] == pytest.approx(expected["loss"], rel=1e-5)
     ours, theirs = weights(folder), weights(undisturbed)
-    for name in theirs:  # as a whole: Adam takes a full step on a weight whose gradient is pure rounding error
+    for name in theirs:
         assert (ours[name] - theirs[name]).norm() <= 1e-5 * theirs[name].norm(), name

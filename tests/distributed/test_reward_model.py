@@ -200,11 +200,13 @@ def test_configurations_that_cannot_work_are_refused(one_rank):
         assert message.startswith(f"ConfigError: model.{key}")
 
 
+@pytest.mark.slow
 def test_four_ranks_agree_with_one(one_rank, archive):
     for rewards in run_ranks(from_archive, 4, archive):
         torch.testing.assert_close(torch.tensor(rewards), rewards_of(one_rank, "standardized"), atol=1e-5, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_the_script_serves_the_archive(one_rank, archive, tmp_path):
     port = free_port()
     command = [

@@ -378,11 +378,12 @@ def attack(port, seed):
     return wrong
 
 
-def test_hostile_bodies_get_errors_and_a_good_client_its_scores(sums, one_in):
+@pytest.mark.slow
+def test_hostile_bodies_get_errors_and_a_good_client_its_scores(sums):
     port, _ = sums
     rng = random.Random(0)
     with ThreadPoolExecutor(NUM_ATTACKERS) as threads:
-        attacks = [threads.submit(attack, port, seed) for seed in one_in(10, ATTACKS)]
+        attacks = [threads.submit(attack, port, seed) for seed in ATTACKS]
         num_right = 0
         with client(port) as good:
             while not all(future.done() for future in attacks) or num_right < 50:

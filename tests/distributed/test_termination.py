@@ -14,6 +14,8 @@ from nemo_aligner.distributed.termination import StopRequested
 from tests.distributed.launch import run_ranks
 from tests.fake_trainer import FakeModel, make_trainer
 
+pytestmark = pytest.mark.slow
+
 
 class UnequalModel(FakeModel):
     """Generates on rank 1 for much longer than on rank 0; one of them may get SIGTERM in its second batch."""

@@ -20,6 +20,8 @@ from nemo_aligner.testing.utils import Utils
 from tests.distributed.launch import SCRIPT, ForkedScript, environment
 from tests.tiny import END, load_actor
 
+pytestmark = pytest.mark.slow
+
 G, N, K, NUM_VAL = 2, 3, 2, 3
 # So many of the tokenizer's 320 tokens end a response that about every second response ends within 8 tokens.
 END_STRINGS = json.dumps(list(string.ascii_uppercase + string.digits))
@@ -31,6 +33,10 @@ def last_token(prompts, responses, *, response_tokens, records, seconds=0):
     assert all(prompt == record["text"] for prompt, record in zip(prompts, records))
     return [tokens[-1] % 10 for tokens in response_tokens]
 """
+# For comparing weights between layouts. Adam's step is about lr * g / (|g| + eps), so with the default eps it turns a
+# gradient that is only rounding error, 1e-8 here, into a full step. This eps damps that ten thousand times, and is
+# still a tenth of a typical gradient, so the second moment matters.
+SMOOTH_ADAM = "+model.optim.eps=1e-4"
 
 
 @pytest.fixture(scope="module")

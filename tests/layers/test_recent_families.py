@@ -27,7 +27,6 @@ from tests.unit.test_families import convert_tiny
 from tests.unit.test_lora import adapted, randomize_
 
 NAMES = ["qwen3_5_moe", "nemotron_h", "gpt_oss", "qwen3_5", "nemotron_h_latent", "ministral3"]
-pytestmark = pytest.mark.one_in(3)
 
 
 @pytest.fixture(scope="module", params=NAMES)

@@ -9,6 +9,8 @@ from tests.distributed.launch import ForkedScript, environment, group_environmen
 from tests.offline.conftest import read, write
 from tests.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 
 def on_ranks(launcher: str, *arguments) -> str:
     port = free_port()
@@ -30,7 +32,6 @@ def on_ranks(launcher: str, *arguments) -> str:
     return printed
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     ("launcher", "flags"), [("lightning", "--devices 2"), ("torchrun", "--tensor-parallel 2"), ("srun", "")]
 )

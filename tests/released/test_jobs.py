@@ -10,8 +10,10 @@ import pytest
 
 from tests.distributed.launch import ForkedScript, environment
 from tests.released.test_runs import command
+from tests.tiers import NEWEST_RELEASE, slow_except
 
 HERE = Path(__file__).parent
+VERSIONS = sorted(path.parent.name for path in HERE.glob("*/jobs.tar.xz"))
 RESULTS = {
     "generate": ["sft.jsonl", "sft.rollouts.jsonl"],
     "generate_episodes": ["episodes.jsonl"],
@@ -21,7 +23,7 @@ RESULTS = {
 }
 
 
-@pytest.fixture(scope="module", params=sorted(path.parent.name for path in HERE.glob("*/jobs.tar.xz")))
+@pytest.fixture(scope="module", params=slow_except(VERSIONS, NEWEST_RELEASE))
 def stored(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp(request.param)
     with tarfile.open(HERE / request.param / "jobs.tar.xz") as archive:

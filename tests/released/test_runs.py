@@ -17,13 +17,14 @@ from nemo_aligner.convert import nemo_to_hf
 from tests.distributed.launch import environment
 from tests.distributed.test_training_script import rollouts, scalars
 from tests.distributed.zygote import Zygote
+from tests.tiers import NEWEST_RELEASE, slow_except
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(path.parent.name for path in HERE.glob("*/runs.tar.xz"))
 TRAIN = "examples/nlp/gpt/train_gpt_rs_actor.py"
 
 
-@pytest.fixture(scope="module", params=VERSIONS)
+@pytest.fixture(scope="module", params=slow_except(VERSIONS, NEWEST_RELEASE))
 def stored(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp(request.param)
     with tarfile.open(HERE / request.param / "runs.tar.xz") as archive:
@@ -52,7 +53,6 @@ def losses(folder: Path) -> dict[int, float]:
     return {step: loss for part in parts for step, loss in scalars(part).get("train_optim/loss", [])}
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("case", ["in_the_middle", "adapters", "several_rewards", "validation_pending"])
 def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, case):
     shutil.copytree(stored / case, stored / "before" / case)

@@ -17,9 +17,10 @@ MODULES = {"MathAnswer": "maths", "ExactMatch": "texts", "MultipleChoice": "text
 ROWS = [json.loads(line) for line in Path(__file__).with_name("answers.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grader", MODULES)
-def test_answers_in_sentences(grader, one_in):
-    for row in one_in(20, [row for row in ROWS if row["grader"] == grader]):
+def test_answers_in_sentences(grader):
+    for row in (row for row in ROWS if row["grader"] == grader):
         verdicts = dict.fromkeys(row["right"], 1.0) | dict.fromkeys(row["wrong"], 0.0)
         verdicts = {
             text: float(bool(right) != is_known_error(row["question"], row, text)) for text, right in verdicts.items()

@@ -422,6 +422,7 @@ def test_pickles_of_files_of_torch_save(files, evil, box, name):
     assert "mmap can only be used with files saved" in refusal(write_tar(box / "bad.nemo", {**rest, name: evil}))
 
 
+@pytest.mark.filterwarnings("ignore:'torch.load' received a zip file that looks like a TorchScript archive")
 def test_torchscript_is_refused(files, box):
     program = io.BytesIO()
     torch.jit.save(torch.jit.script(torch.nn.Linear(1, 1)), program)

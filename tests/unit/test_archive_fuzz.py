@@ -193,15 +193,15 @@ def damage_gzipped(rng: random.Random, original: Original) -> tuple[str, bytes, 
     return function.__name__, bytes(data), original.files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [damage_plain, damage_gzipped])
-def test_a_damaged_archive_reads_as_it_was_or_is_refused(original, damage, tmp_path, monkeypatch, one_in):
+def test_a_damaged_archive_reads_as_it_was_or_is_refused(original, damage, tmp_path, monkeypatch):
     (tmp_path / "temporary").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "temporary"))
     monkeypatch.chdir(tmp_path)
     path = tmp_path / "damaged.nemo"
     outcomes = collections.Counter()
-    seeds = one_in(10, SEEDS)
-    for seed in seeds:
+    for seed in SEEDS:
         kind, data, expected = damage(random.Random(seed), original)
         path.write_bytes(data)
         try:
@@ -220,7 +220,7 @@ def test_a_damaged_archive_reads_as_it_was_or_is_refused(original, damage, tmp_p
                 assert found.startswith(content) and not found[len(content) :].strip(b"\0"), (seed, kind, name)
         assert sorted(entry.name for entry in tmp_path.iterdir()) == ["damaged.nemo", "temporary"], (seed, kind)
         assert not list((tmp_path / "temporary").iterdir()), (seed, kind)
-    assert outcomes["read"] > len(seeds) / 50 and outcomes["refused"] > len(seeds) / 2, outcomes
+    assert outcomes["read"] > len(SEEDS) / 50 and outcomes["refused"] > len(SEEDS) / 2, outcomes
 
 
 def test_the_undamaged_archive_is_read(original, tmp_path):

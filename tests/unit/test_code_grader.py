@@ -85,6 +85,7 @@ def test_a_solution_provides_only_what_the_tests_lack():
     assert rewards([own, SQUARE], f"def half(x): return x / 2\n{check}", entry_point="square") == [0, 1]
 
 
+@pytest.mark.slow
 def test_code_that_cheats():
     os.makedirs("/tmp/to_be_deleted", exist_ok=True)
     given = rewards([*CHEATS.values(), SQUARE], SQUARES)

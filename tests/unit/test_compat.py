@@ -127,6 +127,7 @@ for _ in range(2):
 """
 
 
+@pytest.mark.slow
 def test_a_script_may_import_nemo_first_and_bring_its_own_trainer(tiny_nemo):
     lines = run_python(USERS_SCRIPT, tiny_nemo)
     before, after = (float(line.removeprefix("LOSS ")) for line in lines if line.startswith("LOSS "))
@@ -364,6 +365,7 @@ def bare():
     return json.loads(line.removeprefix("PROBED "))
 
 
+@pytest.mark.slow
 @without_apex
 @pytest.mark.parametrize(
     "what, found",

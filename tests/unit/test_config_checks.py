@@ -52,7 +52,6 @@ def test_a_buffer_of_parameters_sends_them_in_their_own_type(files, monkeypatch)
      "model.rs.length_params.max_length", "model.optim.name", "model.optim.lr", "model.seed"],
 )  # fmt: skip
 @pytest.mark.parametrize("value", ["null", "-1.5", "true"])
-@pytest.mark.one_in(2)
 def test_values_of_a_wrong_kind_are_refused_before_anything_is_computed(files, key, value):
     assert refusal(f"{key}={value}").startswith(f"{key}=")
 
@@ -237,7 +236,6 @@ def test_a_word_is_no_section(files, section):
         ("model.optim.name=sgd", r"model.optim.betas is not a setting of sgd, .* remove it \(~model.optim.betas\)"),
     ],
 )
-@pytest.mark.one_in(2)
 def test_what_nemo_and_lightning_would_refuse_later_on_or_pass_over(files, override, words):
     with pytest.raises(ConfigError, match=words):
         check_rs_config(config(override))
@@ -523,7 +521,6 @@ def test_keys_of_a_subclass_are_warned_of(files, monkeypatch):
         (["model.rs.generation=true"], ["model.rs.generation=True must be a section with keys"]),
     ],
 )  # fmt: skip
-@pytest.mark.one_in(2)
 def test_settings_that_cannot_work(files, overrides, parts):
     message = refusal(*overrides)
     assert all(part in message for part in parts), message

@@ -62,7 +62,10 @@ def test_products_through_onednn_are_those_of_torch(rows, with_bias):
     x, weight, bias = (torch.randn(*shape, generator=generator) for shape in ((rows, 96), (160, 96), (160,)))
     bias = bias if with_bias else None
     expected = torch.nn.functional.linear(x.double(), weight.double(), None if bias is None else bias.double())
-    torch.testing.assert_close(cpu_linear.linear(x, weight, bias).double(), expected, rtol=1e-5, atol=1e-5)
+    # In any order, a sum of n products is within n roundings of the sum of their magnitudes.
+    bound = 97 * 2**-24 * torch.nn.functional.linear(x.abs(), weight.abs(), None if bias is None else bias.abs())
+    assert ((cpu_linear.linear(x, weight, bias) - expected).abs() <= bound).all()
+    assert not ((cpu_linear.linear(x.half().float(), weight, bias) - expected).abs() <= bound).all()
     assert torch.equal(cpu_linear.matmul(x[:0], weight.T), torch.zeros(0, 160))
     assert torch.equal(cpu_linear.matmul(x[:, :0], weight[:, :0].T), torch.zeros(rows, 160))
     half = cpu_linear.linear(x.bfloat16(), weight.bfloat16())

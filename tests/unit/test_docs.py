@@ -32,11 +32,10 @@ def script_of(page: Path, with_slow: bool) -> str:
     return script
 
 
-PAGES = [path for path in (REPOSITORY / "docs").glob("*.md") if script_of(path, with_slow=True)]
-PAGES.sort(key=lambda page: len(script_of(page, with_slow=False)))  # so that each commit has some of the longer ones
+PAGES = [path for path in sorted((REPOSITORY / "docs").glob("*.md")) if script_of(path, with_slow=True)]
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_the_commands_of_a_page_run(page, tmp_path, request):
     script = script_of(page, request.config.option.slow_docs)

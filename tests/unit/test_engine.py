@@ -307,7 +307,7 @@ def bytes_per_page(actor) -> int:
     return cache.num_bytes // (cache.num_pages + 1)
 
 
-@pytest.mark.one_in(5)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_ahead", [False, True], ids=["", "host ahead"])
 @pytest.mark.parametrize("window", [None, 7])
 @pytest.mark.parametrize("num_pages", [34, 60, 2000])

@@ -15,6 +15,7 @@ from tests.unit.test_engine import batch_of, bytes_per_page, ragged_prompts, res
 actor, generating = test_engine.actor, test_engine.generating
 
 
+@pytest.mark.slow
 def test_too_little_memory_lowers_the_rows_in_flight_and_says_so_once(generating, monkeypatch, caplog):
     prompts = ragged_prompts(9)
     expected = responses_of(generating().infer(batch_of(generating(), prompts)))
@@ -57,6 +58,7 @@ def test_memory_that_captured_graphs_hold_is_not_usable(monkeypatch):
     assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 1240)
 
 
+@pytest.mark.slow
 def test_rows_that_memory_limits_stay_as_many_from_one_phase_to_the_next(generating, monkeypatch):
     """Graphs fit a cache of one size; they are dropped before memory is measured only if they have become useless."""
     actor, prompts = generating(), ragged_prompts(40)
@@ -125,6 +127,7 @@ def test_rows_in_flight_are_halved_until_there_is_memory_for_them_and_one_line_s
     ]
 
 
+@pytest.mark.slow
 def test_too_little_memory_on_one_rank_lowers_the_rows_of_all(generating, monkeypatch):
     actor, memory = generating(), FakeMemory(num_pages=99)
     monkeypatch.setattr(lane_module, "KVCache", memory)

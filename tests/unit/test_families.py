@@ -227,7 +227,6 @@ def test_all_families_are_covered():
     assert {model["config_class"].model_type for model in MODELS.values()} == set(FAMILIES)
 
 
-@pytest.mark.one_in(2)
 def test_logits_and_greedy_responses_equal_those_of_transformers(converted):
     _, reference, actor = converted
     assert unsupported_by_engine(actor.get_model_module_list()[0]) is None
@@ -258,7 +257,6 @@ def test_logits_and_greedy_responses_equal_those_of_transformers(converted):
         assert len(found) == NUM_NEW_TOKENS or found[-1] == 0
 
 
-@pytest.mark.one_in(2)
 def test_loss_and_every_gradient_equal_those_of_transformers(converted):
     _, reference, actor = converted
     (gpt_model,) = actor.get_model_module_list()
@@ -295,7 +293,6 @@ def test_loss_and_every_gradient_equal_those_of_transformers(converted):
     assert not gradients
 
 
-@pytest.mark.one_in(2)
 def test_the_round_trip_is_bit_equal(converted, tmp_path):
     folder, _, actor = converted
     for source in (folder / "model.nemo", tmp_path / "trained.nemo"):

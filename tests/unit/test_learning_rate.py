@@ -114,6 +114,7 @@ def test_a_run_that_began_with_constant_steps_or_a_warm_up_from_zero_keeps_them(
     beginning = later.state_dict()
     earlier.begins_at_zero = True
     for _ in range(3):
+        earlier.optimizer.step()
         earlier.step()
     later.load_state_dict(earlier.state_dict())
     go_on_from_beginning(later, beginning)

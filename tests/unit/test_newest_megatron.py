@@ -1,4 +1,4 @@
-"""The core on megatron-core's newest version, without NeMo; `make test` fetches that version."""
+"""The core on megatron-core's newest version, without NeMo; `make test-slow` fetches that version."""
 
 import json
 import subprocess
@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 REPOSITORY = Path(__file__).parents[2]
 PACKAGES = REPOSITORY / ".megatron"
 
 
-@pytest.mark.skipif(not PACKAGES.is_dir(), reason="megatron-core's newest version is missing: run `make test`")
+@pytest.mark.skipif(not PACKAGES.is_dir(), reason="megatron-core's newest version is missing: run `make test-slow`")
 def test_it_samples_and_learns_without_nemo():
     run = subprocess.run(
         [sys.executable, "-W", "ignore", "-m", "tests.newest_megatron"], cwd=REPOSITORY,

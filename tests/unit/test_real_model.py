@@ -69,8 +69,9 @@ def test_the_file_says_that_no_begin_token_is_added():
     assert open_source(GGUF).tokenizer()("user").input_ids == [4093]  # transformers alone would add <|im_start|>
 
 
-def test_logits_equal_those_of_transformers(reference, exact, actor, prompts, one_in):
-    batch = prompt_batch(one_in(2, prompts), END_ID, max_length=0)
+@pytest.mark.slow
+def test_logits_equal_those_of_transformers(reference, exact, actor, prompts):
+    batch = prompt_batch(prompts, END_ID, max_length=0)
     is_content_BS = torch.arange(batch["text"].size(1)) < batch["length"][:, None]
     actor.prepare_for_inference()
     our_error = its_error = 0.0
@@ -86,6 +87,7 @@ def test_logits_equal_those_of_transformers(reference, exact, actor, prompts, on
     assert our_error <= TIMES_ITS_ERROR * its_error < 1e-3
 
 
+@pytest.mark.slow
 def test_greedy_responses_equal_those_of_transformers(reference, actor, prompts):
     actor.prepare_for_inference()
     rollouts = actor.infer(prompt_batch(prompts, END_ID, NUM_NEW_TOKENS))

@@ -171,6 +171,7 @@ def page(run, browser) -> Page:
     page.close()
 
 
+@pytest.mark.slow
 def test_the_page_in_a_browser(page, run):
     """On a phone: curves, filters, order, and a response that contains a program."""
     assert page.title() == run.name and page.locator(".curve svg.main-svg").count() > 0

@@ -127,7 +127,7 @@ def test_workers_do_not_write_into_each_others_lines(tmp_path):
     assert on_terminal([sys.executable, "-c", program], 80) == ["one and", "two without an end"]
 
 
-@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [80, 120])
 def test_a_run_on_a_terminal(command, width):
     lines = on_terminal(command, width)

@@ -14,11 +14,15 @@ from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run import trained
 from nemo_aligner.run.pretrained import archive_for_run, as_archive
+from tests.tiers import NEWEST_RELEASE, slow_except
 
 RELEASED = sorted((Path(__file__).parents[1] / "released").glob("*/runs.tar.xz"))
 
 
-@pytest.fixture(params=RELEASED, ids=lambda path: path.parent.name)
+@pytest.fixture(
+    params=slow_except(RELEASED, *(path for path in RELEASED if path.parent.name == NEWEST_RELEASE)),
+    ids=lambda path: path.parent.name,
+)
 def runs(request, tmp_path, monkeypatch):
     """The working directory, with stored runs. Their model was in another place when they began."""
     with tarfile.open(request.param) as archive:
@@ -68,7 +72,6 @@ def test_a_run_stands_for_its_best_model_and_each_checkpoint_for_its_own(runs, n
         weights_of(Path("finished"))
 
 
-@pytest.mark.one_in(2)
 def test_adapters_are_merged_into_the_model_that_they_were_trained_for(runs, notes):
     """The reference adds up the products in double precision, from the checkpoint that torch itself reads."""
     (checkpoint,) = Path("adapters/checkpoints").glob("*=*")

@@ -8,12 +8,12 @@ import pytest
 
 from nemo_aligner.rewards.python_reward import load_reward_function
 from tests.graded import is_known_error
+from tests.tiers import slow_except
 
 MODULES = {
     "Constraints": "constraints", "ExactMatch": "texts", "MathAnswer": "maths", "MultipleChoice": "texts",
     "PassesTests": "python_tests", "Pattern": "texts", "ValidJSON": "json_schema",
 }  # fmt: skip
-SAMPLED = {"PassesTests": 9, "MathAnswer": 3}  # which take their time
 ROWS = [json.loads(line) for line in Path(__file__).with_name("verdicts.jsonl").read_text().splitlines()]
 
 
@@ -22,9 +22,9 @@ def prompt_of(record: dict) -> str:
     return messages if isinstance(messages, str) else "\n".join(message["content"] for message in messages)
 
 
-@pytest.mark.parametrize("grader", MODULES)
-def test_verdicts(grader, one_in):
-    rows = one_in(SAMPLED.get(grader, 1), [row for row in ROWS if row["grader"] == grader])
+@pytest.mark.parametrize("grader", slow_except(MODULES, *MODULES.keys() - {"PassesTests"}))
+def test_verdicts(grader):
+    rows = [row for row in ROWS if row["grader"] == grader]
     by_settings = defaultdict(list)
     for row in rows:
         by_settings[json.dumps(row["kwargs"])].append(row)
