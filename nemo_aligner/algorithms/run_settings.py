@@ -115,10 +115,8 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
     stored = state.get("settings")
     if stored is None:
         return
-    as_it_was = {
-        **_DEFAULTS,
-        **with_implicit_settings(stored),
-    }  # version 0.1.0 had fewer settings, and stored none that was null
+    # Version 0.1.0 had fewer settings, and stored none that was null.
+    as_it_was = {**_DEFAULTS, **with_implicit_settings(stored)}
     not_compared = UNTRACKED_KEYS | ({*NOT_STORED_BEFORE, SYSTEM_COLUMN} - stored.keys())
     changed = [key for key in {**stored, **own} if key not in not_compared and as_it_was.get(key) != own.get(key)]
     for key in changed:

@@ -121,9 +121,8 @@ def _kept_archive(model: str | Path, run: Path) -> Path:
     if of_earlier_run.exists():
         return of_earlier_run
     of_local = folder / f"{Path(model).resolve().relative_to('/')}.nemo"
-    return (
-        of_local if Path(model).exists() or Path(model).is_absolute() or of_local.exists() else folder / f"{model}.nemo"
-    )
+    is_local = Path(model).exists() or Path(model).is_absolute() or of_local.exists()
+    return of_local if is_local else folder / f"{model}.nemo"
 
 
 def _is_final(kept: Path, model: str | Path, run: Path) -> bool:

@@ -6,14 +6,13 @@ The folder gets `jobs.tar.xz`, with two copies of a working directory. `stopped/
 after an interruption. `finished/` has the results of repeating the commands there with the same version.
 """
 
-import argparse
 import json
 import shutil
 import sys
 import tempfile
 from pathlib import Path
 
-from tests.released.runs import CONVERT, REPOSITORY, REWARDS, WORDS, pack, start
+from tests.released.runs import CONVERT, REWARDS, WORDS, checkout_and_folder, pack, start
 from tests.tiny import save_tiny_llama
 
 SAMPLING = "--prompts prompts.jsonl --reward rewards.py:length --max-length 8 " + " ".join(
@@ -75,8 +74,4 @@ def _write_inputs(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("folder", type=Path)
-    parser.add_argument("--checkout", type=Path, default=REPOSITORY)
-    arguments = parser.parse_args()
-    make(arguments.checkout.resolve(), arguments.folder)
+    make(*checkout_and_folder(__doc__))

@@ -159,9 +159,14 @@ def _plain(member: tarfile.TarInfo) -> tarfile.TarInfo:
     return member
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+def checkout_and_folder(doc):
+    """The command line of a script that records a version. The first line of `doc` describes it in the help."""
+    parser = argparse.ArgumentParser(description=doc.partition("\n")[0])
     parser.add_argument("folder", type=Path)
     parser.add_argument("--checkout", type=Path, default=REPOSITORY)
     arguments = parser.parse_args()
-    make(arguments.checkout.resolve(), arguments.folder)
+    return arguments.checkout.resolve(), arguments.folder
+
+
+if __name__ == "__main__":
+    make(*checkout_and_folder(__doc__))

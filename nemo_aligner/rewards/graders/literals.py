@@ -23,7 +23,7 @@ def without_fonts(text: str) -> str:
 
 def is_literal(answer: str, reference: str) -> bool:
     """Whether both have the same tokens. Layout and the spelling of units do not matter."""
-    one, other = ([token for token, _ in _tokens(without_fonts(text).rstrip(". "))] for text in (answer, reference))
+    one, other = _answer_tokens(answer), _answer_tokens(reference)
     return bool(one) and one == other
 
 
@@ -39,7 +39,7 @@ def join_literals(response: str, reference: str) -> str:
     A rival in words, as in "5 km north or south", is no value and would go unnoticed. An occurrence that is hedged or
     extended therefore stays as it is.
     """
-    wanted = [token for token, _ in _tokens(without_fonts(reference).rstrip(". "))]
+    wanted = _answer_tokens(reference)
     if len(wanted) < 2:
         return response
     text = without_fonts(response)
@@ -60,6 +60,11 @@ def _is_hedged(before: str, after: str) -> bool:
     """Whether the sentence around an answer has a hedge, or the next one begins with a hedge."""
     opening, rest = sentences(f"{before}_")[-1], first_sentence(after)  # "_" stands for the answer
     return bool(HEDGE.search(f"{opening} {rest}") or HEDGE.match(after[len(rest) :].lstrip()))
+
+
+def _answer_tokens(answer: str) -> list[str]:
+    """The tokens of a whole answer, without fonts and a final period."""
+    return [token for token, _ in _tokens(without_fonts(answer).rstrip(". "))]
 
 
 def _tokens(text: str) -> list[tuple[str, tuple[int, int]]]:
