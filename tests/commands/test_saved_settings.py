@@ -10,6 +10,7 @@ from nemo_aligner.commands.output import check_output, hand_over
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run import combinations
 from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
+from tests.tiers import slow_except
 
 
 @pytest.fixture
@@ -23,17 +24,21 @@ def edited(dry_run):  # noqa: F811
 
 
 @pytest.mark.parametrize(
-    ("change", "flags"),
-    [
+    "edit",
+    slow_except(
+        [
+            ("trainer.rs.max_steps=50", "--max-steps 50"),
+            ("trainer.rs.max_epochs=3", "--epochs 3"),
+            ("model.rs.num_rollout_samples=6", "--batch-size 6"),
+            ("model.rs.top_n_rollouts=2", "model.rs.top_n_rollouts=2"),
+            ("model.data.held_out=3", "model.data.held_out=3"),
+            ("model.optim.lr=0.25", "--lr 0.25"),
+        ],
         ("trainer.rs.max_steps=50", "--max-steps 50"),
-        ("trainer.rs.max_epochs=3", "--epochs 3"),
-        ("model.rs.num_rollout_samples=6", "--batch-size 6"),
-        ("model.rs.top_n_rollouts=2", "model.rs.top_n_rollouts=2"),
-        ("model.data.held_out=3", "model.data.held_out=3"),
-        ("model.optim.lr=0.25", "--lr 0.25"),
-    ],
+    ),
 )
-def test_an_edit_has_the_effect_of_the_flag(edited, dry_run, tiny_nemo, change, flags):  # noqa: F811
+def test_an_edit_has_the_effect_of_the_flag(edited, dry_run, tiny_nemo, edit):  # noqa: F811
+    change, flags = edit
     assert edited([tiny_nemo, *DATA], [change]) == dry_run(tiny_nemo, *DATA, *flags.split())[0]
 
 

@@ -18,6 +18,7 @@ from nemo_aligner.utils.ppo_utils import calculate_entropy
 from tests.distributed.launch import run_ranks
 
 VALUE_TOLERANCE = {torch.float32: {"atol": 1e-8, "rtol": 1e-5}, torch.bfloat16: {"atol": 1e-6, "rtol": 2**-8}}
+# In bfloat16, the gradient is rounded twice (2^-8 each), and so is the probability that it subtracts from one.
 GRADIENT_TOLERANCE = {torch.float32: {"atol": 1e-8, "rtol": 1e-5}, torch.bfloat16: {"atol": 5e-3, "rtol": 1e-2}}
 B, S, V = 2, 5, 16
 
@@ -169,6 +170,7 @@ def test_values_and_gradients_equal_those_of_one_process(ranks, name):
         torch.testing.assert_close(torch.from_numpy(values), log_probs, **VALUE_TOLERANCE[dtype])
         expected = gradient.chunk(len(ranks), dim=-1)[rank]
         torch.testing.assert_close(torch.from_numpy(shard_gradient), expected, **GRADIENT_TOLERANCE[dtype])
+        assert not torch.allclose(1.03 * gradient, gradient, **GRADIENT_TOLERANCE[dtype])  # a planted error
         assert (values == ranks[0]["cases"][name][0][0]).all(), "ranks disagree"
 
 

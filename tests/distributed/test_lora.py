@@ -19,6 +19,7 @@ from tests.distributed.launch import ForkedScript, run_ranks
 from tests.distributed.test_kill_and_resume import trajectory
 from tests.distributed.test_parallel_layouts import training_batch
 from tests.distributed.test_training_script import REWARD, SCRIPT, G, K, command, environment, rollouts
+from tests.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.tiny import load_actor, prompt_batch, save_tiny_llama
 from tests.unit.test_loss import hf_logprobs, token_loss
 
@@ -231,7 +232,7 @@ def test_two_processes_that_were_interrupted_are_one_with_adamw(workplace, adamw
     ours, theirs = read_adapters(archive(workplace, folder.name)), read_adapters(archive(workplace, "adamw"))
     assert ours.keys() == theirs.keys()
     for name in theirs:
-        assert (ours[name] - theirs[name]).norm() <= 1e-5 * theirs[name].norm(), name
+        assert_only_rounding(ours[name], theirs[name], TINY_BACKWARD, name)
 
 
 # ---- two processes
@@ -359,8 +360,7 @@ def test_two_processes_equal_one(tiny_nemo, adapters, one_process, tp, pp, vpp):
     expected, actual = whole(one_process, "gradients"), whole(outcomes, "gradients")
     assert actual.keys() == expected.keys() and len(expected) == 4 * 4 * 2
     for name, gradient in expected.items():
-        error = (actual[name] - gradient).norm() / gradient.norm()
-        assert error <= 1e-5, f"{name}: relative error {error:.1e}"
+        assert_only_rounding(actual[name], gradient, TINY_BACKWARD, name)
     for outcome in outcomes:
         assert outcome["loss"] == pytest.approx(one_process[0]["loss"], rel=1e-5)
         assert outcome["in_checkpoint"]

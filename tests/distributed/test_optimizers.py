@@ -13,6 +13,7 @@ from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_co
 from nemo_aligner.convert.hf_to_nemo import convert
 from tests.distributed.test_kill_and_resume import trajectory, weights
 from tests.distributed.test_training_script import SMOOTH_ADAM, G, K, run_script, scalars, workplace
+from tests.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.tiny import save_tiny_llama
 
 pytestmark = pytest.mark.slow
@@ -116,7 +117,8 @@ def test_a_mixture_resumes_with_and_without_expert_parallelism_and_is_trained_al
     for num_steps, layout in enumerate(OF_MIXTURES[name], start=1):
         run = train_olmoe(workplace, f"olmoe_{name}", num_steps, *layout)
     for key in ("train_optim/loss", "train_optim/grad_norm"):
-        assert dict(scalars(run)[key]) == pytest.approx(dict(scalars(olmoe)[key]), rel=1e-5)
+        assert dict(scalars(run)[key]).keys() == dict(scalars(olmoe)[key]).keys()
+        assert_only_rounding(*([*dict(scalars(each)[key]).values()] for each in (run, olmoe)), TINY_BACKWARD, key)
     theirs, ours = weights(olmoe), weights(run)
     for key in theirs:
         assert (ours[key] - theirs[key]).norm() <= 1e-5 * theirs[key].norm(), key

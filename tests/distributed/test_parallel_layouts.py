@@ -23,6 +23,7 @@ from transformers import (
 
 from nemo_aligner.layers.mixture_layer import mixtures_of
 from tests.distributed.launch import end_layout, run_ranks
+from tests.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.tiers import slow_except
 from tests.tiny import convert_on_cpu, load_actor, prompt_batch, save_gpt2_like, save_tiny_llama
 from tests.unit.test_families import MODELS
@@ -399,12 +400,13 @@ def test_four_processes_equal_one(of_one, of_four, folder, name):
 def check(layout: Layout, outcomes: list[dict], of_one: dict, archive: Path) -> None:
     expected, expected_weights = of_one[layout.model]
     # the gradient of a decay rate is a sum of large terms that nearly cancel
-    limit = 10 * ERROR if layout.model in ("qwen3_5_moe", "nemotron_h") else ERROR
+    cancellation = 10 if layout.model in ("qwen3_5_moe", "nemotron_h") else 1
+    limit = cancellation * ERROR
     expected_gradients = {name: torch.tensor(gradient) for name, gradient in expected["gradients"].items()}
     gradients = merged_gradients(outcomes, expected_gradients)
     assert gradients.keys() == expected_gradients.keys()
     for name, gradient in expected_gradients.items():
-        assert relative_error(gradients[name], gradient) <= limit, name
+        assert_only_rounding(gradients[name], gradient, cancellation * TINY_BACKWARD, name)
     assert expected["numbers"][2] > CLIP_VALUE and expected["numbers"][3] == pytest.approx(CLIP_VALUE, rel=ERROR)
     for outcome in outcomes:
         assert outcome["numbers"] == pytest.approx(expected["numbers"], rel=ERROR)

@@ -12,6 +12,7 @@ from nemo.utils import AppState
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
 from tests.distributed.launch import REPOSITORY, ForkedScript, environment, run_ranks
 from tests.ports import free_port
+from tests.rounding import TINY_FORWARD, assert_only_rounding
 
 TOKENS = torch.arange(4 * 9).reshape(4, 9) * 7 % 300
 LENGTHS = torch.tensor([9, 4, 1, 6])
@@ -151,23 +152,18 @@ def rewards_of(found, key):
 
 def test_rewards_are_the_head_on_hugging_faces_hidden_states(one_rank):
     assert rewards_of(one_rank, "rewards").shape == (4, 1) and one_rank["dtype"] == "torch.float32"
-    # two implementations of one fp32 forward pass; rewards are of order 1 to 10
-    torch.testing.assert_close(
-        rewards_of(one_rank, "rewards"), rewards_of(one_rank, "hugging_face"), atol=2e-5, rtol=1e-5
-    )
+    assert_only_rounding(rewards_of(one_rank, "rewards"), rewards_of(one_rank, "hugging_face"), TINY_FORWARD)
     assert rewards_of(one_rank, "rewards").std() > 1
 
 
 def test_rewards_depend_neither_on_padding_nor_on_the_split_into_passes(one_rank):
-    torch.testing.assert_close(
-        rewards_of(one_rank, "other_padding"), rewards_of(one_rank, "rewards"), atol=1e-5, rtol=1e-5
-    )
-    torch.testing.assert_close(rewards_of(one_rank, "one_pass"), rewards_of(one_rank, "rewards"), atol=1e-5, rtol=1e-5)
+    assert_only_rounding(rewards_of(one_rank, "other_padding"), rewards_of(one_rank, "rewards"), TINY_FORWARD)
+    assert_only_rounding(rewards_of(one_rank, "one_pass"), rewards_of(one_rank, "rewards"), TINY_FORWARD)
 
 
 def test_strings_are_tokenised(one_rank):
     assert rewards_of(one_rank, "sentences").shape == (2, 1)
-    torch.testing.assert_close(rewards_of(one_rank, "sentences"), rewards_of(one_rank, "as_ids"), atol=1e-5, rtol=1e-5)
+    assert_only_rounding(rewards_of(one_rank, "sentences"), rewards_of(one_rank, "as_ids"), TINY_FORWARD)
 
 
 def test_standardisation(one_rank):
@@ -178,8 +174,10 @@ def test_standardisation(one_rank):
 
 def test_a_half_precision_model_keeps_its_head_in_fp32(one_rank):
     assert one_rank["half_body"] == "torch.bfloat16" and one_rank["half_head_is_exact"]
-    # bf16 has 8 bits: four layers and a sum over 64 channels of order 1 leave about 0.1
-    torch.testing.assert_close(rewards_of(one_rank, "half"), rewards_of(one_rank, "rewards"), atol=0.3, rtol=0.03)
+    # Four layers round the hidden state about 32 times, and the head sums 64 channels of order 1: three deviations.
+    bound = 3 * 32**0.5 * 2**-8 * 64**0.5
+    half, exact = rewards_of(one_rank, "half"), rewards_of(one_rank, "rewards")
+    assert (half - exact).abs().max() <= bound < (half - exact.roll(1)).abs().max()
 
 
 def test_the_archive_has_a_head_and_no_output_layer(one_rank):
@@ -203,7 +201,7 @@ def test_configurations_that_cannot_work_are_refused(one_rank):
 @pytest.mark.slow
 def test_four_ranks_agree_with_one(one_rank, archive):
     for rewards in run_ranks(from_archive, 4, archive):
-        torch.testing.assert_close(torch.tensor(rewards), rewards_of(one_rank, "standardized"), atol=1e-5, rtol=1e-5)
+        assert_only_rounding(torch.tensor(rewards), rewards_of(one_rank, "standardized"), TINY_FORWARD)
 
 
 @pytest.mark.slow
@@ -233,9 +231,7 @@ def test_the_script_serves_the_archive(one_rank, archive, tmp_path):
         communicator.close()
         process.terminate()
         process.wait()
-    torch.testing.assert_close(
-        torch.from_numpy(reply["rewards"]), rewards_of(one_rank, "standardized"), atol=1e-5, rtol=1e-5
-    )
+    assert_only_rounding(torch.from_numpy(reply["rewards"]), rewards_of(one_rank, "standardized"), TINY_FORWARD)
 
 
 def test_the_script_refuses_a_missing_archive_in_one_line(tmp_path):

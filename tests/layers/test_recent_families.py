@@ -21,6 +21,7 @@ from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import pack_batch
 from nemo_aligner.layers.spec import fuses_all_layers
 from tests import conversing
+from tests.tiers import slow_except
 from tests.tiny import load_actor, prompt_batch, prompts_of
 from tests.unit.test_engine import ragged_prompts, responses_of
 from tests.unit.test_families import convert_tiny
@@ -29,7 +30,7 @@ from tests.unit.test_lora import adapted, randomize_
 NAMES = ["qwen3_5_moe", "nemotron_h", "gpt_oss", "qwen3_5", "nemotron_h_latent", "ministral3"]
 
 
-@pytest.fixture(scope="module", params=NAMES)
+@pytest.fixture(scope="module", params=slow_except(NAMES, *NAMES[:3]))
 def converted(request, tmp_path_factory):
     folder, reference, actor = convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
     actor._length_params["max_length"] = 12

@@ -25,6 +25,7 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import (
 )
 from nemo_aligner.models.nlp.gpt.reward_model_classes import REWARD_MODEL_CLASS_DICT, RewardModelType
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
+from tests.rounding import TINY_FORWARD, assert_only_rounding
 from tests.tiny import as_torch_file, save_tiny_llama
 
 SERVER_CONFIG = Path(__file__).parents[2] / "configs/inference_rm.yaml"
@@ -119,7 +120,7 @@ def test_families_there_and_back(tmp_path, model_type):
         model = AutoModelForSequenceClassification.from_pretrained(path)
         assert type(model) is model_class
         with torch.no_grad():
-            assert (ours - model(tokens, tokens != PAD).logits).abs().max() <= 1e-5
+            assert_only_rounding(ours, model(tokens, tokens != PAD).logits, TINY_FORWARD)
     before, after = (load_file(path / "model.safetensors") for path in (folder, tmp_path / "back"))
     assert before.keys() == after.keys() and all(torch.equal(before[name], after[name]) for name in before)
 

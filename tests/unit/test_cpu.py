@@ -8,6 +8,7 @@ from megatron.core.tensor_parallel import get_cuda_rng_tracker, layers, model_pa
 
 from nemo_aligner import device
 from nemo_aligner.compat.torch import cpu_linear
+from tests.rounding import assert_only_rounding
 
 pytestmark = pytest.mark.skipif(not device.on_cpu(), reason="the suite runs on a GPU")
 
@@ -70,7 +71,10 @@ def test_products_through_onednn_are_those_of_torch(rows, with_bias):
     assert torch.equal(cpu_linear.matmul(x[:, :0], weight[:, :0].T), torch.zeros(rows, 160))
     half = cpu_linear.linear(x.bfloat16(), weight.bfloat16())
     assert half.dtype == torch.bfloat16
-    torch.testing.assert_close(half.double(), x.double() @ weight.double().T, rtol=3e-2, atol=0.3)
+    exact = x.bfloat16().double() @ weight.bfloat16().double().T
+    bound = bound + 2**-8 * exact.abs()  # summed in float32, and rounded once
+    assert ((half - exact).abs() <= bound).all()
+    assert not ((cpu_linear.linear(x, weight).bfloat16() - exact).abs() <= bound).all()
 
 
 @pytest.mark.usefixtures("one_process")
@@ -96,6 +100,6 @@ def test_megatrons_linear_layers_train_through_onednn(monkeypatch, with_bias):
     exact = [tensor.detach().double().requires_grad_() for tensor in tensors]
     expected = torch.nn.functional.linear(*exact)
     expected.sin().sum().backward()
-    torch.testing.assert_close(output.double(), expected, rtol=1e-5, atol=1e-6)
+    assert_only_rounding(output, expected, additions=7)
     for tensor, reference in zip(tensors, exact, strict=True):
-        torch.testing.assert_close(tensor.grad.double(), reference.grad, rtol=1e-5, atol=1e-6)
+        assert_only_rounding(tensor.grad, reference.grad, additions=7 + 8)

@@ -28,6 +28,7 @@ from nemo_aligner.layers import weights
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.weights import find_weights_of_chunks, unsupported_by_engine
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
+from tests.rounding import TINY_FORWARD, assert_only_rounding
 from tests.tiny import load_actor, prompt_batch, prompts_of
 from tests.unit.test_sampling import PROBABILITIES, assert_drawn_from, uniforms
 
@@ -181,8 +182,8 @@ def test_log_probabilities_while_decoding_are_those_of_the_training_forward(gene
             logits = actor.model(tokens, torch.arange(tokens.size(1))[None], None, labels=None)[0]
         trained = logits[len(row.prompt) - 1 : -1].log_softmax(-1)
         generated = torch.tensor(row.generated)[:, None]
-        difference = torch.stack(logprobs).gather(1, generated) - trained.gather(1, generated)
-        assert difference.abs().max() <= 1e-4 and eos_id not in row.prompt
+        assert_only_rounding(torch.stack(logprobs).gather(1, generated), trained.gather(1, generated), TINY_FORWARD)
+        assert eos_id not in row.prompt
 
 
 FILTERED = [

@@ -36,6 +36,8 @@ from nemo_aligner.layers import attend
 from nemo_aligner.layers.config import GPTConfig, check_longest, rotary_frequencies
 from nemo_aligner.layers.spec import fuses_all_layers
 from nemo_aligner.layers.weights import unsupported_by_engine
+from tests.rounding import TINY_FORWARD, assert_only_rounding
+from tests.tiers import slow_except
 from tests.tiny import convert_on_cpu, load_actor, prompt_batch, save_tiny_llama, save_tokenizer
 
 
@@ -192,9 +194,11 @@ MODELS = {
     },
 }
 NUM_PROMPTS, NUM_NEW_TOKENS = 32, 48
+# Together these have every kind of sublayer.
+QUICK = "llama_3", "qwen3_some_windows", "gemma3", "olmoe", "gpt2", "qwen3_5_moe", "nemotron_h", "gpt_oss"
 
 
-@pytest.fixture(scope="module", params=MODELS)
+@pytest.fixture(scope="module", params=slow_except(MODELS, *QUICK))
 def converted(request, tmp_path_factory):
     return convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
 
@@ -241,7 +245,7 @@ def test_logits_and_greedy_responses_equal_those_of_transformers(converted):
     rollouts = actor.infer(prompt_batch(prompts, 0, NUM_NEW_TOKENS))
     actor.finish_inference()
     assert theirs.std() > 0.5
-    assert (ours[..., : theirs.size(-1)] - theirs).abs().max() <= 1e-4
+    assert_only_rounding(ours[..., : theirs.size(-1)], theirs, TINY_FORWARD)
 
     width = max(lengths)
     padded_BS = torch.tensor([[0] * (width - len(prompt)) + prompt for prompt in prompts])

@@ -10,12 +10,11 @@ from megatron.core.transformer.transformer_layer import TransformerLayer
 from nemo_aligner.layers import fused_layer
 from nemo_aligner.layers import spec as layer_spec
 from nemo_aligner.layers.packed_attention import PackedSequences
+from tests.rounding import TINY_LAYER, assert_only_rounding
 from tests.tiny import load_actor, save_gpt2_like
 from tests.unit.test_lora import adapted, randomize_
 
 LENGTHS = [5, 1, 9]
-# Relative float32 error from a different order of summation.
-OTHER_ORDER = 2e-6
 
 
 HALF_TURNED = {"position_embedding_type": "rope", "rotary_percentage": 0.5}
@@ -80,7 +79,8 @@ def assert_same(ours: dict, theirs: dict) -> None:
         if expected is None:
             assert ours[name] is None, name
         else:
-            assert (ours[name] - expected).norm() <= OTHER_ORDER * expected.norm() > 0, name
+            assert expected.any(), name
+            assert_only_rounding(ours[name], expected, TINY_LAYER, name)
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.heads import Heads, cos_and_sin, heads_gradient_, prepare_heads
 from nemo_aligner.layers.norm import NormWeights
+from tests.rounding import assert_only_rounding
 
 SHAPES = pytest.mark.parametrize(("G", "Q", "D", "A"), [(4, 1, 32, 16), (3, 3, 80, 12), (2, 4, 128, 0)])
 KINDS = pytest.mark.parametrize("kind", ["plain", "rms norm", "zero-centered", "layer norm", "all heads"])
@@ -74,5 +75,6 @@ def test_heads_and_their_gradient(G, Q, D, A, kind):
     parts = [x if x is None else torch.full((3, len(x)), torch.nan) for x in expected[2]]
     heads = prepare_heads(qkv.clone(), layer, angles)
     heads_gradient_(grad, qkv, layer, angles, *parts)
-    found = heads, grad, [x if x is None else x.sum(0) for x in parts]
-    torch.testing.assert_close(found, expected, check_dtype=False, rtol=1e-6, atol=1e-5)
+    found = heads, grad, *(x.sum(0) for x in parts if x is not None)
+    for ours, exact in zip(found, (*expected[:2], *(x for x in expected[2] if x is not None)), strict=True):
+        assert_only_rounding(ours, exact, additions=D + len(qkv))

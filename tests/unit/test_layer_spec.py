@@ -13,6 +13,7 @@ from torch.nn import functional as F
 from nemo_aligner.layers.norm import Norm
 from nemo_aligner.layers.packed_attention import PackedSequences
 from nemo_aligner.layers.spec import ScaledDotProductAttention, get_block_spec
+from tests.rounding import assert_only_rounding
 from tests.tiny import load_actor, prompt_batch, save_gpt2_like
 
 
@@ -51,14 +52,14 @@ def layer_norm_formula(hidden, scale, shift, eps=1e-3):
 def test_rms_norm():
     assert norm("RMSNorm").bias is None
     expected = rms_formula(HIDDEN, SCALE)
-    torch.testing.assert_close(norm("RMSNorm")(HIDDEN).double(), expected, rtol=1e-6, atol=1e-6)
+    assert_only_rounding(norm("RMSNorm")(HIDDEN), expected, additions=len(SCALE))
 
 
 def test_layer_norm_and_the_variant_that_stores_its_scale_less_one():
     for zero_centered, scale in ((False, SCALE), (True, SCALE + 1)):
         expected = layer_norm_formula(HIDDEN, scale, SHIFT)
         ours = norm("LayerNorm", zero_centered)(HIDDEN)
-        torch.testing.assert_close(ours.double(), expected, rtol=1e-6, atol=1e-6)
+        assert_only_rounding(ours, expected, additions=len(SCALE))
 
 
 @pytest.mark.parametrize("name", ["RMSNorm", "LayerNorm"])

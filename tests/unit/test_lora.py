@@ -18,6 +18,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora import _join, _split, adapters_of, load_adapters_, read_adapters
 from nemo_aligner.models.nlp.gpt.lora_settings import check_peft
 from nemo_aligner.run.setup import init_peft
+from tests.rounding import TINY_FORWARD, assert_only_rounding
 from tests.tiny import load_actor, prompt_batch, save_tiny_llama
 
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
@@ -140,7 +141,7 @@ def test_each_target_adds_alpha_over_dim_times_b_a_to_its_weights(tiny_hf, tiny_
     expected = with_merged_weights(tiny_hf, actor, alpha_over_dim=6 / 4)
     with torch.no_grad():
         ours, theirs = logits(actor, random_tokens()), expected(random_tokens()).logits
-    assert (ours - theirs).norm() <= 1e-5 * theirs.norm()
+    assert_only_rounding(ours, theirs, TINY_FORWARD)
 
 
 @pytest.mark.parametrize("selection", [None, [2, 4]])
@@ -166,7 +167,7 @@ def test_peft_finds_the_same_adapters_in_an_exported_folder(tiny_hf, tiny_nemo, 
     assert config["layers_to_transform"] == (None if selection is None else [1, 3])
     with torch.no_grad():
         ours, theirs = logits(actor, random_tokens()), llama(random_tokens()).logits
-    assert (ours - theirs).norm() <= 1e-5 * theirs.norm()
+    assert_only_rounding(ours, theirs, TINY_FORWARD)
 
 
 def test_adapters_name_the_hub_model_unless_its_weights_were_trained_since(tiny_hf, tmp_path):
@@ -199,7 +200,7 @@ def test_norms_of_heads_follow_the_adapters(tmp_path):
     with torch.no_grad():
         ours = actor.model(tokens, torch.arange(20).expand_as(tokens), None, labels=None)
         theirs = with_merged_weights(qwen3, actor, alpha_over_dim=1.0)(tokens).logits
-    assert (ours - theirs).abs().max() <= 1e-4
+    assert_only_rounding(ours, theirs, TINY_FORWARD)
     assert greedy_rollouts(actor) == hf_greedy(with_merged_weights(qwen3, actor, alpha_over_dim=1.0), actor)
 
 

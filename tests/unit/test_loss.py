@@ -8,11 +8,10 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.convert.name_map import hf_names, pack
+from tests.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.tiny import load_actor
 
 END_ID = 0
-# Relative error of float32 gradients when a matrix product has another width, and thus another order of summation.
-OTHER_ORDER = 5e-6
 # (prompt, response) of each row; lengths differ, so that a mean of means is not the mean over tokens
 ROWS = [([5, 6, 7], [8, 9, 10, 11, 12, END_ID]), ([13], [14, END_ID]), ([15, 16], [17, 18, 19]), ([20] * 5, [21])]
 
@@ -75,31 +74,32 @@ def token_loss(logprobs, mask):
     return -(logprobs * mask).sum() / mask.sum()
 
 
-def assert_same(ours, theirs, rel):
-    """Compare two (loss, gradients); for gradients, norms of differences relative to the gradients' norms."""
-    assert ours[0] == pytest.approx(theirs[0], rel=rel)
+def assert_same(ours, theirs, rel=None):
+    """Compare two (loss, gradients). `rel` is a tighter bound, for results that are summed in the same order."""
+    assert ours[0] == pytest.approx(theirs[0], rel=rel or 5e-6)
     assert ours[1].keys() == theirs[1].keys()
     for name, gradient in ours[1].items():
         assert theirs[1][name].norm() > 0
-        assert (gradient - theirs[1][name]).norm() <= rel * theirs[1][name].norm(), name
+        assert_only_rounding(gradient, theirs[1][name], TINY_BACKWARD, name)
+        assert rel is None or (gradient - theirs[1][name]).norm() <= rel * theirs[1][name].norm(), name
 
 
 def test_loss_and_gradients_equal_plain_pytorch(actor, hf_model):
     batch = make_batch(ROWS)
     expected = token_loss(hf_logprobs(hf_model, batch["response_tokens"]), batch["mask"])
-    assert_same(training_step(actor, batch, 2), hf_training_step(hf_model, actor, expected), rel=1e-5)
+    assert_same(training_step(actor, batch, 2), hf_training_step(hf_model, actor, expected))
 
 
 @pytest.mark.parametrize("micro_batch_size", [2, 4])
 def test_micro_batch_size_does_not_matter(actor, micro_batch_size):
     batch = make_batch(ROWS)
-    assert_same(training_step(actor, batch, micro_batch_size), training_step(actor, batch, 1), rel=1e-6)
+    assert_same(training_step(actor, batch, micro_batch_size), training_step(actor, batch, 1))
 
 
 def test_padding_does_not_matter(actor):
     plain = training_step(actor, make_batch(ROWS), 2)
-    assert_same(training_step(actor, make_batch(ROWS, width=23), 2), plain, rel=OTHER_ORDER)
-    assert_same(training_step(actor, make_batch(ROWS, width=23, padding=77), 2), plain, rel=OTHER_ORDER)
+    assert_same(training_step(actor, make_batch(ROWS, width=23), 2), plain)
+    assert_same(training_step(actor, make_batch(ROWS, width=23, padding=77), 2), plain)
 
 
 def test_keys_that_are_not_needed_are_ignored(actor):
@@ -166,7 +166,7 @@ def test_micro_batch_normalization_is_a_mean_of_means(tiny_nemo, hf_model, micro
     expected = torch.stack([token_loss(logprobs[group], batch["mask"][group]) for group in groups]).mean()
     assert expected.item() != pytest.approx(token_loss(logprobs, batch["mask"]).item(), rel=1e-3)
     ours = training_step(actor, batch, micro_batch_size)
-    assert_same(ours, hf_training_step(hf_model, actor, expected), rel=1e-5)
+    assert_same(ours, hf_training_step(hf_model, actor, expected))
 
 
 # Document resets: rows of several documents, each ending with, and including, an end token
@@ -196,10 +196,10 @@ def test_attention_reset_per_document(actor, hf_model, monkeypatch, reset_positi
     reset = training_step(actor, batch)
     tokens_RS = batch["response_tokens"]
     expected = token_loss(hf_logprobs(hf_model, tokens_RS, same_document(tokens_RS)), batch["mask"])
-    assert_same(reset, hf_training_step(hf_model, actor, expected), rel=1e-5)
+    assert_same(reset, hf_training_step(hf_model, actor, expected))
     assert reset[0] != pytest.approx(joined[0], rel=1e-3)
-    assert_same(training_step(actor, make_batch(DOCUMENTS, width=20)), reset, rel=OTHER_ORDER)
-    assert_same(training_step(actor, make_batch(DOCUMENTS, width=20), 3), reset, rel=OTHER_ORDER)
+    assert_same(training_step(actor, make_batch(DOCUMENTS, width=20)), reset)
+    assert_same(training_step(actor, make_batch(DOCUMENTS, width=20), 3), reset)
 
 
 def test_resets_are_read_from_the_data_section(tiny_nemo):

@@ -82,9 +82,10 @@ def test_gradients_are_clipped_once_and_their_norm_reported(actor):
     first = next(iter(actor.parameters()))
     first.main_grad[0, :4] = 0.5
     assert clip_gradients(actor, 0.25) == pytest.approx(1.0, rel=1e-6)
-    assert first.main_grad.norm().item() == pytest.approx(0.25, rel=1e-5)
-    assert clip_gradients(actor, 0.3) == pytest.approx(0.25, rel=1e-5)
-    assert first.main_grad.norm().item() == pytest.approx(0.25, rel=1e-5)
+    clipped = pytest.approx(0.25 / (1 + 1e-6), rel=1e-5)  # clipping adds 1e-6 to the norm
+    assert first.main_grad.norm().item() == clipped
+    assert clip_gradients(actor, 0.3) == clipped
+    assert first.main_grad.norm().item() == clipped
     assert clip_gradients(actor, None) is None
 
 

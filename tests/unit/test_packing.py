@@ -16,11 +16,10 @@ from nemo_aligner.layers.target_logprobs import TargetLogprobs, add_piece_
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.settings import TrainingSettings
+from tests.rounding import assert_only_rounding
 from tests.tiny import load_actor, save_gpt2_like
 from tests.unit.test_loss import END_ID, assert_same, make_batch, training_step
 
-# Relative error of float32 gradients from a different order of summation.
-OTHER_ORDER = 1e-5
 # with small packs, a micro-batch of n rows has room for n times ROW_WIDTH tokens; the longest row has LONGEST
 ROW_WIDTH = 24
 LONGEST = 23
@@ -153,7 +152,7 @@ def test_packed_equals_padded(actor, monkeypatch, micro_batch_size, num_packs):
         return packs
 
     monkeypatch.setattr(megatron_gpt_rs_actor, "pack_batch", pack_batch)
-    assert_same(training_step(actor, batch, micro_batch_size), padded, rel=OTHER_ORDER)
+    assert_same(training_step(actor, batch, micro_batch_size), padded)
     assert len(packs) == num_packs
     assert max(pack.tokens_1T.size(1) for pack in packs) <= micro_batch_size * ROW_WIDTH
 
@@ -190,19 +189,19 @@ def test_what_the_decoder_is_given(llama, monkeypatch):
 def test_weights_other_than_one_and_gaps_in_the_mask(llama):
     batch = make_batch(ROWS)
     batch["mask"][2, 9:12] = torch.tensor([0.5, 0.0, 2.0])
-    assert_same(training_step(llama, batch, 2), padded_step(llama, batch, 2), rel=OTHER_ORDER)
+    assert_same(training_step(llama, batch, 2), padded_step(llama, batch, 2))
 
 
 def test_micro_batch_normalization(archives):
     actor = load_actor(archives["gpt2"], rs={"loss_normalization": "micro_batch"})
     batch = make_batch(ROWS)
-    assert_same(training_step(actor, batch, 2), padded_step(actor, batch, 2), rel=OTHER_ORDER)
+    assert_same(training_step(actor, batch, 2), padded_step(actor, batch, 2))
 
 
 @pytest.mark.parametrize(
     ("recompute", "rel"),
     [
-        ({"granularity": "selective"}, OTHER_ORDER),  # through the layers' modules, which recompute the attention
+        ({"granularity": "selective"}, None),  # through the layers' modules, which recompute the attention
         ({"granularity": "full", "method": "uniform", "num_layers": 2}, 1e-7),
         ({"granularity": "full", "method": "block", "num_layers": 1}, 1e-7),
     ],
@@ -218,7 +217,7 @@ def test_forward_pass_in_a_small_piece_of_the_vocabulary_at_a_time(actor, monkey
     batch = make_batch(ROWS)
     whole = training_step(actor, batch, 2)
     monkeypatch.setattr(logprobs, "MAX_CHUNK_ENTRIES", 500)
-    assert_same(training_step(actor, batch, 2), whole, rel=OTHER_ORDER)
+    assert_same(training_step(actor, batch, 2), whole)
 
 
 FULL_RECOMPUTATION = {"recompute_granularity": "full", "recompute_method": "uniform", "recompute_num_layers": 1}
@@ -331,7 +330,7 @@ def test_log_probabilities_of_a_large_vocabulary_in_bounded_memory(llama, monkey
     ours = [logprobs_R, hidden_RH.grad, weight_VH.grad]
     exact, plain = (plain_logprobs(hidden_RH, weight_VH, targets_R, grad_R, dtype) for dtype in DTYPES)
     for ours_, exact_, plain_ in zip(ours, exact, plain, strict=True):
-        assert (ours_ - exact_).norm() <= 1e-4 * exact_.norm()
+        assert_only_rounding(ours_, exact_, additions=num_entries)
         assert (ours_ - exact_).norm() <= 1.5 * (plain_ - exact_).norm()  # long float32 sums are not exact
 
 
@@ -371,9 +370,12 @@ def test_a_frozen_output_layer_gets_no_gradient(llama):
 def test_products_are_added_in_float32():
     generator = torch.Generator().manual_seed(1)
     left, right = torch.randn(5, 7, generator=generator).bfloat16(), torch.randn(7, 3, generator=generator).bfloat16()
-    for dtype, rtol in ((torch.float32, 2**-8), (torch.bfloat16, 2**-7)):
+    product = left.double() @ right.double()
+    for dtype, unit in ((torch.float32, 2**-24), (torch.bfloat16, 2**-8)):
         total = torch.full((5, 3), 100.0, dtype=dtype)
         float32_accumulation.add_product_(total, left, right)
-        torch.testing.assert_close(total.double(), 100 + left.double() @ right.double(), rtol=rtol, atol=0.05)
+        bound = 2**-8 * product.abs() + unit * (100 + product)  # one rounding of the product, and one of the sum
+        assert ((total - 100 - product).abs() <= bound).all()
+        assert not ((total - 100 - left[:, 1:].double() @ right[1:].double()).abs() <= bound).all()
     with pytest.raises(RuntimeError, match="'CPU' backend"):  # if this fails, one call works on all devices
         torch.addmm(torch.zeros(5, 3), left, right, out_dtype=torch.float32)

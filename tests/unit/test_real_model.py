@@ -74,7 +74,7 @@ def test_logits_equal_those_of_transformers(reference, exact, actor, prompts):
     batch = prompt_batch(prompts, END_ID, max_length=0)
     is_content_BS = torch.arange(batch["text"].size(1)) < batch["length"][:, None]
     actor.prepare_for_inference()
-    our_error = its_error = 0.0
+    our_error = its_error = planted_error = 0.0
     for tokens, is_content in zip(batch["text"].split(8), is_content_BS.split(8), strict=True):
         positions = torch.arange(tokens.size(1)).expand_as(tokens)
         with torch.no_grad():
@@ -83,8 +83,9 @@ def test_logits_equal_those_of_transformers(reference, exact, actor, prompts):
         assert expected.std() > 1
         our_error = max(our_error, (ours - expected).abs().max().item())
         its_error = max(its_error, (theirs - expected).abs().max().item())
+        planted_error = max(planted_error, (ours.half() - expected).abs().max().item())
     actor.finish_inference()
-    assert our_error <= TIMES_ITS_ERROR * its_error < 1e-3
+    assert our_error <= TIMES_ITS_ERROR * its_error < min(1e-3, planted_error)
 
 
 @pytest.mark.slow
@@ -144,7 +145,7 @@ def test_loss_and_every_gradient_equal_plain_pytorch(reference, exact, actor, pr
     actor.finish_training_step()
 
     assert loss == pytest.approx(expected_loss, rel=1e-6) and metrics == {"loss": loss}
-    our_errors, its_errors, compared = [], [], 0
+    our_errors, its_errors, planted_errors, compared = [], [], [], 0
     for name, parameter in actor.model.named_parameters():
         its, expected = (
             pack([gradients[hf_name] for hf_name in hf_names(name)], num_groups=3)
@@ -152,9 +153,10 @@ def test_loss_and_every_gradient_equal_plain_pytorch(reference, exact, actor, pr
         )
         our_errors.append(((parameter.grad - expected).norm() / expected.norm()).item())
         its_errors.append(((its - expected).norm() / expected.norm()).item())
+        planted_errors.append(((parameter.grad.bfloat16() - expected).norm() / expected.norm()).item())
         compared += expected.numel()
     # the largest is that of a norm's scale, a sum of numbers that nearly cancel: it differs between machines
-    assert sum(our_errors) <= TIMES_ITS_ERROR * sum(its_errors) and max(our_errors) <= 1e-4
+    assert sum(our_errors) <= TIMES_ITS_ERROR * sum(its_errors) < sum(planted_errors) and max(our_errors) <= 1e-4
     assert compared == sum(gradient.numel() for gradient in expected_gradients.values())
 
 

@@ -36,4 +36,4 @@ def test_loss_and_gradients_are_those_of_transformers(tiny_hf, tiny_nemo, window
     assert [pack.sequences.lengths for pack in actor._packs(rows_of(batch), 90, 6)] == [[72, 1, 20, 71, 1]]
     theirs = MistralForCausalLM.from_pretrained(tiny_hf, sliding_window=window)  # a Llama with a window
     loss = token_loss(hf_logprobs(theirs, batch["response_tokens"]), batch["mask"])
-    assert_same(training_step(actor, batch), hf_training_step(theirs, actor, loss), rel=1e-5)
+    assert_same(training_step(actor, batch), hf_training_step(theirs, actor, loss))

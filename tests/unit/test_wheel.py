@@ -8,11 +8,15 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 REPOSITORY = Path(__file__).parents[2]
 # All in one process, as imports take longest. Training comes last, because it ends its process.
 PROGRAM = """
 import sys
 from pathlib import Path
+
+import pytest
 import nemo_aligner
 from nemo_aligner.commands.main import app
 assert Path(nemo_aligner.__file__).is_relative_to(sys.argv[1]), nemo_aligner.__file__
@@ -33,6 +37,7 @@ for command in (
 """
 
 
+@pytest.mark.slow
 def test_every_command_works_without_the_repository(tiny_hf, tmp_path):
     source = tmp_path / "source"
     shutil.copytree(REPOSITORY / "nemo_aligner", source / "nemo_aligner", ignore=shutil.ignore_patterns("__pycache__"))
