@@ -111,7 +111,7 @@ lint: $(INSTALLED)
 	$(BIN)/lint-imports
 	$(BIN)/mypy
 
-# What later versions must keep to, once this one is released: make released VERSION=0.2.0
+# What later versions must keep to, once this one is released: make released VERSION=COMMIT
 released: $(INSTALLED)
 	@mkdir -p tests/released/$(VERSION)
 	$(BIN)/python -m tests.released.table > tests/released/$(VERSION)/public.json

@@ -1,4 +1,4 @@
-"""Which cases of a test `make test` runs; the others are marked `slow`, for `make test-all`."""
+"""Which cases of a test `make test` runs; the others are marked `slow`, for `make test-slow`."""
 
 import pytest
 

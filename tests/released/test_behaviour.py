@@ -23,5 +23,6 @@ def test_routes_give_the_same_responses(recorded, tmp_path):
         assert {route: request(route, server.port) for route in recorded["routes"]} == recorded["routes"]
 
 
+@pytest.mark.slow  # it needs the Hugging Face hub
 def test_published_tokenizers_give_the_same_ids(recorded, smollm2):
     assert {name: tokenize(name) for name in recorded["tokenizers"]} == recorded["tokenizers"]

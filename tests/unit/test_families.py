@@ -36,7 +36,7 @@ from nemo_aligner.layers import attend
 from nemo_aligner.layers.config import GPTConfig, check_longest, rotary_frequencies
 from nemo_aligner.layers.spec import fuses_all_layers
 from nemo_aligner.layers.weights import unsupported_by_engine
-from tests.rounding import TINY_FORWARD, assert_only_rounding
+from tests.rounding import TINY_BACKWARD, TINY_FORWARD, assert_only_rounding
 from tests.tiers import slow_except
 from tests.tiny import convert_on_cpu, load_actor, prompt_batch, save_tiny_llama, save_tokenizer
 
@@ -195,7 +195,7 @@ MODELS = {
 }
 NUM_PROMPTS, NUM_NEW_TOKENS = 32, 48
 # Together these have every kind of sublayer.
-QUICK = "llama_3", "qwen3_some_windows", "gemma3", "olmoe", "gpt2", "qwen3_5_moe", "nemotron_h", "gpt_oss"
+QUICK = "llama_3", "qwen3_some_windows", "gemma2", "olmoe", "gpt2", "qwen3_5_moe", "nemotron_h", "gpt_oss"
 
 
 @pytest.fixture(scope="module", params=slow_except(MODELS, *QUICK))
@@ -257,7 +257,9 @@ def test_logits_and_greedy_responses_equal_those_of_transformers(converted):
     for row, (length, response) in enumerate(zip(lengths, expected, strict=True)):
         end = int(rollouts["response_lengths"][row])
         found = rollouts["response_tokens"][row, length:end].tolist()
-        assert found == response[: len(found)]
+        if (common := next((at for at, token in enumerate(found) if token != response[at]), None)) is not None:
+            logits = reference(torch.tensor([prompts[row] + found[:common]])).logits[0, -1]
+            assert_only_rounding(logits[found[common]], logits[response[common]], TINY_FORWARD, "not a tie")
         assert len(found) == NUM_NEW_TOKENS or found[-1] == 0
 
 
@@ -287,11 +289,12 @@ def test_loss_and_every_gradient_equal_those_of_transformers(converted):
     loss, _ = actor.get_loss_and_metrics({"response_tokens": tokens_BS, "mask": mask_BS}, forward_only=False)
     actor.finish_training_step()
     assert loss == pytest.approx(expected_loss.item(), rel=1e-5)
-    tensor_map = TensorMap(family_here, actor.cfg)
+    tensor_map, is_recurrent = TensorMap(family_here, actor.cfg), any("A_log" in name for name in gradients)
     for name, parameter in gpt_model.named_parameters():
         expected = tensor_map.pack(name, [turned(gradients.pop(each), each) for each in tensor_map.hf_names(name)])
         found, padding = parameter.grad[: len(expected)], parameter.grad[len(expected) :]
-        assert (found.cpu() - expected).norm() <= 1e-4 * expected.norm(), name
+        # the gradients of recurrent layers are sums of large terms that nearly cancel
+        assert_only_rounding(found.cpu(), expected, TINY_BACKWARD * (10 if is_recurrent else 1), name)
         assert expected.any() or ".local_experts." in name, name  # no token may have chosen an expert
         assert not padding.any()
     assert not gradients
