@@ -17,13 +17,13 @@ from unittest import mock
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
+from nemo_aligner.chat.completion import Completion
+from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.commands.main import app
 from nemo_aligner.generation.given_responses import GivenStream
 from nemo_aligner.generation.need import Need
 from nemo_aligner.offline.job import Job
-from nemo_aligner.offline.journal import NO_TOKENS
-from nemo_aligner.offline.lines import Line, response_line
-from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 
 SAMPLES_PER_PROMPT = 10
 REWARD = "def reward(responses):\n    return [float(ord(text[0]) % 2) for text in responses]\n"
@@ -41,10 +41,10 @@ class FakeSource:
         numbers = range(SAMPLES_PER_PROMPT)
         return GivenStream([Rollout(prompt, NO_TOKENS, True, number=number) for prompt in needs for number in numbers])
 
-    def line_of(self, rollout: Rollout) -> Line:
+    def parse(self, rollout: Rollout) -> bool:
         text = f"{rollout.number} to prompt {rollout.prompt.index} ".ljust(500, "x")
-        texts = {"prompt": "", "response": text, "raw_response": None, "response_tokens": None, "finished": True}
-        return response_line(rollout.prompt.index, rollout.number, texts, rollout.prompt.record)
+        rollout.set_text(Completion("", Message(text)))
+        return True
 
     def close(self) -> None:
         pass

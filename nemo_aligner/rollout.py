@@ -13,8 +13,10 @@ from typing import Any
 
 import torch
 
+from nemo_aligner.chat.completion import Completion
 from nemo_aligner.tensors import batch_pad_to_fixed_len
 
+NO_TOKENS = torch.empty(0, dtype=torch.int64)  # of prompts and responses that exist only as text
 PART_PREFIX = "reward_"  # of the columns with the parts of a weighted sum
 DETAIL_PREFIX = "reward/"  # of those with the numbers that a reward returned beside the score
 
@@ -75,6 +77,7 @@ class Rollout:
             None: all are its own.
         episode: if the model had tools; the response then is all that follows its opening.
         weight: factor of its tokens in the loss; a negative one makes the response less likely.
+        completion: the response as text, once it has been parsed.
     """
 
     prompt: Prompt
@@ -89,6 +92,33 @@ class Rollout:
     turns: Sequence[tuple[int, int]] | None = None
     episode: Episode | None = None
     weight: float = 1.0
+    completion: Completion | None = None
+
+    @classmethod
+    def of_text(cls, prompt: Prompt, completion: Completion, number: int = 0) -> "Rollout":
+        """A response from an endpoint or a file."""
+        rollout = cls(prompt, NO_TOKENS, is_end=False, number=number)
+        rollout.set_text(completion)
+        return rollout
+
+    def set_text(self, completion: Completion) -> None:
+        """Let the text decide whether the response is usable. A failed request needs no reward."""
+        self.completion, self.is_end = completion, completion.finish_reason == "stop"
+        self.is_empty = completion.is_blank or not completion.is_well_formed
+        if completion.error:
+            self.reward = math.nan
+
+    @property
+    def parsed(self) -> Completion:
+        """`completion`, where it is known to be set."""
+        assert self.completion is not None
+        return self.completion
+
+    def score_fields(self) -> dict[str, Any]:
+        """The reward, its parts and its details as keys of a line in a log or a rollouts file; null for NaN."""
+        rewards = {"reward": self.reward, **{f"{PART_PREFIX}{name}": part for name, part in self.parts.items()}}
+        fields = {name: None if value is None or math.isnan(value) else value for name, value in rewards.items()}
+        return {**fields, **({"details": self.details} if self.details else {})}
 
     @property
     def before(self) -> torch.Tensor:

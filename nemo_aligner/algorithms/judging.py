@@ -6,11 +6,13 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
+from typing import Any
 
 from nemo_aligner.distributed.agreement import share_from_source
 from nemo_aligner.errors import RewardError
 from nemo_aligner.generation.need import Judgement, Need
-from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.rewards.scorer import Adapter, ScoresFuture, assign, submit
+from nemo_aligner.rollout import Prompt, Rollout
 
 # How long a replica that has nothing else to do waits for rewards before it synchronizes with the others: process
 # groups give up on a rank that stays away from a collective for some minutes, and whoever presses Ctrl-C wants an end.
@@ -78,18 +80,19 @@ class Judging:
         on_scored: Callable[[list[Rollout]], object] = lambda rollouts: None,
     ):
         self._on_scored = on_scored
-        self._rm, self._wanted, self._pad_id, self._step = rm, wanted, pad_id, step
+        self._rm: Any = None if rm is None else Adapter(rm)
+        self._wanted, self._pad_id, self._step = wanted, pad_id, step
         self._place_of = {
             prompt: (number, place) for number, prompts in enumerate(batches) for place, prompt in enumerate(prompts)
         }
         self._batch_sizes = [len(prompts) * wanted.num_rollouts for prompts in batches]
         self._most_lost = max(1, MOST_LOST * wanted.most * len(self._place_of))
-        self._num_at_once = getattr(rm, "num_workers", 1)
+        self._num_at_once = 1 if self._rm is None else self._rm.num_workers
         self.ended: list[Rollout] = []
         self._waiting: list[Rollout] = []
         self._of_batch: dict[int, list[Rollout]] = defaultdict(list)
         self._requested: set[Rollout] = set()
-        self._requests: list[tuple[list[Rollout], object]] = []
+        self._requests: list[tuple[list[Rollout], ScoresFuture]] = []
         self._judged: dict[Prompt, list[Rollout]] = defaultdict(list)
         self._accepted: dict[Prompt, list[Rollout]] = defaultdict(list)
         self.lost: list[tuple[Rollout, str]] = []
@@ -180,32 +183,32 @@ class Judging:
             batch, self._waiting = self._waiting[:size], self._waiting[size:]
             self._request(batch)
         may_wait = may_wait and not scored
-        for request in share_from_source(lambda: self._answered(WAIT_S if may_wait else 0.0)):
-            rollouts, future = self._requests[request]
-            lost = add_rewards(rollouts, future)
-            failed = {rollout for rollout, _ in lost}
-            self._on_scored([rollout for rollout in rollouts if rollout not in failed])
-            self.lost += lost
+        answered = share_from_source(lambda: self._answered(WAIT_S if may_wait else 0.0))
+        for rollouts, future in map(self._requests.__getitem__, answered):
+            scores = future.scores()
+            assign(scores, rollouts)
+            self._on_scored([rollout for row, rollout in enumerate(rollouts) if row not in scores.lost])
+            self.lost += [(rollouts[row], reason) for row, reason in scores.lost.items()]
             scored += rollouts
-            self._requests[request] = None
-        self._requests = [request for request in self._requests if request is not None]
+        self._requests = [request for index, request in enumerate(self._requests) if index not in answered]
         if self.is_by_need and len(self.lost) > self._most_lost:  # otherwise all have been asked for
             raise reward_failed(self.lost, f"{len(self.lost)}")
         return self._judgements(scored) if self.is_by_need else []
 
     def _request(self, rollouts: list[Rollout]) -> None:
-        self._requests.append((rollouts, self._rm.infer_rm(RolloutBatch(rollouts, self._pad_id, step=self._step))))
+        self._requests.append((rollouts, submit(self._rm, rollouts, self._pad_id, self._step)))
 
     def _answered(self, timeout_s: float) -> list[int]:
         """Indices of the requests whose rewards are there; waits for any of them."""
         end = time.monotonic() + timeout_s
         while True:
             pause_s = min(timeout_s, 0.02)
-            answered = [index for index, (_, future) in enumerate(self._requests) if is_answered(future, pause_s)]
+            answered = [index for index, (_, future) in enumerate(self._requests) if future.wait(pause_s)]
             if answered or not self._requests or time.monotonic() >= end:
                 return answered
 
     def _judgements(self, scored: list[Rollout]) -> list[Judgement]:
+        assert self._wanted.accept is not None
         by_prompt = defaultdict(list)
         for rollout in scored:
             by_prompt[rollout.prompt].append(rollout)
@@ -223,25 +226,3 @@ def reward_failed(lost: list[tuple[Rollout, str]], how_many: str) -> RewardError
         f"{how_many} of the responses could not be scored; for the first, the reward function {lost[0][1]}. The "
         "log names their prompts"
     )
-
-
-def is_answered(future, timeout_s: float) -> bool:
-    """Whether the rewards are there after at most `timeout_s`; True for futures that can only block in `result()`."""
-    return getattr(future, "wait", lambda timeout_s: True)(timeout_s)
-
-
-def add_rewards(rollouts: list[Rollout], future) -> list[tuple[Rollout, str]]:
-    """Wait for the rewards, which the rollouts get; returns those over which the reward failed, and why.
-
-    Collective over the replica.
-    """
-    for rollout, reward in zip(rollouts, future.result().flatten().tolist(), strict=True):
-        rollout.reward = reward
-    for name, part in getattr(future, "parts", {}).items():
-        for rollout, reward in zip(rollouts, part.flatten().tolist(), strict=True):
-            rollout.parts[name] = reward
-    for rollout, details in zip(rollouts, getattr(future, "details", None) or [{}] * len(rollouts), strict=True):
-        rollout.details = dict(details)
-    for row, reason in {**getattr(future, "unjudged", {}), **getattr(future, "lost", {})}.items():
-        rollouts[row].details["unjudged"] = reason
-    return [(rollouts[row], reason) for row, reason in getattr(future, "lost", {}).items()]

@@ -2,7 +2,6 @@
 
 import errno
 import json
-import math
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -11,9 +10,9 @@ import torch
 
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS
 from nemo_aligner.distributed.agreement import is_replica_source
+from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.log import log
-from nemo_aligner.rewards.python_reward import decode_rollouts
-from nemo_aligner.rollout import PART_PREFIX, Prompt, Rollout
+from nemo_aligner.rollout import Prompt, Rollout
 
 TRAINED_ON = "trained_on"
 _LINE_START = '{"step": '  # and the number
@@ -22,14 +21,13 @@ _LINE_START = '{"step": '  # and the number
 class RolloutLog:
     """Appends rollouts to `<folder>/<split>_rank<r>.jsonl`, where r is the replica's source rank, the only writer.
 
-    A line has `step`, `prompt_index` (row of the dataset), `number` (among the rollouts of the prompt), `prompt` and
-    `response` (as passed to a reward function), `num_tokens` (of the response, including its ending), `finished` (ended
-    by itself), `reward` (null if it could not be judged or was never scored), `kept` (among the best of its prompt) and
-    `trained_on` (kept and fit for training: neither truncated nor empty, judged, and not of a replacement for another
-    prompt). If the reward is a sum, each part is under `reward_<name>`. `details` has what the reward function returned
-    beside the score, and under `unjudged` why there is none. `record` has what else the prompt's line says, such as the
-    right answer: all of it beside the first response to a prompt in a step, beside the others only what the reward asks
-    for by its name.
+    A line has `step`, `prompt_index` (row of the dataset), `number` (among the rollouts of the prompt), `prompt`,
+    `response` (with its reasoning, without its `stop_string`), `num_tokens` (including the ending), `finished` (ended
+    by itself), `reward` (null if it is unscored), `kept` (among the best of its prompt) and `trained_on` (kept and
+    trainable: neither truncated nor empty, scored, and not of a replacement for another prompt). If the reward is a
+    sum, each part is under `reward_<name>`. `details` has what the reward function returned beside the score, and under
+    `unjudged` why there is none. `record` has the prompt's other columns: all of them beside the first response to a
+    prompt in a step, and beside the others only those that the reward names.
 
     Of a model with tools, `response` is its last answer, and `messages` has all that follows the prompt.
 
@@ -68,10 +66,10 @@ class RolloutLog:
             rollouts = [each for each in rollouts if not each.prompt.is_padding]
             lines = self._lines(step, rollouts, set(kept))
             self._append(split, lines)
-            learned = [pair for pair in zip(rollouts, lines, strict=True) if pair[1]["trained_on"]]
+            learned = [each for each, line in zip(rollouts, lines, strict=True) if line["trained_on"]]
             if learned:
                 self._append(
-                    TRAINED_ON, [_example({**each.prompt.record, **opening_of(each)}, line) for each, line in learned]
+                    TRAINED_ON, [{"step": step, **each.parsed.sft_row(each.prompt.record)} for each in learned]
                 )
         except OSError as error:  # training does not depend on the log
             log.warning(f"rollouts of step {step} are missing in {self._path(split)}: {error}")
@@ -97,29 +95,21 @@ class RolloutLog:
                 log.warning(f"{path} keeps the rollouts of steps that are repeated: {error}")
 
     def _path(self, split: str) -> Path:
+        assert self.folder is not None
         return self.folder / f"{split}_rank{self.rank}.jsonl"
 
     def _lines(self, step: int, rollouts: Sequence[Rollout], kept: set[Rollout]) -> list[dict]:
-        texts, logged = decode_rollouts(rollouts, self.tokenizer, self.end_strings), set()
-        return [
-            {
-                "step": step,
-                "prompt_index": rollout.prompt.index,
-                "number": rollout.number,
-                "prompt": texts["prompts"][row],
-                "response": texts["responses"][row],
-                **({"messages": texts["responses"][row].messages} if rollout.episode is not None else {}),
-                "num_tokens": rollout.num_sampled,
-                "finished": rollout.is_end,
-                "reward": rollout.reward if rollout.is_judged else None,
-                **{f"{PART_PREFIX}{name}": _or_null(part) for name, part in rollout.parts.items()},
-                **({"details": rollout.details} if rollout.details else {}),
-                "kept": rollout in kept,
-                "trained_on": rollout in kept and rollout.is_fit,
-                "record": {**self._logged_record(rollout.prompt, logged), **opening_of(rollout)},
-            }
-            for row, rollout in enumerate(rollouts)
-        ]
+        detokenizer, lines = Detokenizer(self.tokenizer, self.end_strings), []
+        logged: set[Prompt] = set()
+        for rollout in rollouts:
+            fields = detokenizer.attach(rollout).as_fields()
+            fields["num_tokens"] = rollout.num_sampled
+            record = {**self._logged_record(rollout.prompt, logged), **fields.pop("opening", {})}
+            del fields["raw_response"], fields["response_tokens"]
+            place = {"step": step, "prompt_index": rollout.prompt.index, "number": rollout.number}
+            selected = {"kept": rollout in kept, "trained_on": rollout in kept and rollout.is_fit}
+            lines.append({**place, **fields, **rollout.score_fields(), **selected, "record": record})
+        return lines
 
     def _logged_record(self, prompt: Prompt, logged: set[Prompt]) -> dict:
         """`logged`: the prompts whose whole record is logged already; it is updated."""
@@ -129,7 +119,7 @@ class RolloutLog:
         return record if is_first else {key: value for key, value in record.items() if key in self._record_keys}
 
     def _append(self, split: str, lines: list[dict]) -> None:
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self._path(split).parent.mkdir(parents=True, exist_ok=True)
         content = "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in lines).encode(
             errors="backslashreplace"
         )
@@ -140,30 +130,9 @@ class RolloutLog:
                 raise OSError(errno.ENOSPC, "the disk is full")
 
 
-def opening_of(rollout: Rollout) -> dict:
-    """The chat that an episode began with, and its tools, which do not follow from the prompt alone."""
-    if rollout.episode is None:
-        return {}
-    number = len(rollout.prompt.record["messages"])
-    return {"messages": rollout.episode.messages[:number], "tools": rollout.episode.tools}
-
-
-def _example(record: dict, line: dict) -> dict:
-    """A line of a data set for supervised fine-tuning: a whole chat, or a text and its completion."""
-    if "messages" not in record:
-        return {"step": line["step"], "prompt": line["prompt"], "completion": line["response"]}
-    answers = line.get("messages") or [{"role": "assistant", "content": line["response"]}]
-    tools = {"tools": record["tools"]} if "tools" in record else {}
-    return {"step": line["step"], "messages": [*record["messages"], *answers], **tools}
-
-
 def step_of(line: str | bytes) -> int:
     """The step of a line of the log, without reading all of it."""
-    return int(line[len(_LINE_START) : line.index("," if isinstance(line, str) else b",")])
-
-
-def _or_null(reward: float) -> float | None:
-    return None if math.isnan(reward) else reward
+    return int(line[len(_LINE_START) : line.index(",") if isinstance(line, str) else line.index(b",")])
 
 
 def _move_lines(path: Path, folder: Path, step: int) -> None:

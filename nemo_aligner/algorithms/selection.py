@@ -1,7 +1,7 @@
 """Which rollouts of each prompt are kept: its best ones, or those of them that are right (`model.rs.accept`)."""
 
 import math
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from itertools import groupby, islice
 
@@ -39,12 +39,15 @@ class Acceptance:
 
     def passes(self, rollout: Rollout) -> bool:
         """A rollout that could not be judged (NaN) does not pass."""
+        reward: float | None
         if isinstance(self.reward, tuple):
             applying = [part for name in self.reward if not math.isnan(part := rollout.parts[name])]
             reward = min(applying, default=math.nan)
         else:
-            reward = rollout.reward if self.reward is None else rollout.parts[self.reward]
-        return bool(reward >= np.float32(self.at_least))  # rewards are float32, and 0.9 is more than float32's
+            reward = rollout.reward if self.reward is None else rollout.parts.get(self.reward, math.nan)
+        return bool(
+            np.float32(reward) >= np.float32(self.at_least)
+        )  # rewards are float32, and 0.9 is more than float32's
 
 
 @dataclass(frozen=True)
@@ -62,10 +65,13 @@ class Selection:
             groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
             return [rollout for _, same in groups for rollout in self.accept_first(list(same))]
         if self.settings.method == "maxrl":
+            assert self.acceptance is not None
             groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
             weighed = (weigh_group(list(same), self.acceptance.passes, self.num_select) for _, same in groups)
             return [rollout for group in weighed for rollout in group]
-        candidates = without_solved_prompts(rollouts, self.acceptance) if self.settings.skip_always_solved else rollouts
+        candidates = rollouts
+        if self.settings.skip_always_solved and self.acceptance is not None:
+            candidates = without_solved_prompts(rollouts, self.acceptance)
         if self.settings.distinct:  # of equal responses, the one that ranks best stands for all
             ranked = without_repetitions(select_rollouts(candidates, max(1, len(candidates)), self.acceptance))
             groups = groupby(ranked, key=lambda rollout: rollout.prompt.index)
@@ -76,6 +82,7 @@ class Selection:
 
     def accept_first(self, rollouts: Sequence[Rollout]) -> list[Rollout]:
         """From rollouts of one prompt that were sampled by need: the first that pass, in the order of their numbers."""
+        assert self.acceptance is not None
         right = [rollout for rollout in rollouts if rollout.is_fit and self.acceptance.passes(rollout)]
         return (without_repetitions(right) if self.settings.distinct else right)[: self.num_select]
 
@@ -97,9 +104,14 @@ def without_repetitions(rollouts: Sequence[Rollout]) -> list[Rollout]:
     For `num_select` > 1: otherwise a model that is sure of a response is trained on copies of it, and gets surer still.
     Source: distinct reasoning paths in rejection sampling fine-tuning (arXiv 2308.01825).
     """
-    first = {}
+    return first_distinct(rollouts, lambda rollout: (rollout.prompt.index, *rollout.response.tolist()))
+
+
+def first_distinct(rollouts: Sequence[Rollout], content: Callable[[Rollout], Hashable]) -> list[Rollout]:
+    """The first rollout with each content."""
+    first: dict[Hashable, Rollout] = {}
     for rollout in rollouts:
-        first.setdefault((rollout.prompt.index, *rollout.response.tolist()), rollout)
+        first.setdefault(content(rollout), rollout)
     return list(first.values())
 
 
@@ -120,7 +132,8 @@ def as_many_at_random(rollouts: Sequence[Rollout], selected: Sequence[Rollout], 
 
 def select_rollouts(rollouts: Sequence[Rollout], num_select: int, acceptance: Acceptance | None) -> list[Rollout]:
     """The `num_select` best rollouts of each prompt, or those of them that are fit for training and accepted."""
-    prompts, rewards = [rollout.prompt.index for rollout in rollouts], [rollout.reward for rollout in rollouts]
+    prompts = [rollout.prompt.index for rollout in rollouts]
+    rewards = [math.nan if rollout.reward is None else rollout.reward for rollout in rollouts]
     fit = [rollout.is_fit and (acceptance is None or acceptance.passes(rollout)) for rollout in rollouts]
     rows = best_rows(prompts, rewards, fit, num_select)
     return [rollouts[row] for row in rows if fit[row] or acceptance is None]
@@ -138,7 +151,7 @@ def best_rows(prompts: Sequence[Hashable], rewards: Sequence[float], fit: Sequen
     Raises:
         ValueError: `num_select` is below 1.
     """
-    rows_of = {}
+    rows_of: dict[Hashable, list[int]] = {}
     for row, prompt in enumerate(prompts):
         rows_of.setdefault(prompt, []).append(row)
     if num_select < 1:

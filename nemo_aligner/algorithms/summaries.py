@@ -1,7 +1,7 @@
 """A run's steps and validations in a line each, and an example of its rollouts."""
 
+from nemo_aligner.generation.completions import prompt_text
 from nemo_aligner.report.scores import with_error
-from nemo_aligner.rewards.python_reward import prompt_text
 from nemo_aligner.rollout import PART_PREFIX, Rollout
 
 

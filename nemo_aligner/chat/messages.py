@@ -33,12 +33,19 @@ class ThinkTags:
         """
         if not (is_open or text.lstrip().startswith(self.open.strip())):
             return "", text
-        answer = text.partition(self.close.strip())[2].lstrip("\n")
+        answer = text.partition(self.close.strip())[2]
+        answer = answer.lstrip("\n") if self.close.endswith("\n") else answer
         return text[: len(text) - len(answer)], answer
 
     def inside(self, block: str) -> str:
-        """The reasoning in a block from `split`."""
-        return block.strip().removeprefix(self.open.strip()).removesuffix(self.close.strip()).strip()
+        """The reasoning in a block from `split`, without the whitespace that belongs to the tags."""
+        opening, closing = self.open.strip(), self.close.strip()
+        body = block.lstrip().removeprefix(opening).partition(closing)[0]
+        body = body.removeprefix(self.open.partition(opening)[2]).removesuffix(self.close.partition(closing)[0])
+        return body if body.strip() else ""
+
+    def around(self, reasoning: str) -> str:
+        return self.open + reasoning + self.close
 
     def prefill(self, prompt: str) -> str:
         """The end of a prompt that opens a reasoning block, or holds an empty one; "" if it has neither."""

@@ -25,6 +25,7 @@ from nemo_aligner.chat.messages import (
     tool_message,
     with_call_ids,
 )
+from nemo_aligner.chat.reasoning import MISTRAL_THINK, Message, ReasoningField
 from nemo_aligner.chat.tokens import as_plain_text, control_tokens, end_tokens
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import warn_once
@@ -83,6 +84,7 @@ class ChatTemplate:
 
     def __init__(self, tokenizer: Any):
         self._wrapper, self._tokenizer = tokenizer, tokenizer.tokenizer
+        self._reasoning_fields: dict[str, ReasoningField | None] = {}
 
     @cached_property
     def ends(self) -> dict[str, int]:
@@ -162,7 +164,7 @@ class ChatTemplate:
         if self.is_harmony:
             return ThinkTags()
         if "[THINK]" in self._source:  # Mistral's templates take reasoning only as a content block
-            return ThinkTags("[THINK]", "[/THINK]")
+            return MISTRAL_THINK
         message = {**assistant_message(MARK), "reasoning_content": _OTHER_MARK}
         prompt = self._probe([QUESTION], add_generation_prompt=True).rpartition(QUESTION["content"])[2]
         text = self._probe([QUESTION, message]).partition(QUESTION["content"])[2]
@@ -171,6 +173,34 @@ class ChatTemplate:
         between = after.partition(MARK)[0]
         is_shown = text.startswith(header) and before.strip() and between.strip()
         return ThinkTags(before, between) if is_shown else ThinkTags()
+
+    def reasoning_field(self, options: Mapping | None = None) -> ReasoningField | None:
+        """Where a message must have its reasoning to be rendered as the model samples it; None if it never is.
+
+        Args:
+            options: a prompt's `chat_template_kwargs`.
+        """
+        key = json.dumps(options, sort_keys=True, default=str)
+        if key not in self._reasoning_fields:
+            # Recent transformers renames reasoning_content for templates that read another key; older ones do not.
+            keys: tuple[ReasoningField, ...] = ("reasoning_content", "thinking")
+            fields: list[ReasoningField] = [*(key for key in keys if key in self._source), "parts"]
+            # Mistral's own tokenizer reads tags within the content as plain text.
+            fields.insert(len(fields) if self.think == MISTRAL_THINK else 0, "content")
+            self._reasoning_fields[key] = next((each for each in fields if self._renders(each, options)), None)
+        return self._reasoning_fields[key]
+
+    def _renders(self, field: ReasoningField, options: Mapping | None) -> bool:
+        think = self.think
+        message = Message(MARK, _OTHER_MARK, think.around(_OTHER_MARK) if think == MISTRAL_THINK else "")
+        sampled = harmony.write(_OTHER_MARK, MARK) if self.is_harmony else think.around(_OTHER_MARK) + MARK
+        try:
+            prompt = self.render([QUESTION], options=options)
+            whole = self.render([QUESTION, message.as_dict(field)], options=options, add_generation_prompt=False)
+        except ConfigError:
+            return False
+        expected = prompt.removesuffix(think.prefill(prompt)).rpartition(QUESTION["content"])[2] + sampled
+        return "".join(whole.partition(QUESTION["content"])[2].split()).startswith("".join(expected.split()))
 
     @cached_property
     def call_format(self) -> CallFormat | None:

@@ -9,7 +9,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.names import full_target
+from nemo_aligner.rewards.names import stored_target
 from nemo_aligner.run.command_line import configuration, read_config_file
 from nemo_aligner.settings import misspelt
 
@@ -67,7 +67,7 @@ def _outdated_keys(content: dict, flags: Mapping[str, Any]) -> Iterator[str]:
     """Keys that were set for the file's own data, reward or training method. A file that names none keeps them."""
     if select(content, "model.data.data_prefix") and flags.keys() & {"prompts", "rollouts", "validation"}:
         yield from (*_SPLIT, *_VALIDATION_SIZES)
-    if "reward" in flags and _targets(content) not in (set(), set(map(full_target, flags["reward"]))):
+    if "reward" in flags and _targets(content) not in (set(), set(map(stored_target, flags["reward"]))):
         yield from ("model.rs.accept", _BUDGET, "model.rs.reward.num_workers", "model.rs.num_val_rollouts_per_prompt")
     if flags.keys() & {"lora", "lora_rank"} and select(content, "model.peft.peft_scheme") not in (None, "lora"):
         yield from ("model.peft.lora_tuning.target_modules", "model.optim.lr", "model.optim.name")
@@ -78,7 +78,7 @@ def _outdated_keys(content: dict, flags: Mapping[str, Any]) -> Iterator[str]:
 def _targets(content: dict) -> set[str]:
     several = select(content, "model.rs.rewards")
     rewards = [select(content, "model.rs.reward"), *(several.values() if isinstance(several, dict) else ())]
-    return {full_target(target) for reward in rewards if (target := select(reward, "target"))}
+    return {stored_target(target) for reward in rewards if (target := select(reward, "target"))}
 
 
 def as_yaml(cfg: DictConfig, automatic: Iterable[str]) -> str:

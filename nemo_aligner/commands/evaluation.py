@@ -3,7 +3,7 @@
 import itertools
 import shutil
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -12,19 +12,20 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 from nemo_aligner.commands.interruptions import ending_in_one_line
-from nemo_aligner.commands.scoring import add_rewards, check_grouped, read_responses, rewards_of
 from nemo_aligner.data.files.sources import is_data_file
 from nemo_aligner.data.nlp.held_out import content_of
-from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.job import Job, say
-from nemo_aligner.offline.journal import remove_folder
-from nemo_aligner.offline.lines import response_line
-from nemo_aligner.offline.ranks import from_first_process
+from nemo_aligner.offline.lines import as_line
+from nemo_aligner.offline.ranks import from_first_process, work_alone, world_size
+from nemo_aligner.offline.rescoring import FileCheck, scored
+from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
-from nemo_aligner.offline.writing import replace_lines
+from nemo_aligner.offline.work_folder import remove_folder
+from nemo_aligner.offline.writing import writing
 from nemo_aligner.report.evaluation import print_evaluation, read_notes, responses_file, write_notes
 from nemo_aligner.report.page import write_page
+from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.run_lock import hold_log_dir
 from nemo_aligner.terminal import counting
@@ -54,7 +55,9 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
         raise ConfigError(f"{output} exists; give another --output, or remove it")
     with Job(settings, list(sampled.values())) as job:
         kept = {
-            name: _read_kept(Path(given), job, bool(sampled)) for name, given in named.items() if name not in sampled
+            name: _KeptResponses(Path(given), job, bool(sampled))
+            for name, given in named.items()
+            if name not in sampled
         }
         with job.all_ranks():
             folder: Path = from_first_process(lambda: _start_folder(output, named, settings, bool(sampled)))
@@ -65,7 +68,7 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
             return
         for name in (name for name in named if name not in local):
             if name in kept:
-                _score(job, kept[name], responses_file(folder, name))
+                kept[name].score(responses_file(folder, name))
             else:
                 _sample(job, named[name], responses_file(folder, name))
     remove_folder(folder / _WORK)
@@ -87,14 +90,6 @@ def _sample(job: Job, model: str, path: Path) -> None:
     say(f"responses  {path}")
 
 
-def _score(job: Job, lines: list[dict], path: Path) -> None:
-    say(f"responses  {path}")
-    try:
-        add_rewards(lines, rewards_of(lines, job.functions))
-    finally:
-        replace_lines(path, lines)  # with the rewards that there are
-
-
 def _named(models: Sequence[str]) -> dict[str, str]:
     """By names that are as short as they can be told apart."""
     given = [*dict.fromkeys(models)]
@@ -108,38 +103,66 @@ def _short_name(model: str) -> str:
     return Path(model).stem if is_data_file(model) else Path(model).name.removesuffix(".nemo")
 
 
-def _read_kept(path: Path, job: Job, others_are_sampled: bool) -> list[dict]:
-    settings = job.settings
-    lines = _kept_responses(path, [record for _, record in job.prompts.with_places()], settings.form)
-    if others_are_sampled:
-        _tell_other_sampling(path, {"max_length": settings.sampling.max_length, **settings.sampling.params})
-    if settings.rewards.is_vote:
-        check_grouped(path, lines)
-    return lines
+class _KeptResponses:
+    """The responses of a file that answer one of the job's prompts. Raises ConfigError if it cannot be used."""
 
+    def __init__(self, path: Path, job: Job, others_are_sampled: bool):
+        settings, self._rewards = job.settings, job.rewards
+        self._file = ResponseFile(str(path), replace(settings.form, system_prompt=None))  # they have had their own
+        self._prompts = [Prompt(NO_TOKENS, row, record) for row, (_, record) in enumerate(job.prompts.with_places())]
+        prompts = counting(self._prompts, "indexing the prompts", len(self._prompts))
+        self._contents = [content_of(prompt.record) for prompt in prompts]
+        self._rows = {
+            content: row for row, content in reversed([*enumerate(self._contents)])
+        }  # the first of equal ones
+        check, counts, num_null = FileCheck(path, settings.rewards.is_vote), Counter[int](), 0
+        for row, prompt in self._matches("matching"):
+            check.add(row)
+            num_null += row.response["response"] is None
+            counts.update([prompt.index] if row.response["response"] is not None else [])
+        if not counts:
+            raise ConfigError(f"{path} has no response to any of the prompts; give those that it answers as --prompts")
+        others = len(self._file) - counts.total() - num_null
+        notes = f"; its {others} responses to others are left out" if others else ""
+        notes += f"; skipped {num_null} rows whose response is null" if num_null else ""
+        say(f"{path}: {counts.total()} responses to {len(counts)} of the {len(self._prompts)} prompts{notes}")
+        if others_are_sampled:
+            _tell_other_sampling(path, {"max_length": settings.sampling.max_length, **settings.sampling.params})
 
-def _kept_responses(path: Path, records: Sequence[dict], form: RecordForm) -> list[dict]:
-    """Those that answer one of the prompts, as lines of a new file."""
-    contents = [content_of(record) for record in counting(records, "indexing the prompts", len(records))]
-    rows = {content: row for row, content in reversed([*enumerate(contents)])}  # the first of equal ones
-    lines, numbers = [], Counter()
-    fields, responses = read_responses(path, replace(form, system_prompt=None))  # they have had their own
-    for of_line, response in counting(
-        zip(fields, responses, strict=True), "matching responses to prompts", len(fields)
-    ):
-        content, row = content_of(response["record"]), of_line.get("prompt_index")
-        if not (isinstance(row, int) and 0 <= row < len(contents) and contents[row] == content):
-            row = rows.get(content)
-        if row is not None:
-            of_episode = {key: of_line[key] for key in ("messages", "opening") if "opening" in of_line}
-            lines.append({**response_line(row, numbers[row], response, records[row]), **of_episode})
-            numbers[row] += 1
-    if not lines:
-        raise ConfigError(f"{path} has no response to any of the prompts; give those that it answers as --prompts")
-    others = len(responses) - len(lines)
-    left_out = f"; its {others} responses to others are left out" if others else ""
-    say(f"{path}: {len(lines)} responses to {len(numbers)} of the {len(records)} prompts{left_out}")
-    return lines
+    def score(self, path: Path) -> None:
+        """Write the responses with their new rewards. If a reward fails, the remaining ones are written unscored."""
+        say(f"responses  {path}")
+        if world_size() > 1:  # the other ranks have left
+            work_alone()
+        num_written, failure = 0, None
+        with writing(path) as write:
+            try:
+                for rollouts in scored(self._rollouts(), self._rewards, self._file.records.place):
+                    num_written += len(rollouts)
+                    for rollout in rollouts:
+                        write(as_line(rollout))
+            except RewardError as error:
+                failure = error
+                for _, rollout in itertools.islice(self._rollouts(), num_written, None):
+                    write(as_line(rollout))
+        if failure is not None:
+            raise failure
+
+    def _rollouts(self) -> Iterator[tuple[Row, Rollout]]:
+        numbers = Counter[int]()
+        for row, prompt in self._matches("scoring"):
+            if row.response["response"] is not None:
+                row = replace(row, response={**row.response, "reward": None})
+                yield row, row.rollout(prompt, numbers[prompt.index])
+                numbers[prompt.index] += 1
+
+    def _matches(self, activity: str) -> Iterator[tuple[Row, Prompt]]:
+        for row in self._file.rows(activity):
+            content, index = content_of(row.record), row.fields.get("prompt_index")
+            if not (isinstance(index, int) and 0 <= index < len(self._contents) and self._contents[index] == content):
+                index = self._rows.get(content)
+            if index is not None:
+                yield row, self._prompts[index]
 
 
 def _tell_other_sampling(path: Path, sampling: Mapping[str, object]) -> None:
@@ -158,6 +181,7 @@ def _start_folder(given: Path | None, named: Mapping[str, str], settings: Offlin
     form = {**asdict(settings.form), "columns": dict(settings.form.columns)}
     notes = {"prompts": [*settings.prompts], **{key: form[key] for key in _OF_READING if form[key]}}
     notes["reward"] = [*settings.rewards.targets]
+    notes |= {"weights": [*settings.rewards.weights]} if settings.rewards.weights else {}
     if samples:
         sampling, tools = settings.sampling, settings.tools
         notes |= {"n": settings.selection.num_samples, "max_length": sampling.max_length, "seed": sampling.seed}

@@ -9,8 +9,9 @@ from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.dataset import Tally, write_dataset
 from nemo_aligner.offline.job import Job, say
-from nemo_aligner.offline.scored_file import groups_of_file
+from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.settings import OfflineSettings, Selection, is_endpoint
+from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.run_lock import hold_log_dir
 
@@ -56,7 +57,12 @@ def select(path: str, settings: OfflineSettings, output: Path) -> None:
         output.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"{output.parent} cannot be made ({error.strerror}); give another --output") from None
-    tally = write_dataset(groups_of_file(path, settings.form), settings.selection, None, output)
+    file, name = ResponseFile(path, settings.form), settings.selection.threshold_on
+    if name is not None and f"{PART_PREFIX}{name}" not in file.records.columns:
+        raise ConfigError(f"--min-reward {name}=...: {path} has no column {PART_PREFIX}{name}; correct the name")
+    tally = write_dataset(file.groups(), settings.selection, None, output)
+    for line in tally.skipped_in_words():
+        say(line)
     if tally.num_unscored == tally.num_responses:
         raise ConfigError(f"{path}: no response has a reward; add them with `megatron-rs score`")
     say(f"rollouts   {path}: {_responses_in_words(tally, settings)}")
@@ -88,7 +94,10 @@ def _report_examples(tally: Tally, selection: Selection, output: Path, remedy: s
             f"no {kind} were written: no prompt has {lacking}; check --reward and --min-reward, or {remedy}"
         )
     share = f"{tally.num_solved:,} of {tally.num_prompts:,} prompts"
-    threshold = "" if selection.min_reward is None else f", accepted with a reward of {selection.min_reward:g} or more"
+    reward = f"{selection.threshold_on} reward" if selection.threshold_on else "reward"
+    threshold = (
+        "" if selection.min_reward is None else f", accepted with a {reward} of {selection.min_reward:g} or more"
+    )
     say(f"dataset    {output}: {tally.num_examples:,} {kind}, from {share}{threshold}")
     if tally.num_unrewarded and selection.min_reward is None:
         say(f"warning: {tally.num_unrewarded:,} examples have a reward of 0 or less; --min-reward leaves them out")

@@ -25,7 +25,7 @@ command = partial(app.command, cls=CommandWithPointers)
 _TAKES_SETTINGS = {"ignore_unknown_options": False, "allow_extra_args": True}
 _APPLY_TO_FILES = {
     "model", "output", "output_format", "keep", "min_reward", "reward", "columns", "system_prompt", "encoding",
-    "delimiter",
+    "delimiter", "no_reasoning",
 }  # fmt: skip
 
 
@@ -101,6 +101,7 @@ def train(
     delimiter: options.Delimiter = None,
     reward: options.OptionalReward = None,
     kwargs: options.Kwargs = None,
+    weight: options.Weight = None,
     timeout: options.Timeout = None,
     reward_workers: options.RewardWorkers = None,
     min_reward: options.MinReward = None,
@@ -220,12 +221,16 @@ def generate(
             "(default: sft with --keep or --min-reward, otherwise rollouts)",
         ),
     ] = None,
+    no_reasoning: Annotated[
+        bool, OUTPUT("--no-reasoning", help="Leave the responses' reasoning out of the SFT or preference dataset")
+    ] = False,
     columns: options.Columns = None,
     system_prompt: options.SystemPrompt = None,
     encoding: options.Encoding = None,
     delimiter: options.Delimiter = None,
     reward: options.OptionalReward = None,
     kwargs: options.Kwargs = None,
+    weight: options.Weight = None,
     timeout: options.Timeout = None,
     reward_workers: options.RewardWorkers = None,
     min_reward: options.MinReward = None,
@@ -277,6 +282,7 @@ def evaluate(
     prompts: options.Prompts,
     reward: options.Reward,
     kwargs: options.Kwargs = None,
+    weight: options.Weight = None,
     timeout: options.Timeout = None,
     reward_workers: options.RewardWorkers = None,
     columns: options.Columns = None,
@@ -325,6 +331,7 @@ def score(
     ],
     reward: options.Reward,
     kwargs: options.Kwargs = None,
+    weight: options.Weight = None,
     timeout: options.Timeout = None,
     reward_workers: options.RewardWorkers = None,
     columns: options.Columns = None,

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from nemo_aligner.commands.reward_flags import threshold_of, weights_of
 from nemo_aligner.commands.train_request import SAMPLES_PER_KEPT
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
@@ -28,7 +29,13 @@ def rewards_of(flags: Mapping[str, Any]) -> Rewards:
     targets = list(flags.get("reward") or ())
     for target in targets:
         full_target(target)
-    return Rewards(targets, list(flags.get("kwargs") or ()), flags.get("timeout"), flags.get("reward_workers"))
+    return Rewards(
+        targets,
+        list(flags.get("kwargs") or ()),
+        flags.get("timeout"),
+        flags.get("reward_workers"),
+        weights_of(flags),
+    )
 
 
 def generate_settings(flags: Mapping[str, Any], is_n_given: bool, is_file: bool) -> OfflineSettings:
@@ -70,7 +77,8 @@ def _settings(flags: Mapping[str, Any], rewards: Rewards, selection: Selection) 
 
 
 def _selection(flags: Mapping[str, Any], rewards: Rewards, is_n_given: bool, is_file: bool) -> Selection:
-    keep, threshold, n = flags["keep"], flags["min_reward"], flags["n"]
+    keep, n = flags["keep"], flags["n"]
+    name, threshold = _threshold(flags, rewards, is_file)
     selects = keep is not None or threshold is not None or is_file
     kind: Format = flags["output_format"] or ("sft" if selects else "rollouts")
     is_adaptive = keep is not None and not (rewards.is_vote or is_file)
@@ -86,10 +94,11 @@ def _selection(flags: Mapping[str, Any], rewards: Rewards, is_n_given: bool, is_
         (
             "--keep with several rewards",
             keep and is_sum,
-            "--min-reward, a threshold for their sum",
+            "--min-reward, a threshold for their sum or NAME=VALUE for one of them",
             threshold is not None,
         ),
         (_VOTE, rewards.is_vote, _FIXED_NUMBER, n > 1),
+        ("--no-reasoning", flags["no_reasoning"], "--format sft or --format preference", kind != "rollouts"),
         ("a file of responses", is_file, "--format sft or --format preference", kind != "rollouts"),
         (
             f"keeping {least} different responses per prompt",
@@ -103,4 +112,11 @@ def _selection(flags: Mapping[str, Any], rewards: Rewards, is_n_given: bool, is_
         threshold = 1.0
     elif threshold is None and kind != "rollouts" and len(rewards.targets) == 1:
         threshold = built_in_threshold(rewards.targets[0])
-    return Selection(n, keep, threshold, kind, is_adaptive)
+    return Selection(n, keep, threshold, kind, is_adaptive, name, not flags["no_reasoning"])
+
+
+def _threshold(flags: Mapping[str, Any], rewards: Rewards, is_file: bool) -> tuple[str | None, float | None]:
+    if flags["min_reward"] is None:
+        return None, None
+    names = [*rewards.by_name, *(["environment"] if flags["environment"] else [])]
+    return threshold_of(flags["min_reward"], names if names and not is_file else None)

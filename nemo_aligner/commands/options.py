@@ -21,7 +21,10 @@ TOKENIZER = "a folder with the tokenizer, or a name on the Hugging Face hub"
 FUNCTION = "path/to/file.py:function or package.module.function"
 _FILES = "a file (JSON Lines, CSV, Parquet, ...), folder, glob pattern or Hugging Face dataset; may be repeated"
 PROMPTS = f"Prompt dataset: {_FILES}"
-REWARDS = f"A built-in grader ({', '.join(GRADERS)}), or your function as {FUNCTION}. Repeat it to add rewards up"
+REWARDS = (
+    f"A built-in grader ({', '.join(GRADERS)}), your function as {FUNCTION}, a Hugging Face reward model by name or "
+    "folder, or a reward server as http://host:port. Repeat it to add rewards up"
+)
 SAMPLES = "Responses to sample for each prompt"
 MAX_LENGTH = "Maximum response length in tokens"
 TEMPERATURE = "Sampling temperature; 0 is greedy decoding"
@@ -71,9 +74,14 @@ Timeout = Annotated[float | None, REWARD(min=1, help="Time limit in seconds for 
 RewardWorkers = Annotated[
     int | None, REWARD(min=1, help="Worker processes for each reward (default: 1, or up to 8 for a built-in grader)")
 ]
+Weight = Annotated[list[float] | None, REWARD(help="Weight of a reward in the sum (default: 1). One per --reward")]
 MinReward = Annotated[
-    float | None,
-    REWARD(help="Acceptance threshold: the lowest reward to keep (default: 1 with --keep or a built-in grader)"),
+    str | None,
+    REWARD(
+        metavar="[NAME=]VALUE",
+        help="Acceptance threshold: the lowest reward to keep, or with NAME= that of one of several rewards "
+        "(default: 1 with --keep or a built-in grader)",
+    ),
 ]
 Keep = Annotated[
     int | None,

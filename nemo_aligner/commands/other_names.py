@@ -36,7 +36,7 @@ _OURS = {
     "dataset_name": "--prompts",
     "eval_dataset": "--validation",
     "reward_funcs": "--reward",
-    "reward_weights": "model.rs.rewards.NAME.weight=X",
+    "reward_weights": "--weight X, once for each --reward",
     "environment_factory": "--environment",
     "output_dir": "--run with train, --output otherwise",
     "report_to": "--wandb PROJECT; TensorBoard is always on",

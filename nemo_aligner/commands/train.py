@@ -127,7 +127,7 @@ def check_responses(request: TrainRequest, cfg: DictConfig, model: Path) -> None
     for path in request.data.trained if cfg.model.data.data_impl == "rollouts" else ():
         file = RolloutFile(path, RecordForm.of(cfg.model.data))
         records = (file[row] for row in range(len(file)))
-        transcripts = [each for each in records if any(given.get("messages") for given in each["rollouts"])]
+        transcripts = [each for each in records if any("place" in given for given in each["rollouts"])]
         if transcripts:
             GivenRollouts(load_tokenizer(model), cfg.model.data.seq_length).check(transcripts)
 

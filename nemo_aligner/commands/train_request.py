@@ -13,11 +13,11 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from nemo_aligner.commands.config_file import fill_null_sections, read_file, remove, replaced_keys, select
 from nemo_aligner.commands.other_names import pointer
+from nemo_aligner.commands.reward_flags import threshold_of, weights_of
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.find_function import names_of
-from nemo_aligner.rewards.names import full_target, is_majority_vote
+from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
 from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.run.command_line import configuration, mapping, read_config_file, reward_kwargs
 from nemo_aligner.run.typed_text import with_escapes_read
@@ -32,7 +32,6 @@ _KEYS = {
     "max_steps": "trainer.rs.max_steps",
     "batch_size": "model.rs.num_rollout_samples",
     "keep": "model.rs.top_n_rollouts",
-    "min_reward": "model.rs.accept.at_least",
     "reward_workers": "model.rs.reward.num_workers",
     "max_length": "model.rs.length_params.max_length",
     "top_p": "model.rs.sampling_params.top_p",
@@ -164,6 +163,12 @@ def _flag_settings(flags: Mapping[str, Any]) -> Iterator[tuple[str, str, object]
     if "n" in flags:
         is_adaptive = "keep" in flags and not any(map(is_majority_vote, flags.get("reward", ())))
         yield "samples_per_prompt", f"model.rs.{'max' if is_adaptive else 'num'}_rollouts_per_prompt", flags["n"]
+    if "min_reward" in flags:
+        names = reward_names(flags["reward"]) if "reward" in flags else None
+        name, threshold = threshold_of(flags["min_reward"], names)
+        yield "min_reward", "model.rs.accept.at_least", threshold
+        if name is not None and (names is None or _has_named_rewards(flags)):
+            yield "min_reward", "model.rs.accept.reward", name
     if "epochs" in flags:
         yield "epochs", "trainer.rs.max_epochs", flags["epochs"] + flags.get("sft_epochs", 0)
     if "temperature" in flags:
@@ -195,16 +200,24 @@ def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig) -> Iterator[tup
             yield "model.rs.max_rollouts_per_prompt", SAMPLES_PER_KEPT * flags["keep"]
 
 
+def _has_named_rewards(flags: Mapping[str, Any]) -> bool:
+    """Whether the flags need `model.rs.rewards`. An environment may add a second reward to a single one."""
+    count, uses_name = len(flags.get("reward", ())), "weight" in flags or "=" in str(flags.get("min_reward"))
+    return count > 1 or (count == 1 and "environment" in flags and uses_name)
+
+
 def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
     rs, targets = cfg.model.rs, flags.get("reward", ())
     kwargs = reward_kwargs(flags.get("kwargs", ()), len(targets))
+    weights = weights_of(flags)
     entries = {
-        name: {"target": full_target(target), **({"kwargs": own} if own else {})}
-        for (name, target), own in zip(names_of(targets).items(), kwargs, strict=True)
+        name: {"target": stored_target(target), **({"kwargs": own} if own else {})}
+        for (name, target), own in zip(reward_names(targets).items(), kwargs, strict=True)
     }
     with open_dict(rs):
-        if len(entries) > 1:
-            weighted = {name: {"weight": 1.0, **entry} for name, entry in entries.items()}
+        if _has_named_rewards(flags):
+            pairs = zip(entries.items(), weights or [1.0] * len(entries), strict=True)
+            weighted = {name: {"weight": weight, **entry} for (name, entry), weight in pairs}
             rs.rewards = OmegaConf.merge(weighted, rs.rewards or {})
         else:
             rs.reward.merge_with(*entries.values())

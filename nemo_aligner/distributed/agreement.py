@@ -3,7 +3,6 @@
 A replica is the model-parallel group; its source rank acts for it.
 """
 
-import concurrent.futures
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any
@@ -22,26 +21,14 @@ class FutureResult(ABC):
         """Wait for the value. Subclasses document whether this is a collective call."""
 
 
-class BackgroundResult(FutureResult):
-    """The result or failure, for the whole replica, of a future on its source rank."""
-
-    def __init__(self, future: concurrent.futures.Future | None):
-        """`future`: None on every rank but the source rank."""
-        self.future = future
-
-    def wait(self, timeout_s: float) -> bool:
-        """Wait up to `timeout_s` seconds for the value or failure; returns whether it is available. Local."""
-        return self.future is None or not concurrent.futures.wait([self.future], timeout_s).not_done
-
-
 def get_model_parallel_src_rank() -> int:
     """Global rank of this replica's source rank, the lowest one in it."""
     return min(torch.distributed.get_process_group_ranks(parallel_state.get_model_parallel_group()))
 
 
 def is_replica_source() -> bool:
-    """Whether this rank is the source rank of its replica."""
-    return torch.distributed.get_rank() == get_model_parallel_src_rank()
+    """Whether this rank is the source rank of its replica. A process outside a job is its own."""
+    return not parallel_state.is_initialized() or torch.distributed.get_rank() == get_model_parallel_src_rank()
 
 
 def share_from_source(compute: Callable[[], Any]) -> Any:
@@ -60,8 +47,7 @@ def share_from_source(compute: Callable[[], Any]) -> Any:
                 error = RewardError(one_line(f"{type(caught).__name__}: {caught}"))
                 error.__cause__ = caught
             outcome = [(None, str(error))]
-    group = parallel_state.get_model_parallel_group()
-    if group.size() > 1:
+    if parallel_state.is_initialized() and (group := parallel_state.get_model_parallel_group()).size() > 1:
         torch.distributed.broadcast_object_list(outcome, src=get_model_parallel_src_rank(), group=group)
     value, message = outcome[0]
     if message is not None:

@@ -15,13 +15,14 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.environments import Environments, Opening, Outcome, opening_messages
-from nemo_aligner.generation.episodes import ActiveEpisode, History
+from nemo_aligner.generation.episode_rules import EpisodeState, History, Query
+from nemo_aligner.generation.episodes import ActiveEpisode
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.rows import Decoding, Row
 from nemo_aligner.generation.schedule import sequel
 from nemo_aligner.generation.stream import RolloutStream
-from nemo_aligner.generation.tool_chat import ToolChat, Turn
+from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.workers.failure import Failure
@@ -134,7 +135,7 @@ class ConversationStream(RolloutStream):
             self._needs[prompt].judge([each.number for each in judged], [each.number for each in accepted])
         for episode in [each for each in self._under_way.values() if not self._is_needed(each)]:
             self._engine.drop(episode.need)
-            self._leave(episode, episode.is_end)
+            self._leave(episode, episode.state.is_end)
 
     def _is_needed(self, episode: ActiveEpisode) -> bool:
         return self._needs[episode.prompt].includes(episode.number)
@@ -166,7 +167,7 @@ class ConversationStream(RolloutStream):
             if isinstance(answer, Failure):
                 question = episode.prompt.record.get("messages", [{}])[-1].get("content")
                 log.warning(f"an episode ends, as its environment {answer.reason}: prompt {str(question)[-80:]!r}")
-                episode.is_end = False
+                episode.state.is_end = False
                 self._release_cache(episode)
                 self._finish(episode, answer)
             else:
@@ -186,7 +187,8 @@ class ConversationStream(RolloutStream):
         if opening.tools or opening.replies:
             chat.check_end_token()
         tokens = chat.opening()
-        episode.opening, episode.chat, episode.history = opening, chat, History(messages, tokens, len(tokens))
+        episode.chat = chat
+        episode.state = EpisodeState(self._environments.max_turns, opening, History(messages, tokens, len(tokens)))
         if self._room(episode) <= 0:
             warn_once(f"episodes whose prompts leave no room for an answer in {self._longest} tokens are left out")
             self._leave(episode, is_end=False)
@@ -209,7 +211,7 @@ class ConversationStream(RolloutStream):
 
     def _row(self, episode: ActiveEpisode, tokens: list[int]) -> Row:
         """The sequence for the next turn."""
-        turn = len(episode.history.turns)
+        turn = len(episode.state.history.turns)
         return Row(
             tokens,
             self._random_numbers(episode.prompt, episode.number, turn),
@@ -221,7 +223,7 @@ class ConversationStream(RolloutStream):
 
     def _room(self, episode: ActiveEpisode) -> int:
         """How many more tokens the episode may have."""
-        most, history = self._environments.max_tokens, episode.history
+        most, history = self._environments.max_tokens, episode.state.history
         end = self._longest if most is None else min(self._longest, history.prompt_length + most)
         return end - len(history.tokens)
 
@@ -232,36 +234,26 @@ class ConversationStream(RolloutStream):
                 self._engine.stay(row)
             return
         assert episode.chat is not None
-        turn, opening = episode.chat.read(row.generated), episode.opening
-        episode.row, episode.history = row, episode.history.with_turn(turn, row.generated, row.logprob)
+        turn, episode.row = episode.chat.read(row.generated), row
         if not turn.is_well_formed and row.is_end:
             warn_once("sampled episodes with a malformed tool call are not trained on; see the metric bad_calls")
-        respond = functools.partial(self._respond, episode, turn)
-        if not (row.is_end and (turn.calls or opening.replies)):
-            self._leave(episode, row.is_end)
-        elif row.sequel is None and not opening.can_end:
-            self._leave(episode, is_end=False)
-        elif not turn.calls:
-            self._ask(episode, respond, "reply", turn.text)
-        elif turn.runnable_calls:
-            self._ask(episode, respond, "call", turn.runnable_calls)
+        step = episode.state.add_turn(turn, row.is_end, row.generated, row.logprob)
+        if isinstance(step, Query):
+            self._ask(episode, functools.partial(self._respond, episode), step.method, step.argument)
+        elif step is None:
+            self._leave(episode, episode.state.is_end)
         else:
-            respond(Outcome(is_marked_done=episode.history_when_done is not None))
+            self._respond(episode, step)
 
-    def _respond(self, episode: ActiveEpisode, turn: Turn, outcome: Outcome) -> None:
+    def _respond(self, episode: ActiveEpisode, outcome: Outcome) -> None:
         """Append the environment's response to a turn; then continue the episode, or end it."""
         assert episode.row is not None
-        replies = [{"role": "user", "content": text} for text in outcome.texts]
-        messages = turn.results(outcome.texts) if turn.calls else replies
-        if_last = episode.history.with_messages(messages)  # no tokens: the model never reads a final response
-        episode.history_when_done = (episode.history_when_done or if_last) if outcome.is_marked_done else None
-        if outcome.is_done or episode.row.sequel is None:
-            episode.history = if_last
-            self._leave(episode, outcome.is_done)
+        if (messages := episode.state.add_outcome(outcome)) is None:
+            self._leave(episode, episode.state.is_end)
         elif (tokens := self._continuation(episode, messages)) is None:
             self._leave(episode, is_end=False)
         else:
-            episode.history = episode.history.with_messages(messages, tokens)
+            episode.state.resume(messages, tokens)
             self._engine.go_on(episode.row, tokens, functools.partial(self._row, episode))
 
     def _continuation(self, episode: ActiveEpisode, messages: Sequence[dict]) -> list[int] | None:
@@ -284,9 +276,7 @@ class ConversationStream(RolloutStream):
 
     def _leave(self, episode: ActiveEpisode, is_end: bool) -> None:
         """Stop sampling, and fetch the environment's final state if the episode will be scored."""
-        if not is_end and episode.history_when_done is not None:  # the model played on after the game was over
-            episode.history, is_end = episode.history_when_done, True
-        episode.is_end = is_end
+        episode.state.end(is_end)
         self._release_cache(episode)
         if self._is_needed(episode):
             self._ask(episode, functools.partial(self._finish, episode), "end")

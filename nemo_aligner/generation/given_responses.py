@@ -1,13 +1,16 @@
 """Responses that exist already, as the tokens that the model itself would have generated."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 
 import torch
 
+from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.data.nlp.transcripts import is_trained
 from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.stream import RolloutStream
@@ -49,10 +52,12 @@ class GivenRollouts:
                 self._rollout(prompt, number, given)
 
     def _rollout(self, prompt: Prompt, number: int, given: dict) -> Rollout:
-        if given.get("messages"):
-            return self._episode(prompt, number, given)
-        tokens, text, is_end = given["response_tokens"], given["response"], given["finished"]
-        if not self._stand_for(tokens, text):
+        completion = replace(Completion.from_fields(given), reasoning_field=None)  # that was of another model
+        if given.get("messages") or (given.get("reasoning_content") and "messages" in prompt.record):
+            return self._episode(prompt, number, {**given, "messages": completion.target(prompt.record)})
+        tokens, is_end = given["response_tokens"], given["finished"]
+        if not self._stand_for(prompt, tokens, completion):
+            text = completion.answer.inline + completion.stop_string
             tokens = response_ids(prompt.record["text"], text, self.tokenizer, is_end)
         is_end = is_end and self._fits(len(prompt.tokens) + len(tokens))
         response = torch.tensor(tokens, dtype=torch.int64)
@@ -80,11 +85,14 @@ class GivenRollouts:
         episode = Episode(before, messages, tools, num_bad_calls=num_malformed, is_well_formed=not num_malformed)
         return Rollout(prompt, response, is_end, reward=_reward(given), number=number, turns=turns, episode=episode)
 
-    def _stand_for(self, tokens: list[int] | None, text: str) -> bool:
+    def _stand_for(self, prompt: Prompt, tokens: list[int] | None, completion: Completion) -> bool:
         """They may be of another model. Their text goes on where an end string was cut off."""
         if not tokens or max(tokens) >= self.tokenizer.vocab_size:
             return False
-        return self.tokenizer.ids_to_text(tokens).startswith(text)
+        if self.tokenizer.ids_to_text(tokens).startswith(completion.answer.text):
+            return True
+        decoded = Detokenizer(self.tokenizer).parse(Rollout(prompt, torch.tensor(tokens), is_end=False))
+        return decoded.answer.text.startswith(completion.answer.text)  # with tags that are special tokens
 
 
 def _tokenize(

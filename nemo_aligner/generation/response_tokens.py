@@ -5,6 +5,7 @@ from typing import Any
 
 from nemo_aligner.chat import harmony
 from nemo_aligner.chat.messages import ThinkTags
+from nemo_aligner.chat.reasoning import THINK, Message
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.chat.tokens import as_plain_text, encode, end_tokens, model_end_ids
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
@@ -23,7 +24,8 @@ def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool =
     ends = end_tokens(tokenizer)
     for name in ends:
         response = response.rstrip().removesuffix(name) if response.rstrip().endswith(name) else response
-    response = as_plain_text(_continuing(prompt, response, is_finished), ends)
+    think = template_of(tokenizer).think if has_chat_template(tokenizer) else THINK
+    response = as_plain_text(_continuing(prompt, response, is_finished, think), ends)
     if not (prompt[-1:].isspace() or response[:1].isspace()) and _loses_blanks(tokenizer):
         response = f" {response}"
     before, whole = prompt_ids(prompt, tokenizer), prompt_ids(prompt + response, tokenizer)
@@ -32,12 +34,16 @@ def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool =
     return [*ids, _end_id(before, tokenizer)] if is_finished else ids
 
 
-def _continuing(prompt: str, response: str, is_finished: bool) -> str:
+def _continuing(prompt: str, response: str, is_finished: bool, think: ThinkTags) -> str:
     """The response as it continues the prompt, which may have begun a reasoning block or expect harmony's channels."""
-    think = ThinkTags()
+    message, opening = Message.parse({"role": "assistant", "content": response}, prompt, think), think.open.strip()
+    if prompt.endswith(harmony.GENERATION_PROMPT):
+        return response if harmony.CHANNEL in response else harmony.write(message.reasoning, message.content)
+    is_within_reasoning = prompt.rfind(opening) > prompt.rfind(think.close.strip())
+    is_own = response.lstrip().startswith(opening) or (is_within_reasoning and think.close.strip() in response)
+    if message.has_reasoning and not is_own:  # another model's tags, or a block that another prompt had opened
+        response = think.around(message.reasoning) + message.content
     prefill, (block, answer) = think.prefill(prompt), think.split(response)
-    if prompt.endswith(harmony.GENERATION_PROMPT) and harmony.CHANNEL not in response:
-        return harmony.write(think.inside(block), answer)
     if not prefill:
         return response
     if think.is_open(prefill):

@@ -6,7 +6,6 @@ The invariant: parsing the tokens of an assistant turn gives back its message, a
 import json
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import takewhile
 from typing import Any
@@ -15,43 +14,17 @@ from nemo_aligner.chat import harmony
 from nemo_aligner.chat.call_formats import Parameters, parameters_of
 from nemo_aligner.chat.messages import (
     Call,
-    ThinkTags,
     assistant_message,
     calls_of,
     is_portable_id,
     numbered,
-    tool_message,
 )
+from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.chat.template import MARK, QUESTION, has_chat_template, template_of
 from nemo_aligner.chat.tokens import as_plain_text, encode, encode_after, model_end_ids
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.errors import ConfigError, one_line
-
-
-@dataclass(frozen=True)
-class Turn:
-    """A sampled assistant turn.
-
-    Attributes:
-        text: the message's content without its reasoning.
-        calls: if they could not be parsed, one placeholder, and `message` has the raw text.
-        errors: by call id, the results of the calls that cannot be run.
-    """
-
-    message: dict
-    text: str = ""
-    calls: Sequence[Call] = ()
-    errors: Mapping[str, str] = field(default_factory=dict)
-    is_well_formed: bool = True
-
-    @property
-    def runnable_calls(self) -> list[Call]:
-        return [call for call in self.calls if call.id not in self.errors]
-
-    def results(self, texts: Sequence[str]) -> list[dict]:
-        """A tool message for each call, given the results of the `runnable_calls`."""
-        by_id = {call.id: text for call, text in zip(self.runnable_calls, texts, strict=True)} | dict(self.errors)
-        return [tool_message(call, by_id[call.id]) for call in self.calls]
+from nemo_aligner.generation.episode_rules import Turn
 
 
 class ToolChat:
@@ -92,12 +65,7 @@ class ToolChat:
             return Turn(assistant_message(text), text, [call], {call.id: problem}, is_well_formed=False)
         ids = {call.id for call in calls if is_portable_id(call.id)}
         calls = calls if len(ids) == len(calls) else numbered(calls)
-        errors = {
-            call.id: f"There is no function {call.name!r}, only {', '.join(sorted(self._parameters)) or 'text'}"
-            for call in calls
-            if call.name not in self._parameters
-        }
-        return Turn(assistant_message(thought + content, calls), content, calls, errors)
+        return Turn.of(assistant_message(thought + content, calls), content, calls, self._parameters)
 
     def write(self, message: Mapping, is_trained: bool = True) -> list[int]:
         """The tokens that the model would have to sample for an assistant message, including the end token.
@@ -111,7 +79,8 @@ class ToolChat:
         calls = calls_of(message)
         if calls:
             self._check_call_format()
-        reasoning, content = self._reasoning_and_content(message)
+        parsed = Message.parse({**message, "role": "assistant"}, self._prompt, self._template.think)
+        reasoning, content = parsed.reasoning.strip(), parsed.content
         tokens, problem = [], None
         for text in self._renderings(reasoning, content, calls):
             tokens = [*encode_after(self._generation_prompt, text, self._tokenizer), self._end_id(calls)]
@@ -201,17 +170,6 @@ class ToolChat:
         except Exception as error:  # the model's response template decides what is raised
             raise ValueError(str(error)) from None
         return thought, message.get("content") or "", calls_of(message)
-
-    def _reasoning_and_content(self, message: Mapping) -> tuple[str, str]:
-        """Reasoning has a field of its own, or begins the content in this model's tags or in <think> tags."""
-        content = message["content"]
-        if message.get("reasoning_content"):
-            return message["reasoning_content"].strip(), content
-        for think in (self._template.think, ThinkTags()):
-            if think.close.strip() in content:
-                block, answer = think.split(content, think.is_open(self._prefill))
-                return think.inside(block), answer
-        return "", content
 
     def _end_id(self, calls: Sequence[Call]) -> int:
         end_id = self._template.call_end_id if calls else self._template.end_id

@@ -8,11 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
 
-from nemo_aligner.offline.lines import SKIPPED, Line
+from nemo_aligner.offline.lines import as_line
 from nemo_aligner.offline.selecting import examples, identity
 from nemo_aligner.offline.settings import Selection
 from nemo_aligner.offline.writing import Seen, writing
 from nemo_aligner.report.scores import with_error
+from nemo_aligner.rollout import Rollout
 
 _MOST_REASONS = 5  # a server's messages may all differ
 
@@ -39,16 +40,16 @@ class Tally:
     _sum: float = 0.0
     _sum_of_squares: float = 0.0
 
-    def add_responses(self, lines: Sequence[Line]) -> list[Line]:
-        """Count the lines of one prompt; returns those that are responses."""
-        for reason in {line[SKIPPED] for line in lines if SKIPPED in line}:
+    def add_responses(self, rollouts: Sequence[Rollout]) -> list[Rollout]:
+        """Count the rollouts of one prompt; returns those that are responses."""
+        for reason in {each.parsed.error for each in rollouts} - {""}:
             is_listed = reason in self.skipped or len(self.skipped) < _MOST_REASONS
             self.skipped[reason if is_listed else "for other reasons"] += 1
-        responses = [line for line in lines if SKIPPED not in line]
-        rewards = [line["reward"] for line in responses if line["reward"] is not None]
+        responses = [each for each in rollouts if not each.parsed.error]
+        rewards = [each.reward for each in responses if each.reward is not None and each.is_judged]
         self.num_prompts += 1
         self.num_responses += len(responses)
-        self.num_truncated += sum(not line["finished"] for line in responses)
+        self.num_truncated += sum(not each.is_end for each in responses)
         self.num_unscored += len(responses) - len(rewards)
         if rewards:
             self._num_means += 1
@@ -68,12 +69,12 @@ class Tally:
 
 
 def write_dataset(
-    groups: Iterable[Sequence[Line]], selection: Selection, rollouts: Path | None, dataset: Path | None
+    groups: Iterable[Sequence[Rollout]], selection: Selection, rollouts: Path | None, dataset: Path | None
 ) -> Tally:
     """Write all responses to `rollouts`, and the selected examples, without duplicates, to `dataset`.
 
     Args:
-        groups: the lines of each prompt.
+        groups: the rollouts of each prompt.
     """
     tally = Tally()
     with contextlib.ExitStack() as stack:
@@ -83,8 +84,8 @@ def write_dataset(
         for group in groups:
             responses = tally.add_responses(group)
             if write_response is not None:
-                for line in responses:
-                    write_response(line)
+                for rollout in responses:
+                    write_response(as_line(rollout))
             if write_example is not None:
                 rows = list(examples(responses, selection))
                 tally.num_solved += bool(rows)

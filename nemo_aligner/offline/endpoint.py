@@ -3,47 +3,40 @@
 import asyncio
 import itertools
 import json
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from typing import Any
 
 import openai
 
+from nemo_aligner.chat.completion import Completion, is_complete
 from nemo_aligner.chat.messages import with_call_ids
+from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.log import log, warn_once
-from nemo_aligner.offline.endpoint_episodes import AsyncEnvironments, Turn, play, seed_of
-from nemo_aligner.offline.journal import NO_TOKENS
-from nemo_aligner.offline.lines import SKIPPED, Line, response_line
+from nemo_aligner.offline.endpoint_episodes import AsyncEnvironments, Reply, play, seed_of
 from nemo_aligner.offline.request_stream import RequestStream
 from nemo_aligner.offline.settings import Resources, Sampling
-from nemo_aligner.rewards.chat_client import BadReply, ChatClient, text_of
+from nemo_aligner.rewards.chat_client import BadReply, ChatClient
 from nemo_aligner.rewards.function_process import TimeLimits
 from nemo_aligner.rewards.refusals import verdict_on
-from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.workers.failure import Failure, describe
 from nemo_aligner.workers.retry import MAX_SERVER_ERRORS, pause_s
 
 REQUEST_TIMEOUT_S = 1800.0  # a reasoning model may think for a long time
 RETRY_FOR_S = TimeLimits.total
-# Values of finish_reason, from OpenAI and from servers that extend its API
-_COMPLETE = ("stop", "tool_calls", "function_call", "eos", "eos_token", "stop_sequence", "end_turn", "tool_use")
-_TRUNCATED = ("length", "content_filter", "model_length", "max_tokens")
 _SAVED = "the responses so far are saved, and the same command continues"
 
 
 class EndpointError(RewardError):
     """The server will answer no request, or has been busy for too long. Ends a job as a failing reward does."""
-
-
-@dataclass(eq=False)
-class _TextRollout(Rollout):
-    line: Line | None = None
 
 
 class Endpoint:
@@ -96,9 +89,9 @@ class Endpoint:
     ) -> RolloutStream:
         return RequestStream(self._loop, needs, self._rollout, self._concurrency, self._environments)
 
-    def line_of(self, rollout: Rollout) -> Line | None:
-        assert isinstance(rollout, _TextRollout)
-        return rollout.line
+    def parse(self, rollout: Rollout) -> bool:
+        """Each reply was parsed when it arrived."""
+        return True
 
     def close(self) -> None:
         """Cancel the requests in flight."""
@@ -113,7 +106,7 @@ class Endpoint:
     async def _rollout(self, prompt: Prompt, number: int) -> Rollout:
         record, usage, turns = prompt.record, Counter[str](), itertools.count()
 
-        async def ask(messages: Sequence[Mapping] | str, tools: Sequence[Mapping]) -> Turn | Failure:
+        async def ask(messages: Sequence[Mapping] | str, tools: Sequence[Mapping]) -> Reply | Failure:
             options = {**self._options, "seed": seed_of(self._seed, prompt.index, number, next(turns))}
             options |= {"tools": list(tools)} if tools else {}
             if record.get("chat_template_kwargs"):
@@ -122,19 +115,13 @@ class Endpoint:
             if isinstance(reply, Failure):
                 return reply
             usage.update({key: getattr(reply.usage, key, None) or 0 for key in ("prompt_tokens", "completion_tokens")})
-            return _turn_of(reply.choices[0])
+            return _reply_of(reply.choices[0].to_dict(warnings=False), messages, self._options.get("stop", ()))
 
-        rollout = _TextRollout(prompt, NO_TOKENS, is_end=False, number=number)
-        seed = seed_of(self._seed, prompt.index, number)
-        response = await play(rollout, ask, self._environments, seed)
-        if isinstance(response, Failure):
-            reason = f"had requests that the server rejected: {response.reason}"
-            line: Line = {"prompt_index": prompt.index, "number": number, SKIPPED: reason}
-            rollout.reward = float("nan")
-        else:
-            line = response_line(prompt.index, number, {**response, "response_tokens": None}, record) | response
-            rollout.is_end, line["num_tokens"] = line["finished"], usage["completion_tokens"] or None
-        rollout.line = line | {"usage": dict(usage)}
+        rollout = Rollout(prompt, NO_TOKENS, is_end=False, number=number)
+        completion = await play(rollout, ask, self._environments, seed_of(self._seed, prompt.index, number))
+        if isinstance(completion, Failure):
+            completion = Completion.failed(f"had requests that the server rejected: {completion.reason}")
+        rollout.set_text(replace(completion, num_tokens=usage["completion_tokens"] or None, usage=dict(usage)))
         return rollout
 
     async def _request(self, prompt: Sequence[Mapping] | str, options: Mapping[str, Any]) -> Any:
@@ -181,19 +168,28 @@ def _as_sent(messages: Sequence[Mapping]) -> list[dict]:
     return sent
 
 
-def _turn_of(choice: Any) -> Turn:
-    reason = str(choice.finish_reason or "stop").lower()  # some servers give none
-    if reason not in (*_COMPLETE, *_TRUNCATED):
-        warn_once(f"responses with the unknown finish_reason {reason!r} count as truncated")
-    message = getattr(choice, "message", None)
-    if message is None:
-        return Turn(_valid_unicode(getattr(choice, "text", None) or ""), reason in _COMPLETE)
-    reasoning = getattr(message, "reasoning_content", None) or getattr(message, "reasoning", None)
-    reasoning = _valid_unicode(reasoning) if isinstance(reasoning, str) else ""
-    calls = [call.model_dump() for call in message.tool_calls or ()]
-    return Turn(_valid_unicode(text_of(message.content)), reason in _COMPLETE, reasoning, calls)
+def _reply_of(choice: Mapping[str, Any], prompt: Sequence[Mapping] | str, stop_strings: Sequence[str]) -> Reply:
+    message = _with_valid_unicode(choice.get("message") or {"content": choice.get("text")})
+    text = prompt if isinstance(prompt, str) else ""
+    answer = Message.parse({**message, "role": "assistant"}, text, is_exact=bool(text))
+    is_finished = is_complete(choice.get("finish_reason"))
+    stop_string = _stop_string(choice, text + answer.text, stop_strings) if is_finished else ""
+    return Reply(
+        replace(answer, fields={"role": "assistant"}), is_finished, stop_string, message.get("tool_calls") or ()
+    )
 
 
-def _valid_unicode(text: str) -> str:
+def _stop_string(choice: Mapping[str, Any], text: str, stop_strings: Sequence[str]) -> str:
+    """The one that the server has cut off. vLLM and SGLang name it; otherwise only a missing closing tag shows it."""
+    for key in ("stop_reason", "matched_stop"):
+        if key in choice:
+            return choice[key] if choice[key] in stop_strings else ""
+    tags = ((string, re.fullmatch(r"\s*</(\w+)>\s*", string)) for string in stop_strings)
+    return next((string for string, tag in tags if tag and text.rfind(f"<{tag[1]}>") > text.rfind(string.strip())), "")
+
+
+def _with_valid_unicode(message: Mapping[str, Any]) -> dict[str, Any]:
     """Replace lone surrogates, which JSON allows but tokenizers and Arrow reject, with U+FFFD."""
-    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    return json.loads(
+        json.dumps(message, ensure_ascii=False).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    )

@@ -3,43 +3,50 @@
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
-from nemo_aligner.chat.messages import Call, as_call, assistant_message, numbered, tool_message, tools_of
+from nemo_aligner.chat.call_formats import parameters_of
+from nemo_aligner.chat.completion import Completion
+from nemo_aligner.chat.messages import Call, as_call, assistant_message, numbered, tools_of
+from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.generation.environments import Environments, Opening, opening_messages
+from nemo_aligner.generation.episode_rules import EpisodeState, History, Query, Turn
 from nemo_aligner.generation.need import Need
-from nemo_aligner.offline.lines import ENVIRONMENT, Line
-from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.rollout import NO_TOKENS, Episode, Prompt, Rollout
 from nemo_aligner.workers.failure import Failure
 
 
 @dataclass(frozen=True)
-class Turn:
-    """An assistant message as the server has parsed it; `calls` are in the protocol's form."""
+class Reply:
+    """An assistant turn from the server; `calls` are in the protocol's form."""
 
-    text: str
+    answer: Message
     is_finished: bool
-    reasoning: str = ""
+    stop_string: str = ""
     calls: Sequence[dict] = ()
 
-    def message(self, calls: Sequence[Call] = ()) -> dict:
-        return assistant_message(self.text, calls) | self._reasoning
+    def parsed_calls(self, first: int = 1) -> list[Call] | None:
+        """With ids that every chat template accepts; None if one is malformed."""
+        try:
+            return numbered(map(as_call, self.calls), first)
+        except ValueError:
+            return None
 
-    def as_response(self, prompt: str) -> Line:
-        raw = f"<think>\n{self.reasoning}\n</think>\n\n{self.text}" if self.reasoning else self.text
-        texts = {"prompt": prompt, "response": self.text, "raw_response": raw, **self._reasoning}
-        return {**texts, "finished": self.is_finished}
+    def with_calls(self, calls: Sequence[Call] | None) -> Message:
+        fields = assistant_message("", calls or ())
+        del fields["content"]
+        return replace(self.answer, fields=fields)
 
-    @property
-    def _reasoning(self) -> dict[str, str]:
-        return {"reasoning_content": self.reasoning} if self.reasoning else {}
+    def as_completion(self, prompt: str) -> Completion:
+        finish_reason: Any = "stop" if self.is_finished else "length"
+        return Completion(prompt, self.answer, finish_reason, self.stop_string, raw=self.answer.inline)
 
 
 # Samples a turn for a chat or a raw text, with the schemas of the tools.
-Ask = Callable[[Sequence[Mapping] | str, Sequence[Mapping]], Awaitable[Turn | Failure]]
+Ask = Callable[[Sequence[Mapping] | str, Sequence[Mapping]], Awaitable[Reply | Failure]]
 
 
 def seed_of(*key: int) -> int:
@@ -82,94 +89,70 @@ class AsyncEnvironments:
         return self.pool.num_at_once - len(self._unscored)
 
 
-async def play(rollout: Rollout, ask: Ask, environments: AsyncEnvironments | None, seed: int) -> Line | Failure:
-    """The text fields of the rollout's line; a `Failure` if the server has rejected a request."""
+async def play(rollout: Rollout, ask: Ask, environments: AsyncEnvironments | None, seed: int) -> Completion | Failure:
+    """A `Failure` if the server has rejected a request. With `environments`, it also sets `rollout.episode`."""
     record = rollout.prompt.record
     if environments is not None:
         return await _Episode(ask, environments).play(rollout, seed)
-    turn = await ask(record.get("messages") or record["text"], tools_of(record))
-    if isinstance(turn, Failure):
-        return turn
-    response = turn.as_response(_question(record))
-    if turn.calls:  # of the tools that the prompt lists, which nothing runs
-        calls = _parsed(turn)
-        response |= {"messages": [turn.message(calls or ())], **({} if calls else {"well_formed": False})}
-    return response
+    reply = await ask(record.get("messages") or record["text"], tools_of(record))
+    if isinstance(reply, Failure):
+        return reply
+    completion = reply.as_completion(record["messages"][-1]["content"] if "messages" in record else record["text"])
+    if not reply.calls:
+        return completion
+    calls = reply.parsed_calls()  # of the tools that the prompt lists, which nothing runs
+    return replace(completion, turns=[reply.with_calls(calls)], is_well_formed=calls is not None)
 
 
 class _Episode:
-    """Follows the rules of `ConversationStream`, with messages in place of tokens."""
+    """Drives an `EpisodeState` with requests."""
 
     def __init__(self, ask: Ask, environments: AsyncEnvironments):
         self._ask, self._environments, self._pool = ask, environments, environments.pool
         self._number = next(environments.numbers)
-        self._messages: list[dict] = []
-        self._last, self._is_well_formed = Turn("", is_finished=False), True
+        self._replies = [Reply(Message(""), is_finished=False)]  # the first stands for an episode without a turn
         self._failure: Failure | None = None  # of the environment
 
-    async def play(self, rollout: Rollout, seed: int) -> Line | Failure:
+    async def play(self, rollout: Rollout, seed: int) -> Completion | Failure:
         record = rollout.prompt.record
-        opening = await self._from_environment(self._pool.begin, record, seed) or Opening()
+        opening = await self._from_environment("begin", record, seed) or Opening()
         first = opening_messages(record, opening.observation) if self._failure is None else record["messages"]
-        is_finished = self._failure is None and await self._turns(first, opening)
-        if isinstance(is_finished, Failure):
+        state = EpisodeState(self._pool.max_turns, opening, History(first))
+        if self._failure is None and (rejection := await self._take_turns(state)) is not None:
             self._pool.drop(self._number)
-            return is_finished
-        return {
-            **self._last.as_response(first[-1]["content"]),
-            "finished": is_finished,
-            "messages": self._messages,
-            "opening": {"messages": first, "tools": list(opening.tools)},
-            **({} if self._is_well_formed else {"well_formed": False}),
-            ENVIRONMENT: self._failure or await self._environments.end(self._number, rollout),
-        }
+            return rejection
+        environment = self._failure or await self._environments.end(self._number, rollout)
+        rollout.episode, history = Episode(NO_TOKENS, environment=environment), state.history
+        last = replace(self._replies[len(history.turns)], is_finished=state.is_end)
+        return replace(
+            last.as_completion(first[-1]["content"]),
+            turns=[Message.parse(each) for each in history.messages[len(first) :]],
+            opening={"messages": first, "tools": list(opening.tools)},
+            is_well_formed=history.is_well_formed,
+        )
 
-    async def _turns(self, first: list[dict], opening: Opening) -> bool | Failure:
-        """Whether the episode has ended by itself."""
-        when_done: tuple[int, Turn] | None = None  # the state in which the environment was first marked as done
-        for number in range(1, self._pool.max_turns + 1):
-            turn = await self._ask([*first, *self._messages], opening.tools)
-            if isinstance(turn, Failure):
-                return turn
-            calls = _parsed(turn, first=1 + sum(len(each.get("tool_calls", ())) for each in self._messages))
-            self._messages.append(turn.message(calls or ()))
-            self._last, self._is_well_formed = turn, calls is not None
-            if calls is None or not turn.is_finished:
-                break
-            if not (calls or opening.replies):
-                return True
-            if number == self._pool.max_turns and not opening.can_end:
-                break
-            outcome = await self._from_environment(
-                *((self._pool.call, calls) if calls else (self._pool.reply, turn.text))
-            )
-            if outcome is None:
-                return False
-            replies = ({"role": "user", "content": text} for text in outcome.texts)
-            self._messages += map(tool_message, calls, outcome.texts) if calls else replies
-            if outcome.is_done:
-                return True
-            when_done = (when_done or (len(self._messages), turn)) if outcome.is_marked_done else None
-        if when_done is not None:  # the model played on after the game was over
-            self._messages, self._last, self._is_well_formed = self._messages[: when_done[0]], when_done[1], True
-        return when_done is not None
+    async def _take_turns(self, state: EpisodeState) -> Failure | None:
+        """Until the episode is over, its environment fails, or the server rejects a request, which is returned."""
+        while True:
+            reply = await self._ask(state.history.messages, state.opening.tools)
+            if isinstance(reply, Failure):
+                return reply
+            calls = reply.parsed_calls(first=1 + sum(len(each.calls) for each in self._replies))
+            self._replies.append(reply)
+            message, names = reply.with_calls(calls).as_given(), parameters_of(state.opening.tools)
+            turn = replace(Turn.of(message, reply.answer.content, calls or (), names), is_well_formed=calls is not None)
+            # The protocol cannot carry a malformed call back to the model.
+            outcome = state.add_turn(turn, reply.is_finished and turn.is_well_formed)
+            if isinstance(outcome, Query):
+                outcome = await self._from_environment(outcome.method, outcome.argument)
+            if outcome is None or (messages := state.add_outcome(outcome)) is None:
+                return None
+            state.resume(messages)
 
-    async def _from_environment(self, method: Callable[..., None], *arguments: object) -> Any:
+    async def _from_environment(self, method: str, *arguments: object) -> Any:
         """None if the environment has failed."""
-        result = await self._environments.ask(method, self._number, *arguments)
+        result = await self._environments.ask(getattr(self._pool, method), self._number, *arguments)
         if isinstance(result, Failure):
             self._failure = result
             return None
         return result
-
-
-def _parsed(turn: Turn, first: int = 1) -> list[Call] | None:
-    """The turn's calls, with ids that every chat template accepts; None if one is malformed."""
-    try:
-        return numbered(map(as_call, turn.calls), first)
-    except ValueError:
-        return None
-
-
-def _question(record: Mapping) -> str:
-    return record["messages"][-1]["content"] if "messages" in record else record["text"]

@@ -4,7 +4,7 @@ import contextlib
 import shutil
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -13,15 +13,16 @@ from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.dataset import Tally, write_dataset
-from nemo_aligner.offline.journal import WorkFolder
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
-from nemo_aligner.offline.scorer import reward_functions
+from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
+from nemo_aligner.offline.work_folder import WorkFolder
 from nemo_aligner.rewards.arguments import OF_TOOLS
 from nemo_aligner.rewards.trial import try_function
+from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.terminal import console, counting, waiting
 
@@ -55,8 +56,9 @@ class Job(contextlib.ExitStack):
             self.tools = stack.enter_context(having_tools(**asdict(settings.tools)))
             given = () if self.tools is None else OF_TOOLS
             records = self.prompts.with_places()
-            functions = reward_functions(settings.rewards, records, given, self._has_local_model, self.tools)
-            self.functions = stack.enter_context(functions)
+            rewards = running_rewards(settings.rewards, records, given, self._has_local_model, self.tools)
+            self.rewards = stack.enter_context(rewards)
+            self._resolve_threshold()
             if models:
                 self._try_user_code()
             self._endpoints = {
@@ -66,20 +68,30 @@ class Job(contextlib.ExitStack):
             }
             self.enter_context(stack.pop_all())
 
+    def _resolve_threshold(self) -> None:
+        """Only now is it known whether the environment adds a reward."""
+        selection, names = self.settings.selection, self.rewards.functions
+        if selection.threshold_on not in (None, *names):
+            raise ConfigError(
+                f"--min-reward: no reward is called {selection.threshold_on!r}; the names are {', '.join(names)}"
+            )
+        if not isinstance(self.rewards.scorer, WeightedSum):
+            self.settings = replace(self.settings, selection=replace(selection, threshold_on=None))
+
     def _try_user_code(self) -> None:
         begun = None if self.tools is None else self.tools.begun
         if self.tools is not None:
             for _, record in self.prompts.with_places():
                 self.tools.check(record)
-            self.tools.prepare_for([workers.signature for workers in self.functions.values()])
+            self.tools.prepare_for([function.signature for function in self.rewards.functions.values()])
             self.tools.begun(self.prompts.read(range(1))[0])
-        for name, workers in self.functions.items():
-            try_function(f"--reward {name}", workers.functions[0], self.prompts.with_places(), step=None, begun=begun)
+        for name, function in self.rewards.functions.items():
+            try_function(f"--reward {name}", function, self.prompts.with_places(), step=None, begun=begun)
 
     def _connect(self, url: str) -> Any:
         from nemo_aligner.offline.endpoint import Endpoint
 
-        for name, function in self.functions.items():
+        for name, function in self.rewards.functions.items():
             if "response_tokens" in function.signature.named:
                 raise ConfigError(f"--reward {name} takes token ids, which an endpoint does not return")
         return Endpoint(
@@ -108,11 +120,11 @@ class Job(contextlib.ExitStack):
             **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
             "environment": tools and [tools.description, tools.max_turns],
         }
-        reward: list[object] = [(name, function.signature.description) for name, function in self.functions.items()]
+        reward = [*self.rewards.identity]
         if settings.rewards.is_vote:
             reward.append(settings.selection.num_samples)
         work = WorkFolder(folder, reward, settings.selection, self.tools.environment if self.tools else None)
-        return Sampler(work, self.prompts, settings.selection, self.functions, sampled_with)
+        return Sampler(work, self.prompts, settings.selection, self.rewards.scorer, sampled_with)
 
     def sample(self, model: str, sampler: Sampler) -> None:
         """Sample and score what the work folder lacks; the model is loaded only if there is anything."""
@@ -137,7 +149,7 @@ class Job(contextlib.ExitStack):
     def write(self, sampler: Sampler, rollouts: Path | None, dataset: Path | None = None) -> Tally:
         """Write what the work folder has, as `write_dataset` does, and report skipped prompts and token usage."""
         usage: Counter[str] = Counter()
-        groups = counting(sampler.groups(lambda line: usage.update(line.get("usage"))), "writing", len(self.prompts))
+        groups = counting(sampler.groups(lambda each: usage.update(each.parsed.usage)), "writing", len(self.prompts))
         tally = write_dataset(groups, self.settings.selection, rollouts, dataset)
         for line in tally.skipped_in_words():
             say(line)

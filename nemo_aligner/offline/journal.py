@@ -1,214 +1,78 @@
-"""The work folder, in which every response and every reward is saved as soon as it exists.
+"""An append-only file of responses and rewards, from which `generate`, `evaluate` and `score` resume.
 
-The prompts are split into chunks of consecutive rows. Each chunk has one append-only file, written by one process at a
-time, so a job can continue with any number of ranks, and memory depends on the chunk size alone.
-
-    job.json             the settings that the responses depend on, and the chunk size
-    000000.jsonl         events: {"response": line} and {"rewards": [[prompt, number, fields], ...], "by": digest}
-    000000.<digest>      marks the chunk as complete for one reward and one selection
+Each line is an event: {"response": line}, or {"rewards": [[prompt, number, fields], ...], "by": digest of the reward}.
 """
 
-import base64
-import contextlib
 import hashlib
 import io
 import json
-import math
 import os
-import shutil
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
-import torch
+from nemo_aligner.rollout import Rollout
 
-from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
-from nemo_aligner.errors import ConfigError
-from nemo_aligner.offline.lines import ENVIRONMENT, Line, reward_fields
-from nemo_aligner.rewards.environment_state import EnvironmentState
-from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.stored_environments import (
-    Plain,
-    can_be_restored,
-    environment_as_plain,
-    environment_from_plain,
-)
-from nemo_aligner.rollout import Prompt, Rollout
-from nemo_aligner.workers.failure import Failure
-
-NO_TOKENS = torch.empty(0, dtype=torch.int64)
+_BLOCK = 1 << 16
 
 
 def digest(value: object) -> str:
     return hashlib.sha256(repr(value).encode(errors="backslashreplace")).hexdigest()[:12]
 
 
-class WorkFolder:
-    """
-    Args:
-        reward: identifies the reward. Responses that another one has scored are scored again.
-        selection: identifies how many responses a prompt needs. With another one, chunks are reopened.
-        environment: the job's environment class, of which saved episodes become instances.
-    """
-
-    def __init__(self, path: Path, reward: object, selection: object, environment: Source | None = None):
-        self.environment = environment
-        self.path, self.reward, self._done = path, digest(reward), digest((reward, selection))
-
-    def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
-        """Start a job, or continue the one in the folder; returns its chunk size. For one process only.
-
-        Raises:
-            ConfigError: if the folder has responses that were sampled with other `settings`.
-        """
-        file, settings = self.path / "job.json", json.loads(json.dumps(settings))
-        if self.has_responses:
-            earlier = json.loads(file.read_text())
-            for name in (name for name in settings if earlier.get(name) != settings[name]):
-                raise ConfigError(
-                    f"{self.path} has responses of an unfinished job with a different {name} ({earlier.get(name)}, now "
-                    f"{settings[name]}); restore it, give another --output, or delete that folder to start over"
-                )
-            return earlier["chunk_size"]
-        self.path.mkdir(parents=True, exist_ok=True)
-        with open(file, "w") as text:
-            json.dump({**settings, "chunk_size": chunk_size}, text, indent=1)
-            text.flush()
-            os.fsync(text.fileno())
-        return chunk_size
-
-    @property
-    def has_responses(self) -> bool:
-        return any(file.stat().st_size for file in self.path.glob("*.jsonl"))
-
-    def events_file(self, chunk: int) -> Path:
-        return self.path / f"{chunk:06}.jsonl"
-
-    def done_file(self, chunk: int) -> Path:
-        return self.path / f"{chunk:06}.{self._done}"
-
-    def read(self, chunk: int) -> tuple[dict[tuple[int, int], Line], set[tuple[int, int]]]:
-        """The chunk's lines by prompt and number, without their records, and which of them this reward has scored."""
-        lines: dict[tuple[int, int], Line] = {}
-        scored = set()
-        with contextlib.suppress(FileNotFoundError), open(self.events_file(chunk), "rb") as file:
-            for event in (json.loads(text) for text in file if text.endswith(b"\n")):  # a kill may tear the last one
-                if "response" in event:
-                    key = event["response"]["prompt_index"], event["response"]["number"]
-                    lines[key] = event["response"]
-                    scored.discard(key)
-                elif event["by"] == self.reward:
-                    for prompt, number, fields in event["rewards"]:
-                        lines[prompt, number] |= fields
-                        scored.add((prompt, number))
-        return lines, scored
-
-    def groups(self, chunk: int, records: Mapping[int, dict]) -> Iterator[list[Line]]:
-        """The saved lines of each of the chunk's prompts that has any, in order."""
-        groups = defaultdict(list)
-        for (prompt, _), line in sorted(self.read(chunk)[0].items()):
-            groups[prompt].append({**line, "record": records[prompt]})
-        return iter(groups.values())
-
-    def remove(self) -> None:
-        remove_folder(self.path)
-
-
-def remove_folder(path: Path) -> None:
-    """Renames it first, so that a kill cannot leave a job with some of its files."""
-    doomed = path.with_name(f".deleted-{path.name}")
-    shutil.rmtree(doomed, ignore_errors=True)
-    path.rename(doomed)
-    shutil.rmtree(doomed, ignore_errors=True)
-
-
-class ChunkStore:
-    """The `RolloutStore` of one chunk. All ranks of a replica know its lines; the source rank writes them.
+class Journal:
+    """Written by one process at a time. What has been added survives a kill.
 
     Args:
-        records: of the chunk's prompts, by index.
-        line_of: makes the line of a rollout that has ended; None for one that was cancelled.
-
-    Attributes:
-        lines: of all rollouts that are complete.
+        reward: identifies the reward; the scores of any other are ignored.
     """
 
-    def __init__(
-        self, work: WorkFolder, chunk: int, records: Mapping[int, dict], line_of: Callable[[Rollout], Line | None]
-    ):
-        self._work, self._chunk, self._records, self._line_of = work, chunk, records, line_of
-        self.lines: dict[Rollout, Line] = {}
+    def __init__(self, path: Path, reward: str):
+        self.path, self._reward = path, reward
         self._file: io.BufferedWriter | None = None
 
-    def load(self, prompts: Sequence[Prompt], max_rollouts: int) -> list[Rollout]:
-        by_index = {prompt.index: prompt for prompt in prompts}
-        lines, scored = share_from_source(lambda: self._work.read(self._chunk)) if prompts else ({}, set())
-        for (index, number), line in lines.items():
-            if index in by_index and number < max_rollouts:
-                rollout = Rollout(by_index[index], NO_TOKENS, line.get("finished", False), number=number)
-                if (index, number) in scored or "response" not in line:
-                    rollout.reward = math.nan if line.get("reward") is None else line["reward"]
-                if ENVIRONMENT in line:
-                    saved, source = _decoded(line[ENVIRONMENT]), self._work.environment
-                    if rollout.reward is None and not can_be_restored(saved, source):
-                        continue
-                    line[ENVIRONMENT] = environment_from_plain(saved, source)
-                self.lines[rollout] = {**line, "record": self._records[index]}
-        return list(self.lines)
+    def read(self) -> Iterator[tuple[tuple[int, int], dict[str, Any] | None, dict[str, Any] | None]]:
+        """In the order of writing: a rollout's prompt index and number, and either its line or its scores."""
+        if not self.path.exists():
+            return
+        with open(self.path, "rb") as file:
+            for event in (json.loads(text) for text in file if text.endswith(b"\n")):  # a kill may tear the last one
+                if (line := event.get("response")) is not None:
+                    yield (line["prompt_index"], line["number"]), line, None
+                elif event["by"] == self._reward:
+                    yield from (((prompt, number), None, fields) for prompt, number, fields in event["rewards"])
 
-    def add_responses(self, rollouts: Collection[Rollout]) -> None:
-        lines = {rollout: line for rollout in rollouts if (line := self._line_of(rollout)) is not None}
-        self.add_lines(lines.values())
-        self.lines |= {each: {**line, "record": self._records[each.prompt.index]} for each, line in lines.items()}
-
-    def add_lines(self, lines: Iterable[Line]) -> None:
-        """Save lines. Their records are left out: the prompt files have them."""
-        events = []
-        for line in lines:
-            environment = {ENVIRONMENT: _encoded(line[ENVIRONMENT])} if ENVIRONMENT in line else {}
-            events.append({"response": {**line, "record": None, **environment}})
-        self._append(events)
+    def add_lines(self, lines: Sequence[dict[str, Any]]) -> None:
+        self._append([{"response": line} for line in lines])
 
     def add_rewards(self, rollouts: Collection[Rollout]) -> None:
-        rewards = []
-        for rollout in rollouts:
-            self.lines[rollout] |= (fields := reward_fields(rollout))
-            rewards.append([rollout.prompt.index, rollout.number, fields])
-        self._append([{"rewards": rewards, "by": self._work.reward}])
+        self.add_scores([(each.prompt.index, each.number, each.score_fields()) for each in rollouts])
 
-    @contextlib.contextmanager
-    def guarding(self, needed: Callable[[], list[Rollout]]) -> Iterator[None]:
-        """Marks the chunk as complete if the phase succeeds; an interrupted one has saved everything already."""
-        try:
-            yield
-            if self._file is not None:
-                os.fsync(self._file.fileno())
-            if self._records and is_replica_source():
-                self._work.done_file(self._chunk).touch()
-        finally:
-            if self._file is not None:
-                self._file.close()
+    def add_scores(self, scores: Sequence[tuple[int, int, dict[str, Any]]]) -> None:
+        """`scores`: of each rollout, its prompt's index, its number and its `score_fields`."""
+        self._append([{"rewards": scores, "by": self._reward}] if scores else [])
 
-    def _append(self, events: Sequence[dict]) -> None:
-        if not events or not is_replica_source():
+    def close(self) -> None:
+        """Sync the file to disk."""
+        if self._file is not None:
+            with self._file as file:
+                self._file = None
+                os.fsync(file.fileno())
+
+    def _append(self, events: Sequence[dict[str, Any]]) -> None:
+        if not events:
             return
         if self._file is None:
-            self._file = _open_after_last_line(self._work.events_file(self._chunk))
+            self._drop_torn_line()
+            self._file = open(self.path, "ab")  # noqa: SIM115
         self._file.write("".join(json.dumps(event) + "\n" for event in events).encode())
         self._file.flush()
 
-
-def _open_after_last_line(path: Path) -> io.BufferedWriter:
-    if path.exists():
-        os.truncate(path, path.read_bytes().rfind(b"\n") + 1)
-    return open(path, "ab")
-
-
-def _encoded(environment: EnvironmentState | Failure | None) -> str:
-    content = io.BytesIO()
-    torch.save(environment_as_plain(environment), content)
-    return base64.b64encode(content.getvalue()).decode()
-
-
-def _decoded(text: str) -> Plain:
-    return torch.load(io.BytesIO(base64.b64decode(text)), weights_only=True)
+    def _drop_torn_line(self) -> None:
+        with open(self.path, "ab+") as file:
+            for start in range(file.tell() // _BLOCK * _BLOCK, -1, -_BLOCK):
+                file.seek(start)
+                if (end := file.read(_BLOCK).rfind(b"\n")) >= 0:
+                    file.truncate(start + end + 1)
+                    return
+            file.truncate(0)

@@ -1,48 +1,39 @@
-"""A response as a line of a rollouts file, the form in which this package handles it."""
+"""Rollouts as the lines of a rollouts file."""
 
 import json
 import math
 from collections.abc import Mapping
 from typing import Any
 
-from nemo_aligner.rollout import PART_PREFIX, Rollout
-
-Line = dict[str, Any]
-
-ENVIRONMENT = "environment"  # what rewards get of an episode's environment; not written to the output
-SKIPPED = "skipped"  # in place of a response: why there is none
-_TEXTS = ("prompt", "response", "raw_response", "response_tokens", "finished")
+from nemo_aligner.chat.completion import Completion
+from nemo_aligner.rollout import PART_PREFIX, Prompt, Rollout
 
 
-def response_line(row: int, number: int, response: Mapping, record: dict) -> Line:
-    """A response that is not scored yet, with the keys of a run's rollout log.
-
-    Args:
-        row: the index of the prompt, whose `record` it is.
-        number: among the responses to the prompt.
-        response: `prompt`, `response`, `raw_response`, `response_tokens` and `finished`.
-    """
-    tokens = response["response_tokens"]
-    return {
-        "prompt_index": row,
-        "number": number,
-        **{key: response[key] for key in _TEXTS},
-        "num_tokens": None if tokens is None else len(tokens),
-        "reward": None,
-        "record": record,
-    }
+def as_line(rollout: Rollout) -> dict[str, Any]:
+    """A rollout that has its completion, with the keys of a run's rollout log."""
+    place = {"prompt_index": rollout.prompt.index, "number": rollout.number}
+    return {**place, **rollout.parsed.as_fields(), **rollout.score_fields(), "record": rollout.prompt.record}
 
 
-def reward_fields(rollout: Rollout) -> Line:
-    """What a scored rollout adds to its line."""
-    parts = {f"{PART_PREFIX}{name}": or_null(part) for name, part in rollout.parts.items()}
-    return {"reward": or_null(rollout.reward), **parts, **({"details": rollout.details} if rollout.details else {})}
+def from_line(line: Mapping[str, Any], prompt: Prompt, number: int) -> Rollout:
+    """The inverse of `as_line`. A missing reward leaves the rollout unscored."""
+    rollout = Rollout.of_text(prompt, Completion.from_fields(line), number)
+    if line.get("reward") is not None:
+        set_scores(rollout, line)
+    return rollout
 
 
-def or_null(reward: float | None) -> float | None:
-    return None if reward is None or math.isnan(reward) else reward
+def set_scores(rollout: Rollout, fields: Mapping[str, Any]) -> None:
+    """The inverse of `Rollout.score_fields`."""
+    rollout.reward, rollout.details = _or_nan(fields["reward"]), fields.get("details") or {}
+    named = (name for name in fields if name.startswith(PART_PREFIX))
+    rollout.parts = {name.removeprefix(PART_PREFIX): _or_nan(fields[name]) for name in named}
 
 
 def as_json(line: Mapping) -> str:
     """One line of JSON Lines; write it with `errors="backslashreplace"`, as texts may have lone surrogates."""
-    return json.dumps({key: line[key] for key in line if key != ENVIRONMENT}, ensure_ascii=False) + "\n"
+    return json.dumps(line, ensure_ascii=False) + "\n"
+
+
+def _or_nan(reward: float | None) -> float:
+    return math.nan if reward is None else reward

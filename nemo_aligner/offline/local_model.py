@@ -10,19 +10,19 @@ from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy
 from omegaconf import DictConfig
 from pytorch_lightning import Trainer
 
-from nemo_aligner.algorithms.rollout_log import opening_of
+from nemo_aligner.chat.template import template_of
 from nemo_aligner.compat import cpu
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.device import current_device, gpu_memory, lacks_bf16
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_checkpoint_model_config
-from nemo_aligner.offline.lines import ENVIRONMENT, Line, response_line
 from nemo_aligner.offline.settings import Resources, Sampling
-from nemo_aligner.rewards.python_reward import decode_rollouts
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.run.launcher import ignore_slurm_without_tasks, started_layout
 from nemo_aligner.run.memory import num_parameters
@@ -31,10 +31,6 @@ from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.settings import check_multiple
 
 _SHARE_OF_WEIGHTS = 0.7  # of a GPU's memory at most; the rest is for the KV cache
-_COLUMNS = {
-    "prompt": "prompts", "response": "responses", "raw_response": "raw_responses",
-    "response_tokens": "response_tokens", "finished": "finished",
-}  # fmt: skip
 
 
 def layout_of(resources: Resources) -> tuple[int, int]:
@@ -104,7 +100,7 @@ class LocalModel:
     """A `RolloutSource` on a policy that is in inference mode."""
 
     def __init__(self, policy: MegatronGPTRSModel, sampling: Sampling):
-        self._policy, self._end_strings = policy, sampling.end_strings
+        self._policy, self._detokenizer = policy, Detokenizer(policy.tokenizer, sampling.end_strings)
         self.tokenizer, self._longest = policy.tokenizer, policy.longest_prompt(sampling.max_length)
         self._needs: Mapping[Prompt, Need] = {}
 
@@ -121,14 +117,15 @@ class LocalModel:
         self._needs = needs
         return self._policy.begin_rollouts(batches, needs, check)
 
-    def line_of(self, rollout: Rollout) -> Line | None:
+    def parse(self, rollout: Rollout) -> bool:
         if not self._needs[rollout.prompt].includes(rollout.number):
-            return None
-        texts = decode_rollouts([rollout], self.tokenizer, self._end_strings)
-        response = {key: texts[column][0] for key, column in _COLUMNS.items()}
-        line = response_line(rollout.prompt.index, rollout.number, response, rollout.prompt.record)
-        if rollout.episode is not None:
-            line |= {"messages": response["response"].messages, "opening": opening_of(rollout)}
-            line |= {ENVIRONMENT: rollout.episode.environment}
-            line |= {} if rollout.episode.is_well_formed else {"well_formed": False}
-        return line
+            return False
+        rollout.set_text(self._detokenizer.parse(rollout))
+        record = rollout.prompt.record
+        has_reasoning = "messages" in record and rollout.parsed.answer.reasoning
+        if has_reasoning and template_of(self.tokenizer).reasoning_field(record.get("chat_template_kwargs")) is None:
+            warn_once(
+                "this model's chat template drops the reasoning of finished turns. It is kept in the examples, and "
+                "`megatron-rs train --rollouts` trains on it, but other trainers need a template that shows it"
+            )
+        return True

@@ -1,6 +1,7 @@
 """Drives the rollout phase of training over a whole prompt set, one chunk per replica at a time."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -9,16 +10,16 @@ from megatron.core import parallel_state
 from nemo_aligner.algorithms.judging import Wanted
 from nemo_aligner.algorithms.rollout_phase import RolloutPhase
 from nemo_aligner.algorithms.step_clock import StepClock
+from nemo_aligner.chat.completion import Completion
 from nemo_aligner.distributed.termination import TerminationWatch
-from nemo_aligner.offline.journal import ChunkStore, WorkFolder
-from nemo_aligner.offline.lines import SKIPPED, Line
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import from_first_process, world_size
-from nemo_aligner.offline.scorer import Functions, scorer_of
 from nemo_aligner.offline.selecting import first_wanted, num_wanted, without_surplus
 from nemo_aligner.offline.settings import Selection
 from nemo_aligner.offline.sources import RolloutSource
-from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.offline.work_folder import ChunkStore, WorkFolder
+from nemo_aligner.rewards.scorer import Scorer
+from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.terminal import ProgressLine
 
 # Large enough that the engine is rarely draining, small enough for the host's memory.
@@ -45,10 +46,10 @@ class Sampler:
         work: WorkFolder,
         prompts: PromptSet,
         selection: Selection,
-        functions: Functions,
+        scorer: Scorer | None,
         sampled_with: Mapping[str, object],
     ):
-        self.work, self._prompts, self._selection, self._functions = work, prompts, selection, functions
+        self.work, self._prompts, self._selection, self._scorer = work, prompts, selection, scorer
         self._per_prompt = selection.num_samples
         if selection.is_adaptive:
             self._per_prompt = min(self._per_prompt, _SAMPLES_PER_WANTED * num_wanted(selection))
@@ -60,7 +61,6 @@ class Sampler:
         self.pending: list[int] = from_first_process(
             lambda: [chunk for chunk in self._chunks if not work.done_file(chunk).exists()]
         )
-        self._store: ChunkStore
 
     def run(self, source: RolloutSource) -> None:
         """Complete the pending chunks.
@@ -70,8 +70,7 @@ class Sampler:
         """
         replica, num_replicas = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
         progress, termination = ProgressLine(torch.distributed.get_rank() == 0, "prompt"), TerminationWatch()
-        scorer = scorer_of(self._functions, lambda rollout: self._store.lines[rollout])
-        phase = RolloutPhase(source, scorer, termination.sync, progress.say, StepClock())
+        phase = RolloutPhase(source, self._scorer, termination.sync, progress.say, StepClock())
         num_done = len(self._prompts) - sum(len(self._rows(chunk)) for chunk in self.pending)
         with termination.watching(), progress.running(len(self._prompts), num_done):
             for start in range(0, len(self.pending), num_replicas):
@@ -80,16 +79,16 @@ class Sampler:
                 progress.advance(sum(len(self._rows(chunk)) for chunk in chunks))
         torch.distributed.barrier()
 
-    def groups(self, on_line: Callable[[Line], object] = lambda line: None) -> Iterator[Sequence[Line]]:
-        """The saved lines of each prompt, in order. Local.
+    def groups(self, on_each: Callable[[Rollout], object] = lambda rollout: None) -> Iterator[Sequence[Rollout]]:
+        """The saved rollouts of each prompt, in order. Local.
 
         Args:
-            on_line: sees every line, including the surplus of adaptive sampling, which is left out.
+            on_each: sees every rollout, including the surplus of adaptive sampling, which is left out.
         """
         for chunk in self._chunks:
             for group in self.work.groups(chunk, self._prompts.read(self._rows(chunk))):
-                for line in group:
-                    on_line(line)
+                for rollout in group:
+                    on_each(rollout)
                 yield without_surplus(group, self._selection)
 
     def _rows(self, chunk: int) -> range:
@@ -98,23 +97,19 @@ class Sampler:
     def _run_chunk(self, phase: RolloutPhase, source: RolloutSource, chunk: int) -> None:
         """A chunk after the last one is empty: its replica only waits for the others."""
         records = self._prompts.read(self._rows(chunk))
-        self._store = ChunkStore(self.work, chunk, records, source.line_of)
+        store = ChunkStore(self.work, chunk, not records, source.parse)
         found: dict[int, Any] = {index: source.prompt(index, record) for index, record in records.items()}
         reasons = {index: reason for index, reason in found.items() if not isinstance(reason, Prompt)}
-        self._store.add_lines({"prompt_index": index, "number": 0, SKIPPED: reasons[index]} for index in reasons)
+        store.save([Rollout.of_text(Prompt(NO_TOKENS, index), Completion.failed(reasons[index])) for index in reasons])
         prompts = [prompt for index, prompt in found.items() if index not in reasons]
         size = max(1, _RESPONSES_PER_REWARD_CALL // self._per_prompt)
         phase.timer.start()
-        phase.run([prompts[first : first + size] for first in range(0, len(prompts), size)], self._wanted, self._store)
+        phase.run([prompts[first : first + size] for first in range(0, len(prompts), size)], self._wanted, store)
 
     @property
     def _wanted(self) -> Wanted:
         selection = self._selection
         if not selection.is_adaptive:
             return Wanted(selection.num_samples, scores_each_once=True)
-        return Wanted(self._per_prompt, self._accept, num_wanted(selection), selection.num_samples, True)
-
-    def _accept(self, rollouts: list[Rollout]) -> list[Rollout]:
-        wanted = first_wanted([self._store.lines[rollout] for rollout in rollouts], self._selection)
-        numbers = {line["number"] for line in wanted}
-        return [rollout for rollout in rollouts if rollout.number in numbers]
+        accept = partial(first_wanted, selection=selection)
+        return Wanted(self._per_prompt, accept, num_wanted(selection), selection.num_samples, True)

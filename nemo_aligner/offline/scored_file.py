@@ -1,44 +1,98 @@
-"""The responses of an existing file, grouped by prompt."""
+"""The responses of an existing file, as rollouts."""
 
 import contextlib
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import groupby
 from operator import itemgetter
+from typing import Any
 
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.offline.lines import Line
+from nemo_aligner.offline.lines import from_line
 from nemo_aligner.offline.writing import text_digest
+from nemo_aligner.rollout import NO_TOKENS, PART_PREFIX, Prompt, Rollout
 from nemo_aligner.terminal import counting
 
-_KEPT = ("opening", "reasoning_content", "well_formed")
+
+@dataclass(frozen=True)
+class Row:
+    """A row of a file of responses.
+
+    Attributes:
+        fields: as in the file.
+        record: of its prompt.
+        response: with our keys; see `read_response`.
+    """
+
+    number: int
+    fields: dict[str, Any]
+    record: dict[str, Any]
+    response: dict[str, Any]
+
+    @property
+    def prompt(self) -> str:
+        """The text that the model read, if the file has it; otherwise the chat's last message."""
+        text = self.fields["prompt"] if isinstance(self.fields.get("prompt"), str) else self.record.get("text")
+        return text or (self.record["messages"][-1]["content"] if "messages" in self.record else "")
+
+    def rollout(self, prompt: Prompt | None = None, number: int = 0) -> Rollout:
+        """By default, the only rollout of a prompt whose index is the row's number."""
+        parts = {key: value for key, value in self.fields.items() if key.startswith(PART_PREFIX) and _is_reward(value)}
+        line = {**self.response, **parts, "prompt": self.prompt, "raw_response": self.fields.get("raw_response")}
+        return from_line(line, prompt or Prompt(NO_TOKENS, self.number, self.record), number)
 
 
-def groups_of_file(path: str, form: RecordForm) -> Iterator[list[Line]]:
-    """The lines of each prompt, in the order of the prompts' first lines. The index of the rows spills to disk.
+class ResponseFile:
+    """Reads rows on demand.
+
+    Args:
+        default_reward: of a row without a reward column.
 
     Raises:
         ConfigError: one line with the file, the line and the fix.
     """
-    file = RecordFile(path, form.encoding, form.delimiter)
-    with contextlib.closing(sqlite3.connect("")) as index:
-        index.execute("CREATE TABLE lines (row INTEGER PRIMARY KEY, prompt BLOB)")
-        lines = counting(_lines(file, range(len(file)), form), f"reading {path}", len(file))
-        prompts = (text_digest(content_of(line["record"])) for line in lines)
-        index.executemany("INSERT INTO lines VALUES (?, ?)", enumerate(prompts))
-        ordered = index.execute("SELECT min(row) OVER (PARTITION BY prompt) AS first, row FROM lines ORDER BY 1, 2")
-        for _, same in groupby(counting(ordered, "selecting", len(file)), key=itemgetter(0)):
-            yield list(_lines(file, [row for _, row in same], form))
+
+    def __init__(self, path: str, form: RecordForm, default_reward: float | None = None):
+        self.records, self._form = RecordFile(path, form.encoding, form.delimiter), form
+        self._default_reward = default_reward
+
+    def __len__(self) -> int:
+        return len(self.records)
+
+    def rows(self, activity: str) -> Iterator[Row]:
+        """All rows in order; `activity` is shown with the progress."""
+        whole: dict[str, dict] = {}
+        for row in counting(self._read(range(len(self))), f"{activity} {self.records.source}", len(self)):
+            if "step" in row.fields:  # the log of a run has a prompt's whole record once
+                row = Row(
+                    row.number, row.fields, {**whole.setdefault(row.prompt, row.record), **row.record}, row.response
+                )
+            yield row
+
+    def groups(self) -> Iterator[list[Rollout]]:
+        """The rollouts of each prompt, in the order of the prompts' first rows. The index spills to disk."""
+        with contextlib.closing(sqlite3.connect("")) as index:
+            index.execute("CREATE TABLE lines (row INTEGER PRIMARY KEY, prompt BLOB)")
+            prompts = (text_digest(content_of(row.record)) for row in self.rows("reading"))
+            index.executemany("INSERT INTO lines VALUES (?, ?)", enumerate(prompts))
+            ordered = index.execute("SELECT min(row) OVER (PARTITION BY prompt) AS first, row FROM lines ORDER BY 1, 2")
+            for first, same in groupby(counting(ordered, "selecting", len(self)), key=itemgetter(0)):
+                rows = enumerate(self._read([number for _, number in same]))
+                yield [row.rollout(Prompt(NO_TOKENS, first, row.record), number) for number, row in rows]
+
+    def _read(self, numbers: Iterable[int]) -> Iterator[Row]:
+        for number, fields in zip(numbers, self.records.read(numbers), strict=True):
+            try:
+                record, response = read_response(dict(fields), self._form, default_reward=self._default_reward)
+            except ValueError as error:
+                raise ConfigError(f"{self.records.place(number)}: {error}") from None
+            yield Row(number, fields, record, response)
 
 
-def _lines(file: RecordFile, rows: Sequence[int], form: RecordForm) -> Iterator[Line]:
-    for row, fields in zip(rows, file.read(rows), strict=True):
-        try:
-            record, response = read_response(dict(fields), form, default_reward=None)
-        except ValueError as error:
-            raise ConfigError(f"{file.place(row)}: {error}") from None
-        yield {**response, **{key: fields[key] for key in _KEPT if fields.get(key) is not None}, "record": record}
+def _is_reward(value: object) -> bool:
+    return value is None or isinstance(value, (int, float))

@@ -1,40 +1,45 @@
-"""Reward functions that score responses as text, so they need no tokenizer."""
+"""Starts the rewards that the flags of `generate`, `evaluate` and `score` name."""
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
-from functools import partial
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 
-from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.environments.pool import EnvironmentPool
-from nemo_aligner.errors import ConfigError
-from nemo_aligner.offline.lines import ENVIRONMENT, Line
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.arguments import check_records
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.find_function import names_of
-from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, start_reward_function
-from nemo_aligner.rewards.function_workers import FunctionWorkers, default_num_workers, start_processes
-from nemo_aligner.rewards.names import full_target
-from nemo_aligner.rewards.python_reward import PythonRewardFuture
-from nemo_aligner.rewards.scoring import Scores, scores_of
-from nemo_aligner.rewards.trl import ChatText
+from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits
+from nemo_aligner.rewards.function_workers import default_num_workers, start_processes
+from nemo_aligner.rewards.python_reward import PythonRewardModel
+from nemo_aligner.rewards.scorer import Scorer
+from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.rewards.weighted_sum import WeightedSum
-from nemo_aligner.rollout import Rollout, RolloutBatch
 from nemo_aligner.run.command_line import reward_kwargs
+from nemo_aligner.run.user_code import UserCode
 
-Functions = Mapping[str, FunctionWorkers[FunctionProcess]]
+
+@dataclass(frozen=True)
+class RunningRewards:
+    """
+    Attributes:
+        scorer: the weighted sum of the functions, for rollouts that have their completions; None without a reward.
+        functions: the first process of each, by name.
+        identity: changes when saved rewards are no longer valid.
+    """
+
+    scorer: Scorer | None
+    functions: Mapping[str, FunctionProcess]
+    identity: list[object]
 
 
 @contextlib.contextmanager
-def reward_functions(
+def running_rewards(
     rewards: Rewards,
     records: Iterable[tuple[str, dict]],
     given: Collection[str] = (),
     has_local_model: bool = False,
     tools: EnvironmentPool | None = None,
-) -> Iterator[Functions]:
-    """Context manager in which each reward function runs in its own processes; yields them by name.
+) -> Iterator[RunningRewards]:
+    """Context manager in which each reward function runs in its own processes.
 
     Args:
         records: the prompts, each with its place.
@@ -45,73 +50,40 @@ def reward_functions(
     Raises:
         ConfigError: if a function cannot be loaded, or could not score the responses to one of the prompts.
     """
-    named, limits = names_of(rewards.targets).items(), TimeLimits()
-    targets = {"environment" if target == ENVIRONMENT_REWARD else name: target for name, target in named}
-    if ENVIRONMENT_REWARD in rewards.targets and (tools is None or not tools.has_reward):
-        raise ConfigError("there is no reward: give --reward, or an --environment with a get_reward method")
-    if (seconds := rewards.timeout_s) is not None:
-        limits = TimeLimits(max(limits.first_call, seconds), seconds, max(limits.total, 2 * seconds))
-    with contextlib.ExitStack() as stack:
-
-        def workers_for(target: str, kwargs: dict) -> FunctionWorkers[FunctionProcess]:
-            start = partial(start_reward_function, full_target(target), kwargs, "reward", limits)
-            count = rewards.num_workers or default_num_workers(target, has_local_model)
-            workers = FunctionWorkers([start(), *start_processes(start, count - 1)])
-            stack.callback(workers.close)
-            return workers
-
-        all_kwargs = reward_kwargs(rewards.kwargs, len(targets))
-        functions = dict(zip(targets, map(workers_for, targets.values(), all_kwargs), strict=True))
-        by_target = {targets[name]: workers.signature for name, workers in functions.items()}
-        if tools is not None and ENVIRONMENT_REWARD not in by_target and tools.needs_reward_added(by_target):
-            targets["environment"], functions["environment"] = ENVIRONMENT_REWARD, workers_for(ENVIRONMENT_REWARD, {})
-        for process in (process for workers in functions.values() for process in workers.functions):
-            process.is_one_of_several = len(functions) > 1
+    with UserCode() as user_code:
+        sources = user_code.with_environment_reward(_sources(rewards), tools)
+        functions = {name: user_code.function(source) for name, source in sources.items()}
+        scorers = {}
+        for name, source in sources.items():
+            count = rewards.num_workers or default_num_workers(str(source.target), has_local_model)
+            processes = [functions[name], *start_processes(source.start, count - 1)]
+            for process in processes:
+                process.is_one_of_several = len(sources) > 1
+            scorers[name] = (
+                source.weight,
+                user_code.enter_context(contextlib.closing(PythonRewardModel(processes, None))),
+            )
         if functions:
-            signatures = {f"--reward {targets[name]}": function.signature for name, function in functions.items()}
+            signatures = {f"--reward {sources[name].target}": each.signature for name, each in functions.items()}
             check_records(signatures, records, given=given)
-        yield functions
+        identity: list[object] = [(name, function.signature.description) for name, function in functions.items()]
+        weights = [source.weight for source in sources.values()]
+        is_weighted = any(weight != 1 for weight in weights)
+        only = next((scorer for _, scorer in scorers.values()), None)
+        scorer = WeightedSum(scorers) if len(scorers) > 1 or is_weighted else only
+        yield RunningRewards(scorer, functions, [*identity, weights] if is_weighted else identity)
 
 
-def submit_lines(workers: FunctionWorkers, lines: Sequence[Mapping]) -> Future[Scores]:
-    """Start scoring with one reward function. The future raises RewardError as `scores_of` does."""
-    return workers.submit(partial(_score_lines, lines))
-
-
-def _score_lines(lines: Sequence[Mapping], function: Callable) -> Scores:
-    return scores_of(
-        function,
-        [_as_chat(line["prompt"], line.get("opening", {}).get("messages")) for line in lines],
-        [_as_chat(line["response"], line.get("messages")) for line in lines],
-        raw_responses=[line["raw_response"] or line["response"] for line in lines],
-        response_tokens=[line["response_tokens"] for line in lines],
-        records=[line["record"] for line in lines],
-        finished=[line["finished"] for line in lines],
-        step=[line.get("step") for line in lines],
-        environments=[line[ENVIRONMENT] for line in lines] if ENVIRONMENT in lines[0] else None,
+def _sources(rewards: Rewards) -> dict[str, RewardSource]:
+    source = RewardSource("reward", "")
+    if (seconds := rewards.timeout_s) is not None:
+        first, total = max(TimeLimits.first_call, seconds), max(TimeLimits.total, 2 * seconds)
+        source = replace(source, first_timeout_s=first, timeout_s=seconds, total_timeout_s=total)
+    kwargs, weights = (
+        reward_kwargs(rewards.kwargs, len(rewards.targets)),
+        rewards.weights or [1.0] * len(rewards.targets),
     )
-
-
-def _as_chat(text: str, messages: Sequence[Mapping] | None) -> str:
-    return ChatText(text, messages) if messages else text
-
-
-class LineScorer:
-    """Scores the lines of rollouts with one function, in the background: a reward as `RolloutPhase` takes it."""
-
-    def __init__(self, workers: FunctionWorkers, line_of: Callable[[Rollout], Line]):
-        self.description, self.num_workers = workers.signature.description, len(workers.functions)
-        self._workers, self._line_of = workers, line_of
-
-    def infer_rm(self, batch: RolloutBatch) -> PythonRewardFuture:
-        """Start scoring and return at once."""
-        if not is_replica_source():
-            return PythonRewardFuture(None)
-        lines = list(map(self._line_of, batch.rollouts))
-        return PythonRewardFuture(submit_lines(self._workers, lines))
-
-
-def scorer_of(functions: Functions, line_of: Callable[[Rollout], Line]) -> LineScorer | WeightedSum | None:
-    """The sum of the functions; None if there are none."""
-    scorers = {name: (1.0, LineScorer(function, line_of)) for name, function in functions.items()}
-    return WeightedSum(scorers) if len(scorers) > 1 else next((scorer for _, scorer in scorers.values()), None)
+    return {
+        name: replace(source, name=name, target=target, kwargs=own, weight=weight)
+        for (name, target), own, weight in zip(rewards.by_name.items(), kwargs, weights, strict=True)
+    }

@@ -1,12 +1,12 @@
 """Which responses to a prompt become training examples, in the formats of TRL's SFT and DPO trainers."""
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
 
-import numpy as np
-
-from nemo_aligner.offline.lines import Line
+from nemo_aligner.algorithms.selection import Acceptance, first_distinct, select_rollouts
 from nemo_aligner.offline.settings import Selection
+from nemo_aligner.rollout import Rollout
 
 
 def num_wanted(selection: Selection) -> int:
@@ -14,39 +14,36 @@ def num_wanted(selection: Selection) -> int:
     return (selection.keep or 1) * (2 if selection.format == "preference" else 1)
 
 
-def first_wanted(lines: Sequence[Line], selection: Selection) -> list[Line]:
-    """The first `keep` distinct accepted responses, and for pairs as many rejected ones, in the order of `lines`."""
-    accepted, rejected = _first_of_each_kind(lines, selection)
-    wanted = {*map(id, accepted), *map(id, rejected if selection.format == "preference" else ())}
-    return [line for line in lines if id(line) in wanted]
+def first_wanted(rollouts: Sequence[Rollout], selection: Selection) -> list[Rollout]:
+    """The first `keep` distinct accepted responses, and for pairs as many rejected ones, in sampling order."""
+    accepted, rejected = _first_of_each_kind(rollouts, selection)
+    return sorted([*accepted, *rejected] if selection.format == "preference" else accepted, key=attrgetter("number"))
 
 
-def without_surplus(lines: Sequence[Line], selection: Selection) -> Sequence[Line]:
+def without_surplus(rollouts: Sequence[Rollout], selection: Selection) -> Sequence[Rollout]:
     """The responses that sampling one at a time would have drawn; which others exist depends on timing."""
-    lines = [line for line in lines if line["number"] < selection.num_samples]
-    wanted = first_wanted(lines, selection) if selection.is_adaptive else []
+    rollouts = [each for each in rollouts if each.number < selection.num_samples]
+    wanted = first_wanted(rollouts, selection) if selection.is_adaptive else []
     if len(wanted) < num_wanted(selection):
-        return lines
-    return [line for line in lines if line["number"] <= wanted[-1]["number"]]
+        return rollouts
+    return [each for each in rollouts if each.number <= wanted[-1].number]
 
 
-def examples(lines: Sequence[Line], selection: Selection) -> Iterator[dict]:
+def examples(rollouts: Sequence[Rollout], selection: Selection) -> Iterator[dict]:
     """The rows of the dataset for the responses to one prompt."""
-    if selection.keep is not None:
-        accepted, rejected = _first_of_each_kind(lines, selection)
-    else:
-        usable = list(filter(_is_usable, lines))
-        best = max(usable, key=lambda line: line["reward"], default=None)
-        accepted = [best] if best is not None and _passes(best, selection) else []
-        worse = [line for line in usable if accepted and line["reward"] < accepted[0]["reward"]]
-        rejected = sorted(worse, key=lambda line: line["reward"])
+    choose = _best_and_worst if selection.keep is None else _first_of_each_kind
+    accepted, rejected = choose(rollouts, selection)
+    with_reasoning = selection.with_reasoning
     if selection.format == "sft":
-        yield from map(_sft_row, accepted)
+        for each in accepted:
+            yield {**each.parsed.sft_row(each.prompt.record, with_reasoning), "reward": each.reward}
         return
-    for chosen, other in zip(accepted, rejected, strict=False):
-        if _prompt(chosen) == _prompt(other) and _content(chosen) != _content(other):  # `reset` may vary the prompt
-            rewards = {"chosen_reward": chosen["reward"], "rejected_reward": other["reward"]}
-            yield {**_prompt(chosen), "chosen": _completion(chosen), "rejected": _completion(other), **rewards}
+    for pair in zip(accepted, rejected, strict=False):
+        prompt, other_prompt = (each.parsed.prompt_columns(each.prompt.record) for each in pair)
+        chosen, other = (each.parsed.target(each.prompt.record, with_reasoning) for each in pair)
+        if prompt == other_prompt and _comparable(chosen) != _comparable(other):  # `reset` may vary the prompt
+            rewards = {"chosen_reward": pair[0].reward, "rejected_reward": pair[1].reward}
+            yield {**prompt, "chosen": chosen, "rejected": other, **rewards}
 
 
 def identity(row: dict) -> str:
@@ -55,34 +52,29 @@ def identity(row: dict) -> str:
     return json.dumps(texts, sort_keys=True)
 
 
-def _first_of_each_kind(lines: Sequence[Line], selection: Selection) -> tuple[list[Line], list[Line]]:
-    usable = list(filter(_is_usable, lines))
-    accepted = _distinct(line for line in usable if _passes(line, selection))
-    rejected = _distinct(line for line in usable if not _passes(line, selection))
-    return accepted[: selection.keep], rejected[: selection.keep]
+def _first_of_each_kind(rollouts: Sequence[Rollout], selection: Selection) -> tuple[list[Rollout], list[Rollout]]:
+    def content(rollout: Rollout) -> str:
+        target = rollout.parsed.target(rollout.prompt.record, selection.with_reasoning)
+        return identity({"opening": rollout.parsed.opening, "completion": target})
+
+    acceptance, usable = _acceptance(selection), _usable(rollouts)
+    accepted = [each for each in usable if acceptance is None or acceptance.passes(each)]
+    rejected = [each for each in usable if acceptance is not None and not acceptance.passes(each)]
+    return first_distinct(accepted, content)[: selection.keep], first_distinct(rejected, content)[: selection.keep]
 
 
-def _is_usable(line: Line) -> bool:
-    """Scored, neither truncated nor empty, and without a malformed tool call."""
-    if line.get("reward") is None or not (line["finished"] and line.get("well_formed", True)):
-        return False
-    return any(each.get("tool_calls") for each in line.get("messages") or ()) or bool(line["response"].strip())
+def _best_and_worst(rollouts: Sequence[Rollout], selection: Selection) -> tuple[list[Rollout], list[Rollout]]:
+    usable, reward = _usable(rollouts), attrgetter("reward")
+    best = select_rollouts(usable, 1, _acceptance(selection))
+    return best, sorted((each for each in usable if best and reward(each) < reward(best[0])), key=reward)[:1]
 
 
-def _passes(line: Line, selection: Selection) -> bool:
-    # Rewards have been float32, in which 0.9 is less than 0.9.
-    return selection.min_reward is None or bool(np.float32(line["reward"]) >= np.float32(selection.min_reward))
+def _acceptance(selection: Selection) -> Acceptance | None:
+    return None if selection.min_reward is None else Acceptance(selection.min_reward, selection.threshold_on)
 
 
-def _distinct(lines: Iterable[Line]) -> list[Line]:
-    first: dict[str, Line] = {}
-    for line in lines:
-        first.setdefault(_content(line), line)
-    return list(first.values())
-
-
-def _content(line: Line) -> str:
-    return identity({"opening": line.get("opening"), "completion": _completion(line)})
+def _usable(rollouts: Sequence[Rollout]) -> list[Rollout]:
+    return [each for each in rollouts if each.is_judged and each.is_fit]
 
 
 def _comparable(value: object) -> object:
@@ -94,27 +86,3 @@ def _comparable(value: object) -> object:
     if isinstance(value, list):
         return list(map(_comparable, value))
     return value.strip() if isinstance(value, str) else value
-
-
-def _prompt(line: Line) -> dict:
-    record = {**line["record"], **(line.get("opening") or {})}
-    if "messages" not in record:
-        return {"prompt": record["text"]}
-    return {
-        "prompt": record["messages"],
-        **{key: record[key] for key in ("tools", "chat_template_kwargs") if record.get(key)},
-    }
-
-
-def _completion(line: Line) -> str | list[dict]:
-    if "messages" not in line["record"]:
-        return line["response"]
-    reasoning = {"reasoning_content": line["reasoning_content"]} if line.get("reasoning_content") else {}
-    return list(line.get("messages") or [{"role": "assistant", "content": line["response"], **reasoning}])
-
-
-def _sft_row(line: Line) -> dict:
-    row, completion = _prompt(line), _completion(line)
-    if isinstance(completion, str):
-        return {**row, "completion": completion, "reward": line["reward"]}
-    return {"messages": [*row.pop("prompt"), *completion], **row, "reward": line["reward"]}

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.rewards.names import is_majority_vote
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.names import is_majority_vote, reward_names
 
 Format = Literal["rollouts", "sft", "preference"]
 
@@ -36,6 +37,8 @@ class Selection:
         keep: the first `keep` accepted responses are kept. None keeps the best one.
         min_reward: the acceptance threshold; None accepts any reward.
         is_adaptive: sampling stops as soon as a prompt has enough responses to keep.
+        threshold_on: the name of the reward to which `min_reward` applies; None for the sum.
+        with_reasoning: examples include the responses' reasoning.
     """
 
     num_samples: int = 1
@@ -43,16 +46,24 @@ class Selection:
     min_reward: float | None = None
     format: Format = "rollouts"
     is_adaptive: bool = False
+    threshold_on: str | None = None
+    with_reasoning: bool = True
 
 
 @dataclass(frozen=True)
 class Rewards:
-    """The values of `--reward`, `--kwargs` (YAML), `--timeout` and `--reward-workers`."""
+    """The values of `--reward`, `--kwargs` (YAML), `--timeout`, `--reward-workers` and `--weight`."""
 
     targets: Sequence[str] = ()
     kwargs: Sequence[str] = ()
     timeout_s: float | None = None
     num_workers: int | None = None
+    weights: Sequence[float] = ()
+
+    @property
+    def by_name(self) -> dict[str, str]:
+        named = reward_names(self.targets).items()
+        return {"environment" if target == ENVIRONMENT_REWARD else name: target for name, target in named}
 
     @property
     def is_vote(self) -> bool:

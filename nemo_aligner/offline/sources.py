@@ -5,7 +5,6 @@ from typing import Protocol
 
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
-from nemo_aligner.offline.lines import Line
 from nemo_aligner.rollout import Prompt, Rollout
 
 
@@ -20,5 +19,5 @@ class RolloutSource(Protocol):
     ) -> RolloutStream:
         """As `AlignableGenerativeInterface.begin_rollouts`."""
 
-    def line_of(self, rollout: Rollout) -> Line | None:
-        """The line of a rollout that its stream has just returned; None if it was cancelled before its end."""
+    def parse(self, rollout: Rollout) -> bool:
+        """Give a rollout that its stream has just returned its completion; False if it was cancelled before its end."""

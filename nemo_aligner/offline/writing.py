@@ -6,7 +6,7 @@ import hashlib
 import json
 import shutil
 import sqlite3
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -20,6 +20,8 @@ from nemo_aligner.offline.lines import as_json
 from nemo_aligner.terminal import counting
 
 _ROWS_PER_GROUP = 1024
+
+Update = tuple[Mapping, Collection[str], Mapping]  # a row, the keys to remove from it, and the fields to set
 
 
 @contextlib.contextmanager
@@ -66,8 +68,8 @@ def _as_parquet(source: Path, target: Path) -> None:
             writer.write_table(pa.table({name: _column(rows, name, kind) for name, kind in types.items()}))
 
 
-def replacer(path: Path) -> Callable[[Sequence[Mapping], Collection[str]], None]:
-    """A function that replaces the file in its own format, given all rows and the names of the changed columns.
+def replacer(path: Path) -> Callable[[Iterable[Update]], None]:
+    """A function that replaces the file in its own format, given an update for each of its rows.
 
     Raises:
         ConfigError: if the file is neither JSON Lines, optionally gzipped, nor Parquet.
@@ -85,13 +87,13 @@ def replacer(path: Path) -> Callable[[Sequence[Mapping], Collection[str]], None]
         is_table = False  # reading the records reports the damage
     if is_table:
         raise ConfigError(f"{path}: rewards can only be written into JSON Lines or Parquet; convert the file")
-    return lambda rows, changed: replace_lines(path, rows, open_file)
+    return partial(_replace_lines, path, open_file)
 
 
-def replace_lines(path: Path, rows: Sequence[Mapping], open_file: Callable = open) -> None:
-    """Atomically write or replace a JSON Lines file."""
+def _replace_lines(path: Path, open_file: Callable, updates: Iterable[Update]) -> None:
     with _replacing(path) as new, open_file(new, "wt", encoding="utf-8", errors="backslashreplace") as file:
-        file.writelines(map(as_json, counting(rows, f"writing {path}", len(rows))))
+        for row, removed, fields in counting(updates, f"writing {path}"):
+            file.write(as_json({key: row[key] for key in row if key not in removed} | dict(fields)))
 
 
 @contextlib.contextmanager
@@ -107,8 +109,12 @@ def _replacing(path: Path) -> Iterator[Path]:
         new.unlink(missing_ok=True)
 
 
-def _replace_parquet_columns(path: Path, rows: Sequence[Mapping], names: Collection[str]) -> None:
+def _replace_parquet_columns(path: Path, updates: Iterable[Update]) -> None:
     """The other columns keep their types."""
+    rows, names = [], set[str]()
+    for _, removed, fields in counting(updates, f"writing {path}"):
+        rows.append(fields)
+        names.update(removed, fields)
     table = pq.read_table(path)
     table = table.drop_columns([name for name in table.column_names if name in names])
     for name in dict.fromkeys(name for row in rows for name in row if name in names):

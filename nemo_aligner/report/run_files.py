@@ -10,7 +10,18 @@ from nemo_aligner.terminal import counting
 
 PAGE = "report.html"
 _DETAIL = "reward/"  # as among a run's metrics
-TEXTS = ("prompt", "response", "messages", "raw_response", "response_tokens", "record", "details", "reasoning_content")
+TEXTS = (
+    "prompt",
+    "response",
+    "messages",
+    "raw_response",
+    "response_tokens",
+    "record",
+    "details",
+    "reasoning_content",
+    "reasoning_field",
+    "stop_string",
+)
 
 
 def read_rollouts(run: Path, split: str) -> pd.DataFrame:

@@ -17,8 +17,9 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.attribute_use import attributes_used
 from nemo_aligner.rewards.environment_state import environment_reward
-from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function
+from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function, mentions
 from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.texts import with_reasoning
 
 ROLLOUT_COLUMNS = ("prompts", "responses", "response_tokens", "raw_responses", "records", "finished")
 
@@ -33,6 +34,8 @@ NO_KEYS = (*OF_A_RUN, *OF_TOOLS)
 
 SINGULAR = {"prompt": "prompts", "response": "responses", "completion": "responses"}
 PROMPT_KEYS = ("text", "prompt")
+REASONING = "reasoning"  # of the response, where the prompt has no key of that name
+_REASONING_TAG = re.compile(rb"</?think\b|\bthink\\?>|\bTHINK\\*\]")
 
 
 def load_function(source: Source, constants: dict, completions: str = "text") -> "RewardFunction":
@@ -45,11 +48,14 @@ def load_function(source: Source, constants: dict, completions: str = "text") ->
     """
     function = find_function(source)
     description = f"{source.target} {constants} {digest_of_files(source, function)}"
+    is_built_in = inspect.isclass(function) and function.__module__.startswith(Grader.__module__.rpartition(".")[0])
+    reads_tags = bool(_REASONING_TAG.search(ascii(constants).encode()))
+    reads_tags = reads_tags or (not is_built_in and mentions(_REASONING_TAG, source, function))
     if inspect.isclass(function):
         function, constants = _instance(source, function, constants), {}
     if completions != "text":
         description += f" {completions}"
-    return RewardFunction(source, function, constants, description, completions)
+    return RewardFunction(source, function, constants, description, completions, reads_tags)
 
 
 def _instance(source: Source, kind: type, settings: dict) -> Callable:
@@ -99,6 +105,7 @@ class RewardFunction:
     Args:
         completions: how `completions` and `prompts` of chats are passed: "text" as strings that can also be indexed
             like a list of messages, "messages" as plain lists of messages.
+        reads_tags: the function looks for reasoning tags, so it gets the responses with them.
 
     Attributes:
         columns: the rollout columns that it cannot do without.
@@ -107,6 +114,7 @@ class RewardFunction:
         optional_keys: those of the prompts' keys that it takes, but does not need. A batch without one has None there.
         is_grader: it is one of this library's.
         reads_tokens: what it reads may depend on the model's tokenizer and chat template.
+        misses_reasoning: it is a user's, and gets only the answer of a response that has reasoning.
         is_environment_reward: it returns the result of the environments' own `get_reward`.
         reads_environments: it may query the episodes' environments, which must then stay alive until it has returned.
         environment_attributes: the names of the attributes and methods that it may use on them.
@@ -115,7 +123,13 @@ class RewardFunction:
     """
 
     def __init__(
-        self, source: Source, function: Callable, constants: dict, description: str, completions: str = "text"
+        self,
+        source: Source,
+        function: Callable,
+        constants: dict,
+        description: str,
+        completions: str = "text",
+        reads_tags: bool = False,
     ):
         """
         Raises:
@@ -123,7 +137,7 @@ class RewardFunction:
         """
         self.description, self.on_error, self.optional_keys = description, _raise, set()
         self._function, self._constants, self._section = function, constants, source.key
-        self._passes_messages = completions == "messages"
+        self._passes_messages, self._reads_tags = completions == "messages", reads_tags
         self.is_grader = isinstance(function, Grader)
         # Raises a ValueError for a record to which the grader could not grade the responses.
         self._check_record = getattr(function, "check_record", None) if self.is_grader else None
@@ -147,7 +161,7 @@ class RewardFunction:
         self._logs = [p.name for p in free if p.name in TRL_LOGS]
         keys = [p for p in free if p.name not in {*self._rollout_columns, *self._logs}]
         self._keys = [p.name for p in keys]
-        self._needed_keys = [p.name for p in keys if p.default is p.empty]
+        self._needed_keys = [p.name for p in keys if p.default is p.empty and p.name != REASONING]
         self._check(source, [p.name for p in named])
         self.named = {*self._rollout_columns.values()}
         if self._takes_all:
@@ -156,6 +170,10 @@ class RewardFunction:
         names_tokens = bool(self.named & {"prompts", "response_tokens"})
         uses_all = self._takes_all and _uses(function, parameters[-1].name)
         self.reads_tokens = names_tokens or uses_all
+        sees_reasoning = reads_tags or REASONING in self._keys or self.named & {"raw_responses", "response_tokens"}
+        self.misses_reasoning = "responses" in self.named and not (
+            sees_reasoning or self.is_grader or self._passes_messages or function is environment_reward
+        )
         self.is_environment_reward = function is environment_reward
         self.reads_environments = (uses_all or "environments" in self._keys) and not self.is_environment_reward
         self.environment_attributes = attributes_used(function) if self.reads_environments else frozenset()
@@ -197,6 +215,12 @@ class RewardFunction:
         ]
         keys = dict.fromkeys(key for record in known for key in record if self._takes_all or key in self._keys)
         arguments = {key: [record.get(key) for record in known] for key in keys}
+        if REASONING in self._keys:
+            pairs = zip(records, rollouts["responses"], strict=True)
+            arguments[REASONING] = [record.get(REASONING) or getattr(text, "reasoning", "") for record, text in pairs]
+        takes_messages = self._passes_messages and "completions" in self._rollout_columns  # which have it apart
+        if self._reads_tags and not takes_messages:
+            rollouts = {**rollouts, "responses": list(map(with_reasoning, rollouts["responses"]))}
         arguments |= {name: rollouts[column] for name, column in self._rollout_columns.items()}
         if "completions" in arguments:
             arguments["completions"] = list(map(trl.completion, arguments["completions"]))
@@ -306,7 +330,7 @@ class RewardFunction:
             )
         if {"queries", "prompts"} <= set(names):
             raise source.error("its 'queries' are OpenRLHF's, prompt and response in one", "take 'responses' instead")
-        judged = {*self._rollout_columns.values()} | ({*names} & {*OF_TOOLS})
+        judged = {*self._rollout_columns.values()} | ({*names} & {*OF_TOOLS, REASONING})
         if not self._takes_all and judged <= {"prompts", "records"}:
             raise source.error(f"none of its arguments {names} is the responses", "call one 'responses'")
 
@@ -374,7 +398,7 @@ def _guess(named: list[Parameter], known: dict[str, str], constants: dict) -> di
     if any(name in {**TRL_NAMES, **VERL_NAMES} for name in known):
         places = [name if name.startswith("_") else None for name in places]
     by_place = zip(places, ("prompts", "responses"), strict=True) if len(places) == 2 else ()
-    names = {parameter.name for parameter in named} - known.keys() - constants.keys() - {*TRL_LOGS, *NO_KEYS}
+    names = {parameter.name for parameter in named} - known.keys() - constants.keys() - {*TRL_LOGS, *NO_KEYS, REASONING}
     guessed = {}
     for name, column in (*SINGULAR.items(), *by_place):
         if name in names - guessed.keys() and column not in {*known.values(), *guessed.values()}:

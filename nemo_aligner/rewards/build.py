@@ -50,6 +50,7 @@ def _build(source: RewardSource, tokenizer, end_strings, start) -> "PythonReward
     if source.target is None:
         from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
 
+        assert source.remote_rm is not None
         return RemoteGPTRMClient(source.remote_rm)
     functions = [start(source)]
     if is_replica_source():
@@ -67,7 +68,7 @@ def check_reward_servers(cfg: DictConfig) -> list[str]:
     """
     sources, warnings = reward_sources(cfg).values(), []
     for source in sources:
-        if source.target is not None:
+        if source.target is not None or source.remote_rm is None:
             continue
         width, longest = source.remote_rm.get("pad_to_length"), cfg.model.data.seq_length
         if width is not None and width < longest:

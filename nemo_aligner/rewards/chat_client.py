@@ -212,9 +212,3 @@ def _named_by(error: openai.APIStatusError, without: set[str]) -> set[str]:
     named = {name for name, pattern in _OPTIONAL.items() if name not in without and pattern.search(said)}
     # one limit is sent at a time, and the message may recommend the other
     return named - {"max_completion_tokens"} if "max_tokens" not in without else named
-
-
-def text_of(content: str | list | None) -> str:
-    """The content of a message; some servers give it in parts."""
-    parts = content if isinstance(content, list) else [{"text": content}]
-    return "".join(part.get("text") or "" for part in parts)

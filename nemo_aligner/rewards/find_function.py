@@ -94,18 +94,34 @@ def digest_of_files(source: Source, function: Callable) -> str | None:
     """SHA-256 of the function's file and of the user's modules that it imports; None for a built-in or an object."""
     if source.content is not None:
         return hashlib.sha256(source.content).hexdigest()
+    files = _files_of(source, function)
+    return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest() if files else None
+
+
+def mentions(pattern: re.Pattern[bytes], source: Source, function: Callable) -> bool:
+    """Whether the pattern occurs in the files of `digest_of_files`, or in those of the functions that it imports."""
+    if source.content is not None:
+        return pattern.search(source.content) is not None
+    inner = inspect.unwrap(function)
+    if isinstance(inner, functools.partial):
+        return pattern.search(repr(inner).encode()) is not None or mentions(pattern, source, inner.func)
+    nearby = getattr(inner, "__globals__", {}).values()
+    imported = [each for each in nearby if inspect.isfunction(each) and not each.__module__.startswith("nemo_aligner.")]
+    files = {*_files_of(source, inner if inspect.isroutine(inner) or inspect.isclass(inner) else type(inner))}
+    files |= {Path(each.__code__.co_filename) for each in imported}
+    return any(pattern.search(path.read_bytes()) for path in files if path.is_file())
+
+
+def _files_of(source: Source, function: Callable) -> list[Path]:
     try:
         file = inspect.getsourcefile(inspect.unwrap(function))
-    except TypeError:
-        return None
+    except (TypeError, OSError):
+        return []
     if file is None or not Path(file).is_file():
-        return None
+        return []
     own = _own_modules(source.folder, _imported_modules(Path(file))).values()
     packages = [path for module in own if module.name == "__init__.py" for path in module.parent.rglob("*.py")]
-    digest = hashlib.sha256()
-    for path in sorted({Path(file), *own, *packages}):
-        digest.update(path.read_bytes())
-    return digest.hexdigest()
+    return sorted({Path(file), *own, *packages})
 
 
 def _import_module(source: Source, name: str, folder: Path) -> ModuleType:

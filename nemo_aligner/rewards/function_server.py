@@ -12,13 +12,23 @@ from itertools import chain
 import numpy as np
 import torch
 
+from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.generation.ends import model_end_ids
 from nemo_aligner.log import log
 from nemo_aligner.rewards.python_reward import RewardError, decode_rollouts
 from nemo_aligner.rewards.scoring import scores_of, signature_of
+from nemo_aligner.rewards.texts import response_text
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.servers import endpoint
-from nemo_aligner.servers.requests import answer_separately, check_ids, check_request_size, read_sentences, read_tokens
+from nemo_aligner.servers.requests import (
+    TEXTS,
+    answer_separately,
+    check_ids,
+    check_request_size,
+    read_sentences,
+    read_texts,
+    read_tokens,
+)
 from nemo_aligner.servers.settings import LOOPBACK, MAX_REQUEST_TOKENS
 from nemo_aligner.servers.wire import TensorSpec
 
@@ -29,6 +39,7 @@ INPUTS = (
     TensorSpec(name="prompt_lengths", shape=(1,), dtype=np.int64, optional=True),
     TensorSpec(name="finished", shape=(1,), dtype=np.bool_, optional=True),
     TensorSpec(name="records", shape=(1,), dtype=bytes, optional=True),
+    TEXTS,
 )
 OUTPUTS = (
     TensorSpec(name="rewards", shape=(1,), dtype=np.float32),
@@ -80,7 +91,8 @@ class PythonRewardServer:
         Args:
             requests: of each, arrays by name: `tokens` int64 [B, S] with `sequence_lengths` int64 [B, 1], or
                 `sentences` bytes [B, 1], which win and are responses; and, all optional, `prompt_lengths` int64 [B, 1],
-                `finished` bool [B, 1], `records` bytes [B, 1], each a JSON object.
+                `finished` bool [B, 1], `records` bytes [B, 1], each a JSON object. `texts` (see `read_texts`)
+                gives sentences their prompts and reasoning.
 
         Returns:
             For each request `rewards` float32 [B, 1] and `judged` bool [B, 1], where the reward is NaN if, and only
@@ -116,14 +128,23 @@ class PythonRewardServer:
     def _read_sentences(self, inputs: dict) -> dict[str, list]:
         if inputs.get("prompt_lengths") is not None:
             raise ValueError("prompt_lengths count tokens: send tokens and sequence_lengths in place of sentences")
-        self._warn_of_empty_prompts()
-        responses = read_sentences(inputs["sentences"])
-        finished = inputs.get("finished")
+        responses = raw = read_sentences(inputs["sentences"])
+        prompts, finished = [""] * len(responses), inputs.get("finished")
+        if inputs.get("texts") is None:
+            self._warn_of_empty_prompts()
+        else:
+            texts = read_texts(inputs["texts"], len(responses))
+            prompts, raw = [each["prompt"] for each in texts], [each["response"] for each in texts]
+            parsed = (
+                Message.parse({"role": "assistant", "content": text}, prompt)
+                for prompt, text in zip(prompts, raw, strict=True)
+            )
+            responses = list(map(response_text, parsed))
         return {
-            "prompts": [""] * len(responses),
+            "prompts": prompts,
             "responses": responses,
-            "response_tokens": [self.tokenizer.text_to_ids(text) for text in responses],
-            "raw_responses": responses,
+            "response_tokens": [self.tokenizer.text_to_ids(text) for text in raw],
+            "raw_responses": raw,
             "finished": [None] * len(responses) if finished is None else finished[:, 0].tolist(),
         }
 

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import Any
 
 import numpy as np
 import torch
@@ -15,10 +16,12 @@ from megatron.core import parallel_state
 
 from nemo_aligner.distributed.collectives import run_distributed_inference
 from nemo_aligner.log import log
+from nemo_aligner.rewards.texts import classifier_inputs
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.constants import ServerSignal
 from nemo_aligner.servers.endpoint import MAX_BATCH, ServerFailure  # noqa: F401
 from nemo_aligner.servers.requests import (
+    TEXTS,
     answer_separately,
     calculate_inference_batch_padding_multiple,
     check_ids,
@@ -26,9 +29,11 @@ from nemo_aligner.servers.requests import (
     lock_method,
     pad_batch_and_strip_sequence,
     process_inputs,
+    read_texts,
 )
 from nemo_aligner.servers.settings import LOOPBACK, MAX_REQUEST_TOKENS
 from nemo_aligner.servers.wire import TensorSpec
+from nemo_aligner.tensors import batch_pad_to_fixed_len
 
 # The value of `inference.address` that opens the server to every machine which can reach this one.
 ENDPOINT_BIND_ADDRESS = "0.0.0.0"
@@ -61,6 +66,7 @@ class RewardModelServer:
         address: where to listen; the default answers this machine alone.
         max_length: longest row that the model can take; None checks nothing.
         max_request_tokens: limit of a request's rows times its width.
+        tokenizer: the model's, from transformers. With it, the server also takes `texts`, in its own chat template.
     """
 
     infer_fn: Callable
@@ -75,6 +81,7 @@ class RewardModelServer:
     address: str = LOOPBACK
     max_length: int | None = None
     max_request_tokens: int = MAX_REQUEST_TOKENS
+    tokenizer: Any = None
 
     def __post_init__(self):
         self.lock = threading.Lock()
@@ -108,6 +115,8 @@ class RewardModelServer:
 
     def _read(self, inputs: dict[str, np.ndarray]) -> tuple[torch.Tensor, torch.Tensor]:
         """The ids [B, S] and lengths [B, 1] of one request, if the model can run them."""
+        if inputs.get("texts") is not None:
+            inputs = self._tokenized(read_texts(inputs["texts"], len(inputs["texts"])))
         if inputs.get("sentences") is not None:
             check_request_size(len(inputs["sentences"]), self.max_length or 1, self.max_request_tokens)
         tokens, lengths = process_inputs(inputs, self.tokenize_func)
@@ -117,6 +126,14 @@ class RewardModelServer:
         if self.max_length is not None and lengths.max() > self.max_length:
             raise ValueError(f"a row has {lengths.max()} tokens; the model takes at most {self.max_length}")
         return tokens[:, : self.max_length], lengths
+
+    def _tokenized(self, texts: list[dict]) -> dict[str, np.ndarray]:
+        encoded = (
+            classifier_inputs(self.tokenizer, each.get("chat"), each["prompt"], each["answer"]) for each in texts
+        )
+        rows = [torch.tensor(each["input_ids"]) for each in encoded]
+        tokens = batch_pad_to_fixed_len(rows, max(map(len, rows)), 0)
+        return {"tokens": tokens.numpy(), "sequence_lengths": np.array([[len(row)] for row in rows])}
 
     def _score_if_possible(self, contents: list) -> list[dict[str, np.ndarray] | Exception]:
         try:
@@ -163,7 +180,7 @@ class RewardModelServer:
         num_replicas = parallel_state.get_data_parallel_world_size()
         endpoint.serve(
             self.answer,
-            INPUTS,
+            INPUTS if self.tokenizer is None else (*INPUTS, TEXTS),
             OUTPUTS,
             model_name=self.model_name,
             address=self.address,

@@ -2,10 +2,11 @@
 
 import difflib
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.find_function import Source, find_named
+from nemo_aligner.rewards.find_function import Source, find_named, names_of
 
 PACKAGE = "nemo_aligner.rewards.graders."
 GRADERS = {
@@ -19,17 +20,24 @@ GRADERS = {
     "judge": f"{PACKAGE}judge.ModelJudge",
     "majority_vote": f"{PACKAGE}majority.MajorityVote",
 }
+# Rewards that are given by a location: the grader that uses it, and that grader's option.
+_LOCATED = {
+    "classifier": (f"{PACKAGE}classifier.RewardModel", "model"),
+    "server": (f"{PACKAGE}server.RewardServer", "url"),
+}
 _OTHER_WORDS = {"ifeval": "constraints", "code": "python_tests", "regex": "pattern", "accuracy_reward": "math"}
 
 
 def full_target(target: str) -> str:
-    """The import path for a grader's short name; any other target is returned unchanged.
+    """The import path for a grader's short name, a reward model or a URL; any other target is returned unchanged.
 
     Raises:
         ConfigError: for a bare name that is no grader, or a shortened path of a grader's class.
     """
     if target in GRADERS:
         return GRADERS[target]
+    if kind := _kind_of_location(target):
+        return _LOCATED[kind][0]
     meant = next((name for name, path in GRADERS.items() if path.endswith(f".{target}")), None)
     module = target.partition(".")[0]
     is_users = Path(f"{module}.py").exists() or Path(module, "__init__.py").exists()
@@ -40,6 +48,29 @@ def full_target(target: str) -> str:
         f"unknown reward {target!r}{f'; did you mean {meant}?' if meant else '.'} The built-in graders are "
         f"{', '.join(GRADERS)}; name your own function as path/to/file.py:function or package.module.function"
     )
+
+
+def implied_kwargs(target: str) -> dict[str, str]:
+    """The options of `full_target` that a reward model's name or a server's URL stands for."""
+    return {_LOCATED[kind][1]: target} if (kind := _kind_of_location(target)) else {}
+
+
+def stored_target(target: str) -> str:
+    """The target as a config has it: graders by their import paths. Raises ConfigError as `full_target` does."""
+    return target if _kind_of_location(target) else full_target(target)
+
+
+def reward_names(targets: Sequence[str]) -> dict[str, str]:
+    """The targets by the names that logs and `--min-reward` use."""
+    return dict(zip(names_of([_kind_of_location(target) or target for target in targets]), targets, strict=True))
+
+
+def _kind_of_location(target: str) -> str | None:
+    if target.startswith(("http://", "https://")):
+        return "server"
+    is_hub_name = re.fullmatch(r"\w[\w.-]*/[\w.-]+", target) is not None and not target.endswith(".py")
+    is_folder = target not in GRADERS and ":" not in target and Path(target, "config.json").expanduser().is_file()
+    return "classifier" if is_hub_name or is_folder else None
 
 
 def short_name(target: str) -> str:

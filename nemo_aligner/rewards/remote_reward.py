@@ -17,7 +17,8 @@ from omegaconf import DictConfig
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import fail_on_all_ranks, is_replica_source, share_from_source
 from nemo_aligner.distributed.collectives import over_ranks
-from nemo_aligner.rewards.scoring import Scores, ScoresFuture
+from nemo_aligner.rewards.scorer import Scorer, ScoresFuture
+from nemo_aligner.rewards.scoring import Scores
 from nemo_aligner.rewards.settings import RemoteSettings
 from nemo_aligner.servers.http_communicator import HTTPCommunicator, not_there
 
@@ -58,14 +59,17 @@ class RMFutureResult(ScoresFuture):
         """`rm_future`: what `HTTPCommunicator.send_data_to_server` returned; None on other ranks than the source."""
         super().__init__(rm_future)
 
-    def _scores(self) -> Scores:
+    def _on_source(self) -> Scores:
         reply = self.future.result()
         (rewards,) = _pick(reply, ("rewards",))
-        return Scores.of(torch.from_numpy(rewards), [json.loads(note) for note in reply.get("notes", np.empty(0)).flat])
+        return Scores.of(
+            torch.from_numpy(rewards).flatten().float(),
+            [json.loads(note) for note in reply.get("notes", np.empty(0)).flat],
+        )
 
 
 @dataclass
-class RemoteGPTRMClient:
+class RemoteGPTRMClient(Scorer):
     """Sends rollouts to the reward server. Constructing it waits until all replicas reach it; collective over the job.
 
     `cfg` is the section `remote_rm`: `reward_model.{name, ip, port}`, `pad_to_length`, and, each with a default,

@@ -6,18 +6,18 @@ import math
 import numbers
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 import torch
 
-from nemo_aligner.device import current_device
-from nemo_aligner.distributed.agreement import BackgroundResult, share_from_source
 from nemo_aligner.errors import RewardError, one_line
-from nemo_aligner.log import log
+from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.arguments import OF_A_RUN, OF_TOOLS, RewardFunction, as_list
 from nemo_aligner.rewards.environment_state import EnvironmentState
 from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.refusals import verdict_on
+from nemo_aligner.rewards.texts import Answer
 from nemo_aligner.workers.failure import Failure, failed
 
 FLOAT32_MAX = torch.finfo(torch.float32).max
@@ -34,16 +34,22 @@ class Scores:
             end, and why. They may be judged later.
         unjudged: likewise those that cannot be judged.
         details: what the function returned beside the scores: numbers, truth values, texts; B dicts.
+        parts: the rewards of which these are a weighted sum, by name, unweighted; like `rewards`.
     """
 
     rewards: torch.Tensor
     lost: dict[int, str] = field(default_factory=dict)
     unjudged: dict[int, str] = field(default_factory=dict)
     details: list[dict] = field(default_factory=list)
+    parts: dict[str, torch.Tensor] = field(default_factory=dict)
 
     def notes(self) -> list[dict[str, str | dict]]:
         """All but the rewards, by response: each under the name that it has here, if there is any."""
-        given = {"lost": self.lost, "unjudged": self.unjudged, "details": dict(enumerate(self.details))}
+        given: dict[str, Mapping] = {
+            "lost": self.lost,
+            "unjudged": self.unjudged,
+            "details": dict(enumerate(self.details)),
+        }
         return [{name: of[row] for name, of in given.items() if of.get(row)} for row in range(len(self.rewards))]
 
     def spread(self, rows: Sequence[int], size: int) -> "Scores":
@@ -64,35 +70,6 @@ class Scores:
             {row: note[name] for row, note in enumerate(notes) if name in note} for name in ("lost", "unjudged")
         )
         return cls(rewards, lost, unjudged, [note.get("details", {}) for note in notes])
-
-
-class ScoresFuture(BackgroundResult):
-    """Rewards in flight.
-
-    Attributes:
-        lost, unjudged, details: as in `Scores`; set by `result`.
-    """
-
-    lost: Mapping[int, str] = {}
-    unjudged: Mapping[int, str] = {}
-    details: Sequence[Mapping] = ()
-
-    def _scores(self) -> Scores:
-        """Wait for the scores, on the replica's source rank."""
-        raise NotImplementedError
-
-    def result(self) -> torch.Tensor:
-        """Wait for the rewards. Collective over the replica, in the order of the `infer_rm` calls.
-
-        Returns:
-            float32 [B, 1] on this process's device, equal on all ranks of the replica; NaN: there is none.
-
-        Raises:
-            RewardError: on every rank of the replica, with the same message.
-        """
-        scores = share_from_source(self._scores)
-        self.lost, self.unjudged, self.details = scores.lost, scores.unjudged, scores.details
-        return scores.rewards.float().view(-1, 1).to(current_device())
 
 
 def score(function: Callable, prompts: list[str], responses: list[str], *, lost: dict | None = None, **columns):
@@ -129,7 +106,7 @@ def scores_of(
     lost = {row: each.reason for row, each in enumerate(environments or ()) if isinstance(each, Failure)}
     if lost:
         rows = [row for row in range(len(prompts)) if row not in lost]
-        given = {
+        given: dict[str, Any] = {
             "prompts": prompts, "responses": responses, "response_tokens": response_tokens, "records": records,
             "finished": finished, "raw_responses": raw_responses, "step": step, "environments": environments,
         }  # fmt: skip
@@ -137,7 +114,7 @@ def scores_of(
         scores.unjudged |= {row: f"was not asked, as the environment {reason}" for row, reason in lost.items()}
         return scores
     signature = signature_of(function)
-    columns = {
+    columns: dict[str, Any] = {
         "response_tokens": response_tokens, "records": records, "finished": finished,
         "raw_responses": responses if raw_responses is None else raw_responses,
     }  # fmt: skip
@@ -152,10 +129,15 @@ def scores_of(
             return scores_of(function, **_of_rows(given, rows)).spread(rows, len(prompts))
     name_row = functools.partial(_name_row, prompts, responses, records, getattr(signature, "record_keys", ()))
     if isinstance(signature, RewardFunction):
+        if signature.misses_reasoning and any(isinstance(each, Answer) for each in responses):
+            warn_once(
+                "reward functions get a response's answer without its reasoning; to judge the reasoning or its length, "
+                "take the argument reasoning or raw_responses"
+            )
         for row, record in enumerate(records):
             is_in_run = step is not None and step[row] is not None
-            given = (*(OF_A_RUN if is_in_run else ()), *(() if environments is None else OF_TOOLS))
-            if (problem := signature.problem_with(record, given)) is not None:
+            known = (*(OF_A_RUN if is_in_run else ()), *(() if environments is None else OF_TOOLS))
+            if (problem := signature.problem_with(record, known)) is not None:
                 raise RewardError(f"{name_row(row)}: {problem}")
         whole = {id(record): {**dict.fromkeys(signature.optional_keys), **record} for record in records}
         columns["records"] = [whole[id(record)] for record in records]  # rollouts of one prompt still share one
@@ -171,13 +153,13 @@ def scores_of(
             values, cause = Failure("error", f"raised {type(error).__name__}: {error}"), error
     if isinstance(values, Failure):
         problem = one_line(f"the reward function {values.reason}")
-        row = _first_failing_row(function, prompts, responses, columns)
-        where = f"; the batch begins with {name_row(0)}" if row is None else f" for {name_row(row)}"
+        first = _first_failing_row(function, prompts, responses, columns)
+        where = f"; the batch begins with {name_row(0)}" if first is None else f" for {name_row(first)}"
         raise RewardError(problem + where) from cause
     return _read(values, len(prompts), name_row)
 
 
-def _of_rows(columns: Mapping[str, Sequence | None], rows: Sequence[int]) -> dict[str, list | None]:
+def _of_rows(columns: Mapping[str, Sequence | None], rows: Sequence[int]) -> dict[str, Any]:
     return {name: None if column is None else [column[row] for row in rows] for name, column in columns.items()}
 
 
@@ -213,7 +195,7 @@ def _read(values, num_rows: int, name_row: Callable[[int], str]) -> Scores:
     return scores
 
 
-def signature_of(function: Callable) -> Callable:
+def signature_of(function: Callable) -> Any:
     """What tells a function's `columns` and `description`: itself, unless it is in a process of its own."""
     return function.signature if isinstance(function, FunctionProcess) else function
 

@@ -1,13 +1,14 @@
 """The rewards that a configuration names. Imports neither torch nor NeMo: rewards are tried before these are there."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from omegaconf import DictConfig
 
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.find_function import names_of
-from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, start_reward_function
-from nemo_aligner.rewards.names import full_target
+from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, plain_dict, start_reward_function
+from nemo_aligner.rewards.names import full_target, implied_kwargs, reward_names
 
 ONLY = "model.rs.reward"  # the section of a single reward
 
@@ -19,7 +20,7 @@ class RewardSource:
     key: str
     remote_key: str
     target: str | None = None
-    kwargs: DictConfig | None = None
+    kwargs: Mapping | None = None
     remote_rm: DictConfig | None = None
     weight: float = 1.0
     num_workers: int = 1
@@ -27,13 +28,15 @@ class RewardSource:
     timeout_s: float = TimeLimits.call
     total_timeout_s: float = TimeLimits.total
     completions: str = "text"
+    name: str = ""  # tells equal rewards apart, each of which has its own processes
 
     def start(self) -> FunctionProcess:
         """A process of the function's own."""
         limits = TimeLimits(self.first_timeout_s, self.timeout_s, self.total_timeout_s)
-        return start_reward_function(
-            full_target(self.target), self.kwargs, self.key, limits, self.key != ONLY, self.completions
-        )
+        assert self.target is not None
+        kwargs = {**implied_kwargs(self.target), **plain_dict(Source(self.key, self.target), self.kwargs)}
+        target = full_target(self.target)
+        return start_reward_function(target, kwargs, self.key, limits, self.key != ONLY, self.completions)
 
 
 def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
@@ -58,5 +61,5 @@ def function_sections(rs: DictConfig) -> dict[str, DictConfig]:
 
 def with_environment_reward(sources: dict[str, RewardSource], weight: float) -> dict[str, RewardSource]:
     """The sources and, under the name "environment", what the environment's `get_reward` returns."""
-    named = {name or next(iter(names_of([each.target or "server"]))): each for name, each in sources.items()}
+    named = {name or next(iter(reward_names([each.target or "server"]))): each for name, each in sources.items()}
     return {**named, "environment": RewardSource("model.rs.environment", "", ENVIRONMENT_REWARD, weight=weight)}

@@ -8,8 +8,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-from nemo_aligner.chat.messages import ThinkTags
-
 
 class ChatText(str):
     """A text that can also be read as the chat that TRL has in its place: `text[0]["content"]`."""
@@ -30,6 +28,8 @@ class ChatText(str):
 
 class _Message(str):
     """A character, and the message of the same index."""
+
+    message: Mapping
 
     def __new__(cls, character: str, message: Mapping):
         self = super().__new__(cls, character)
@@ -57,15 +57,7 @@ def as_messages(text: str, record: Mapping) -> list[dict] | str:
     """A prompt or completion exactly as TRL passes it: a list of messages if the prompt is a chat, else a string."""
     if not isinstance(text, ChatText) or "messages" not in record:
         return str(text)
-    return [_with_reasoning_apart(message) for message in text.messages]
-
-
-def _with_reasoning_apart(message: Mapping) -> dict:
-    think = ThinkTags()
-    if message["role"] != "assistant" or think.close.strip() not in message["content"]:
-        return dict(message)
-    block, answer = think.split(message["content"], is_open=think.open.strip() not in message["content"])
-    return {**message, "content": answer, **({"reasoning_content": think.inside(block)} if block else {})}
+    return list(map(dict, text.messages))
 
 
 @dataclass(frozen=True)

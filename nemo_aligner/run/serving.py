@@ -7,6 +7,7 @@ from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy
 from nemo.utils.get_rank import is_global_rank_zero
 from omegaconf import DictConfig, open_dict
 from pytorch_lightning.trainer.trainer import Trainer
+from transformers import PreTrainedTokenizerBase
 
 from nemo_aligner.checkpoint.archive import check_archive
 from nemo_aligner.data.nlp.prompt_tokens import tokenize_batch
@@ -63,12 +64,14 @@ def serve_model(cfg: DictConfig) -> None:
     model = model.cuda()
     model.prepare_for_inference()
 
+    own = getattr(model.tokenizer, "tokenizer", None)  # what NeMo's wrapper wraps
     server = RewardModelServer(
         infer_fn=model.infer,
         tokenize_func=partial(tokenize_batch, tokenizer=model.tokenizer, max_len=cfg.model.encoder_seq_length),
         model_forward_micro_batch_size=cfg.model.forward_micro_batch_size,
         vocab_size=model.padded_vocab_size,
         max_length=cfg.model.encoder_seq_length,
+        tokenizer=own if isinstance(own, PreTrainedTokenizerBase) else None,
         **asdict(settings.inference),
     )
     server.run_server()

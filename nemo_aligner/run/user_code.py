@@ -49,11 +49,17 @@ class UserCode(contextlib.ExitStack):
     def reward_sources(self, cfg: DictConfig) -> dict[str, RewardSource]:
         """The configured rewards, and the environment's own if none of them includes it."""
         sources, tools = reward_sources(cfg), self.tools(cfg)
+        weight = EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY).reward_weight
+        return self.with_environment_reward(sources, tools, weight)
+
+    def with_environment_reward(
+        self, sources: dict[str, RewardSource], tools: EnvironmentPool | None, weight: float = 1.0
+    ) -> dict[str, RewardSource]:
+        """Add the environment's own reward, unless a function includes it. Raises ConfigError if there is no reward."""
         if any(source.target == ENVIRONMENT_REWARD for source in sources.values()):
             if tools is None or not tools.has_reward:
                 raise ConfigError("there is no reward: give --reward, or an --environment with a get_reward method")
             return sources
-        weight = EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY).reward_weight
         if tools is None or not sources or weight == 0:
             return sources
         functions = {each.target: self.function(each).signature for each in sources.values() if each.target}

@@ -12,19 +12,19 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 
 import numpy as np
-import tenacity
 
 from nemo_aligner.errors import BadAnswer, NoAnswer, RewardError, one_line
 from nemo_aligner.log import log
 from nemo_aligner.servers.http_client import READY_TIMEOUT_S, ErrorStatus, ModelConnection
 from nemo_aligner.servers.settings import INIT_TIMEOUT_S, REQUEST_TIMEOUT_S, RETRY_DEADLINE_S
+from nemo_aligner.workers.failure import Failure
+from nemo_aligner.workers.retry import retry
 
-# A request answered with an error will most likely fail again; these attempts take about 20 seconds.
+# A request answered with an error will most likely fail again; these attempts take about 15 seconds.
 MAX_BAD_ANSWERS = 6
 # Answers of a proxy in front of a server that is down.
 UNAVAILABLE_STATUS = (502, 503, 504)
 MAX_REQUESTS_AT_ONCE = 8
-_BACKOFF = tenacity.wait_exponential(multiplier=0.5, max=15) + tenacity.wait_random(0, 0.5)
 
 Check = Callable[[dict[str, np.ndarray]], None]
 
@@ -142,7 +142,7 @@ class PersistentClient:
 
     def send(self, data: Mapping[str, np.ndarray], batching: bool, further: Mapping, check: Check) -> Future:
         """Start a request; see `HTTPCommunicator.send_data_to_server`."""
-        future = Future()
+        future: Future = Future()
         # A daemon, so that a hanging server cannot keep this process from exiting.
         threading.Thread(target=self._fulfil, args=(future, data, batching, further, check), daemon=True).start()
         return future
@@ -161,38 +161,26 @@ class PersistentClient:
     def _request_until_answered(self, data, batching: bool, further: Mapping, check: Check) -> dict[str, np.ndarray]:
         first_sent = time.monotonic()
         num_bad_answers, timeout_s = 0, self.request_timeout_s
+        cause: Exception | None = None
 
-        def attempt() -> dict[str, np.ndarray]:
-            nonlocal num_bad_answers, timeout_s
+        def attempt() -> dict[str, np.ndarray] | Failure:
+            nonlocal num_bad_answers, timeout_s, cause
             remaining = first_sent + self.retry_deadline_s - time.monotonic()
             try:
                 return self._request(data, batching, further, check, min(timeout_s, max(remaining, 1.0)))
-            except TooSlow:
-                timeout_s *= 2
-                raise
-            except BadAnswer:
-                num_bad_answers += 1
-                raise
+            except (NoAnswer, BadAnswer) as error:
+                timeout_s, cause = timeout_s * (2 if isinstance(error, TooSlow) else 1), error
+                num_bad_answers += isinstance(error, BadAnswer)
+                return Failure("busy" if num_bad_answers < MAX_BAD_ANSWERS else "error", str(error))
 
-        try:
-            return tenacity.Retrying(
-                retry=tenacity.retry_if_exception_type((NoAnswer, BadAnswer)),
-                wait=self._pause_s,
-                stop=tenacity.stop_any(
-                    tenacity.stop_after_delay(self.retry_deadline_s),
-                    tenacity.stop_when_event_set(self._closed),
-                    lambda state: num_bad_answers >= MAX_BAD_ANSWERS,
-                ),
-                sleep=tenacity.sleep_using_event(self._closed),
-                before_sleep=self._log_retry,
-                reraise=True,
-            )(attempt)
-        except (NoAnswer, BadAnswer) as error:
-            asked = ", ".join(f"{name} {array.dtype} {list(array.shape)}" for name, array in data.items())
-            raise RewardError(
-                f"{self._server()} gave no usable answer to a request ({asked}) in "
-                f"{time.monotonic() - first_sent:.0f} s; last: {error}"
-            ) from error
+        reply = retry(attempt, self.retry_deadline_s, self._closed, self._log_retry)
+        if not isinstance(reply, Failure):
+            return reply
+        asked = ", ".join(f"{name} {array.dtype} {list(array.shape)}" for name, array in data.items())
+        raise RewardError(
+            f"{self._server()} gave no usable answer to a request ({asked}) in "
+            f"{time.monotonic() - first_sent:.0f} s; last: {reply.reason}"
+        ) from cause
 
     def _request(self, data, batching: bool, further: Mapping, check: Check, timeout_s: float) -> dict[str, np.ndarray]:
         """One attempt.
@@ -221,17 +209,9 @@ class PersistentClient:
             raise BadAnswer(one_line(f"{type(error).__name__}: {error}")) from error
         return reply
 
-    def _pause_s(self, state: tenacity.RetryCallState) -> float:
-        """The last pause is shortened, so that the last attempt is made at the deadline."""
-        return min(_BACKOFF(state), max(0.0, self.retry_deadline_s - state.seconds_since_start))
-
-    def _log_retry(self, state: tenacity.RetryCallState) -> None:
-        if state.attempt_number & (state.attempt_number - 1):  # only attempts 1, 2, 4, ...: an outage has thousands
-            return
-        log.warning(
-            f"{self._server()}: {state.outcome.exception()}; attempt {state.attempt_number} failed, next one in "
-            f"{state.next_action.sleep:.1f} s"
-        )
+    def _log_retry(self, failure: Failure, number: int, pause_s: float) -> None:
+        if number.bit_count() == 1:  # only attempts 1, 2, 4, ...: an outage has thousands
+            log.warning(f"{self._server()}: {failure.reason}; attempt {number} failed, next one in {pause_s:.1f} s")
 
     def _server(self) -> str:
         return f"the server of {self.model_name!r} at {_url(self.ip, self.port)}"

@@ -5,6 +5,7 @@ Symbols: B rows of a request, S token width. A replica is the model-parallel gro
 """
 
 import functools
+import json
 from collections.abc import Callable
 
 import numpy as np
@@ -12,6 +13,9 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.device import current_device
+from nemo_aligner.servers.wire import TensorSpec
+
+TEXTS = TensorSpec(name="texts", shape=(1,), dtype=bytes, optional=True)  # see `read_texts`
 
 
 def lock_method(lock_name: str) -> Callable:
@@ -59,6 +63,22 @@ def read_sentences(sentences: np.ndarray) -> list[str]:
     if sentences.ndim != 2 or sentences.shape[1] != 1:
         raise ValueError(f"sentences must be [B, 1], got shape {sentences.shape}")
     return [text.decode("utf-8") for text in sentences[:, 0]]
+
+
+def read_texts(texts: np.ndarray, num_rows: int) -> list[dict]:
+    """JSON objects [B, 1] → dicts with `prompt`, `response` (with reasoning), `answer` and `chat` (messages or None).
+
+    Raises:
+        ValueError: for another shape or content.
+    """
+    rows = [json.loads(text) for text in read_sentences(texts)]
+    is_valid = all(
+        isinstance(row, dict) and all(isinstance(row.get(key), str) for key in ("prompt", "response", "answer"))
+        for row in rows
+    )
+    if len(rows) != num_rows or not is_valid:
+        raise ValueError(f"texts must be {num_rows} JSON objects with the strings prompt, response and answer")
+    return rows
 
 
 def read_tokens(inputs: dict) -> tuple[torch.Tensor, torch.Tensor]:

@@ -31,14 +31,29 @@ def pause_s(failures: Iterable[Failure], num_retries: int) -> float:
     return requested + random.uniform(0, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(num_retries, 32)))
 
 
-def retry(attempt: Callable[[], T | Failure], total_s: float) -> T | Failure:
-    """Call `attempt` until its result is not a "busy" failure, or the next pause would end after `total_s` seconds."""
+def retry(
+    attempt: Callable[[], T | Failure],
+    total_s: float,
+    closed: Event | None = None,
+    on_retry: Callable[[Failure, int, float], object] = lambda failure, number, seconds: None,
+) -> T | Failure:
+    """Call `attempt` until its result is not a "busy" failure. The last attempt is made after `total_s` seconds.
+
+    Args:
+        closed: ends the retries once it is set.
+        on_retry: gets each failure that is retried, the attempt's number from 1, and the pause in seconds.
+    """
     deadline, retries = time.monotonic() + total_s, itertools.count()
     while isinstance(result := attempt(), Failure) and result.kind == "busy":
-        seconds = pause_s([result], next(retries))
-        if time.monotonic() + seconds >= deadline:
+        left_s, num_retries = deadline - time.monotonic(), next(retries)
+        if left_s <= result.retry_after_s:
             break
-        time.sleep(seconds)
+        seconds = min(pause_s([result], num_retries), left_s)
+        on_retry(result, num_retries + 1, seconds)
+        if closed is None:
+            time.sleep(seconds)
+        elif closed.wait(seconds):
+            break
     return result
 
 

@@ -196,7 +196,8 @@ def test_harmony():
     tokens = response_ids(prompt, text, tokenizer)
     assert tokenizer.decode(tokens) == thought + "<|channel|>final<|message|>Three.<|return|>"
     rollout = Rollout(Prompt(torch.tensor([1])), torch.tensor(tokens), is_end=True)
-    assert decode_rollouts([rollout], tokenizer)["responses"] == [text]
+    (answer,) = decode_rollouts([rollout], tokenizer)["responses"]
+    assert (answer, answer.reasoning, answer.inline) == ("Three.", "Hm.", text)
     with pytest.raises(ValueError, match="one per turn"):
         chat.write(assistant_message("", [ADD, ADD]))
 

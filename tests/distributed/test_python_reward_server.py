@@ -230,7 +230,7 @@ def test_the_script_serves_the_wire_format(script, rollouts):
         assert declared == {
             "sentences": ([-1], "TYPE_STRING"), "tokens": ([-1], "TYPE_INT64"), "finished": ([1], "TYPE_BOOL"),
             "sequence_lengths": ([-1], "TYPE_INT64"), "prompt_lengths": ([1], "TYPE_INT64"),
-            "records": ([1], "TYPE_STRING"),
+            "records": ([1], "TYPE_STRING"), "texts": ([1], "TYPE_STRING"),
         }  # fmt: skip
         answer = asker.infer_batch(**request, records=records({"answer": " two "}, {"answer": " three"}))
         assert rewards_of(answer) == [1, 0]

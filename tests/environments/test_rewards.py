@@ -9,7 +9,7 @@ import pytest
 from nemo_aligner.algorithms.run_settings import with_implicit_settings
 from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.environments.pool import with_tools
-from nemo_aligner.offline.scorer import reward_functions
+from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.find_function import Source, find_named
 from nemo_aligner.rewards.python_reward import load_reward_function, start_reward_function
@@ -244,8 +244,8 @@ def test_get_reward_is_added_unless_the_reward_calls_it(lake, name):
 
 @pytest.mark.parametrize(("name", "added"), [("direct", []), ("other_method", ["environment"])])
 def test_generate_and_evaluate_count_get_reward_once(lake, name, added):
-    with reward_functions(Rewards([f"lakes.py:{name}"]), [], tools=lake) as functions:
-        assert list(functions) == [name, *added]
+    with running_rewards(Rewards([f"lakes.py:{name}"]), [], tools=lake) as rewards:
+        assert list(rewards.functions) == [name, *added]
 
 
 def test_training_calls_get_reward_once(closing):

@@ -122,8 +122,8 @@ def test_rollouts_keep_the_reasoning_of_an_endpoint(cli, server):
     server.answer = lambda request: reply("2", reasoning_content="1 + 1")
     cli("generate", server.url, "--prompts chats.jsonl --reward mine.py:even --keep 1 --output sft.jsonl")
     for name in ("sft.jsonl", "sft.rollouts.jsonl"):
-        (turn,) = RolloutFile(str(Path(name).absolute()), RecordForm())[0]["rollouts"][0]["messages"]
-        assert (turn["content"], turn["reasoning_content"]) == ("2", "1 + 1")
+        given = RolloutFile(str(Path(name).absolute()), RecordForm())[0]["rollouts"][0]
+        assert (given["response"], given["reasoning_content"]) == ("2", "1 + 1")
 
 
 @pytest.mark.parametrize("reward", [{}, {"reward": None}])

@@ -551,10 +551,10 @@ def test_raw_responses_have_special_tokens_but_no_ending(thinking):
     text = "<think>the sun</think>three"
     for ending in (END, "STOP", f"ST{END}OP", "<|eot|>"):
         ends = {"end_strings": ["STOP", "<|eot|>"], "is_end": torch.tensor([True])}
-        assert decoded(thinking, "one", text + ending, **ends) == ("the sunthree", text, True)
+        assert decoded(thinking, "one", text + ending, **ends) == ("three", text, True)
     assert decoded(thinking, "one", "<think>STOP", ["STOP"], is_end=torch.tensor([True]))[:2] == ("", "<think>")
     cut_off = decoded(thinking, "one", f"{text}{END}<think>", is_end=torch.tensor([False]))
-    assert cut_off == ("the sunthree", f"{text}{END}<think>", False)
+    assert cut_off == ("three<think>", f"{text}{END}<think>", False)
 
 
 def test_of_several_rewards_each_applies_to_the_prompts_that_have_what_it_needs(reward_file):

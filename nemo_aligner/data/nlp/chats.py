@@ -6,6 +6,7 @@ import functools
 import json
 import re
 
+from nemo_aligner.chat.reasoning import REASONING_PARTS, reasoning_of
 from nemo_aligner.log import log
 
 _ROLES = {
@@ -20,7 +21,6 @@ _ROLES = {
 }  # fmt: skip
 _OURS = {name: role for role, names in _ROLES.items() for name in names}
 _TEXT_PARTS = {"text", "input_text", "output_text", None}
-_REASONING_PARTS = {"reasoning", "thinking"}
 _CALL_KEYS = ("tool_calls", "function_call")
 # Texts of whole chats: what stands before each message, with its role.
 _TURNS = (re.compile(r"(?:^|\n\n)(Human|Assistant):[ \t]?"), re.compile(r"###[ \t]*(Human|Assistant):[ \t]?"))
@@ -152,7 +152,7 @@ def _message(message, is_filled: bool) -> dict:
     role = role_of(str(name))
     if isinstance(content, list) and all(isinstance(part, dict) for part in content) and _are_parts(content, role):
         calls += [call for part in content if part.get("type") == "tool_call" for call in _listed(_text_of(part))]
-        reasoning = "".join(_text_of(part) for part in content if part.get("type") in _REASONING_PARTS)
+        reasoning = reasoning_of({"content": content})
         found |= {"reasoning_content": reasoning} if reasoning else {}
         content = _joined(content)
     elif role == "tool" and content is not None and not isinstance(content, str):
@@ -179,7 +179,7 @@ def _are_parts(content: list[dict], role: str | None) -> bool:
 
 
 def _text_of(part: dict) -> str:
-    return str(part.get("text") or part.get("value") or part.get("thinking") or "")
+    return str(part.get("text") or part.get("value") or "")
 
 
 @functools.lru_cache(maxsize=1024)  # warns once for each role
@@ -192,7 +192,7 @@ def _custom_role(name: str) -> str:
 
 
 def _joined(parts: list[dict]) -> str:
-    others = {part.get("type") for part in parts} - {*_TEXT_PARTS, *_REASONING_PARTS, "tool_call"}
+    others = {part.get("type") for part in parts} - {*_TEXT_PARTS, *REASONING_PARTS, "tool_call"}
     if others:
         raise ValueError(f'a chat message has parts of type {sorted(map(str, others))}; only "text" can be used')
     return "".join(_text_of(part) for part in parts if part.get("type") in _TEXT_PARTS)

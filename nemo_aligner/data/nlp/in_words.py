@@ -36,9 +36,10 @@ def responses_in_words(path: str, form: RecordForm) -> str:
     names = {*map(str.lower, RecordFile(path, form.encoding, form.delimiter).columns), *dict(form.columns)}
     if not names & {"reward", "score"}:
         reward += " for all lines, as there is no reward column"
-    return (
-        f"such as {one_line(text, 70)!r}, answered by {one_line(given['response'], 70)!r}, {reward}{_turns(file, form)}"
-    )
+    answer = repr(one_line(given["response"], 70))
+    if "reasoning_content" in given:
+        answer += f" after the reasoning {one_line(given['reasoning_content'], 40)!r}"
+    return f"such as {one_line(text, 70)!r}, answered by {answer}, {reward}{_turns(file, form)}"
 
 
 def _turns(file: RolloutFile, form: RecordForm) -> str:

@@ -9,14 +9,17 @@ from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import as_chat, is_chat
 from nemo_aligner.data.nlp.columns import MISSING, has, parsed, value_of
-from nemo_aligner.data.nlp.prompt_forms import answer_text, chat_column, has_reference_answer
+from nemo_aligner.data.nlp.prompt_forms import RESPONSES, answer_text, chat_column, has_reference_answer
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm, answer_to_learn, read
+from nemo_aligner.data.nlp.response_columns import ends_in_null, is_finished, reasoning_in, unwrap
 from nemo_aligner.data.nlp.tool_datasets import with_standard_columns
 from nemo_aligner.data.nlp.transcripts import Transcript, split_transcript
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import warn_once
 
 _LARGEST = 3.4e38  # of float32
 _OF_A_RESPONSE = ("response", "completion", "response_tokens", "finished", "reward", "score")
+_OF_OUR_LINES = ("opening", "well_formed", "stop_string", "reasoning_field")
 _NUMBER = re.compile(r"\s*[-+]?(\d+[.,]?\d*|[.,]\d+)(e[-+]?\d+)?\s*", re.IGNORECASE)
 _IN_WORDS = {"true": True, "false": False}
 
@@ -29,8 +32,9 @@ class RolloutFile:
     itself, where a string under `prompt` is the whole text before the response. Lines with equal prompts belong
     together. Optional are `reward` or `score` (default 1; null: could not be judged),
     `finished` (default true) and `response_tokens`. `model.data.columns` may give each of them another name.
+    `response_columns` has the conventions of other tools. Lines whose response is null are skipped with a warning.
 
-    A response that is more than one text, with tool calls, reasoning or several turns, is a transcript: its rollout has
+    A response that is more than one text, with tool calls or several turns, is a transcript: its rollout has
     `messages` (see `Transcript.turns`), its `place` in the file, and `is_sampled` if this library has sampled it.
 
     Raises:
@@ -50,16 +54,26 @@ class RolloutFile:
 @functools.lru_cache(maxsize=4)  # a run opens each file several times
 def _records(file: RecordFile, form: RecordForm) -> list[dict]:
     by_prompt: dict[str, dict] = {}
+    num_null = 0
     for row, fields in enumerate(file.scan()):
         try:
             record, rollout = read_response(fields, form, may_be_answer=True)
         except ValueError as error:
             raise ConfigError(f"{file.place(row)}: {error}") from None
-        record |= fields.get("opening") or {}  # of an episode, beside the record of its prompt
-        if "messages" in rollout:
+        if rollout["response"] is None:
+            num_null += 1
+            continue
+        record |= rollout.pop("opening", None) or {}  # of an episode, beside the record of its prompt
+        if rollout.keys() & {"messages", "reasoning_content"}:
             rollout["place"] = file.place(row)
         prompt = json.dumps([record.get(key) for key in PROMPT_KEYS], default=str)
         by_prompt.setdefault(prompt, {**record, "rollouts": []})["rollouts"].append(rollout)
+    if not by_prompt:
+        raise ConfigError(
+            f"{file.source}: every response is null; map another column with --columns '{{response: NAME}}'"
+        )
+    if num_null:
+        warn_once(f"{file.source}: skipped {num_null} of {len(file)} rows whose response is null")
     if all(rollout["reward"] is None for record in by_prompt.values() for rollout in record["rollouts"]):
         raise ConfigError(f"{file.source}: no response has a reward; `megatron-rs score` adds them")
     return list(by_prompt.values())
@@ -68,7 +82,9 @@ def _records(file: RecordFile, form: RecordForm) -> list[dict]:
 def read_response(
     fields: dict, form: RecordForm, may_be_answer: bool = False, default_reward: float | None = 1.0
 ) -> tuple[dict, dict]:
-    """The prompt's record of a line, and its response, as they stand in a `RolloutFile`.
+    """The prompt's record of a line, and its response with the keys that `Completion.from_fields` takes.
+
+    `response` is None if a request has failed.
 
     Args:
         may_be_answer: without a response, the right answer is taken for one.
@@ -78,8 +94,16 @@ def read_response(
         ValueError: with the fix, without the place.
     """
     is_sampled = isinstance(fields.get("record"), dict)
-    sampled_turns, reasoning = (fields.get(key) if is_sampled else None for key in ("messages", "reasoning_content"))
+    own = {key: fields[key] for key in _OF_OUR_LINES if is_sampled and fields.get(key) is not None}
+    sampled_turns, line = fields.get("messages") if is_sampled else None, fields
     fields, of_response = _apart(fields, form)
+    response = of_response.get("response", of_response.get("completion"))
+    response, of_reply = (response, {}) if is_sampled else unwrap(response)
+    columns = {
+        **{key.lower(): value for key, value in (line if is_sampled else fields).items()},
+        **of_response,
+        **of_reply,
+    }
     # In a table with both chats and raw texts, each row has nulls in the columns of the other kind.
     fields = {key: value for key, value in fields.items() if value is not None or key not in (*PROMPT_KEYS, "prompt")}
     form = replace(form, columns=(), allow_empty_prompts=form.allow_empty_prompts or is_sampled)
@@ -87,9 +111,8 @@ def read_response(
     is_text = isinstance(fields.get("prompt"), str) and not is_chat(fields["prompt"])
     if is_text and not {"text", "messages"} & fields.keys():
         fields["text"] = fields.pop("prompt")
-    response = of_response.get("response", of_response.get("completion"))
-    if reasoning and not sampled_turns:  # an endpoint returns it separately
-        sampled_turns = [{"role": "assistant", "content": response, "reasoning_content": reasoning}]
+    if response is None and ends_in_null(fields.get(chat_column(fields) or "")):
+        return read(fields, form)[0], _null_response()
     transcript = _transcript(fields, sampled_turns or response, form.assistant_turns == "all", is_sampled)
     if transcript is not None:
         others = {key: value for key, value in fields.items() if key not in (chat_column(fields), "tools")}
@@ -97,28 +120,39 @@ def read_response(
         if not isinstance(response, str):
             response = answer_text(next(each for each in reversed(transcript.turns) if each["role"] == "assistant"))
     record, reading = read(fields, form)
-    if response is None:
+    has_failed = bool(columns.get("error")) and not _NUMBER.fullmatch(str(columns["error"]))  # else a tolerance
+    if response is None and not of_reply:
         response = None if reading.response is MISSING else reading.response
-        if response is None and may_be_answer and not {"response", "completion"} & of_response.keys():
+        if response is None and may_be_answer and not ({"response", "completion"} & of_response.keys() or has_failed):
             response = answer_to_learn(record, reading)
         if "answer" not in fields:
             record.pop("answer", None)  # which is that of this line alone
     is_transcript = transcript is not None and (bool(sampled_turns) or not transcript.is_plain_answer)
-    if isinstance(response, list) and len(response) == 1 and isinstance(response[0], dict):
-        response = response[0].get("content")
+    if response is None and (columns.keys() & {*RESPONSES} or has_failed):
+        return record, _null_response()
+    if not isinstance(response, str):  # that of a column `output` has not been unwrapped
+        response, of_reply = unwrap(response)
+        columns |= of_reply
     if not isinstance(response, str):
         raise ValueError('no text under "response"; put it there, or map its key with --columns or model.data.columns')
-    finished = of_response.get("finished", "")
-    finished = _IN_WORDS.get(str(finished).lower(), finished)
-    if finished != "" and not isinstance(finished, bool):
-        raise ValueError(f'"finished" is {finished!r:.40}; make it true or false')
+    turns, reasoning = transcript.turns if transcript and is_transcript else [], reasoning_in(columns)
+    if answer := next((each for each in reversed(turns) if each["role"] == "assistant"), None):
+        reasoning = answer.get("reasoning_content") or ("" if is_sampled else reasoning)
+        answer |= {"reasoning_content": reasoning} if reasoning else {}
     return record, {
         "response": response,
         "reward": _reward(of_response, default_reward),
-        "finished": finished or finished == "",  # the cell of a table may be empty
+        "finished": is_finished(columns),
         "response_tokens": parsed(of_response.get("response_tokens")) or None,
-        **({"messages": transcript.turns, "is_sampled": is_sampled} if transcript and is_transcript else {}),
+        **({"messages": turns, "is_sampled": is_sampled} if turns else {}),
+        **({"reasoning_content": reasoning} if reasoning else {}),
+        **({"is_sampled": True} if reasoning and is_sampled else {}),
+        **own,
     }
+
+
+def _null_response() -> dict:
+    return {"response": None, "reward": None, "finished": False, "response_tokens": None}
 
 
 def _transcript(fields: dict, response: object, all_turns: bool, is_sampled: bool) -> Transcript | None:

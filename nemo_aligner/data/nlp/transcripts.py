@@ -6,9 +6,9 @@ All functions raise ValueError with the problem and its fix, without the place i
 from dataclasses import dataclass
 
 from nemo_aligner.chat.messages import with_call_ids
+from nemo_aligner.chat.reasoning import REASONING_KEYS, reasoning_of
 from nemo_aligner.data.nlp.tool_datasets import without_hermes_markup
 
-_REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
 _RESULT_ROLES = ("function", "ipython", "environment")
 _IS_COMPLETION = "<begins the completion>"  # a temporary key, since cleaning up changes the positions of messages
 
@@ -77,8 +77,8 @@ def _standard(message: dict) -> dict:
         return {**message, "role": "tool"}
     if message["role"] != "assistant":
         return dict(message)
-    reasoning = next((message[key] for key in _REASONING_KEYS if isinstance(message.get(key), str)), "")
-    others = {key: value for key, value in message.items() if key not in _REASONING_KEYS}
+    reasoning = reasoning_of(message)
+    others = {key: value for key, value in message.items() if key not in REASONING_KEYS}
     return {**others, "reasoning_content": reasoning} if reasoning.strip() else others
 
 

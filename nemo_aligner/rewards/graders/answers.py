@@ -10,6 +10,7 @@ from itertools import repeat
 from typing import NamedTuple
 
 from nemo_aligner.rewards.graders.prose import CORRECTION, HEDGE, first_sentence, with_plain_punctuation
+from nemo_aligner.rewards.texts import Answer
 
 _THOUGHTS = re.compile(r"<(/?)(?:think|thinking|thought|reasoning|reflection)>|\[(/?)THINK\]")
 _BRACES = re.compile(r"\\(?:boxed|fbox)\s?\{|(?<!\\)[{}]")
@@ -87,12 +88,12 @@ def question_of(record: Mapping, prompt: str = "") -> str:
 def after_thinking(response: str, prompt: str = "") -> str:
     """The response without what the model only thought; nothing if it never stopped thinking.
 
-    Chat templates may have opened the thoughts at the end of the prompt.
+    Chat templates may have opened the thoughts at the end of the prompt, unless the response is a parsed `Answer`.
     """
     tags = list(_THOUGHTS.finditer(response))
     if tags:
         return response[tags[-1].end() :] if "/" in tags[-1][0] else ""
-    end = prompt[-50:].rstrip()
+    end = "" if isinstance(response, Answer) else prompt[-50:].rstrip()
     begun = [tag for tag in _THOUGHTS.finditer(end) if tag.end() == len(end)]
     return "" if begun and "/" not in begun[0][0] else response
 

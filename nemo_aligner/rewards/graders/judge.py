@@ -8,8 +8,9 @@ import secrets
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
+from nemo_aligner.chat.reasoning import text_of
 from nemo_aligner.errors import one_line
-from nemo_aligner.rewards.chat_client import ChatClient, text_of
+from nemo_aligner.rewards.chat_client import ChatClient
 from nemo_aligner.rewards.graders.answers import after_thinking
 from nemo_aligner.rewards.graders.grader import Grader
 

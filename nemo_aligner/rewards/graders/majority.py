@@ -3,7 +3,7 @@
 import json
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from pydantic import Field
@@ -13,18 +13,26 @@ from nemo_aligner.rewards.graders.answers import Reply, plain, replies, stated_a
 from nemo_aligner.rewards.graders.equal_values import is_right, parse_value
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
+from nemo_aligner.rewards.graders.maths import judge_math
+from nemo_aligner.rewards.graders.prose import sentences
+from nemo_aligner.rewards.graders.restatements import stated_label
+from nemo_aligner.rewards.graders.right_answers import offered_options
+from nemo_aligner.rewards.graders.texts import judge_choice
+from nemo_aligner.rewards.graders.values import formulas, has_words
 
 _SHORT_WORDS = 3  # an unmarked response of at most this many words is its own answer
-_NUMBER = re.compile(r"(?<![\w)])-?\d+(?:,\d{3})*(?:\.\d+)?(?:/\d+)?")
+_MAX_VALUES = 12  # that are tried for one response, from its end
+_LABEL = re.compile("[A-Z]")
+_LEADING_LABEL = re.compile(r"(?:[Oo]ption |[Cc]hoice )?\(?([A-J])(?:[).:,](?!\w)| because)")
 
 
 @dataclass(frozen=True)
 class MajorityVote(Grader):
-    r"""1 if a response gives the answer that most responses to its prompt give, otherwise 0.
+    """1 if a response gives the answer that most responses to its prompt give, otherwise 0.
 
-    The answer is the marked one (\boxed{...}, <answer>...</answer>, ####, "the answer is ..."), else the whole response
-    if it has at most three words, else its last number. Equal values, such as 0.5 and 1/2, vote together. Truncated
-    responses do not vote. If two answers tie, or the winner has fewer than two votes, all responses get 0.
+    A response votes for the reference answer with which `MultipleChoice` or `MathAnswer` would accept it. Equal values,
+    such as 0.5 and 1/2, vote together. Truncated responses do not vote. If two answers tie, or the winner has fewer
+    than two votes, all responses get 0.
 
     All responses to a prompt must arrive in one call. See self-consistency (arXiv 2203.11171) and TTRL (2504.16084).
     """
@@ -38,22 +46,31 @@ class MajorityVote(Grader):
         groups: dict[str, list[int]] = defaultdict(list)
         for row in range(len(responses)):
             groups[_prompt_key(records[row] if records else {}, prompts[row] if prompts else "")].append(row)
-        read = list(replies(responses, prompts, records, finished))
-        vote: Any = self._winners  # judge_each passes on any picklable value
-        winners: list = judge_each(vote, [([read[row] for row in rows],) for rows in groups.values()])
+        # Graders take no unmarked value unless something was asked.
+        read = [
+            each._replace(question=each.question or "Which?") for each in replies(responses, prompts, records, finished)
+        ]
+        each_within_limits: Any = judge_each  # it passes on any picklable value, and gives 0 after a timeout
+        answers = each_within_limits(_answer_of, [(reply,) for reply in read])
+        ballots = [([(read[row], answers[row] or "") for row in rows],) for rows in groups.values()]
         rewards = [0.0] * len(responses)
-        for rows, places in zip(groups.values(), winners, strict=True):
-            for place in places or ():  # 0.0 if the comparison ran out of time
+        for rows, places in zip(groups.values(), each_within_limits(self._winners, ballots), strict=True):
+            for place in places or ():
                 rewards[rows[place]] = 1.0
         return rewards
 
-    def _winners(self, group: Sequence[Reply]) -> list[int]:
+    def _winners(self, group: Sequence[tuple[Reply, str]]) -> list[int]:
         """The indices of the replies that give the majority answer."""
         votes: dict[str, list[int]] = {}
-        for index, reply in enumerate(group):
-            if answer := _answer_of(reply):
+        for index, (_, answer) in enumerate(group):
+            if answer:
                 same = answer if answer in votes else next((known for known in votes if _equal(answer, known)), answer)
                 votes.setdefault(same, []).append(index)
+        phrases = [answer for answer in votes if not re.search(r"[\d\\]", answer)]
+        for index, (reply, answer) in enumerate(group):  # a sentence has no answer of its own, but may assert a phrase
+            asserted = [] if answer or not reply.is_finished else [each for each in phrases if _gives(reply, each)]
+            if len(asserted) == 1:
+                votes[asserted[0]].append(index)
         ranked: list[list[int]] = [*sorted(votes.values(), key=len, reverse=True), [], []]
         most, second = ranked[:2]
         return most if len(most) > len(second) and len(most) >= max(2, self.min_share * len(group)) else []
@@ -64,13 +81,36 @@ def _prompt_key(record: Mapping, prompt: str) -> str:
 
 
 def _answer_of(reply: Reply) -> str:
-    """Empty if there is none, or if the response marks several different ones."""
-    if not reply.is_finished:
-        return ""
-    found = set(stated_answers(reply.said))
-    if not found:
-        found = {reply.said} if len(reply.said.split()) <= _SHORT_WORDS else set(_NUMBER.findall(reply.said)[-1:])
-    return " ".join(plain(found.pop()).split()).strip(" .!") if len(found) == 1 else ""
+    """The first candidate that a grader accepts the reply for; empty if there is none."""
+    candidates = dict.fromkeys(filter(None, _candidates(reply))) if reply.is_finished else {}
+    return next((each for each in candidates if _gives(reply, each)), "")
+
+
+def _candidates(reply: Reply) -> Iterator[str]:
+    """Labels of choices, then the marked answer, then values from the end of the response."""
+    stated = [" ".join(plain(each).split()).strip(" .!") for each in stated_answers(reply.said)]
+    is_short = not stated and len(reply.said.split()) <= _SHORT_WORDS
+    whole = plain(reply.said).strip(" .!") if is_short else ", ".join(dict.fromkeys(stated))
+    leading = _LEADING_LABEL.match(whole or reply.said.strip())
+    yield from (stated_label(whole) or "", leading[1] if leading else "")
+    yield from filter(_LABEL.fullmatch, offered_options(reply.record, reply.question))
+    if len(set(stated)) > 1:
+        yield stated[-1]
+    if not has_words(whole) and not re.search(r"\bor\b", reply.said if len(set(stated)) > 1 else whole):
+        yield from (whole.partition("=")[2].strip() if re.fullmatch(r"\w ?=[^=]+", whole) else "", whole)
+    values = [
+        formula.rpartition("=")[2].strip() for part in (*sentences(reply.said), *stated) for formula in formulas(part)
+    ]
+    yield from [*dict.fromkeys(reversed(values))][:_MAX_VALUES]
+    if len(set(stated)) <= 1:
+        yield whole
+
+
+def _gives(reply: Reply, answer: str) -> bool:
+    try:
+        return bool(judge_choice(reply, answer) if _LABEL.fullmatch(answer) else judge_math(reply, answer, None))
+    except ValueError:  # it is no valid reference answer for this prompt
+        return False
 
 
 def _equal(one: str, other: str) -> bool:

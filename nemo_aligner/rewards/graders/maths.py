@@ -51,11 +51,11 @@ class MathAnswer(Grader):
     def __call__(self, prompts, responses, answer, records=None, finished=None, error=None) -> list[float]:
         errors = [None] * len(responses) if error is None else error
         return judge_each(
-            _judge, list(zip(replies(responses, prompts, records, finished), answer, errors, strict=True))
+            judge_math, list(zip(replies(responses, prompts, records, finished), answer, errors, strict=True))
         )
 
 
-def _judge(reply: Reply, answer, error) -> float:
+def judge_math(reply: Reply, answer, error) -> float:
     right, question = [_AND.sub(", ", each) for each in right_solutions(answer)], reply.question
     if all(map(is_words, right)):
         return float(_is_correct(reply, right, PhraseMatcher(right, _as_words, question)))

@@ -91,10 +91,10 @@ class MultipleChoice(Grader):
     check_record = staticmethod(check_choice)
 
     def __call__(self, responses, answer, prompts=None, records=None, finished=None) -> list[float]:
-        return judge_each(_judge_choice, list(zip(replies(responses, prompts, records, finished), answer, strict=True)))
+        return judge_each(judge_choice, list(zip(replies(responses, prompts, records, finished), answer, strict=True)))
 
 
-def _judge_choice(reply: Reply, answer) -> float:
+def judge_choice(reply: Reply, answer) -> float:
     right, options = right_choice(answer, reply.record, reply.question)
     matcher = ChoiceMatcher(right, options)
     if stated := stated_answers(reply.said, matcher.has_candidate):

@@ -14,6 +14,16 @@ from nemo_aligner.rewards.graders.majority import MajorityVote
         (["1", "1", "2", "2"], [0, 0, 0, 0]),
         (["1", "I do not know the answer at all", ""], [0, 0, 0]),
         ([r"\boxed{1} or \boxed{2}", "1", "2", "2"], [0, 0, 1, 1]),
+        (["The answer is (B).", "B", "The answer is B) Lyon.", "The answer is C.", "(C)"], [1, 1, 1, 0, 0]),
+        ([r"\boxed{\text{(B)}}", r"\boxed{B}", "Option B", r"\boxed{C}", "C."], [1, 1, 1, 0, 0]),
+        (["The answer is 18 pears.", "So the answer is 18, because 9 + 9 = 18.", "18", "20", "20"], [1, 1, 1, 0, 0]),
+        (
+            [r"So we get $\sqrt{2}$ here.", r"So we get $\frac{1}{2}$ here.", "So we get $x^2$ here.", "7", "7"],
+            [0, 0, 0, 1, 1],
+        ),
+        (["It is about 2^10 in all", "It is about 3^10 in all", "It is about 5^10 in all", "1", "1"], [0, 0, 0, 1, 1]),
+        (["The answer is Paris.", "Paris", "The capital of France is Paris.", "Rome", "Rome"], [1, 1, 1, 0, 0]),
+        (["The answer is 5 km.", "The answer is 5 cm.", "The answer is 5 kg.", "4", "4"], [0, 0, 0, 1, 1]),
     ],
 )
 def test_votes(responses, expected):

@@ -12,12 +12,13 @@ from nemo.collections.common.tokenizers.tokenizer_spec import TokenizerSpec
 from nemo_aligner.data.nlp.given_prompts import records_of, texts_of
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.environments.pool import having_tools
+from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.settings import SamplingSettings
 from nemo_aligner.optim.gradients import configure_batch_sizes
 from nemo_aligner.optim.step import optimizer_step
-from nemo_aligner.rewards.python_reward import decode_rollouts
+from nemo_aligner.rewards.texts import text_columns, with_reasoning
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 
 Policy = Any  # a `MegatronGPTRSModel`, whose module imports this one
@@ -27,7 +28,8 @@ def respond(policy: Policy, prompts: Iterable, n: int = 1, **settings) -> list[l
     """The texts of `n` responses to each prompt; arguments as for `sample`."""
     end_strings = settings.get("end_strings", policy._sampling_params["end_strings"])
     rollouts = policy.sample(prompts, n, **settings)
-    return [decode_rollouts(of_prompt, policy.tokenizer, end_strings)["responses"] for of_prompt in rollouts]
+    completions = [list(map(Detokenizer(policy.tokenizer, end_strings).parse, of_prompt)) for of_prompt in rollouts]
+    return [[with_reasoning(text) for text in text_columns(of_prompt)["responses"]] for of_prompt in completions]
 
 
 def sample(

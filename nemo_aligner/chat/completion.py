@@ -1,0 +1,166 @@
+"""A response as text. It is parsed once, where it enters; what rewards, logs and datasets get are views of it."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from nemo_aligner.chat import harmony
+from nemo_aligner.chat.reasoning import THINK, Message, ReasoningField
+from nemo_aligner.log import warn_once
+
+FinishReason = Literal["stop", "length", "error"]
+NULL_RESPONSE = "have rows whose response is null, which are skipped"
+
+# The finish reasons of OpenAI, and of servers that extend or resemble its API
+_COMPLETE = (
+    "stop", "tool_calls", "function_call", "eos", "eos_token", "stop_sequence", "end_turn", "tool_use", "completed",
+    "complete",
+)  # fmt: skip
+_INCOMPLETE = (
+    "length", "content_filter", "model_length", "max_tokens", "max_output_tokens", "incomplete", "safety", "refusal",
+    "abort", "error",
+)  # fmt: skip
+
+
+def is_finish_reason(value: object) -> bool:
+    return str(value).lower() in (*_COMPLETE, *_INCOMPLETE)
+
+
+def is_complete(finish_reason: object) -> bool:
+    """Whether a server's finish reason reports a normal end, or is absent. Warns of an unknown one."""
+    if finish_reason and not is_finish_reason(finish_reason):
+        warn_once(f"responses with the unknown finish_reason {str(finish_reason).lower()!r} count as truncated")
+    return str(finish_reason or "stop").lower() in _COMPLETE
+
+
+@dataclass(frozen=True)
+class Completion:
+    """
+    Attributes:
+        prompt: the text that the model read, if it is known; otherwise the last message of the chat.
+        answer: the last assistant turn, without `stop_string`.
+        turns: all messages after the prompt; None if the response is only its `answer`.
+        opening: `messages` and `tools` with which an episode began, as they do not follow from its prompt.
+        is_well_formed: False if a tool call could not be parsed.
+        raw: the last turn with its special tokens.
+        tokens: all after the prompt, if a local model sampled them.
+        num_tokens: their number, or an endpoint's count.
+        reasoning_field: where the chat template of the model that sampled it takes reasoning; None if it is unknown.
+        error: why there is no response, in words that continue "3 of 10 prompts".
+        usage: the tokens that an endpoint has counted.
+    """
+
+    prompt: str
+    answer: Message
+    finish_reason: FinishReason = "stop"
+    stop_string: str = ""
+    turns: Sequence[Message] | None = None
+    opening: Mapping[str, Any] | None = None
+    is_well_formed: bool = True
+    raw: str | None = None
+    tokens: list[int] | None = None
+    num_tokens: int | None = None
+    reasoning_field: ReasoningField | None = None
+    error: str = ""
+    usage: Mapping[str, int] | None = None
+
+    @classmethod
+    def failed(cls, error: str) -> "Completion":
+        return cls("", Message(""), "error", error=error)
+
+    @classmethod
+    def from_fields(cls, line: Mapping[str, Any]) -> "Completion":
+        """The inverse of `as_fields`, for a line of a rollouts file or a run's log."""
+        usage = line.get("usage")
+        if line.get("response") is None:
+            return replace(cls.failed(line.get("skipped") or NULL_RESPONSE), usage=usage)
+        prompt, raw, tokens = line.get("prompt") or "", line.get("raw_response"), line.get("response_tokens")
+        message = {"role": "assistant", "content": line["response"], "reasoning_content": line.get("reasoning_content")}
+        answer = Message.parse(message, prompt, is_exact=tokens is not None)
+        if raw and not answer.has_reasoning:  # version 0.4.0 kept tags that are special tokens only there
+            of_raw = Message.parse({"role": "assistant", "content": raw}, is_exact=True)
+            answer = of_raw if of_raw.has_reasoning else answer
+        return cls(
+            prompt,
+            answer,
+            "stop" if line.get("finished", True) else "length",
+            line.get("stop_string") or "",
+            None if line.get("messages") is None else [Message.parse(each, prompt) for each in line["messages"]],
+            line.get("opening"),
+            line.get("well_formed") is not False,
+            raw,
+            tokens,
+            len(tokens) if tokens else line.get("num_tokens"),
+            line.get("reasoning_field"),
+            usage=usage,
+        )
+
+    def as_fields(self) -> dict[str, Any]:
+        """The keys of a line in a rollouts file. Those that most responses do not need are present only if set."""
+        usage = {} if self.usage is None else {"usage": dict(self.usage)}
+        if self.finish_reason == "error":
+            return {"skipped": self.error, **usage}
+        optional = {
+            "reasoning_content": self.answer.as_given().get("reasoning_content"),
+            "reasoning_field": self.reasoning_field,
+            "stop_string": self.stop_string or None,
+            "messages": None if self.turns is None else [turn.as_given() for turn in self.turns],
+            "opening": self.opening,
+            "well_formed": None if self.is_well_formed else False,
+        }
+        return {
+            "prompt": self.prompt,
+            "response": self.answer.text,
+            "raw_response": self.raw,
+            "response_tokens": self.tokens,
+            "finished": self.finish_reason == "stop",
+            "num_tokens": self.num_tokens,
+            **{key: value for key, value in optional.items() if value is not None},
+            **usage,
+        }
+
+    @property
+    def messages(self) -> Sequence[Message]:
+        """All after the prompt."""
+        return [self.answer] if self.turns is None else self.turns
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether it has neither an answer nor a tool call."""
+        return not (self.answer.content.strip() or any(each.fields.get("tool_calls") for each in self.messages))
+
+    def prompt_columns(self, record: Mapping[str, Any]) -> dict[str, Any]:
+        """The columns of a dataset that hold the prompt, given its record."""
+        record = {**record, **(self.opening or {})}
+        if "messages" not in record:
+            return {"prompt": record.get("text", self.prompt)}
+        of_template = {key: record[key] for key in ("tools", "chat_template_kwargs") if record.get(key)}
+        return {"prompt": record["messages"], **of_template}
+
+    def target(self, record: Mapping[str, Any], with_reasoning: bool = True) -> str | list[dict[str, Any]]:
+        """What a model should learn, including the stop string: messages after a chat, or text after a raw text."""
+        if "messages" not in record:
+            return self._continuation(with_reasoning) + self.stop_string
+        messages = list(self.messages)
+        if messages and messages[-1].fields["role"] == "assistant" and not messages[-1].fields.get("tool_calls"):
+            messages[-1] = replace(messages[-1], content=messages[-1].content + self.stop_string)
+        return [each.as_dict(self._field_for(each) if with_reasoning else None) for each in messages]
+
+    def sft_row(self, record: Mapping[str, Any], with_reasoning: bool = True) -> dict[str, Any]:
+        """A training example, in the format of TRL's `SFTTrainer`."""
+        row, target = self.prompt_columns(record), self.target(record, with_reasoning)
+        if isinstance(target, str):
+            return {**row, "completion": target}
+        return {"messages": [*row.pop("prompt"), *target], **row}
+
+    def _field_for(self, message: Message) -> ReasoningField:
+        return self.reasoning_field or ("content" if message.block else "reasoning_content")
+
+    def _continuation(self, with_reasoning: bool) -> str:
+        answer, is_open = self.answer, THINK.is_open(THINK.prefill(self.prompt))
+        if with_reasoning and answer.block:
+            return self.raw if self.raw and harmony.CHANNEL in self.raw else answer.text
+        reasoning = answer.reasoning if with_reasoning else ""
+        if is_open and answer.has_reasoning:
+            return reasoning + THINK.close + answer.content
+        return answer.inline if reasoning else answer.content

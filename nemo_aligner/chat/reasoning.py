@@ -1,0 +1,159 @@
+"""Separates a message's reasoning from its answer, in all the ways that models, servers and files mark it."""
+
+import contextlib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
+
+from nemo_aligner.chat import harmony
+from nemo_aligner.chat.messages import ThinkTags
+
+# Where a chat template looks for reasoning: in tags within the content, under a key, or in a typed content part.
+ReasoningField = Literal["content", "reasoning_content", "thinking", "parts"]
+
+THINK, MISTRAL_THINK = ThinkTags(), ThinkTags("[THINK]", "[/THINK]")
+REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "reasoning_details")
+REASONING_PARTS = ("reasoning", "thinking", "redacted_thinking")
+_TEXT_KEYS = ("text", "value", "thinking", "reasoning", "content", "summary")
+_STRIPPED_HARMONY = re.compile(r"analysis(.*?)assistantfinal(.*)", re.DOTALL)  # decoded without special tokens
+
+
+@dataclass(frozen=True)
+class Message:
+    """A chat message whose reasoning is apart from its content.
+
+    Attributes:
+        block: the reasoning with its tags, as it stood before the content; empty if the source had it elsewhere.
+        prefill: the opening tag, if the prompt had it in place of the block.
+        fields: the other keys of the message, such as `role` and `tool_calls`.
+    """
+
+    content: str
+    reasoning: str = ""
+    block: str = ""
+    prefill: str = ""
+    fields: Mapping[str, Any] = field(default_factory=lambda: {"role": "assistant"})
+
+    @classmethod
+    def parse(
+        cls, message: Mapping[str, Any], prompt: str = "", think: ThinkTags = THINK, is_exact: bool = False
+    ) -> "Message":
+        """Read a message in OpenAI's format. Never raises.
+
+        Args:
+            prompt: the text before the message, whose end may have opened the reasoning.
+            think: the model's own tags; `<think>` and `[THINK]` are always known.
+            is_exact: `prompt` is what the model read. Otherwise only a closing tag shows that it opened reasoning.
+        """
+        content, reasoning = text_of(message.get("content")), reasoning_of(message)
+        if message.get("role") != "assistant":
+            return cls(content, fields={key: value for key, value in message.items() if key != "content"})
+        fields = {key: value for key, value in message.items() if key not in ("content", *REASONING_KEYS)}
+        if reasoning:
+            inline = _split(content, "", think, is_exact=True)  # some datasets have it in both places
+            return replace(inline, fields=fields) if inline.reasoning else cls(inline.content, reasoning, fields=fields)
+        return replace(
+            _split(content if is_exact else _without_channels(content), prompt, think, is_exact), fields=fields
+        )
+
+    @property
+    def has_reasoning(self) -> bool:
+        return bool(self.reasoning or self.block)
+
+    @property
+    def text(self) -> str:
+        """The content as its source had it: with the reasoning only if that stood within it."""
+        return self.block + self.content
+
+    @property
+    def inline(self) -> str:
+        """The content after the reasoning in tags, as a model writes it."""
+        return self.text if self.block or not self.reasoning else THINK.around(self.reasoning) + self.content
+
+    def as_given(self) -> dict[str, Any]:
+        """The message from which `parse` gives this one again."""
+        apart = {"reasoning_content": self.reasoning} if self.reasoning and not self.block else {}
+        return self._with_content(self.text) | apart
+
+    def as_dict(self, reasoning_field: ReasoningField | None) -> dict[str, Any]:
+        """The message with its reasoning in this field; None leaves the reasoning out."""
+        if reasoning_field is None or not self.has_reasoning:
+            return self._with_content(self.content)
+        if reasoning_field == "content":
+            return self._with_content(self.prefill + self.inline)
+        if reasoning_field == "parts":
+            answer = [{"type": "text", "text": self.content}] if self.content else []
+            return self._with_content([{"type": "thinking", "thinking": self.reasoning}, *answer])
+        if reasoning_field == "thinking" and self.content and self.fields.get("tool_calls"):
+            # gpt-oss's template refuses a tool call that has both
+            return self._with_content("") | {"thinking": f"{self.reasoning}\n{self.content}"}
+        return self._with_content(self.content) | {reasoning_field: self.reasoning}
+
+    def _with_content(self, content: object) -> dict[str, Any]:
+        return {"role": self.fields["role"], "content": content, **self.fields}
+
+
+def text_of(content: object) -> str:
+    """The content of a message, which may be a list of typed parts, without the parts that are reasoning."""
+    if not isinstance(content, list):
+        return _flattened(content)
+    return "".join(_flattened(part) for part in content if not _is_reasoning(part))
+
+
+def reasoning_of(message: Mapping[str, Any]) -> str:
+    """The reasoning that a message has under a key of its own or in typed content parts; empty without any."""
+    content = message.get("content")
+    parts = list(filter(_is_reasoning, content)) if isinstance(content, list) else None
+    texts = map(_flattened, (*map(message.get, REASONING_KEYS), parts))
+    return next(filter(str.strip, texts), "")
+
+
+def _is_reasoning(part: object) -> bool:
+    return isinstance(part, Mapping) and part.get("type") in REASONING_PARTS
+
+
+def _flattened(value: object) -> str:
+    """Parts may be nested: Mistral's API has a list of text parts within a thinking part."""
+    if isinstance(value, list):
+        return "".join(map(_flattened, value))
+    if isinstance(value, Mapping):
+        return next(filter(None, (_flattened(value.get(key)) for key in _TEXT_KEYS)), "")
+    return value if isinstance(value, str) else ""
+
+
+def _split(text: str, prompt: str, own: ThinkTags, is_exact: bool) -> Message:
+    for think in dict.fromkeys((own, THINK, MISTRAL_THINK)):
+        prefill = think.prefill(prompt)
+        if text.lstrip().startswith(think.open.strip()):
+            prefill = ""
+        elif not (think.is_open(prefill) and (is_exact or think.close.strip() in text)):
+            if is_exact or not _is_only_closed(text, think):
+                continue
+            prefill = think.open
+        block, content = think.split(text, is_open=True)
+        reasoning = think.inside(prefill + block)
+        if think.open.strip() not in ("<think>", "[THINK]"):  # whoever reads the log does not know this model's tags
+            block, prefill = THINK.around(reasoning), ""
+        return Message(content, reasoning, block, prefill)
+    return Message(text)
+
+
+def _is_only_closed(text: str, think: ThinkTags) -> bool:
+    """Whether the text closes reasoning that its prompt has opened, rather than quoting the tag in a sentence."""
+    before, tag, after = text.partition(think.close.strip())
+    is_quoted = before.endswith(("`", "'", '"')) and after.startswith(before[-1])
+    is_in_sentence = before.endswith(" ") and re.match(r" [a-z]|[.,]", after) is not None
+    return bool(tag) and think.open.strip() not in before and not (is_quoted or is_in_sentence)
+
+
+def _without_channels(text: str) -> str:
+    """gpt-oss's channels as a <think> block."""
+    if found := _STRIPPED_HARMONY.fullmatch(text):
+        return THINK.around(found[1]) + found[2]
+    turn = text.removeprefix(harmony.GENERATION_PROMPT).removesuffix(harmony.END_OF_ANSWER)
+    if turn.startswith(harmony.CHANNEL):
+        with contextlib.suppress(ValueError):
+            block, content, calls = harmony.parse(turn)
+            return text if calls else block + content
+    return text

@@ -1,0 +1,111 @@
+"""How other tools write a response into a file: API replies, typed parts, reasoning columns and finish reasons."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from nemo_aligner.chat.completion import is_complete, is_finish_reason
+from nemo_aligner.chat.reasoning import REASONING_KEYS, reasoning_of, text_of
+from nemo_aligner.data.nlp.chats import literal
+from nemo_aligner.data.nlp.columns import parsed
+
+# A table's cell with typed parts or an API's reply, as JSON or as Python prints it
+_PARTS_AS_TEXT = re.compile(r"""\[\s*\{.*?["']type["']: ?["'](thinking|reasoning)["']""", re.DOTALL)
+_REPLY_AS_TEXT = re.compile(r"""\{.*?["']object["']: ?["'](chat\.|text_)completion["']""", re.DOTALL)
+# Some datasets have a column `reasoning` or `thinking` that only says whether it was enabled.
+_SWITCHES = {
+    "on",
+    "off",
+    "true",
+    "false",
+    "yes",
+    "no",
+    "none",
+    "low",
+    "medium",
+    "high",
+    "enabled",
+    "disabled",
+    "0",
+    "1",
+}
+_BOOLEANS = {"true": True, "false": False}
+
+
+def unwrap(value: object) -> tuple[object, dict[str, Any]]:
+    """A response as a text, as messages or as None, and the columns that an API's reply or a message has beside it."""
+    if isinstance(value, str) and (_PARTS_AS_TEXT.match(value) or _REPLY_AS_TEXT.match(value)):
+        value = literal(value) or value
+    columns: dict[str, Any] = {}
+    if isinstance(value, Mapping) and "body" in value:  # OpenAI's batch API
+        value = value["body"]
+    if isinstance(value, Mapping) and value.keys() & {"choices", "error"} and "role" not in value:
+        choice, *others = value.get("choices") or [{}]
+        if others:
+            raise ValueError(f"the response has {1 + len(others)} choices; write one row for each")
+        value, columns = choice.get("message") or choice.get("text"), {"finish_reason": choice.get("finish_reason")}
+    if isinstance(value, list) and value and all(_is_part(each) for each in value):
+        value = {"role": "assistant", "content": value}
+    message = value[0] if isinstance(value, list) and len(value) == 1 else value
+    if not isinstance(message, Mapping) or "content" not in message:
+        return value, columns
+    columns |= {key: message[key] for key in ("finish_reason", "stop_reason") if key in message}
+    if not _is_plain(message):
+        return value, columns
+    columns |= {"reasoning_content": reasoning} if (reasoning := reasoning_of(message)) else {}
+    return None if message["content"] is None and not reasoning else text_of(message["content"]), columns
+
+
+def ends_in_null(chat: object) -> bool:
+    """Whether a chat's last message is the assistant's and has nothing, as a failed request leaves it."""
+    last = chat[-1] if isinstance(chat, list) and chat else None
+    return isinstance(last, Mapping) and last.get("role") == "assistant" and unwrap(last)[0] is None
+
+
+def reasoning_in(columns: Mapping[str, Any]) -> str:
+    """The reasoning that a row has in a column of its own; empty without any."""
+    given = {
+        key: columns[key]
+        for key in REASONING_KEYS
+        if key in columns and str(columns.get(key)).strip().lower() not in _SWITCHES
+    }
+    return reasoning_of({key: _structured(value) for key, value in given.items()})
+
+
+def is_finished(columns: Mapping[str, Any]) -> bool:
+    """Whether a row's response ended by itself; True if no column says otherwise.
+
+    Raises:
+        ValueError: if `finished` is not a boolean.
+    """
+    finished = columns.get("finished", "")
+    finished = _BOOLEANS.get(str(finished).lower(), finished)
+    if isinstance(finished, bool):
+        return finished
+    if finished != "":  # the cell of a table may be empty
+        raise ValueError(f'"finished" is {finished!r:.40}; make it true or false')
+    if any(str(columns.get(key)).lower() in ("true", "1") for key in ("truncated", "is_truncated")):
+        return False
+    reason = parsed(columns.get("finish_reason"))
+    reason = reason.get("type") if isinstance(reason, Mapping) else reason  # SGLang
+    # vLLM's stop_reason is the stop string, and Anthropic's is the finish reason.
+    others = filter(is_finish_reason, (columns.get("stop_reason"), columns.get("done_reason")))
+    return is_complete(reason or next(others, None))
+
+
+def _is_part(value: object) -> bool:
+    return isinstance(value, Mapping) and "type" in value and "role" not in value
+
+
+def _is_plain(message: Mapping[str, Any]) -> bool:
+    """Whether it is an assistant message with nothing but text and reasoning."""
+    content = message["content"]
+    kinds = {part.get("type") if _is_part(part) else "?" for part in content} if isinstance(content, list) else set()
+    has_more = any(message.get(key) for key in ("tool_calls", "function_call")) or message.get("weight") is not None
+    is_text = kinds <= {"text", "output_text", "thinking", "reasoning", "redacted_thinking"}
+    return message.get("role", "assistant") == "assistant" and is_text and not has_more
+
+
+def _structured(value: object) -> object:
+    is_parts = isinstance(value, str) and re.match(r"""\[\s*\{\s*["'](type|text)["']""", value)
+    return (literal(str(value)) or value) if is_parts else value

@@ -1,0 +1,101 @@
+"""Parses the tokens that a local model has sampled into a `Completion`."""
+
+import contextlib
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any
+
+from nemo_aligner.chat import harmony
+from nemo_aligner.chat.completion import Completion
+from nemo_aligner.chat.reasoning import MISTRAL_THINK, THINK, Message
+from nemo_aligner.chat.template import has_chat_template, template_of
+from nemo_aligner.chat.tokens import added_tokens, model_end_ids
+from nemo_aligner.generation.ends import end_strings_of, text_of
+from nemo_aligner.rollout import Rollout
+
+
+class Detokenizer:
+    """
+    Args:
+        tokenizer: the policy's, in NeMo's wrapper.
+        end_strings: the stop strings with which the rollouts were sampled.
+    """
+
+    def __init__(self, tokenizer: Any, end_strings: Sequence[str] = ()):
+        self._tokenizer, self._end_strings = tokenizer, tuple(end_strings)
+        self._template = template_of(tokenizer) if has_chat_template(tokenizer) else None
+        self._think = THINK if self._template is None else self._template.think
+        tags = "".join(each.open + each.close for each in (self._think, THINK, MISTRAL_THINK))
+        special = {id_: token.content for id_, token in added_tokens(tokenizer).items() if token.special}
+        self._tag_ids = {id_ for id_, name in special.items() if name in tags}
+        self._special_ids = {*getattr(getattr(tokenizer, "tokenizer", None), "all_special_ids", ()), *self._tag_ids}
+
+    def attach(self, rollout: Rollout) -> Completion:
+        """The rollout's completion, which is parsed and stored in it unless it has one."""
+        if rollout.completion is None:
+            rollout.completion = self.parse(rollout)
+        return rollout.completion
+
+    def parse(self, rollout: Rollout) -> Completion:
+        """Of an episode, the answer is its last turn."""
+        record, before, tokens = rollout.prompt.record, rollout.before.tolist(), rollout.response.tolist()
+        prompt = prompt_text(record, before, self._tokenizer)
+        start = rollout.turns[-1][0] if rollout.turns else 0
+        text, raw, stop_string = self._decode(before + tokens[:start], tokens[start:], rollout.is_end)
+        answer = Message.parse({"role": "assistant", "content": text}, prompt, self._think, is_exact=True)
+        completion = Completion(
+            prompt, answer, "stop" if rollout.is_end else "length", stop_string,
+            raw=raw, tokens=tokens, num_tokens=len(tokens),
+        )  # fmt: skip
+        if (episode := rollout.episode) is not None:
+            first = len(record["messages"])
+            turns = [Message.parse(each, prompt, self._think) for each in episode.messages[first:]]
+            if turns and turns[-1].fields == answer.fields:  # no tool call; the episode's copy has the stop string
+                turns[-1] = answer
+            opening = {"messages": list(episode.messages[:first]), "tools": list(episode.tools)}
+            completion = replace(completion, turns=turns, opening=opening, is_well_formed=episode.is_well_formed)
+        if self._template is not None and "messages" in record and any(each.block for each in completion.messages):
+            field = self._template.reasoning_field(record.get("chat_template_kwargs"))
+            completion = replace(completion, reasoning_field=None if field == "content" else field)
+        return completion
+
+    def _decode(self, before: list[int], ids: list[int], is_end: bool) -> tuple[str, str, str]:
+        """A turn with its reasoning tags, the same with all special tokens, and the stop string that both lack."""
+        tokenizer, stop_string = self._tokenizer, ""
+        ending = end_strings_of(self._end_strings, tokenizer).ending(before + ids) if is_end else ""
+        if ending:
+            whole = text_of(ids, tokenizer)
+            plain = whole[: max(0, len(whole) - len(ending))]  # the ending may have begun in the prompt
+            stop_string = whole[len(plain) :]
+        else:
+            has_end_token = is_end and not model_end_ids(tokenizer).isdisjoint(ids[-1:])
+            plain = tokenizer.ids_to_text(ids[:-1] if has_end_token else ids)
+        kept = ids[:-1] if is_end else ids
+        text = self._from_harmony(ids if ending else kept, stop_string) or self._with_tokens(plain, kept, self._tag_ids)
+        return text, self._with_tokens(plain, kept, self._special_ids), stop_string
+
+    def _from_harmony(self, ids: list[int], stop_string: str) -> str | None:
+        """A turn of gpt-oss with its reasoning as a <think> block; None if it has no channels or a malformed call."""
+        if self._template is not None and self._template.is_harmony:
+            text = self._tokenizer.tokenizer.decode(ids, skip_special_tokens=False).removesuffix(stop_string)
+            with contextlib.suppress(ValueError):
+                return "".join(harmony.parse(text)[:2]) if harmony.CHANNEL in text else None
+        return None
+
+    def _with_tokens(self, text: str, ids: list[int], special_ids: Collection[int]) -> str:
+        """`text`, that of `ids` or its beginning, with these special tokens at their places."""
+        parts, start = [], 0
+        for index, token in enumerate(ids if special_ids else ()):
+            if token in special_ids:
+                end = len(text_of(ids[:index], self._tokenizer))
+                if end > len(text):
+                    break
+                parts += [text[start:end], *self._tokenizer.ids_to_tokens([token])]
+                start = end
+        return "".join([*parts, text[start:]])
+
+
+def prompt_text(record: dict, ids: list[int], tokenizer: Any) -> str:
+    """The prompt as in its file, including special tokens; if `record` has no text, its decoded ids."""
+    text = record.get("text")
+    return text if isinstance(text, str) else tokenizer.ids_to_text(ids)

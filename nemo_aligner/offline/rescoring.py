@@ -1,0 +1,108 @@
+"""Scores the responses of a file in their order, in constant memory."""
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+
+from nemo_aligner.data.nlp.held_out import content_of
+from nemo_aligner.errors import ConfigError, RewardError
+from nemo_aligner.offline.scored_file import Row
+from nemo_aligner.offline.scorer import RunningRewards
+from nemo_aligner.offline.writing import text_digest
+from nemo_aligner.rewards.names import GRADERS
+from nemo_aligner.rewards.scorer import ScoresFuture, assign, submit
+from nemo_aligner.rollout import Rollout
+
+# Responses in a call of a reward function: few at first, more as long as a call takes a small part of its time limit.
+_FEWEST, _MOST, _SMALL_PART = 8, 256, 0.05
+
+
+class FileCheck:
+    """Notes what a file's rows lack, to refuse rewards that need it."""
+
+    def __init__(self, path: object, is_vote: bool):
+        self._path, self._is_vote = path, is_vote
+        self._lacking: set[str] = set()
+        self._groups: set[bytes] = set()
+        self._last: tuple | None = None
+
+    def add(self, row: Row) -> None:
+        """Raises ConfigError if a vote needs the responses to a prompt in one call, but they are not adjacent."""
+        if row.response["response"] is not None:
+            given = {"raw_response": row.fields.get("raw_response"), "response_tokens": row.response["response_tokens"]}
+            self._lacking.update(name for name, value in given.items() if value is None)
+        if self._is_vote and (group := _group_of(row)) != self._last:
+            if (key := text_digest(repr(group))) in self._groups:
+                raise ConfigError(
+                    f"{self._path}: majority_vote needs the responses to a prompt on adjacent lines; sort the file"
+                )
+            self._groups.add(key)
+            self._last = group
+
+    def check_columns(self, rewards: RunningRewards) -> None:
+        """Raise ConfigError for a function that asks for what the file does not have."""
+        for name, column in (("raw_response", "raw_responses"), ("response_tokens", "response_tokens")):
+            asking = [target for target, function in rewards.functions.items() if column in function.signature.named]
+            if asking and name in self._lacking:
+                raise ConfigError(
+                    f"{asking[0]} takes {column}, but the file has no {name}; `megatron-rs generate` writes it"
+                )
+
+
+def scored(
+    rows: Iterable[tuple[Row, Rollout]], rewards: RunningRewards, place: Callable[[int], str]
+) -> Iterator[list[Rollout]]:
+    """Consecutive batches of the rollouts, with their new rewards. One batch per worker is in flight.
+
+    Args:
+        place: of a row's number, for messages.
+
+    Raises:
+        RewardError: if a reward function fails.
+    """
+    assert rewards.scorer is not None
+    functions = rewards.functions.values()
+    is_vote = any(each.signature.description.startswith(GRADERS["majority_vote"]) for each in functions)
+    quick_s, size = _SMALL_PART * min(each.limits.call for each in functions), _FEWEST
+    in_flight: deque[tuple[float, int, list[Rollout], ScoresFuture]] = deque()
+    batches = _batches(rows, lambda: size, is_vote)
+    while True:
+        for first, rollouts in islice(batches, rewards.scorer.num_workers - len(in_flight)):
+            future = submit(rewards.scorer, _answered(rollouts), step=first.fields.get("step"))
+            in_flight.append((time.monotonic(), first.number, rollouts, future))
+        if not in_flight:
+            return
+        started, number, rollouts, future = in_flight.popleft()
+        try:
+            assign(future.scores(), _answered(rollouts))
+        except RewardError as error:
+            raise RewardError(f"{error}; rows are counted from 0, starting at {place(number)}") from error.__cause__
+        if time.monotonic() - started < quick_s:
+            size = min(2 * size, _MOST)
+        yield rollouts
+
+
+def _batches(
+    rows: Iterable[tuple[Row, Rollout]], size: Callable[[], int], is_vote: bool
+) -> Iterator[tuple[Row, list[Rollout]]]:
+    """Each with its first row. A batch has one step of a run, and splits no vote."""
+    batch: list[tuple[Row, Rollout]] = []
+    for row, rollout in rows:
+        if batch:
+            last = batch[-1][0]
+            is_full = len(batch) >= size() and not (is_vote and _group_of(row) == _group_of(last))
+            if is_full or row.fields.get("step") != last.fields.get("step"):
+                yield batch[0][0], [each for _, each in batch]
+                batch = []
+        batch.append((row, rollout))
+    if batch:
+        yield batch[0][0], [each for _, each in batch]
+
+
+def _answered(rollouts: list[Rollout]) -> list[Rollout]:
+    return [each for each in rollouts if not each.parsed.error]
+
+
+def _group_of(row: Row) -> tuple:
+    return row.fields.get("step"), content_of(row.record)

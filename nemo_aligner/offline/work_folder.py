@@ -1,0 +1,167 @@
+"""The work folder, in which every response and every reward is saved as soon as it exists.
+
+The prompts are split into chunks of consecutive rows. Each chunk has one journal, so a job can continue with any number
+of ranks, and memory depends on the chunk size alone.
+
+    job.json             the settings that the responses depend on, and the chunk size
+    000000.jsonl         the chunk's `Journal`
+    000000.<digest>      marks the chunk as complete for one reward and one selection
+"""
+
+import base64
+import contextlib
+import io
+import json
+import os
+import shutil
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.offline.journal import Journal, digest
+from nemo_aligner.offline.lines import as_line, from_line, set_scores
+from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.stored_environments import can_be_restored, environment_as_plain, environment_from_plain
+from nemo_aligner.rollout import NO_TOKENS, Episode, Prompt, Rollout
+
+_ENVIRONMENT = "environment"  # what rewards get of an episode's environment; not written to the output
+
+
+class WorkFolder:
+    """
+    Args:
+        reward: identifies the reward. Responses that another one has scored are scored again.
+        selection: identifies how many responses a prompt needs. With another one, chunks are reopened.
+        environment: the job's environment class, of which saved episodes become instances.
+    """
+
+    def __init__(self, path: Path, reward: object, selection: object, environment: Source | None = None):
+        self.environment = environment
+        self.path, self.reward, self._done = path, digest(reward), digest((reward, selection))
+
+    def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
+        """Start a job, or continue the one in the folder; returns its chunk size. For one process only.
+
+        Raises:
+            ConfigError: if the folder has responses that were sampled with other `settings`.
+        """
+        file, settings = self.path / "job.json", json.loads(json.dumps(settings))
+        if self.has_responses:
+            earlier = json.loads(file.read_text())
+            for name in (name for name in settings if earlier.get(name) != settings[name]):
+                raise ConfigError(
+                    f"{self.path} has responses of an unfinished job with a different {name} ({earlier.get(name)}, now "
+                    f"{settings[name]}); restore it, give another --output, or delete that folder to start over"
+                )
+            return earlier["chunk_size"]
+        self.path.mkdir(parents=True, exist_ok=True)
+        with open(file, "w") as text:
+            json.dump({**settings, "chunk_size": chunk_size}, text, indent=1)
+            text.flush()
+            os.fsync(text.fileno())
+        return chunk_size
+
+    @property
+    def has_responses(self) -> bool:
+        return any(file.stat().st_size for file in self.path.glob("*.jsonl"))
+
+    def journal(self, chunk: int) -> Journal:
+        return Journal(self.path / f"{chunk:06}.jsonl", self.reward)
+
+    def done_file(self, chunk: int) -> Path:
+        return self.path / f"{chunk:06}.{self._done}"
+
+    def groups(self, chunk: int, records: Mapping[int, dict]) -> Iterator[list[Rollout]]:
+        """The saved rollouts of each of the chunk's prompts that has any, in order, without their environments."""
+        prompts = {index: Prompt(NO_TOKENS, index, record) for index, record in records.items()}
+        groups = defaultdict(list)
+        for (index, number), (line, scores) in sorted(_saved(self.journal(chunk)).items()):
+            groups[index].append(_restored(line, scores, prompts[index], number))
+        return iter(groups.values())
+
+    def remove(self) -> None:
+        remove_folder(self.path)
+
+
+def remove_folder(path: Path) -> None:
+    """Renames it first, so that a kill cannot leave a job with some of its files."""
+    doomed = path.with_name(f".deleted-{path.name}")
+    shutil.rmtree(doomed, ignore_errors=True)
+    path.rename(doomed)
+    shutil.rmtree(doomed, ignore_errors=True)
+
+
+class ChunkStore:
+    """The `RolloutStore` of one chunk. All ranks of a replica know its rollouts; the source rank writes them.
+
+    Args:
+        is_empty: the chunk is after the last one.
+        parse: gives a rollout that has ended its completion; returns False for one that was cancelled.
+    """
+
+    def __init__(self, work: WorkFolder, chunk: int, is_empty: bool, parse: Callable[[Rollout], bool]):
+        self._work, self._chunk, self._is_empty, self._parse = work, chunk, is_empty, parse
+        self._journal = work.journal(chunk)
+
+    def load(self, prompts: Sequence[Prompt], max_rollouts: int) -> list[Rollout]:
+        by_index, rollouts = {prompt.index: prompt for prompt in prompts}, []
+        saved = share_from_source(lambda: _saved(self._journal)) if prompts else {}
+        for (index, number), (line, scores) in saved.items():
+            if index not in by_index or number >= max_rollouts:
+                continue
+            rollout = _restored(line, scores, by_index[index], number)
+            if _ENVIRONMENT in line:
+                plain = torch.load(io.BytesIO(base64.b64decode(line[_ENVIRONMENT])), weights_only=True)
+                if rollout.reward is None and not can_be_restored(plain, self._work.environment):
+                    continue
+                rollout.episode = Episode(NO_TOKENS, environment=environment_from_plain(plain, self._work.environment))
+            rollouts.append(rollout)
+        return rollouts
+
+    def add_responses(self, rollouts: Collection[Rollout]) -> None:
+        self.save(list(filter(self._parse, rollouts)))
+
+    def save(self, rollouts: Collection[Rollout]) -> None:
+        """Save rollouts that have their completions. Their records are left out: the prompt files have them."""
+        if is_replica_source():
+            self._journal.add_lines([{**as_line(each), "record": None, **_environment(each)} for each in rollouts])
+
+    def add_rewards(self, rollouts: Collection[Rollout]) -> None:
+        if is_replica_source():
+            self._journal.add_rewards(rollouts)
+
+    @contextlib.contextmanager
+    def guarding(self, needed: Callable[[], list[Rollout]]) -> Iterator[None]:
+        """Marks the chunk as complete if the phase succeeds; an interrupted one has saved everything already."""
+        with contextlib.closing(self._journal):
+            yield
+        if not self._is_empty and is_replica_source():
+            self._work.done_file(self._chunk).touch()
+
+
+def _saved(journal: Journal) -> dict[tuple[int, int], tuple[dict[str, Any], dict[str, Any] | None]]:
+    """The newest line of each rollout, and its scores if it has any, by prompt index and number."""
+    saved: dict[tuple[int, int], tuple[dict[str, Any], dict[str, Any] | None]] = {}
+    for key, line, scores in journal.read():
+        saved[key] = line or saved[key][0], scores
+    return saved
+
+
+def _restored(line: Mapping[str, Any], scores: Mapping[str, Any] | None, prompt: Prompt, number: int) -> Rollout:
+    rollout = from_line(line, prompt, number)
+    if scores is not None:
+        set_scores(rollout, scores)
+    return rollout
+
+
+def _environment(rollout: Rollout) -> dict[str, str]:
+    if rollout.episode is None:
+        return {}
+    content = io.BytesIO()
+    torch.save(environment_as_plain(rollout.episode.environment), content)
+    return {_ENVIRONMENT: base64.b64encode(content.getvalue()).decode()}

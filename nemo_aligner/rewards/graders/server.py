@@ -1,0 +1,103 @@
+"""A reward server that is given by its URL. It is sent text, so its tokenizer need not be the policy's."""
+
+import functools
+import http.client
+import json
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+from urllib.parse import urlsplit
+
+import numpy as np
+from pydantic import Field
+from pydantic.dataclasses import dataclass
+
+from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.texts import whole_chat, with_reasoning
+from nemo_aligner.servers.http_client import ErrorStatus, ModelConnection
+from nemo_aligner.workers.failure import Failure
+
+_DEFAULT_NAME = "reward_model"
+
+
+@dataclass(frozen=True)
+class RewardServer(Grader):
+    """The reward from `megatron-rs serve`, or from a reward server of NeMo-Aligner."""
+
+    reward_if_right = None
+
+    url: str = Field(description="http://host:port, followed by #name unless the model is called reward_model")
+    timeout_s: float = Field(300.0, gt=0, description="timeout in seconds for one request")
+
+    def __post_init__(self) -> None:
+        address = urlsplit(self.url)
+        if address.scheme != "http" or address.path.strip("/") or "@" in address.netloc or address.query:
+            raise ValueError(
+                "url: a reward server's URL is http://host:port; for an OpenAI-compatible endpoint, use --reward judge"
+            )
+        try:
+            _ = self._inputs
+        except (OSError, http.client.HTTPException, ValueError, LookupError) as error:
+            raise ValueError(
+                f"url={self.url}: no reward server with the model {address.fragment or _DEFAULT_NAME!r} ({error}); "
+                "start it with `megatron-rs serve`, or add the model's name after #"
+            ) from None
+
+    def __call__(
+        self, prompts: Sequence[str], responses: Sequence[str], records: Sequence[Mapping], finished: Sequence[bool]
+    ) -> list:
+        """Makes one attempt; the reward worker's retry policy handles its errors."""
+        texts = list(map(_texts, prompts, responses, records))
+        is_function = "records" in self._inputs  # whose sentences are responses without prompts
+        request = {
+            "sentences": _column([each["answer"] if is_function else _joined(each) for each in texts]),
+            "texts": _column(list(map(json.dumps, texts))),
+            "records": _column([json.dumps(record, default=str) for record in records]),
+            "finished": np.array(finished, dtype=np.bool_)[:, None],
+        }
+        try:
+            with self._connection() as connection:
+                reply: Any = connection.infer({name: array for name, array in request.items() if name in self._inputs})
+        except http.client.IncompleteRead as error:
+            raise ConnectionError("the reply is incomplete") from error
+        except ErrorStatus as error:
+            if error.status == http.client.INTERNAL_SERVER_ERROR and is_function:
+                raise RuntimeError(f"the function at {self.url} failed: {error}") from None  # a retry cannot help
+            raise
+        notes: list[dict] = (
+            [json.loads(note) for note in reply["notes"].flat] if "notes" in reply else [{}] * len(texts)
+        )
+        return list(map(_value, reply["rewards"].flatten().tolist(), notes))
+
+    @functools.cached_property
+    def _inputs(self) -> Collection[str]:
+        with self._connection() as connection:
+            return connection.input_names()
+
+    def _connection(self) -> ModelConnection:
+        address = urlsplit(self.url)
+        return ModelConnection(
+            address.hostname or "", address.port or 80, address.fragment or _DEFAULT_NAME, self.timeout_s
+        )
+
+
+def _texts(prompt: str, response: str, record: Mapping) -> dict[str, Any]:
+    chat = whole_chat(prompt, response, record)
+    return {"prompt": prompt, "response": with_reasoning(response), "answer": response, "chat": chat}
+
+
+def _joined(texts: Mapping) -> str:
+    """For a server that applies no chat template: the prompt as the policy read it, if that is known."""
+    prompt, chat = texts["prompt"], texts["chat"]
+    is_rendered = chat is None or all(prompt != each["content"] for each in chat)
+    return prompt + texts["answer"] if is_rendered else "\n\n".join(each["content"] for each in chat)
+
+
+def _column(texts: Sequence[str]) -> np.ndarray:
+    return np.array([[text.encode(errors="replace")] for text in texts], dtype=np.object_)
+
+
+def _value(reward: float, note: Mapping) -> object:
+    """As a reward function returns it; see `Scores.notes`."""
+    if note.keys() & {"lost", "unjudged"}:
+        return Failure("lost", note["lost"]) if "lost" in note else Failure("rejected", note["unjudged"])
+    return {**note.get("details", {}), "score": None if np.isnan(reward) else reward}

@@ -1,0 +1,81 @@
+"""What a reward function gets of a response. Imports neither torch nor NeMo, as its process does without them."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from nemo_aligner.chat.completion import Completion
+from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.rewards.trl import ChatText, completion
+
+
+class Answer(ChatText):
+    """The answer of a response that has reasoning. Its `messages` have that under `reasoning_content`.
+
+    Attributes:
+        reasoning: that of all turns.
+        inline: the response with its reasoning in tags.
+    """
+
+    reasoning: str
+    inline: str
+
+
+def response_text(answer: Message, turns: Sequence[Message] | None = None) -> str:
+    """An entry of the column `responses`."""
+    messages = [answer] if turns is None else turns
+    if not any(each.has_reasoning for each in (answer, *messages)):
+        return answer.content if turns is None else ChatText(answer.content, [each.as_given() for each in turns])
+    text = Answer(answer.content, [each.as_dict("reasoning_content") for each in messages])
+    text.reasoning = "\n\n".join(each.reasoning for each in messages if each.reasoning)
+    inline = [each.as_dict(None) | {"content": each.inline} for each in messages]
+    text.inline = answer.inline if turns is None else ChatText(answer.inline, inline)
+    return text
+
+
+def with_reasoning(response: str) -> str:
+    """An entry of `responses` with its reasoning in tags."""
+    return response.inline if isinstance(response, Answer) else response
+
+
+def text_columns(completions: Sequence[Completion]) -> dict[str, Any]:
+    """The arguments of `scores_of` that come from the responses: lists with an entry for each."""
+    return {
+        "prompts": [_prompt_text(each.prompt, each.opening) for each in completions],
+        "responses": [response_text(each.answer, each.turns) for each in completions],
+        "raw_responses": [each.raw or each.answer.inline for each in completions],
+        "response_tokens": [each.tokens for each in completions],
+        "finished": [each.finish_reason == "stop" for each in completions],
+    }
+
+
+def _prompt_text(prompt: str, opening: Mapping[str, Any] | None) -> str:
+    return prompt if opening is None else ChatText(prompt, opening["messages"])
+
+
+def whole_chat(prompt: str, response: str, record: Mapping[str, Any]) -> list[dict] | None:
+    """The messages of a prompt and its response, without the response's reasoning; None for a raw-text prompt."""
+    if "messages" not in record:
+        return None
+    before = prompt.messages if isinstance(prompt, ChatText) else record["messages"]
+    after = ({key: each[key] for key in each if key != "reasoning_content"} for each in completion(response).messages)
+    return [*map(dict, before), *after]
+
+
+def classifier_inputs(
+    tokenizer: Any, chat: Sequence[Mapping] | None, prompt: str, answer: str, **options: object
+) -> dict[str, list[int]]:
+    """What a reward model reads: a chat in its own template; without one, a text pair or the joined texts.
+
+    Args:
+        tokenizer: the reward model's, from transformers; it gets `options`.
+        chat: from `whole_chat`. Without it, the prompt and the answer are used.
+    """
+    if tokenizer.chat_template is not None:
+        chat = chat or [{"role": "user", "content": str(prompt)}, {"role": "assistant", "content": str(answer)}]
+        return dict(tokenizer(tokenizer.apply_chat_template(chat, tokenize=False), add_special_tokens=False, **options))
+    if chat is not None:
+        prompt, answer = "\n\n".join(each["content"] for each in chat[:-1]), chat[-1]["content"]
+    if tokenizer.sep_token is not None:
+        pair = tokenizer([str(prompt)], [str(answer)], **options)  # as a batch, since an empty answer would be no pair
+        return {name: rows[0] for name, rows in pair.items()}
+    return dict(tokenizer(prompt + answer if chat is None else f"{prompt}\n\n{answer}", **options))
