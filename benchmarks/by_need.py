@@ -22,14 +22,14 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401
 import torch
 
 from benchmarks.gpt_1b import SIZES
-from benchmarks.long_rollouts import LLAMA, TINY
+from benchmarks.long_rollouts import LLAMA, NO_STOP_STRINGS, TINY
 from benchmarks.report import hardware
 from benchmarks.rollouts import random_actor
 from nemo_aligner.compat import cpu
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.rows import Decoding, Row, SharedPrompt
 from nemo_aligner.generation.sampling import SamplingParams
+from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
 
 FIXED, MAX_ROLLOUTS, NUM_SEEDS = 8, 32, 3
 WORKLOADS = ((256, 64), (128, 256), (64, 64), (16, 256))  # prompts, rows in flight
@@ -44,59 +44,45 @@ class Rollouts:
         self.pass_rates = [dice.uniform(0.05, 0.95) for _ in range(num_prompts)]
         self.longest, self.numbers = longest, torch.rand(longest, dtype=torch.float64)
 
-    def row(self, prompt: int, number: int, need: Need | None = None) -> Row:
-        return Row(self.prompts[prompt], self.numbers, prompt, number, need)
-
-    def length(self, row: Row) -> int:
-        dice = random.Random(f"length {self.seed} {row.index} {row.number}")
-        return min(self.longest, int(dice.lognormvariate(0, 0.8) * 0.12 * self.longest) + 1)
+    def row(self, prompt: int, number: int, need: Need | None = None) -> Sequence:
+        dice = random.Random(f"length {self.seed} {prompt} {number}")
+        length = min(self.longest, int(dice.lognormvariate(0, 0.8) * 0.12 * self.longest) + 1)
+        return Sequence(self.prompts[prompt], self.numbers, prompt, number, need, max_length=length)
 
     def passes(self, prompt: int, number: int) -> bool:
         return random.Random(f"passes {self.seed} {prompt} {number}").random() < self.pass_rates[prompt]
 
 
-class Ends:
-    """Ends each row at its length; the engine asks on the host, as it does for end strings."""
-
-    def __init__(self, rollouts: Rollouts):
-        self.rollouts, self.lengths = rollouts, {}
-
-    def of(self, row: Row) -> Row:
-        self.lengths[id(row.generated)] = self.rollouts.length(row)
-        return row
-
-    def are_completed_by(self, prompt: list[int], generated: list[int]) -> bool:
-        return len(generated) == self.lengths[id(generated)]
-
-
 def sample(engine: Engine, rollouts: Rollouts, num_ids: int, is_by_need: bool) -> dict[str, float]:
     """Seconds, tokens and accepted responses of a phase."""
-    ends, judged = Ends(rollouts), defaultdict(set)
+    judged = defaultdict(set)
 
     prompts = []
     for prompt, tokens in enumerate(rollouts.prompts):
         if is_by_need:
             need = Need(1, MAX_ROLLOUTS)
-            need.begin(lambda number, prompt=prompt, need=need: ends.of(rollouts.row(prompt, number, need)))
+            need.begin(lambda number, prompt=prompt, need=need: rollouts.row(prompt, number, need))
             prompts.append(SharedPrompt(tokens, need.rows, need))
         else:
-            rows = [ends.of(rollouts.row(prompt, number)) for number in range(FIXED)]
+            rows = [rollouts.row(prompt, number) for number in range(FIXED)]
             prompts.append(SharedPrompt(tokens, deque(rows)))
     decoding = Decoding(SamplingParams(), rollouts.longest, 0, (num_ids,), num_ids)  # an end token that is never drawn
     torch.cuda.synchronize()
     start, finished = time.perf_counter(), []
-    engine.begin(prompts, decoding, ends)
+    engine.begin(prompts, decoding, NO_STOP_STRINGS)
     while not engine.is_done:
         ended = engine.step()
         finished += ended
         if is_by_need:
-            for row in ended:
+            for row in (row for row in ended if row.is_needed):
                 judged[row.index].add(row.number)
                 accepted = sorted(number for number in judged[row.index] if rollouts.passes(row.index, number))[:1]
                 engine.judge(row.need, [row.number], accepted)
     torch.cuda.synchronize()
     seconds = time.perf_counter() - start
-    solved = {row.index for row in finished if row.is_end and rollouts.passes(row.index, row.number)}
+    solved = {
+        row.index for row in finished if len(row.generated) == row.max_length and rollouts.passes(row.index, row.number)
+    }
     return {"seconds": seconds, "tokens": sum(len(row.generated) for row in finished), "accepted": len(solved)}
 
 

@@ -22,6 +22,7 @@ import random
 import tempfile
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401
 
@@ -31,10 +32,10 @@ import torch
 from benchmarks.report import hardware
 from benchmarks.rollouts import copy_bandwidth, random_actor
 from nemo_aligner.compat import cpu
+from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.engine import Engine
-from nemo_aligner.generation.rows import Decoding, Row
 from nemo_aligner.generation.sampling import SamplingParams
-from nemo_aligner.generation.schedule import shared_prompts
+from nemo_aligner.generation.sequence import Decoding, Sequence, shared_prompts
 
 LLAMA_8B = {
     "num_layers": 32, "hidden_size": 4096, "ffn_hidden_size": 14_336, "num_attention_heads": 32, "num_query_groups": 8,
@@ -72,14 +73,7 @@ def work(longest: int, num_prompts: int, num_ids: int, seed: int) -> dict[str, l
     return {"prompts": [prompt for prompt in prompts for _ in range(8)], "lengths": lengths}
 
 
-class Ends:
-    """Ends each row at its length; the engine asks on the host, as it does for end strings."""
-
-    def __init__(self, rows: list[Row], lengths: list[int]):
-        self._lengths = {id(row.generated): length for row, length in zip(rows, lengths, strict=True)}
-
-    def are_completed_by(self, prompt: list[int], generated: list[int]) -> bool:
-        return len(generated) == self._lengths[id(generated)]
+NO_STOP_STRINGS = EndStrings((), SimpleNamespace(eos_id=0))
 
 
 def lengths_to_warm_up(num_rows: int, longest: int) -> list[int]:
@@ -90,11 +84,11 @@ def lengths_to_warm_up(num_rows: int, longest: int) -> list[int]:
 def run(engine: Engine, prompts: list[list[int]], lengths: list[int], longest: int, num_ids: int) -> float:
     """Seconds of the phase; `longest`: what the engine must be prepared for."""
     numbers = torch.rand(len(prompts), longest, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
-    rows = [Row(prompt, uniform_L, 0) for prompt, uniform_L in zip(prompts, numbers, strict=True)]
+    rows = [Sequence(*given, max_length=length) for *given, length in zip(prompts, numbers, lengths, strict=True)]
     decoding = Decoding(SamplingParams(), longest, 0, (num_ids,), num_ids)  # an end token that is never drawn
     torch.cuda.synchronize()
     start = time.perf_counter()
-    finished = list(engine.generate(shared_prompts(rows), decoding, Ends(rows, lengths)))
+    finished = list(engine.generate(shared_prompts(rows), decoding, NO_STOP_STRINGS))
     torch.cuda.synchronize()
     assert sorted(len(row.generated) for row in finished) == sorted(lengths)
     return time.perf_counter() - start

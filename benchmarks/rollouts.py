@@ -35,7 +35,7 @@ from nemo_aligner import device
 from nemo_aligner.compat import cpu
 from nemo_aligner.compat.torch import cpu_linear
 from nemo_aligner.generation.engine import Engine
-from nemo_aligner.generation.schedule import shared_prompts
+from nemo_aligner.generation.sequence import shared_prompts
 
 ROOT = Path(__file__).parents[1]
 NUM_IDS = 32_000
@@ -159,15 +159,15 @@ def run_engine(actor, batch) -> int:
 def run_geometric(actor, engine, batch, args) -> int:
     """Call the engine directly, because no tokenizer has 500 end tokens."""
     from nemo_aligner.generation.ends import EndStrings
-    from nemo_aligner.generation.rows import Decoding, Row
     from nemo_aligner.generation.sampling import SamplingParams, random_streams
+    from nemo_aligner.generation.sequence import Decoding, Sequence
 
     vocab_size = actor.tokenizer.vocab_size
     ends = torch.randperm(vocab_size, generator=torch.Generator().manual_seed(1))[: vocab_size // MEAN_LENGTH]
     decoding = Decoding(SamplingParams(), args.new_tokens, 0, tuple(ends.tolist()), vocab_size)
     streams = random_streams((1,), [(row,) for row in range(len(batch["length"]))], args.new_tokens)
     rows = [
-        Row(text[:length].tolist(), stream, 0)
+        Sequence(text[:length].tolist(), stream, 0)
         for text, length, stream in zip(batch["text"], batch["length"].tolist(), streams, strict=True)
     ]
     return sum(

@@ -6,11 +6,14 @@ Shapes: B rows, S token positions, V vocabulary entries.
 import contextlib
 import functools
 import gc
+import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import torch
+
+_COPIED_BYTES = 2**28
 
 
 def masked_mean(values: torch.Tensor, mask: torch.Tensor, dim: int | None = None) -> torch.Tensor:
@@ -73,6 +76,18 @@ def round_up(number: int, multiple: int) -> int:
 def to_device_async(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     """Copy a CPU tensor to `device` without blocking the host."""
     return tensor if device.type == "cpu" else tensor.pin_memory().to(device, non_blocking=True)
+
+
+def copy_rows_(tensors: Sequence[torch.Tensor], sources: Mapping[int, int]) -> None:
+    """`x[:, target] = x[:, source]` for all pairs at once, in tensors [layers, rows, ...] on one device.
+
+    Large copies are made for a few layers at a time, which limits the temporary memory.
+    """
+    target_B, source_B = to_device_async(torch.tensor([[*sources], [*sources.values()]]), tensors[0].device)
+    for x in tensors:
+        bytes_per_layer = len(sources) * math.prod(x.shape[2:]) * x.element_size()
+        for part in x.split(max(1, _COPIED_BYTES // max(1, bytes_per_layer))):
+            part[:, target_B] = part[:, source_B]
 
 
 def cpu_dict(dictionary: dict) -> dict:

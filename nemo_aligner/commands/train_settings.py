@@ -88,7 +88,7 @@ def for_machine(stored: DictConfig) -> Choices:
     if num_gpus == 0:
         yield from ON_A_CPU.items()
     else:
-        yield "model.rs.generation.max_rows_in_flight", _PER_STEP_AND_REPLICA["gpu"] * _PER_PROMPT
+        yield "model.rs.generation.max_rows_in_flight", None
     if lacks_bf16():
         yield from IN_FLOAT32.items()
     num_nodes, per_node = started_layout() or (1, 1)

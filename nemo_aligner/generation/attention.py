@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from nemo_aligner.generation.kv_cache import KVCache
-from nemo_aligner.generation.schedule import Prefill
+from nemo_aligner.generation.scheduler import Prefill
 from nemo_aligner.layers.attend import attend_causally, query_scale
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.decode_attention import in_pages, plan_attention
@@ -56,7 +56,9 @@ class PrefillAttention(_Attention):
         places_2M = to_device_async(torch.from_numpy(np.hstack(places)), weights.device)
         super().__init__(weights, rope_T2A, cache, *places_2M)
         # once for all layers, as copies to a GPU take longer than such small operations
-        self.tables = [torch.tensor([pages], device=weights.device) for pages in prefill.pages if any(prefill.starts)]
+        self.tables = [
+            to_device_async(torch.tensor([pages]), weights.device) for pages in prefill.pages if any(prefill.starts)
+        ]
         self.sequences = PackedSequences.of(list(filter(None, (*lengths, prefill.num_padding)))).to(weights.device)
         if cache.states is not None:
             self.segments = Segments(lengths, weights.device)

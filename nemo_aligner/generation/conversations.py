@@ -5,7 +5,7 @@ While an episode waits for its environment, its KV cache is kept and other episo
 
 import contextlib
 import functools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import torch
@@ -19,8 +19,7 @@ from nemo_aligner.generation.episode_rules import EpisodeState, History, Query
 from nemo_aligner.generation.episodes import ActiveEpisode
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
 from nemo_aligner.generation.need import Judgement, Need
-from nemo_aligner.generation.rows import Decoding, Row
-from nemo_aligner.generation.schedule import sequel
+from nemo_aligner.generation.sequence import Decoding, Sequence, continuation
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.log import log, warn_once
@@ -67,7 +66,7 @@ class ConversationStream(RolloutStream):
         self._under_way: dict[int, ActiveEpisode] = {}
         self._unscored: dict[int, Rollout] = {}  # finished, but still holding an environment
         self._num_begun = self._num_steps = 0
-        self._joining: list[Row] = []
+        self._joining: list[Sequence] = []
         self._ended: list[Rollout] = []
         self._is_closed = False
         if self._is_source:
@@ -103,7 +102,7 @@ class ConversationStream(RolloutStream):
 
     @property
     def has_few_left(self) -> bool:
-        return self._engine.has_few_rows and not (self._may_begin or self._may_grow)
+        return self._engine.has_few_left and not (self._may_begin or self._may_grow)
 
     @property
     def _may_begin(self) -> bool:
@@ -207,17 +206,17 @@ class ConversationStream(RolloutStream):
         now = sorted({*self._joining} - {*later}, key=lambda row: row.index)
         self._joining = later
         if now:
-            self._engine.join(now)
+            self._engine.add(now)
 
-    def _row(self, episode: ActiveEpisode, tokens: list[int]) -> Row:
+    def _row(self, episode: ActiveEpisode, tokens: list[int]) -> Sequence:
         """The sequence for the next turn."""
         turn = len(episode.state.history.turns)
-        return Row(
+        return Sequence(
             tokens,
             self._random_numbers(episode.prompt, episode.number, turn),
             index=episode.index,
             need=episode.need,
-            sequel=sequel() if turn + 1 < self._environments.max_turns else None,
+            continuation=continuation() if turn + 1 < self._environments.max_turns else None,
             max_length=min(self._decoding.max_length, self._room(episode)),
         )
 
@@ -227,11 +226,11 @@ class ConversationStream(RolloutStream):
         end = self._longest if most is None else min(self._longest, history.prompt_length + most)
         return end - len(history.tokens)
 
-    def _after_turn(self, row: Row) -> None:
+    def _after_turn(self, row: Sequence) -> None:
         episode = self._under_way.get(row.index)
         if episode is None:  # it turned out not to be needed
-            if row.sequel is not None:
-                self._engine.stay(row)
+            if row.continuation is not None:
+                self._engine.finish(row)
             return
         assert episode.chat is not None
         turn, episode.row = episode.chat.read(row.generated), row
@@ -254,9 +253,9 @@ class ConversationStream(RolloutStream):
             self._leave(episode, is_end=False)
         else:
             episode.state.resume(messages, tokens)
-            self._engine.go_on(episode.row, tokens, functools.partial(self._row, episode))
+            self._engine.resume(episode.row, tokens, functools.partial(self._row, episode))
 
-    def _continuation(self, episode: ActiveEpisode, messages: Sequence[dict]) -> list[int] | None:
+    def _continuation(self, episode: ActiveEpisode, messages: list[dict]) -> list[int] | None:
         """The tokens up to the model's next turn; None, with a warning, if there can be no next turn."""
         assert episode.chat is not None and episode.row is not None
         try:
@@ -286,8 +285,8 @@ class ConversationStream(RolloutStream):
         self._finish(episode, None)
 
     def _release_cache(self, episode: ActiveEpisode) -> None:
-        if episode.row is not None and episode.row.sequel is not None:
-            self._engine.stay(episode.row)
+        if episode.row is not None and episode.row.continuation is not None:
+            self._engine.finish(episode.row)
         episode.row = None
 
     def _finish(self, episode: ActiveEpisode, environment: Any) -> None:

@@ -3,6 +3,8 @@
 import functools
 from collections.abc import Iterable, Sequence
 
+import numpy as np
+
 from nemo_aligner.chat.tokens import model_end_ids
 from nemo_aligner.errors import ConfigError
 
@@ -66,6 +68,7 @@ class EndStrings:
         self._are_ascii = all(text.isascii() for text in self._texts)
         self._tokenizer = tokenizer
         self._may_complete = dict.fromkeys(model_end_ids(tokenizer), False)  # these end a response by themselves
+        self._may_complete_V: np.ndarray = np.zeros(0, np.int8)  # the same by token id; -1 where it is not known
 
     @functools.cached_property
     def token_ids(self) -> list[int]:
@@ -96,6 +99,16 @@ class EndStrings:
         text, num_known = self._tail(tokens)
         starts = (text.find(string, max(0, num_known - len(string) + 1)) for string in self._texts)
         return text[min((start for start in starts if start >= 0), default=len(text)) :]
+
+    def may_complete(self, token_N: np.ndarray) -> np.ndarray:
+        """`may_be_completed_by` for an array of tokens; bool [N]."""
+        if not (self._texts and len(token_N)):
+            return np.zeros(len(token_N), np.bool_)
+        if (num_new := token_N.max() + 1 - len(self._may_complete_V)) > 0:
+            self._may_complete_V = np.pad(self._may_complete_V, (0, num_new), constant_values=-1)
+        for token in set(token_N[self._may_complete_V[token_N] < 0].tolist()):
+            self._may_complete_V[token] = self.may_be_completed_by(token)
+        return self._may_complete_V[token_N] > 0
 
     def may_be_completed_by(self, token: int) -> bool:
         """False only if the token can complete none of the strings, whatever is before it."""

@@ -1,19 +1,18 @@
 """Generation engine with continuous batching, on the weights of a live GPT model.
 
-`step` returns the rows that have ended. Whatever else has to happen while rows are in flight, whoever calls it does
-between two steps. A lane does the following in its turns:
+`step` returns the sequences that have ended. Whatever else has to happen while sequences run, its caller does between
+two steps. A lane does the following in its turns:
 
-1. Finished rows leave, and the last rows in flight take their slots, so that the cost of a step follows the number of
-   rows in flight.
-2. Rows in flight get pages of the KV cache for their next tokens. If there are too few, the youngest rows wait.
-3. Waiting rows join while slots and pages are free. Prompts are prefilled several at a time, each once, however many
-   rollouts it has, and long ones in pieces. Rows that turn out not to be needed (`need.py`) leave, or never join.
-4. All rows in flight are decoded, one token each per step.
+1. Finished sequences leave, and the last running ones take their slots, so a step costs only what runs.
+2. Running sequences get pages of the KV cache for their next tokens. If there are too few, the youngest are preempted.
+3. Waiting sequences are admitted while slots and pages are free. Prompts are prefilled several at a time, each once,
+   however many rollouts it has, and long ones in pieces. Surplus sequences (`need.py`) leave, or never start.
+4. All running sequences are decoded, one token each per step.
 
-A row that has ended may go on behind somebody else's answer (`go_on`). Its keys and values stay in the cache meanwhile,
-and others are decoded.
+A sequence that has ended may continue after its environment's response (`resume`). Its keys and values stay in the
+cache meanwhile, and others are decoded.
 
-`schedule.py` decides on 1 to 3.
+`scheduler.py` decides on 1 to 3.
 
 With pipeline parallelism the rows are split over as many lanes as there are stages. In each tick a stage runs one
 lane's turn, one tick after the previous stage:
@@ -35,7 +34,8 @@ give each lane a turn.
 """
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
 
 import torch
 
@@ -44,30 +44,31 @@ from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import USABLE_SHARE
 from nemo_aligner.generation.lane import Lane
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.rows import Decoding, Row, SharedPrompt
-from nemo_aligner.generation.schedule import any_rows, shared_prompts
+from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, any_waiting, shared_prompts
+from nemo_aligner.generation.speculation import Speculation
 from nemo_aligner.generation.stages import Pipeline
 
 
 class Engine:
-    """Decodes rows with the parameters of a stage's `GPTModel`s, which pass `unsupported_by_engine`.
+    """Decodes sequences with the parameters of a stage's `GPTModel`s, which pass `unsupported_by_engine`.
 
     All ranks of a replica make the same calls.
 
     Args:
         chunks: one model, or, with virtual stages, one for each.
-        max_rows: maximum number of rows in flight; lowered if memory is short.
+        max_rows: maximum number of running sequences; lowered if memory is short. None chooses it from the memory.
 
     Attributes:
-        is_done: every row has ended, and there will be no more.
+        is_done: every sequence has ended, and there will be no more.
     """
 
-    def __init__(self, chunks: Sequence[torch.nn.Module], max_rows: int):
+    def __init__(self, chunks: list[torch.nn.Module], max_rows: int | None):
         self._pipeline = Pipeline()
         num_stages, self._num_chunks = self._pipeline.num_stages, len(chunks)
         self._hidden_size = chunks[0].config.hidden_size
         self._dtype = next(chunks[0].parameters()).dtype
-        self.lanes = [Lane(chunks, -(-max_rows // num_stages), num_stages) for _ in range(num_stages)]
+        self.lanes = [Lane(chunks, max_rows and -(-max_rows // num_stages), num_stages) for _ in range(num_stages)]
+        self._speculation = Speculation()
         self.is_done = True
 
     @torch.no_grad()
@@ -83,7 +84,7 @@ class Engine:
 
         Args:
             longest: tokens of the longest prompt; to be given if rows may go on, whose answers count, too, or join.
-            num_later: how many rows that are still to `join` may be in flight at a time.
+            num_later: how many rows that are still to be added may run at a time.
 
         Raises:
             torch.OutOfMemoryError: on all ranks, when there is no memory for the keys and values of a single row.
@@ -91,20 +92,23 @@ class Engine:
         self._waiting, self._end_strings = deque(prompts), end_strings
         self._needs = [prompt.need for prompt in prompts if prompt.need is not None]
         self._is_open = num_later > 0
-        num_stages, num_rows = len(self.lanes), sum(prompt.max_rows for prompt in prompts) + num_later
+        num_stages, num_rows = len(self.lanes), sum(prompt.max_sequences for prompt in prompts) + num_later
         for number, lane in enumerate(self.lanes):
             share = 1 / (num_stages - USABLE_SHARE * number)  # of what earlier lanes left free: equal for all lanes
             lane.begin(-(-num_rows // num_stages), self._waiting, decoding, share, longest)
-        self._tick, self._last_tick = 0, None
+        adaptive = [need for need in self._needs if need.is_adaptive and self.lanes[0].pacing.speculates]
+        mean_length = sum(len(prompt.tokens) for prompt in prompts) // max(1, len(prompts))
+        self._speculation.begin(adaptive, num_stages * self.lanes[0].break_even_batch(mean_length) if adaptive else 0)
+        self._tick, self._last_tick = 0, -1
         self._outputs: list[torch.Tensor] = []
-        self._news: deque[tuple[int, Callable[[], object]]] = deque()
+        self._events: deque[tuple[int, Callable[[], object]]] = deque()
         self._num_idle = self._num_ended_idle = 0  # turns in a row without anything to do: planned, and ended
         self._error: InvalidLogitsError | None = None
         self.is_done = False
 
     @torch.no_grad()
-    def step(self) -> list[Row]:
-        """Decode the next token of each row in flight, on a GPU two; returns rows that ended or are not needed.
+    def step(self) -> list[Sequence]:
+        """Decode the next token of each running sequence, on a GPU several; returns those that ended or are not needed.
 
         Raises:
             InvalidLogitsError: on all ranks, when the logits of a row in flight are NaN or infinite.
@@ -117,53 +121,61 @@ class Engine:
             raise self._error
         return finished
 
-    def generate(self, prompts: Collection[SharedPrompt], decoding: Decoding, end_strings: EndStrings) -> Iterator[Row]:
+    def generate(
+        self, prompts: Collection[SharedPrompt], decoding: Decoding, end_strings: EndStrings
+    ) -> Iterator[Sequence]:
         """Decode all rows of `prompts`, none of which may get more; yields each row as it ends."""
         self.begin(prompts, decoding, end_strings)
         while not self.is_done:
             yield from self.step()
 
-    def judge(self, need: Need, judged: Collection[int], accepted: Sequence[int]) -> None:
+    def judge(self, need: Need, judged: Collection[int], accepted: list[int]) -> None:
         """See `Need.judge`, for rows that have ended."""
-        self._tell(lambda: need.judge(judged, accepted))
 
-    def join(self, rows: Sequence[Row]) -> None:
+        def apply() -> None:
+            self._speculation.observe(need, judged, accepted)
+            need.judge(judged, accepted)
+
+        self._tell(apply)
+
+    def add(self, sequences: list[Sequence]) -> None:
         """Decode these, too; neighbours with the same prompt share its prefill."""
-        self._tell(lambda: self._waiting.extend(shared_prompts(rows)))
+        self._tell(lambda: self._waiting.extend(shared_prompts(sequences)))
 
     def close(self) -> None:
-        """Tell that no more rows will `join`."""
+        """Tell that no more sequences will be added."""
 
         def end() -> None:
             self._is_open = False
 
         self._tell(end)
 
-    def go_on(self, row: Row, answer: Sequence[int], new_row: Callable[[list[int]], Row]) -> None:
-        """Decode another row behind one that has ended, which has a `sequel`, and tokens that are not its own.
+    def resume(self, sequence: Sequence, response: list[int], next_turn: Callable[[list[int]], Sequence]) -> None:
+        """Decode another turn after a sequence that has ended, which has a `continuation`, and a response to it.
 
         Args:
-            new_row: makes it from all tokens before it.
+            next_turn: makes the new sequence from all tokens before it.
         """
+        prompt: Any = sequence.continuation
 
         def begin() -> None:
-            sequel = row.sequel
-            sequel.tokens = [*row.tokens, *answer]
-            sequel.need.begin(lambda number: new_row(sequel.tokens))
+            prompt.tokens = [*sequence.tokens, *response]
+            prompt.need.begin(lambda number: next_turn(prompt.tokens))
 
         self._tell(begin)
 
-    def stay(self, row: Row) -> None:
-        """Tell that a row with a `sequel` does not go on."""
-        self.drop(row.sequel.need)
+    def finish(self, sequence: Sequence) -> None:
+        """Free the pages that were kept for the next turn of a sequence with a `continuation`."""
+        assert sequence.continuation is not None and sequence.continuation.need is not None
+        self.drop(sequence.continuation.need)
 
     def drop(self, need: Need) -> None:
         """Tell that none of its rows is needed any more."""
         self._tell(need.end)
 
-    def _tell(self, news: Callable[[], object]) -> None:
+    def _tell(self, event: Callable[[], object]) -> None:
         """Have it take effect in the same turn on all stages."""
-        self._news.append((self._tick, news))
+        self._events.append((self._tick, event))
         self._num_ended_idle = 0
 
     @property
@@ -177,9 +189,9 @@ class Engine:
         return sum(lane.tokens_per_turn for lane in self.lanes)
 
     @property
-    def has_few_rows(self) -> bool:
+    def has_few_left(self) -> bool:
         """Whether no row waits, and at most half of the slots are occupied and a tenth of the prompts may get more."""
-        if any_rows(self._waiting) or not all(lane.is_at_most_half_full for lane in self.lanes):
+        if any_waiting(self._waiting) or not all(lane.is_at_most_half_full for lane in self.lanes):
             return False
         return 10 * sum(need.may_grow for need in self._needs) <= len(self._needs)
 
@@ -188,7 +200,7 @@ class Engine:
         for lane in self.lanes:
             lane.release()
 
-    def _run_tick(self) -> list[Row]:
+    def _run_tick(self) -> list[Sequence]:
         turn, num_stages = self._tick - self._pipeline.stage, len(self.lanes)
         lane, chunk = self._turn(turn)
         if lane is not None and chunk == 0:
@@ -201,15 +213,17 @@ class Engine:
             if num_stages > 1 and ended.turn.num_rows:
                 self._pipeline.broadcast(ended.sampled)
                 ended.advance()
-            self._num_ended_idle = self._num_ended_idle + 1 if ended.turn.is_idle and not ended.in_flight else 0
+            self._num_ended_idle = self._num_ended_idle + 1 if ended.turn.is_idle and not ended.running else 0
             finished = ended.turn.finished
         self.is_done = self._tick == self._last_tick
         self._tick += 1
         return finished
 
     def _plan(self, lane: Lane, turn: int) -> None:
-        while self._news and self._news[0][0] <= turn:
-            self._news.popleft()[1]()
+        while self._events and self._events[0][0] <= turn:
+            self._events.popleft()[1]()
+            for each in self.lanes:
+                each.has_events = True
         try:
             lane.plan(self._waiting, self._end_strings)
         except InvalidLogitsError as error:  # the other stages must reach the same turn
@@ -217,10 +231,11 @@ class Engine:
             self._waiting.clear()
             for each in self.lanes:
                 each.give_up()
-        sequels = [row.sequel for row in lane.turn.finished if row.sequel is not None and row.is_needed]
-        if sequels:
-            self._needs = [need for need in self._needs if need.may_grow] + [sequel.need for sequel in sequels]
-        is_idle = lane.turn.is_idle and not lane.in_flight
+        kept = [each.continuation for each in lane.turn.finished if each.continuation is not None and each.is_needed]
+        if kept:
+            needs = [*self._needs, *(prompt.need for prompt in kept)]
+            self._needs = [need for need in needs if need is not None and need.may_grow]
+        is_idle = lane.turn.is_idle and not lane.running
         is_over = is_idle and (self._error is not None or not (self._is_open or self._may_grow))
         self._num_idle = self._num_idle + 1 if is_over else 0
         if self._num_idle == len(self.lanes):

@@ -9,7 +9,7 @@ import torch
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.episode_rules import EpisodeState
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.rows import Row
+from nemo_aligner.generation.sequence import Sequence
 from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.rollout import Episode, Prompt, Rollout
 
@@ -32,7 +32,7 @@ class ActiveEpisode:
     need: Need = field(default_factory=lambda: Need(1, 1))
     state: EpisodeState = field(default_factory=EpisodeState)
     chat: ToolChat | None = None
-    row: Row | None = None
+    row: Sequence | None = None
     then: Callable[[Any], None] | None = None
 
     def as_rollout(self, environment: Any, end_strings: EndStrings) -> Rollout:

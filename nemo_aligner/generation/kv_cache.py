@@ -16,7 +16,7 @@ from nemo_aligner.device import free_gpu_memory
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.generation.cuda_graph import pools_in_use
 from nemo_aligner.generation.state_cache import StateCache
-from nemo_aligner.tensors import to_device_async
+from nemo_aligner.tensors import copy_rows_, to_device_async
 
 # The rest is for activations, logits and fragmentation.
 USABLE_SHARE = 0.85
@@ -25,7 +25,7 @@ USABLE_SHARE = 0.85
 class KVCache:
     """Keys and values [L, P, G, S, D], in pages of S positions, and which pages each row has.
 
-    Position t of row r is in page `table_RN[r, t // S]`; the `Schedule` decides which. Behind its pages the cache has
+    Position t of row r is in page `table_RN[r, t // S]`; the `Scheduler` decides which. Behind its pages the cache has
     one that belongs to nobody, where idle rows write. `states` are those of recurrent layers, if the model has any.
     """
 
@@ -45,7 +45,8 @@ class KVCache:
         # One allocation: torch's allocator might swap two of equal size when they are allocated again, which would
         # invalidate captured graphs. Zeros: attention multiplies masked positions by 0, which must not meet a NaN.
         shape = (2, num_layers, num_pages + 1, num_groups, page_size, head_dim)
-        self.keys_LPGSD, self.values_LPGSD = torch.zeros(shape, dtype=dtype, device=table_RN.device).unbind()
+        self._both_2LPGSD = torch.zeros(shape, dtype=dtype, device=table_RN.device)
+        self.keys_LPGSD, self.values_LPGSD = self._both_2LPGSD.unbind()
         self.num_pages, self.page_size, self.table_RN = num_pages, page_size, table_RN.fill_(num_pages)
         self.states = states
 
@@ -66,16 +67,17 @@ class KVCache:
 
     def assign_(self, pages: Mapping[int, Sequence[int | None]]) -> None:
         """Set the pages of some rows; None for one that is no longer read."""
-        lines = np.full((len(pages), self.table_RN.size(1)), self.num_pages, np.int32)
-        for line, of_row in zip(lines, pages.values(), strict=True):
-            line[: len(of_row)] = [self.num_pages if page is None else page for page in of_row]
-        rows = to_device_async(torch.tensor(list(pages)), self.table_RN.device)
-        self.table_RN[rows] = to_device_async(torch.from_numpy(lines), self.table_RN.device)
+        unused, width = self.num_pages, self.table_RN.size(1)
+        lengths_B = np.array([len(of_row) for of_row in pages.values()])
+        lines_BN = np.full((len(pages), width), unused, np.int32)
+        listed = [unused if page is None else page for of_row in pages.values() for page in of_row]
+        lines_BN[np.arange(width) < lengths_B[:, None]] = listed
+        rows_B = to_device_async(torch.from_numpy(np.array([*pages])), self.table_RN.device)
+        self.table_RN.index_copy_(0, rows_B, to_device_async(torch.from_numpy(lines_BN), self.table_RN.device))
 
-    def copy_page_(self, page: int, source: int, length: int, layers=slice(None)) -> None:
-        """Copy the first `length` positions of a page to another."""
-        for cached in (self.keys_LPGSD, self.values_LPGSD):
-            cached[layers, page, :, :length] = cached[layers, source, :, :length]
+    def copy_pages_(self, sources: Mapping[int, int], length: int, layers: slice) -> None:
+        """Copy the first `length` positions of each source page to its target; all are read before any is written."""
+        copy_rows_([self._both_2LPGSD[:, layers, :, :, :length].movedim(0, 2)], sources)
 
 
 def bytes_per_position(num_layers: int, num_groups: int, head_dim: int, dtype: torch.dtype) -> int:

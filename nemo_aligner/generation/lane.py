@@ -1,17 +1,19 @@
-"""A batch of rows decoded together, in the slots of one KV cache, by this pipeline stage's part of the model.
+"""A pipeline micro-batch: sequences that are decoded together, in one KV cache, by this stage's part of the model.
 
-The engine calls a lane once per turn. The turn is first planned on the host, by the `Schedule`: finished rows leave and
-waiting rows join, after a prefill of their prompts if needed. It then runs on the device. With several stages, each has
-as many lanes as there are stages, and all stages plan the same turns.
+The engine calls a lane once per turn. The turn is first planned on the host, by the `Scheduler`: finished sequences
+leave and waiting ones are admitted, after a prefill of their prompts if needed. It then runs on the device, with a
+number of operations that does not depend on how many sequences start or end. With several stages, each has as many
+lanes as there are stages, and all stages plan the same turns.
 
-The host runs ahead of the device: it reads tokens only after queueing the steps that follow them. A row may therefore
-be decoded a few tokens past its end; these are dropped.
+The host runs ahead of the device: it reads tokens only after queueing the steps that follow them. A sequence may
+therefore be decoded a few tokens past its end; these are dropped.
 """
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,11 +22,13 @@ from megatron.core import parallel_state
 from nemo_aligner.compat.torch import captured_collectives
 from nemo_aligner.generation.attention import DecodeAttention, PrefillAttention
 from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size
+from nemo_aligner.generation.device_batch import DeviceBatch, Snapshot, advance_
 from nemo_aligner.generation.ends import EndStrings
-from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import KVCache, bytes_per_position, min_over_ranks, usable_memory
-from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, SharedPrompt, Snapshot, advance_
-from nemo_aligner.generation.schedule import MAX_PROMPTS_PER_PREFILL, Action, Copy, CopyState, Prefill, Schedule
+from nemo_aligner.generation.pacing import break_even_batch, concurrent_sequences, pacing_for
+from nemo_aligner.generation.running import RunningSequences
+from nemo_aligner.generation.scheduler import MAX_PROMPTS_PER_PREFILL, Action, Changes, Prefill, Scheduler
+from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
 from nemo_aligner.generation.state_cache import StateCache, fit_states
 from nemo_aligner.layers.dispatch import has_kernels
 from nemo_aligner.layers.forward import forward, vocabulary_logits
@@ -35,15 +39,6 @@ from nemo_aligner.layers.weights import Weights, find_weights_of_chunks
 from nemo_aligner.log import log
 from nemo_aligner.tensors import round_up, to_device_async
 
-# On a GPU, prefills are padded to a multiple of this many tokens. cuBLAS picks a different kernel for nearly every
-# number of tokens, and loading one makes the host wait for all copies in flight: 0.2 s if they are the optimizer state.
-# With padding, a given number of prompts yields only a few sizes, whose kernels are loaded in the first steps. On
-# average 128 tokens are padding, 3 % of 4096; below 256 tokens the share is larger, but there a GEMM takes as long as
-# reading its weights.
-PREFILL_STEP = 256
-# Positions of a page on a GPU. A row wastes half a page on average. On a CPU a page holds a whole row: its attention is
-# a product of matrices, which have to be in one piece.
-PAGE_SIZE = 64
 # Cache capacity is rounded up to a multiple of this many positions, so that batches of similar length share one cache.
 CAPACITY_STEP = 64
 
@@ -56,7 +51,7 @@ class Turn:
         num_rows: rows decoded after the actions, on a GPU possibly padded with idle ones; 0 for no decode step.
     """
 
-    finished: list[Row] = field(default_factory=list)
+    finished: list[Sequence] = field(default_factory=list)
     actions: list[Action] = field(default_factory=list)
     num_rows: int = 0
 
@@ -75,31 +70,33 @@ class Lane:
 
     Args:
         chunks: the stage's `GPTModel`, or several with virtual stages.
-        max_rows: maximum number of rows in flight; lowered if memory is short.
+        max_rows: maximum number of running sequences; lowered if memory is short. None chooses it from the memory.
         num_lanes: lanes of this stage, as many as there are stages. A single lane has the whole model, so it samples
             and advances in one step.
     """
 
-    def __init__(self, chunks: Sequence[torch.nn.Module], max_rows: int, num_lanes: int):
+    def __init__(self, chunks: list[torch.nn.Module], max_rows: int | None, num_lanes: int):
         self._chunks, self._max_rows, self._num_lanes = chunks, max_rows, num_lanes
-        self._is_alone = is_alone = num_lanes == 1
-        self._device = next(chunks[0].parameters()).device
-        # Without kernels a GPU decodes like a CPU: torch's attention reads lengths on the host, which no graph can.
-        self._on_gpu = has_kernels(next(chunks[0].parameters()))
-        # How far the host runs ahead: steps per turn, and snapshots not yet read. On a CPU the host is the device.
-        self._steps_a_turn, self._snapshots_behind = (2 if is_alone else 1, 1) if self._on_gpu else (1, 0)
-        self._prefill_step, self._page_size = (PREFILL_STEP, PAGE_SIZE) if self._on_gpu else (1, None)
+        self._is_alone = num_lanes == 1
+        parameter = next(chunks[0].parameters())
+        self._device, self._has_graphs = parameter.device, has_kernels(parameter)
+        self._weight_bytes = sum(each.nbytes for chunk in chunks for each in chunk.parameters())
+        pacing = pacing_for(self._has_graphs, self._weight_bytes)
+        self.pacing = pacing if self._is_alone else replace(pacing, steps_per_turn=1)  # a step takes all stages
         self.turn = Turn()
-        self._rope_T2A: torch.Tensor | None = None
-        self._device_rows: DeviceRows | None = None
-        self._table_RN: torch.Tensor | None = None
+        self.has_events = False  # since the last turn, which may have made sequences unnecessary
+        self._chosen_rows: dict[int, int] = {}  # by capacity; the same in every phase, so that graphs stay valid
+        # Allocated by `begin`, and kept for the CUDA graphs that read them. None until then.
+        self._rope_T2A: Any = None
+        self._batch: Any = None
+        self._table_RN: Any = None
         # between stages: hidden states in and out, and the tokens that the last stage samples
-        self._hidden_RH: torch.Tensor | None = None
-        self._sampled_R: torch.Tensor | None = None
-        self._graphs: StepGraphs | None = None
+        self._hidden_RH: Any = None
+        self._sampled_R: Any = None
+        self._graphs: Any = None
         # a first run compiles kernels, and tells those of experts where their parameters are
         self._warm_sizes: dict[tuple[int, Decoding], set[tuple[int, int]]] = {}
-        self._warm_parameters = ()
+        self._warm_parameters: tuple = ()
         self._last_made: tuple[tuple | None, int] = (None, 0)  # the request, and the number of pages that fit
         self.release()
 
@@ -112,16 +109,16 @@ class Lane:
         if not captured_collectives.IS_TOLD_OF_SHUTDOWN and parallel_state.get_tensor_model_parallel_world_size() > 1:
             self._graphs = None
         self._weights: list[Weights] = []  # gathered experts are copies
-        self._cache: KVCache | None = None
+        self._cache: Any = None  # a `KVCache`
         self._is_limited = False  # by memory
 
     @property
-    def in_flight(self) -> list[Row]:
-        return self._schedule.in_flight
+    def running(self) -> RunningSequences:
+        return self._scheduler.running
 
     @property
     def tokens_per_turn(self) -> int:
-        return len(self.in_flight) * self._steps_a_turn
+        return len(self.running) * self.pacing.steps_per_turn
 
     # Memory
 
@@ -140,13 +137,15 @@ class Lane:
             share: fraction of the free memory that this lane may use.
             longest: see `Engine.begin`.
         """
-        self._weights, self._decoding, self._snapshots = find_weights_of_chunks(self._chunks), decoding, deque()
-        num_slots = min(num_rows, self._max_rows)
+        self._weights, self._decoding = find_weights_of_chunks(self._chunks), decoding
+        self._snapshots: deque[Snapshot] = deque()
+        longest_prompt = longest or max(len(prompt.tokens) for prompt in prompts)
+        num_slots = min(num_rows, self._max_rows or self._rows_for_memory(longest_prompt, share))
         # prompts stay while their rows are in flight
         may_grow = longest is not None or any(prompt.may_grow for prompt in prompts)
         num_prompts = len(prompts) if longest is None else max(num_rows, len(prompts))
         num_stored = min(num_prompts, MAX_PROMPTS_PER_PREFILL + num_slots * may_grow)
-        cache = self._make_cache(num_slots, num_stored, longest or max(len(prompt.tokens) for prompt in prompts), share)
+        cache = self._make_cache(num_slots, num_stored, longest_prompt, share)
         size = (len(cache.table_RN), cache.capacity)
         state_slots = None if cache.states is None else cache.states.prompt_slots
         if state_slots is not None:
@@ -155,24 +154,23 @@ class Lane:
         if may_grow:  # but only those of prompts in the cache join
             num_spare = max(num_spare, cache.num_pages // 2)
         num_stored = min(num_stored, max(1, num_spare))
-        self._schedule = Schedule(
+        self._scheduler = Scheduler(
             num_slots=min(num_slots, cache.num_pages - num_stored),
             num_pages=cache.num_pages,
             page_size=cache.page_size,
             pages_per_row=cache.table_RN.size(1),
-            max_length=decoding.max_length,
+            decoding=decoding,
             max_stored=num_stored,
             num_lanes=self._num_lanes,
-            prefill_step=self._prefill_step,
+            prefill_step=self.pacing.prefill_step,
             window=self._weights[0].window,
             state_slots=state_slots,
-            end_ids=decoding.end_ids,
         )
-        if self._device_rows is None or not self._device_rows.matches(*size, decoding):
-            self._device_rows = DeviceRows(*size, decoding, self._device)
+        if self._batch is None or not self._batch.matches(*size, decoding):
+            self._batch = DeviceBatch(*size, decoding, self._device)
             if (rotary := self._weights[0].rotary) is not None:
                 self._rope_T2A = cos_and_sin(rotary(cache.capacity).flatten(1).chunk(2, dim=1)[0].to(self._device))
-        self._device_rows.clear_(slice(None))
+        self._batch.clear_(slice(None))
         cache.table_RN.fill_(cache.num_pages)
         if not self._is_alone and (self._hidden_RH is None or len(self._hidden_RH) != size[0]):
             hidden_size = self._chunks[0].config.hidden_size
@@ -180,18 +178,51 @@ class Lane:
             self._sampled_R = torch.empty(size[0], dtype=torch.int64, device=self._device)
         between_stages = None if self._hidden_RH is None else self._hidden_RH.data_ptr()
         parameters = tuple(weights.pointers() for weights in self._weights)
-        reads = (parameters, cache.pointers, size, between_stages, self._device_rows)  # and the angles
+        reads = (parameters, cache.pointers, size, between_stages, self._batch)  # and the angles
         # the ranks of a replica capture their collectives together, or none does
         if not min_over_ranks(int(parameters == self._warm_parameters)):
             self._warm_sizes, self._warm_parameters = {}, parameters
         if not min_over_ranks(int(self._graphs is not None and self._graphs.are_valid_for(reads))):
             self._graphs = StepGraphs(self._step, reads, self._warm_sizes.setdefault((cache.capacity, decoding), set()))
 
+    def break_even_batch(self, prompt_length: int) -> int:
+        """See `pacing.break_even_batch`; call it after `begin`. Collective over the replica."""
+        typical = self._sequence_bytes(prompt_length + self._decoding.max_length // 2)
+        return min_over_ranks(break_even_batch(self._weight_bytes, typical))
+
+    def _rows_for_memory(self, longest: int, share: float) -> int:
+        length = round_up(longest, self.pacing.prefill_step) + self._decoding.max_length
+        if length not in self._chosen_rows:
+            memory = int(usable_memory(self._device) * share) + (0 if self._cache is None else self._cache.num_bytes)
+            number = concurrent_sequences(
+                memory * self._num_lanes, self._sequence_bytes(length), self._decoding.num_tokens
+            )
+            self._chosen_rows[length] = min_over_ranks(-(-number // self._num_lanes))
+        return self._chosen_rows[length]
+
+    def _sequence_bytes(self, length: int) -> int:
+        """Of a sequence's KV cache and recurrent state on this rank."""
+        weights = self._weights[0]
+        state_bytes = 0 if weights.state is None else self._num_recurrent * weights.state.num_bytes(weights.dtype)
+        return length * bytes_per_position(**self._kv_sizes, dtype=weights.dtype) + state_bytes
+
+    @property
+    def _kv_sizes(self) -> dict[str, Any]:
+        layers = [layer for each in self._weights for layer in each.with_cache(KVSpec)]
+        spec: Any = layers[0].cache if layers else KVSpec(1, 1)
+        return {"num_layers": len(layers), **spec._asdict()}
+
+    @property
+    def _num_recurrent(self) -> int:
+        return sum(len(each.with_cache(StateSpec)) for each in self._weights)
+
     def _make_cache(self, num_slots: int, num_stored: int, longest: int, share: float) -> KVCache:
         """For rows in flight and prompts whose rows wait, of up to `longest` tokens; as before if that fits."""
-        longest = round_up(longest, self._prefill_step)  # each change of the capacity captures all CUDA graphs again
+        longest = round_up(
+            longest, self.pacing.prefill_step
+        )  # each change of the capacity captures all CUDA graphs again
         decoding, capacity = self._decoding, round_up(longest + self._decoding.max_length, CAPACITY_STEP)
-        page_size = self._page_size or capacity
+        page_size = self.pacing.page_size or capacity
         pages_per_row = capacity // page_size
         pages_per_prompt = -(-longest // page_size)
         wanted = num_slots * pages_per_row + num_stored * pages_per_prompt
@@ -202,12 +233,10 @@ class Lane:
         is_again = request == last_request
         if not is_again:
             self._graphs = None  # they can no longer become valid, and their memory may be needed
-        weights, layers = self._weights[0], [layer for each in self._weights for layer in each.with_cache(KVSpec)]
-        sizes = {"num_layers": len(layers), **(layers[0].cache if layers else KVSpec(1, 1))._asdict()}
+        weights, sizes, num_recurrent = self._weights[0], self._kv_sizes, self._num_recurrent
         bytes_per_page = max(1, page_size * bytes_per_position(**sizes, dtype=weights.dtype))
         memory = int(usable_memory(self._device) * share)
         if weights.state is not None:
-            num_recurrent = sum(len(each.with_cache(StateSpec)) for each in self._weights)
             bytes_per_state = max(1, num_recurrent * weights.state.num_bytes(weights.dtype))
             for_states = max(memory // 2, memory - (wanted + 1) * bytes_per_page)
             num_slots, num_stored = fit_states(num_slots, num_stored, min_over_ranks(for_states // bytes_per_state))
@@ -265,7 +294,7 @@ class Lane:
 
     @property
     def is_at_most_half_full(self) -> bool:
-        return self._schedule.is_at_most_half_full
+        return self._scheduler.is_at_most_half_full
 
     def plan(self, waiting: deque[SharedPrompt], end_strings: EndStrings) -> None:
         """Process the snapshots that are due, let rows leave and join, and set the next `turn`.
@@ -273,57 +302,59 @@ class Lane:
         Raises:
             InvalidLogitsError: when the logits of a row in flight are NaN or infinite; the turn is then idle.
         """
-        self.turn, turn, schedule = Turn(), Turn(), self._schedule
-        num_before = len(self.in_flight)
-        turn.finished += schedule.drop_unneeded(self._num_steps_ahead())
-        while self._snapshots and (len(self._snapshots) > self._snapshots_behind or not self._are_needed()):
+        self.turn, turn, scheduler = Turn(), Turn(), self._scheduler
+        num_before = len(self.running)
+        if self.has_events:
+            turn.finished += scheduler.remove_unneeded(self._num_steps_ahead())
+            self.has_events = False
+        while self._snapshots and (len(self._snapshots) > self.pacing.turns_ahead or not self._are_needed()):
             turn.finished += self._process_snapshot(end_strings)
-        while not schedule.make_room(self._num_steps_ahead()):
-            if self._snapshots:  # rows may have finished
+        while not scheduler.make_room(self._num_steps_ahead()):
+            if self._snapshots:  # sequences may have finished
                 turn.finished += self._process_snapshot(end_strings)
             else:
-                schedule.postpone(waiting)
-        num_left = len(self.in_flight)
-        schedule.admit(waiting, self._steps_a_turn)
-        turn.actions, changes = schedule.take_changes()
-        for slot, source in changes.moved:
-            self._device_rows.move_(slot, source)
-        self._device_rows.clear_(slice(num_left, num_before))
-        if changes.joined:
-            self._device_rows.put_(changes.joined, [self.in_flight[slot] for slot in changes.joined])
-        pages = {slot: self.in_flight[slot].pages for slot in changes.pages if slot < len(self.in_flight)}
-        pages |= dict.fromkeys(range(len(self.in_flight), num_before), ())
-        if pages:
-            self._cache.assign_(pages)
+                scheduler.preempt(waiting)
+        scheduler.admit(waiting, self.pacing.steps_per_turn)
+        turn.actions, changes = scheduler.take_changes()
+        self._apply(changes, num_before)
         if self._are_needed():
-            padded = min(graph_size(len(self.in_flight), self._decoding.max_length), len(self._cache.table_RN))
-            turn.num_rows = padded if self._on_gpu else len(self.in_flight)
+            padded = min(graph_size(len(self.running), self._decoding.max_length), len(self._cache.table_RN))
+            turn.num_rows = padded if self.pacing.pads_batches else len(self.running)
         self.turn = turn
 
+    def _apply(self, changes: Changes, num_before: int) -> None:
+        """Bring the device's slots in line with the scheduler's."""
+        running = self.running
+        if changes.moved:
+            self._batch.move_(changes.moved)
+        if len(running) < num_before:
+            self._batch.clear_(slice(len(running), num_before))
+        if changes.admitted:
+            self._batch.put_(changes.admitted, [running[slot] for slot in changes.admitted])
+        pages = {slot: running[slot].pages for slot in changes.pages if slot < len(running)}
+        pages |= {slot: [] for slot in range(len(running), num_before)}
+        if pages:
+            self._cache.assign_(pages)
+
     def give_up(self) -> None:
-        """Drop all rows, finished or not."""
-        self._device_rows.clear_(slice(None))
-        self._schedule.drop_all(), self._snapshots.clear()
+        """Drop all sequences, finished or not."""
+        self._batch.clear_(slice(None))
+        self._scheduler.drop_all()
+        self._snapshots.clear()
 
     def _num_steps_ahead(self) -> int:
         """Tokens by which the device is ahead of what the host has seen once the next turn has run."""
-        return self._steps_a_turn * (len(self._snapshots) + 1)
+        return self.pacing.steps_per_turn * (len(self._snapshots) + 1)
 
     def _are_needed(self) -> bool:
         """Whether any row may need another decode step."""
-        ahead = self._steps_a_turn * len(self._snapshots)
-        return any(len(row.generated) + ahead < self._decoding.max_length for row in self.in_flight)
+        return self.running.may_go_on_after(self.pacing.steps_per_turn * len(self._snapshots))
 
-    def _process_snapshot(self, end_strings: EndStrings) -> list[Row]:
-        """Append the new tokens of the oldest snapshot to their rows; returns the finished rows, which leave."""
-        finished = []
-        for row, tokens, logprobs, is_invalid in self._snapshots.popleft().new_tokens():
-            row.extend(tokens, logprobs, self._decoding, end_strings.are_completed_by)
-            if is_invalid and not row.is_finished:
-                raise InvalidLogitsError(row.prompt, len(row.generated))
-            if row.is_finished:
-                finished.append(row)
-        self._schedule.leave(finished, self._num_steps_ahead())
+    def _process_snapshot(self, end_strings: EndStrings) -> list[Sequence]:
+        """Read the oldest snapshot; returns the sequences that have finished, which leave."""
+        snapshot = self._snapshots.popleft()
+        finished = self.running.update(snapshot.roster, *snapshot.read(), end_strings)
+        self._scheduler.remove(finished, self._num_steps_ahead())
         return finished
 
     # Running a turn, on the device
@@ -333,20 +364,20 @@ class Lane:
 
         Each chunk fills its own layers of the pages, which a turn may use several times.
         """
-        turn, weights, received, outputs = self.turn, self._weights[chunk], deque(received), []
-        kv_layers, state_layers = map(weights.cache_layers, (KVSpec, StateSpec)) if turn.actions else (None, None)
+        turn, weights, inputs, outputs = self.turn, self._weights[chunk], deque(received), []
         for action in turn.actions:
-            if isinstance(action, Copy):
-                self._cache.copy_page_(action.page, action.source, action.length, kv_layers)
-            elif isinstance(action, CopyState):
-                self._cache.states.copy_(action.slot, action.source, state_layers)
-            else:
-                outputs.append(self._prefill(action, weights, received.popleft() if received else None))
+            if isinstance(action, Prefill):
+                outputs.append(self._prefill(action, weights, inputs.popleft() if inputs else None))
+                continue
+            if action.pages:
+                self._cache.copy_pages_(action.pages, action.length, weights.cache_layers(KVSpec))
+            if action.states:
+                self._cache.states.copy_(action.states, weights.cache_layers(StateSpec))
         if turn.num_rows:
-            if received:
-                self._hidden_RH[: turn.num_rows] = received.popleft()
-            step = self._graphs.run if self._on_gpu else self._step
-            for _ in range(self._steps_a_turn):
+            if inputs:
+                self._hidden_RH[: turn.num_rows] = inputs.popleft()
+            step = self._graphs.run if self._has_graphs else self._step
+            for _ in range(self.pacing.steps_per_turn):
                 step(turn.num_rows, chunk)
             if self._is_alone:
                 self._take_snapshot()
@@ -361,11 +392,11 @@ class Lane:
 
     def advance(self) -> None:
         """Advance the rows by the tokens sampled in a turn."""
-        advance_(self.sampled, self._device_rows)
+        advance_(self.sampled, self._batch)
         self._take_snapshot()
 
     def _take_snapshot(self) -> None:
-        self._snapshots.append(Snapshot(self._device_rows, self.in_flight, self._steps_a_turn))
+        self._snapshots.append(Snapshot(self._batch, self.running.roster(), self.pacing.steps_per_turn))
 
     def _prefill(self, prefill: Prefill, weights: Weights, hidden_MH: torch.Tensor | None) -> torch.Tensor:
         attention = PrefillAttention(weights, self._rope_T2A, self._cache, prefill)
@@ -377,17 +408,17 @@ class Lane:
     def _step(self, num_rows: int, chunk: int) -> None:
         """One decode step for the first `num_rows` rows; all its inputs are on the device."""
         weights = self._weights[chunk]
-        tokens_B, positions_B = self._device_rows.newest_tokens(num_rows)
-        is_done_B = self._device_rows.is_done_R[:num_rows]
+        tokens_B, positions_B = self._batch.newest_tokens(num_rows)
+        is_done_B = self._batch.is_done_R[:num_rows]
         attention = DecodeAttention(weights, self._rope_T2A, self._cache, positions_B, is_done_B)
         hidden_BH = None if self._is_alone else self._hidden_RH[:num_rows]
         hidden_BH = forward(weights, tokens_B, positions_B, attention, hidden_BH)
         if weights.output is None:
             self._hidden_RH[:num_rows] = hidden_BH
             return
-        sampled_B = self._device_rows.sample(self._logits(hidden_BH))
+        sampled_B = self._batch.sample(self._logits(hidden_BH))
         if self._is_alone:
-            advance_(sampled_B, self._device_rows)
+            advance_(sampled_B, self._batch)
         else:
             self._sampled_R[:num_rows] = sampled_B
 
@@ -396,7 +427,7 @@ class Lane:
         return vocabulary_logits(self._weights[-1], hidden_BH)
 
 
-def _unless_out_of_memory(make: Callable):
+def _unless_out_of_memory(make: Callable[[], KVCache]) -> KVCache | None:
     """The result of `make`, or None on all ranks of the replica if one of them runs out of memory."""
     made = None
     with contextlib.suppress(torch.OutOfMemoryError):

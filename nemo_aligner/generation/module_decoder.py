@@ -9,7 +9,7 @@ yet, V vocabulary.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import torch
 from megatron.core import InferenceParams, parallel_state
@@ -17,10 +17,11 @@ from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
 from megatron.core.tensor_parallel import gather_from_tensor_model_parallel_region
 
 from nemo_aligner.device import current_device
+from nemo_aligner.generation.device_batch import draw, end_mask
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN, InvalidLogitsError
 from nemo_aligner.generation.kv_cache import bytes_per_position, min_over_ranks, usable_memory
-from nemo_aligner.generation.rows import Decoding, Row, draw, end_mask
+from nemo_aligner.generation.sequence import Decoding, Sequence
 from nemo_aligner.generation.stages import Pipeline
 from nemo_aligner.layers.masks import attention_mask_and_position_ids
 from nemo_aligner.optim.gradients import set_sync_funcs
@@ -37,7 +38,7 @@ class ModuleDecoder:
     @torch.no_grad()
     def decode(
         self,
-        rows: Sequence[Row],
+        rows: list[Sequence],
         decoding: Decoding,
         end_strings: EndStrings,
         check: Callable[[], object] | None = None,
@@ -53,7 +54,7 @@ class ModuleDecoder:
         for start in range(0, len(rows), num_fitting):
             self._decode(rows[start : start + num_fitting], decoding, end_strings, check)
 
-    def _num_fitting(self, rows: Sequence[Row], decoding: Decoding) -> int:
+    def _num_fitting(self, rows: list[Sequence], decoding: Decoding) -> int:
         """How many rows' keys and values fit in memory on all ranks of the replica; at least one."""
         config, num_ranks = self._model.transformer_config, parallel_state.get_tensor_model_parallel_world_size()
         sizes = config.num_layers // self._pipeline.num_stages, config.num_query_groups // num_ranks, config.kv_channels
@@ -61,7 +62,7 @@ class ModuleDecoder:
         per_row = width * bytes_per_position(*sizes, config.params_dtype)
         return max(1, min_over_ranks(usable_memory(current_device()) // per_row))
 
-    def _decode(self, rows: Sequence[Row], decoding: Decoding, end_strings: EndStrings, check) -> None:
+    def _decode(self, rows: list[Sequence], decoding: Decoding, end_strings: EndStrings, check) -> None:
         num_rows, num_stages = len(rows), self._pipeline.num_stages
         width = max(len(row.prompt) for row in rows) + decoding.max_length
         # micro-batches have equal sizes: the first row is repeated to fill up the last one
@@ -85,7 +86,7 @@ class ModuleDecoder:
                 if t >= len(row.prompt) and not row.is_finished:
                     if token == INVALID_TOKEN:
                         raise InvalidLogitsError(row.prompt, len(row.generated))
-                    row.extend([token], [torch.nan], decoding, end_strings.are_completed_by)
+                    _append(row, token, decoding, end_strings)
             # what follows the end of a row, or replaces an invalid token there, does not matter
             tokens_BW[:num_rows, t] = torch.where(t < lengths_B, tokens_BW[:num_rows, t], sampled_B.clamp(min=0))
             seen, t = t, t + 1
@@ -125,3 +126,11 @@ class ModuleDecoder:
             collect_non_loss_data=True,
         )
         return torch.cat(logits) if logits else None
+
+
+def _append(sequence: Sequence, token: int, decoding: Decoding, end_strings: EndStrings) -> None:
+    generated, sequence.logprob = sequence.generated, torch.nan
+    generated.append(token)
+    if len(generated) > decoding.min_length:
+        sequence.is_end = token in decoding.end_ids or end_strings.are_completed_by(sequence.prompt, generated)
+    sequence.is_finished = sequence.is_end or len(generated) == decoding.max_length

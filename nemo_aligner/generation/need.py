@@ -22,7 +22,8 @@ class Need:
     would be preferred.
 
     How many run ahead of what is known doubles with every failure, like the bounds of an exponential search: hardly
-    more than half of the rollouts are superfluous, and a hard prompt does not need many rounds.
+    more than half of the rollouts are superfluous, and a hard prompt does not need many rounds. Where samples are
+    cheap, `run_ahead` starts more.
 
     With `num_wanted` = `max_rollouts`, all begin at once, and none is superfluous.
 
@@ -33,7 +34,8 @@ class Need:
 
     def __init__(self, num_wanted: int, max_rollouts: int, known: Collection[int] = ()):
         """`known`: numbers of rollouts that exist already, and will be judged like the others."""
-        self._num_wanted, self.max_rollouts, self.known = num_wanted, max_rollouts, known
+        self.num_wanted, self.max_rollouts, self.known = num_wanted, max_rollouts, known
+        self.num_accepted = self._least_ahead = 0
         self._begun, self._num_awaited = set(known), 0
         self._judged: set[int] = set()
         self._end = max_rollouts  # rollouts from this number on are superfluous
@@ -53,13 +55,27 @@ class Need:
                 may only add to them, or put earlier ones in their place.
         """
         self._judged |= set(numbers)
-        num_missing = self._num_wanted - len(accepted)
-        if num_missing == 0:
+        self.num_accepted = len(accepted)
+        if self.num_accepted == self.num_wanted:
             self._end = min(self._end, accepted[-1] + 1)
         while self.rows and not self.includes(self.rows[-1].number):
             self.rows.pop()
+        self._start_more()
+
+    def run_ahead(self, per_missing: int) -> None:
+        """From now on, keep at least so many unscored rollouts under way for each acceptance that is missing."""
+        self._least_ahead = per_missing
+        self._start_more()
+
+    @property
+    def is_adaptive(self) -> bool:
+        return self.num_wanted < self.max_rollouts
+
+    def _start_more(self) -> None:
+        num_missing = self.num_wanted - self.num_accepted
         # twice as many as the missing ones are expected to take, if all rates of acceptance are as likely at first
-        num_ahead = (num_missing + 1) * (len(self._judged) - len(accepted) + 1) / (len(accepted) + 1)
+        num_ahead = (num_missing + 1) * (len(self._judged) - self.num_accepted + 1) / (self.num_accepted + 1)
+        num_ahead = max(num_ahead, num_missing * self._least_ahead)
         # superfluous ones may never be judged
         self._num_awaited = sum(map(self.includes, self._begun - self._judged))
         new = deque(number for number in range(self._end) if number not in self._begun)
@@ -80,7 +96,7 @@ class Need:
     @property
     def num_undecided(self) -> int:
         """Rollouts before the next one that may make it superfluous."""
-        is_certain = bool(self.rows) and self.rows[0].number < self._num_wanted
+        is_certain = bool(self.rows) and self.rows[0].number < self.num_wanted
         return 0 if is_certain else self._num_awaited - len(self.rows)
 
 

@@ -3,8 +3,9 @@
 import contextlib
 import functools
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 
+import numpy as np
 import torch
 
 from nemo_aligner.generation.conversations import ConversationStream
@@ -15,9 +16,8 @@ from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import min_over_ranks
 from nemo_aligner.generation.module_decoder import ModuleDecoder
 from nemo_aligner.generation.need import Judgement, Need
-from nemo_aligner.generation.rows import Decoding, Row, SharedPrompt
 from nemo_aligner.generation.sampling import SamplingParams
-from nemo_aligner.generation.schedule import shared_prompts
+from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, shared_prompts
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.layers.mixture_layer import check_gathered
@@ -36,7 +36,7 @@ class RolloutGenerator:
         self._engine: Engine | None = None
 
     def respond(
-        self, prompts: Sequence[Prompt], uniform_BL: torch.Tensor, check: Callable[[], object] | None = None
+        self, prompts: list[Prompt], uniform_BL: torch.Tensor, check: Callable[[], object] | None = None
     ) -> list[Rollout]:
         """A rollout for each prompt.
 
@@ -47,7 +47,9 @@ class RolloutGenerator:
         Raises:
             FloatingPointError: on all ranks of the replica, when the logits of a row are NaN or infinite.
         """
-        rows = [Row(prompt.tokens.tolist(), uniform_L) for prompt, uniform_L in zip(prompts, uniform_BL, strict=True)]
+        rows = [
+            Sequence(prompt.tokens.tolist(), uniform_L) for prompt, uniform_L in zip(prompts, uniform_BL, strict=True)
+        ]
         decoding, end_strings = self._decoding(), self._end_strings
         with self._explaining():
             if self.has_engine():
@@ -149,14 +151,14 @@ class RolloutGenerator:
         )
 
 
-def _as_rollout(prompt: Prompt, row: Row, end_strings: EndStrings) -> Rollout:
-    response = torch.tensor(row.generated, dtype=torch.int64)
+def _as_rollout(prompt: Prompt, row: Sequence, end_strings: EndStrings) -> Rollout:
+    response = torch.from_numpy(np.array(row.generated, dtype=np.int64))  # far faster than torch.tensor
     is_empty = end_strings.are_all_of(row.prompt, row.generated)
     return Rollout(prompt, response, row.is_end, is_empty, number=row.number, logprob=row.logprob)
 
 
-def _new_row(prompt: Prompt, tokens: list[int], random_numbers, index: int, need: Need, number: int) -> Row:
-    return Row(tokens, random_numbers(prompt, number), index, number, need)
+def _new_row(prompt: Prompt, tokens: list[int], random_numbers, index: int, need: Need, number: int) -> Sequence:
+    return Sequence(tokens, random_numbers(prompt, number), index, number, need)
 
 
 class EngineStream(RolloutStream):
@@ -193,7 +195,7 @@ class EngineStream(RolloutStream):
 
     @property
     def has_few_left(self) -> bool:
-        return self._engine.has_few_rows
+        return self._engine.has_few_left
 
     def step(self) -> list[Rollout]:
         with self._explaining():

@@ -1,4 +1,4 @@
-"""The end of a decode step as Triton kernels, under the names that `rows.py` and `sampling.py` have for it.
+"""The end of a decode step as Triton kernels, under the names that `device_batch.py` and `sampling.py` have for it.
 
 Legend: B rows, R KV cache slots, T positions per row, L maximum number of generated tokens, V vocabulary, K blocks of
 it.
@@ -8,12 +8,12 @@ import torch
 import triton
 import triton.language as tl
 
+from nemo_aligner.generation.device_batch import DeviceBatch
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
-from nemo_aligner.generation.rows import DeviceRows
 from nemo_aligner.layers.kernels.softmax import LOWEST
 
 
-def advance_(sampled_B: torch.Tensor, rows: DeviceRows) -> None:
+def advance_(sampled_B: torch.Tensor, rows: DeviceBatch) -> None:
     _advance_kernel[(1,)](
         rows.tokens_RT, rows.position_R, rows.prompt_length_R, rows.is_done_R, rows.is_invalid_R, sampled_B,
         rows.is_end_V, len(sampled_B), rows.tokens_RT.size(1), rows.decoding.max_length, INVALID_TOKEN=INVALID_TOKEN,
@@ -43,7 +43,7 @@ def _advance_kernel(
     tl.store(is_invalid + row, breaks, mask=inside & breaks)
 
 
-def progress(position_B: torch.Tensor, rows: DeviceRows, num_steps: int) -> tuple[torch.Tensor, torch.Tensor]:
+def progress(position_B: torch.Tensor, rows: DeviceBatch, num_steps: int) -> tuple[torch.Tensor, torch.Tensor]:
     seen_BX = position_B.new_empty(len(position_B), 2 + num_steps)
     logprobs_BK = rows.logprob_RL.new_empty(len(position_B), num_steps)
     _progress_kernel[(len(position_B),)](
@@ -68,7 +68,7 @@ def _progress_kernel(
         tl.store(logprobs + row * K + k, tl.load(logprob + row * max_generated + tl.maximum(place - num_before, 0)))
 
 
-def note_logprobs_(logits_BV: torch.Tensor, sampled_B: torch.Tensor, rows: DeviceRows) -> None:
+def note_logprobs_(logits_BV: torch.Tensor, sampled_B: torch.Tensor, rows: DeviceBatch) -> None:
     _logprob_kernel[(len(logits_BV),)](
         logits_BV, logits_BV.stride(0), logits_BV.size(1), sampled_B, rows.position_R, rows.prompt_length_R,
         rows.logprob_RL, rows.logprob_RL.size(1), BLOCK=16384, num_warps=16,
@@ -96,7 +96,7 @@ def sample_token(logits_BV: torch.Tensor, uniform_B: torch.Tensor) -> torch.Tens
     return _drawn(logits_BV, uniform_B, 0, logits_BV.size(1), 1.0, None)
 
 
-def draw_next(logits_BV: torch.Tensor, rows: DeviceRows) -> torch.Tensor:
+def draw_next(logits_BV: torch.Tensor, rows: DeviceBatch) -> torch.Tensor:
     decoding, of_rows = rows.decoding, (rows.position_R, rows.prompt_length_R, rows.is_end_V)
     if not decoding.sampling.draws_from_all:
         return NotImplemented

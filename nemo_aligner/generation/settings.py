@@ -77,6 +77,8 @@ class GenerationSettings(Section):
     backend: Literal["engine", "nemo"] = Field(
         "engine", description="engine: continuous batching; nemo: the slower reference, using Megatron's modules"
     )
-    max_rows_in_flight: PositiveInt = Field(
-        256, description="maximum number of concurrent sequences; lowered if the KV cache does not fit in memory"
+    max_rows_in_flight: PositiveInt | None = Field(
+        256,
+        description="maximum number of concurrent sequences; lowered if the KV cache does not fit in memory; null: "
+        "512 to 2,048, as many as fit",
     )

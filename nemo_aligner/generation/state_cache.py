@@ -6,11 +6,14 @@ finished sequences are masked out of decode steps.
 Legend: L recurrent layers of this pipeline stage, S slots, T tokens, B rows, P columns of the input projection.
 """
 
+from collections.abc import Mapping
+
 import torch
 from torch.nn import functional as F
 
 from nemo_aligner.layers.recurrence import Recurrence, State, StateSpec
 from nemo_aligner.layers.segments import Segments
+from nemo_aligner.tensors import copy_rows_, to_device_async
 
 
 class StateCache:
@@ -37,10 +40,15 @@ class StateCache:
         """Determines the address of every state, which captured CUDA graphs depend on."""
         return *(x.data_ptr() for x in self.states), self.prompt_slots.stop
 
-    def copy_(self, slot: int, source: int | None, layers: slice) -> None:
-        """Copy a state; without a `source`, reset it to that of an empty sequence."""
-        for x in self.states:
-            x[layers, slot] = 0 if source is None else x[layers, source]
+    def copy_(self, sources: Mapping[int, int | None], layers: slice) -> None:
+        """Give each slot the state that its source had before; None resets it to that of an empty sequence."""
+        states = [x[layers] for x in self.states]
+        if copied := {slot: source for slot, source in sources.items() if source is not None}:
+            copy_rows_(states, copied)
+        if reset := [slot for slot in sources if slot not in copied]:
+            slots = to_device_async(torch.tensor(reset), states[0].device)
+            for x in states:
+                x.index_fill_(1, slots, 0)
 
     def prefill_(
         self, projected_TP: torch.Tensor, recurrence: Recurrence, layer: int, segments: Segments, slots: torch.Tensor

@@ -26,7 +26,7 @@ def plan_attention(
     is_blocked_B11T = distance_B11T < 0 if window is None else (distance_B11T < 0) | (distance_B11T > window)
 
     def of_rows(cached_PGSD: torch.Tensor) -> torch.Tensor:
-        """A view where a page holds a whole row: the `Schedule` keeps these in the order of the rows."""
+        """A view where a page holds a whole row: the `Scheduler` keeps these in the order of the rows."""
         rows_BGTD = cached_PGSD[: len(table_BN)] if table_BN.size(1) == 1 else in_pages(cached_PGSD, table_BN)
         return rows_BGTD[:, :, : distance_B11T.size(3)]
 

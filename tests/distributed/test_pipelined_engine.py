@@ -8,7 +8,7 @@ import os
 import signal
 import string
 from collections import Counter, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from unittest import mock
 
 import pytest
@@ -17,12 +17,13 @@ from megatron.core import parallel_state
 
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
 from nemo_aligner.generation import engine, kv_cache, lane
+from nemo_aligner.generation.device_batch import DeviceBatch
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
-from nemo_aligner.generation.rows import DeviceRows
 from tests.conversing import Echo, converse, prompts
 from tests.distributed.launch import end_layout, run_ranks
+from tests.pacing import LIKE_A_GPU
 from tests.tiny import load_actor, prompt_batch, prompts_of
 
 pytestmark = pytest.mark.slow
@@ -166,15 +167,15 @@ class WatchedLane(lane.Lane):
 
     def plan(self, *args):
         super().plan(*args)
-        self.most_in_flight = max(self.most_in_flight, len(self.in_flight))
+        self.most_in_flight = max(self.most_in_flight, len(self.running))
 
 
 class LaneAhead(WatchedLane):
-    """A lane whose host lags one turn behind, as it does with a GPU."""
+    """A lane that is paced as on a GPU."""
 
     def __init__(self, *args):
         super().__init__(*args)
-        self._snapshots_behind = 1
+        self.pacing = replace(LIKE_A_GPU, steps_per_turn=1) if self._num_lanes > 1 else LIKE_A_GPU
 
 
 def rollouts_with_slots_for(actor, max_rows: int) -> dict:
@@ -209,12 +210,12 @@ def slots_in_lanes(actor) -> tuple[list[int], float]:
 
     with mock.patch.object(lane, "usable_memory", usable_memory), mock.patch.object(engine, "Lane", noted_lane):
         generating(actor).infer(batch_of(actor, [[7, 8]] * 200))
-    return [each._schedule.num_slots for each in lanes], 1 - usable_memory(None) / kv_cache.USABLE_SHARE / memory
+    return [each._scheduler.num_slots for each in lanes], 1 - usable_memory(None) / kv_cache.USABLE_SHARE / memory
 
 
 def error_of(actor) -> str:
     """The error when every row fails at position 13: those with longer prompts first, in an early token."""
-    draw = DeviceRows.sample
+    draw = DeviceBatch.sample
 
     def spoiling(self, logits_BV):
         sampled_B = draw(self, logits_BV)
@@ -222,7 +223,7 @@ def error_of(actor) -> str:
 
     rows = [[5 + row] * (12 if row % 2 else 5) for row in range(8)]
     with (
-        mock.patch.object(DeviceRows, "sample", spoiling),
+        mock.patch.object(DeviceBatch, "sample", spoiling),
         mock.patch.dict(actor._length_params, min_length=MAX_LENGTH),
         pytest.raises(FloatingPointError) as error,
     ):

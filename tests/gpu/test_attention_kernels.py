@@ -8,7 +8,7 @@ import random
 import pytest
 import torch
 
-from nemo_aligner.generation.lane import PAGE_SIZE
+from nemo_aligner.generation.pacing import PAGE_SIZE
 from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
 from nemo_aligner.layers.packed_attention import PackedSequences, attention_of_heads
 from tests.gpu.test_kernels import BOUND, DEVICE, DTYPES, HALF, assert_close

@@ -257,7 +257,7 @@ def test_log_probabilities_while_decoding_are_those_of_the_training_forward(acto
 
     def recording(self, hidden_BH):
         logits_BV = next_logits(self, hidden_BH)
-        for row, logits_V in zip(self.in_flight, logits_BV.float().log_softmax(-1), strict=False):
+        for row, logits_V in zip(self.running, logits_BV.float().log_softmax(-1), strict=False):
             seen.setdefault(id(row), (row, []))[1].append(logits_V)
         return logits_BV
 

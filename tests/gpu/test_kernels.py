@@ -14,9 +14,10 @@ import torch
 from torch.nn import functional as F
 
 from nemo_aligner.generation import sampling
+from nemo_aligner.generation.device_batch import DeviceBatch, advance_, progress
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
-from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, advance_, progress
 from nemo_aligner.generation.sampling import SamplingParams
+from nemo_aligner.generation.sequence import Decoding, Sequence
 from nemo_aligner.layers import ops
 from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.norm import NormWeights
@@ -153,8 +154,8 @@ def test_many_rows_and_odd_sizes_are_left_to_cublas(normal, by_kernels):
 def test_rows_advance_as_on_the_cpu(num_rows):
     generator = torch.Generator().manual_seed(num_rows)
     decoding = Decoding(SamplingParams(), max_length=4, min_length=0, end_ids=(2, 5), num_tokens=9)
-    on_cpu, on_gpu = (DeviceRows(64, 20, decoding, torch.device(name)) for name in ("cpu", DEVICE))
-    rows = [Row([3] * (1 + index % 7), torch.zeros(4, dtype=torch.float64), 0) for index in range(num_rows)]
+    on_cpu, on_gpu = (DeviceBatch(64, 20, decoding, torch.device(name)) for name in ("cpu", DEVICE))
+    rows = [Sequence([3] * (1 + index % 7), torch.zeros(4, dtype=torch.float64), 0) for index in range(num_rows)]
     for state in (on_cpu, on_gpu):
         state.put_(list(range(num_rows)), rows)
     for _ in range(6):
@@ -170,7 +171,7 @@ def test_rows_advance_as_on_the_cpu(num_rows):
 @pytest.mark.parametrize("num_steps", [1, 2, 5])
 def test_what_is_seen_of_rows_is_what_the_cpu_sees(num_steps):
     generator = torch.Generator().manual_seed(num_steps)
-    state = DeviceRows(40, 20, Decoding(SamplingParams(), 4, 0, (2,), 9), torch.device("cpu"))
+    state = DeviceBatch(40, 20, Decoding(SamplingParams(), 4, 0, (2,), 9), torch.device("cpu"))
     state.tokens_RT.random_(9, generator=generator), state.position_R.random_(20, generator=generator)
     state.position_R[:3] = torch.tensor([0, 1, 19])
     state.is_invalid_R.random_(2, generator=generator)
@@ -237,9 +238,9 @@ def test_no_token_is_drawn_from_logits_that_are_nan_or_infinite(normal, V):
 @pytest.mark.parametrize(("num_tokens", "V"), [(300, 384), (32000, 32000), (49000, 49152), (500, 384)])
 def test_the_next_tokens_are_those_of_the_cpu_for_the_same_rows(normal, dtype, temperature, min_length, num_tokens, V):
     decoding = Decoding(SamplingParams(temperature=temperature), 4, min_length, (2, 5), num_tokens)
-    on_cpu, on_gpu = (DeviceRows(64, 20, decoding, torch.device(name)) for name in ("cpu", DEVICE))
+    on_cpu, on_gpu = (DeviceBatch(64, 20, decoding, torch.device(name)) for name in ("cpu", DEVICE))
     numbers = torch.rand(40, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(2))
-    rows = [Row([3] * (1 + index % 7), number, 0) for index, number in enumerate(numbers)]
+    rows = [Sequence([3] * (1 + index % 7), number, 0) for index, number in enumerate(numbers)]
     on_cpu.put_(list(range(40)), rows), on_gpu.put_(list(range(40)), rows)
     num_generated = torch.arange(40) % 5  # one row in five has reached its end and is still decoded
     for state in (on_cpu, on_gpu):
@@ -257,7 +258,7 @@ def test_the_next_tokens_are_those_of_the_cpu_for_the_same_rows(normal, dtype, t
 def test_log_probabilities_are_noted_behind_the_earlier_ones(normal, dtype, num_tokens):
     logits = (5 * normal(5, num_tokens + 3, dtype=dtype))[:, :num_tokens]  # rows of a larger matrix
     logits[1, :-2], logits[2, 3] = -torch.inf, torch.nan
-    rows = DeviceRows(5, 20, Decoding(SamplingParams(), 4, 0, (2,), 9), torch.device(DEVICE))
+    rows = DeviceBatch(5, 20, Decoding(SamplingParams(), 4, 0, (2,), 9), torch.device(DEVICE))
     rows.position_R += torch.arange(5, device=DEVICE)
     rows.logprob_RL.zero_()
     drawn = torch.tensor([0, num_tokens - 1, INVALID_TOKEN, 5, 2], device=DEVICE)

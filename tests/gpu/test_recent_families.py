@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from nemo_aligner.generation.lane import PAGE_SIZE
+from nemo_aligner.generation.pacing import PAGE_SIZE, pacing_for
 from nemo_aligner.layers import dispatch
 from nemo_aligner.layers.linear_attention import delta_rule_step_
 from nemo_aligner.layers.packed_forward import packed_forward
@@ -31,7 +31,7 @@ def errors_of_rollouts(actor, reference) -> list[float]:
     actor._sampling_params |= {"use_greedy": False, "end_strings": list("abcd")}
     actor._length_params["max_length"] = 4 if INTERPRETED else 12
     lane = actor._rollout_generator._started_engine().lanes[0]
-    lane._page_size, lane._max_rows = PAGE_SIZE, 4  # in the interpreter, too
+    lane.pacing, lane._max_rows = pacing_for(True, 0), 4  # in the interpreter, too
     actor.prepare_for_inference()
     prompts = prompts_of([list(range(1, 1 + length)) for length in (PAGE_SIZE + 9, PAGE_SIZE - 2)])
     rollouts = [rollout for batch in actor.roll_out([prompts], 3) for rollout in batch]

@@ -15,12 +15,13 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.generation import lane, schedule
+from nemo_aligner.generation import lane, scheduler
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import pack_batch
 from nemo_aligner.layers.spec import fuses_all_layers
 from tests import conversing
+from tests.pacing import pace
 from tests.tiers import slow_except
 from tests.tiny import load_actor, prompt_batch, prompts_of
 from tests.unit.test_engine import ragged_prompts, responses_of
@@ -44,14 +45,9 @@ def logprobs_of(reference, tokens: torch.Tensor) -> torch.Tensor:
 @pytest.fixture
 def like_a_gpu(converted, monkeypatch):
     """The actor with few slots, small pages, padded prefills in pieces, and a device that runs ahead of the host."""
-    actor, begin = converted[2], lane.Lane.begin
-
-    def begin_with_small_pages(self, *args):
-        self._page_size, self._prefill_step, self._steps_a_turn, self._snapshots_behind = 4, 8, 2, 1
-        begin(self, *args)
-
-    monkeypatch.setattr(lane.Lane, "begin", begin_with_small_pages)
-    monkeypatch.setattr(schedule, "MAX_TOKENS_PER_PREFILL", 23)
+    actor = converted[2]
+    pace(monkeypatch)
+    monkeypatch.setattr(scheduler, "MAX_TOKENS_PER_PREFILL", 23)
     monkeypatch.setattr(actor, "_rollout_generator", RolloutGenerator(actor, GenerationSettings("engine", 5)))
     actor.prepare_for_inference()
     yield actor
@@ -60,26 +56,26 @@ def like_a_gpu(converted, monkeypatch):
 
 @torch.no_grad()
 def test_rollouts_that_share_prompts_move_and_are_preempted(converted, like_a_gpu, monkeypatch):
-    actor, preempted, make_room = like_a_gpu, [], schedule.Schedule.make_room
+    actor, preempted, make_room = like_a_gpu, [], scheduler.Scheduler.make_room
     monkeypatch.setitem(actor._sampling_params, "use_greedy", False)
     monkeypatch.setitem(actor._sampling_params, "end_strings", list("abcd"))
 
     def sometimes_no_room(self, num_steps):
-        if len(preempted) < 3 and len(self.in_flight) > 1 and len(self.in_flight[-1].generated) > 2:
-            preempted.append(self.in_flight[-1])
-        return not any(row in self.in_flight and row.slot > 0 for row in preempted[-1:]) and make_room(self, num_steps)
+        if len(preempted) < 3 and len(self.running) > 1 and self.running.num_generated(self.running[-1]) > 2:
+            preempted.append(self.running[-1])
+        return not any(row in self.running and row.slot > 0 for row in preempted[-1:]) and make_room(self, num_steps)
 
-    postpone, num_rows_postponed = schedule.Schedule.postpone, []
+    preempt, num_rows_postponed = scheduler.Scheduler.preempt, []
 
     def counted(self, waiting, **options):
-        before = len(self.in_flight)
-        postpone(self, waiting, **options)
-        if len(self.in_flight) < before:
+        before = len(self.running)
+        preempt(self, waiting, **options)
+        if len(self.running) < before:
             num_rows_postponed.append(1)
             preempted[-1:] = [None] * bool(preempted)
 
-    monkeypatch.setattr(schedule.Schedule, "make_room", sometimes_no_room)
-    monkeypatch.setattr(schedule.Schedule, "postpone", counted)
+    monkeypatch.setattr(scheduler.Scheduler, "make_room", sometimes_no_room)
+    monkeypatch.setattr(scheduler.Scheduler, "preempt", counted)
     rollouts = [each for batch in actor.roll_out([prompts_of([[7], *ragged_prompts(5, 60)])], 3) for each in batch]
     assert num_rows_postponed and len({len(each.response) for each in rollouts}) > 2
     for each in rollouts:

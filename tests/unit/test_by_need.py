@@ -11,8 +11,9 @@ from nemo_aligner.errors import RewardError
 from nemo_aligner.generation import lane as lane_module
 from nemo_aligner.generation.lane import Lane
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
-from nemo_aligner.generation.schedule import Schedule
+from nemo_aligner.generation.scheduler import Scheduler
 from tests.by_need import MAX_ROLLOUTS, SlowReward, accepted, all_rollouts, by_need, phase_of
+from tests.pacing import pace
 from tests.tiny import load_actor, prompts_of
 
 SAMPLING = {"use_greedy": False, "temperature": 3.0, "end_strings": list(string.ascii_lowercase)}
@@ -59,23 +60,19 @@ def test_the_accepted_rollouts_are_those_of_all_token_for_token(actor, prompts, 
 @pytest.mark.parametrize("num_pages", [10, 24])
 def test_and_with_hardly_any_memory_and_a_host_that_lags_behind(actor, prompts, everything, num_pages, monkeypatch):
     """Pages of four tokens, for rows of up to 29; some have to wait in the middle of their response."""
-    waited, postpone, begin = [], Schedule.postpone, Lane.begin
-
-    def begin_with_small_pages(self, *args):
-        self._page_size, self._steps_a_turn, self._snapshots_behind = 4, 2, 1
-        begin(self, *args)
+    waited, preempt = [], Scheduler.preempt
 
     monkeypatch.setattr(
-        Schedule, "postpone", lambda self, *args, **more: waited.append(1) or postpone(self, *args, **more)
+        Scheduler, "preempt", lambda self, *args, **more: waited.append(1) or preempt(self, *args, **more)
     )
-    monkeypatch.setattr(Lane, "begin", begin_with_small_pages)
+    pace(monkeypatch, prefill_step=1)
     monkeypatch.setattr(lane_module, "CAPACITY_STEP", 4)
     page = 4 * 2 * 4 * 2 * 16 * 4  # tokens, keys and values, layers, groups, channels, bytes
     monkeypatch.setattr(lane_module, "usable_memory", lambda device: (num_pages + 1) * page)
     rollouts = by_need(phase_of(with_rows(actor, 8), SlowReward()), prompts)
     assert accepted(rollouts) == accepted(everything) and waited
-    schedule = actor._rollout_generator._engine.lanes[0]._schedule
-    assert schedule.pages.num_free == num_pages
+    schedule = actor._rollout_generator._engine.lanes[0]._scheduler
+    assert schedule.blocks.num_free == num_pages
 
 
 def test_prompts_take_turns_even_if_few_rows_fit_in_memory(actor, prompts, everything, monkeypatch):
@@ -85,7 +82,7 @@ def test_prompts_take_turns_even_if_few_rows_fit_in_memory(actor, prompts, every
 
     def watched_plan(self, *args):
         plan(self, *args)
-        most.append(len({row.index for row in self.in_flight}))
+        most.append(len({row.index for row in self.running}))
 
     monkeypatch.setattr(Lane, "plan", watched_plan)
     assert accepted(by_need(phase_of(with_rows(actor, 256), SlowReward()), prompts)) == accepted(everything)

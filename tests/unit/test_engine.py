@@ -9,25 +9,29 @@ import random
 import string
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from transformers import LlamaForCausalLM
 
 from nemo_aligner.generation import lane as lane_module
-from nemo_aligner.generation import schedule
+from nemo_aligner.generation import scheduler
+from nemo_aligner.generation.device_batch import DeviceBatch, advance_
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.lane import Lane
 from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.pacing import Pacing
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
-from nemo_aligner.generation.rows import Decoding, DeviceRows, Row, advance_
 from nemo_aligner.generation.sampling import SamplingParams
-from nemo_aligner.generation.schedule import Schedule, sequel, shared_prompts
+from nemo_aligner.generation.scheduler import Scheduler
+from nemo_aligner.generation.sequence import Decoding, Sequence, continuation, shared_prompts
 from nemo_aligner.layers import weights
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.weights import find_weights_of_chunks, unsupported_by_engine
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
+from tests.pacing import LIKE_A_GPU, pace
 from tests.rounding import TINY_FORWARD, assert_only_rounding
 from tests.tiny import load_actor, prompt_batch, prompts_of
 from tests.unit.test_sampling import PROBABILITIES, assert_drawn_from, uniforms
@@ -132,11 +136,11 @@ def test_padding_behind_the_prompts_changes_no_token(actor, hf_responses, monkey
     monkeypatch.setattr(lane_module, "forward", recording)
     ids, num_tokens = actor.tokenizer.eos_id, actor.tokenizer.vocab_size
     decoding = Decoding(SamplingParams(use_greedy=True), NUM_NEW_TOKENS, 0, (ids,), num_tokens)
-    rows = [Row(prompt, torch.zeros(NUM_NEW_TOKENS, dtype=torch.float64)) for prompt in ragged_prompts()]
+    rows = [Sequence(prompt, torch.zeros(NUM_NEW_TOKENS, dtype=torch.float64)) for prompt in ragged_prompts()]
     monkeypatch.setattr(lane_module, "MAX_PROMPTS_PER_PREFILL", 10)
     engine = Engine([actor.model], max_rows=10)
-    assert engine.lanes[0]._prefill_step == 1  # on a CPU
-    engine.lanes[0]._prefill_step = step
+    assert engine.lanes[0].pacing.prefill_step == 1  # on a CPU
+    engine.lanes[0].pacing = Pacing(prefill_step=step)
     list(engine.generate(shared_prompts(rows), decoding, EndStrings([], actor.tokenizer)))
     assert [row.generated for row in rows] == [until_one_of(row, {ids}) for row in hf_responses]
     assert len(set(sizes)) > 1 and all(size % step == 0 for size in sizes)
@@ -168,7 +172,7 @@ def test_log_probabilities_while_decoding_are_those_of_the_training_forward(gene
 
     def recording(self, hidden_BH):
         logits_BV = next_logits(self, hidden_BH)
-        for row, logits_V in zip(self.in_flight, logits_BV.log_softmax(-1), strict=True):
+        for row, logits_V in zip(self.running, logits_BV.log_softmax(-1), strict=True):
             seen.setdefault(id(row), (row, []))[1].append(logits_V)
         return logits_BV
 
@@ -194,11 +198,11 @@ FILTERED = [
 ]
 
 
-def many_device_rows(decoding: Decoding) -> tuple[DeviceRows, torch.Tensor]:
+def many_device_rows(decoding: Decoding) -> tuple[DeviceBatch, torch.Tensor]:
     """20,000 rows that follow a prompt of two tokens, and their logits."""
     numbers = uniforms(11)
-    rows = DeviceRows(len(numbers), 6, decoding, torch.device("cpu"))
-    rows.put_(list(range(len(numbers))), [Row([4, 1], number[None].expand(3), 0) for number in numbers])
+    rows = DeviceBatch(len(numbers), 6, decoding, torch.device("cpu"))
+    rows.put_(list(range(len(numbers))), [Sequence([4, 1], number[None].expand(3), 0) for number in numbers])
     return rows, (torch.tensor([*PROBABILITIES, 1e9]).log() + 3).repeat(len(numbers), 1)
 
 
@@ -285,7 +289,7 @@ def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, 
     actor, prompts = generating(max_rows=5), ragged_prompts(13)
     expected = responses_of(actor.infer(batch_of(actor, prompts)))
     engine = actor._rollout_generator._engine
-    engine.lanes[0]._steps_a_turn, engine.lanes[0]._snapshots_behind = 2, 1
+    engine.lanes[0].pacing = Pacing(steps_per_turn=2, turns_ahead=1)
     num_rows, step = [], Lane._step
 
     def counted(self, rows, chunk):
@@ -317,27 +321,21 @@ def test_no_token_depends_on_who_shares_the_pages_or_has_to_wait(generating, mon
     actor, prompts, ids = generating(max_rows=9), ragged_prompts(40), torch.arange(40)[:, None]
     monkeypatch.setitem(actor._sampling_params, "end_strings", list("ab"))
     monkeypatch.setitem(actor._sampling_params, "use_greedy", False)
-    monkeypatch.setattr(schedule, "MAX_TOKENS_PER_PREFILL", 11)  # so that prompts come in pieces
+    monkeypatch.setattr(scheduler, "MAX_TOKENS_PER_PREFILL", 11)  # so that prompts come in pieces
     monkeypatch.setattr(weights, "attention_options", lambda *args: AttentionOptions(window=window))
     actor.seed_sampling(5)
     expected = responses_of(actor.infer(batch_of(actor, prompts, rollout_id=ids)))
     page = bytes_per_page(actor) * 4 // actor._rollout_generator._engine.lanes[0]._cache.page_size
-    waited, postpone, begin = [], Schedule.postpone, Lane.begin
+    waited, preempt = [], Scheduler.preempt
 
-    def begin_with_small_pages(self, *args):
-        self._page_size = 4
-        if is_ahead:
-            self._steps_a_turn, self._snapshots_behind = 2, 1
-        begin(self, *args)
-
-    monkeypatch.setattr(Schedule, "postpone", lambda self, waiting: waited.append(1) or postpone(self, waiting))
-    monkeypatch.setattr(Lane, "begin", begin_with_small_pages)
+    monkeypatch.setattr(Scheduler, "preempt", lambda self, waiting: waited.append(1) or preempt(self, waiting))
+    pace(monkeypatch, LIKE_A_GPU if is_ahead else Pacing(page_size=4))
     monkeypatch.setattr(lane_module, "usable_memory", lambda device: (num_pages + 1) * page)
     actor = generating(max_rows=9)
     actor.seed_sampling(5)
     assert responses_of(actor.infer(batch_of(actor, prompts, rollout_id=ids))) == expected
     lane = actor._rollout_generator._engine.lanes[0]
-    assert lane._schedule.pages.num_free == lane._cache.num_pages
+    assert lane._scheduler.blocks.num_free == lane._cache.num_pages
     if window is None:  # otherwise pages are given back in time
         assert bool(waited) == (num_pages < 100)
 
@@ -348,28 +346,33 @@ def test_what_was_broken_off_leaves_nothing_behind(generating):
     stream = actor.begin_rollouts([prompts], {prompt: Need(1, 1) for prompt in prompts})
     for _ in range(32):
         assert stream.step() == []
-    rows = actor._rollout_generator._engine.lanes[0]._device_rows
+    rows = actor._rollout_generator._engine.lanes[0]._batch
     assert (rows.position_R > 0).all() and not rows.is_done_R.any()
     slots = []
-    put_ = DeviceRows.put_
+    put_ = DeviceBatch.put_
 
     def noting(self, *args):
         slots.append((self.position_R.tolist(), self.is_done_R.all().item()))
         put_(self, *args)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(DeviceRows, "put_", noting)
+        patch.setattr(DeviceBatch, "put_", noting)
         actor.infer(batch_of(actor, ragged_prompts(9)))
-    assert actor._rollout_generator._engine.lanes[0]._device_rows is rows and slots[0] == ([0] * 9, True)
+    assert actor._rollout_generator._engine.lanes[0]._batch is rows and slots[0] == ([0] * 9, True)
+
+
+class AfterAnyToken:
+    def may_complete(self, tokens):
+        return np.ones(len(tokens), bool)
 
 
 def test_few_rows_are_left_when_half_of_the_slots_are_free(generating):
     """Five rows of 2 to 10 tokens, four at a time."""
     actor, in_flight = generating(max_rows=4), []
     decoding = Decoding(SamplingParams(use_greedy=True), 10, 0, (actor.tokenizer.eos_id,), actor.tokenizer.vocab_size)
-    rows = [Row([5, 6 + number], torch.zeros(10, dtype=torch.float64)) for number in range(5)]
+    rows = [Sequence([5, 6 + number], torch.zeros(10, dtype=torch.float64)) for number in range(5)]
 
-    class Ends:
+    class Ends(AfterAnyToken):
         """The n-th row ends after 2 n + 2 tokens."""
 
         def are_completed_by(self, prompt, generated):
@@ -377,10 +380,10 @@ def test_few_rows_are_left_when_half_of_the_slots_are_free(generating):
 
     engine = Engine([actor.model], max_rows=4)
     engine.begin(shared_prompts(rows), decoding, Ends())
-    assert not engine.has_few_rows
+    assert not engine.has_few_left
     while not engine.is_done:
         if engine.step():
-            in_flight.append((len(engine.lanes[0].in_flight), engine.has_few_rows))
+            in_flight.append((len(engine.lanes[0].running), engine.has_few_left))
     assert in_flight == [(4, False), (3, False), (2, True), (1, True), (0, True)]
 
 
@@ -399,7 +402,7 @@ def test_optimizer_states_come_back_beside_rollouts_if_there_is_room(generating,
     assert calls == ["onload"] and actor._rollout_generator._engine.lanes[0]._cache is None
 
 
-class EndsAtOddLengths:
+class EndsAtOddLengths(AfterAnyToken):
     """Ends a row after 1 to 9 tokens, which depends on its prompt."""
 
     def are_completed_by(self, prompt, generated):
@@ -419,27 +422,25 @@ def test_a_row_goes_on_behind_an_answer_as_if_it_had_begun_there(generating, mon
     engine, expected = Engine([actor.model], max_rows=1), []
     for prompt, of_prompt, number in zip(prompts, answers, num_turns, strict=True):
         for answer in [*of_prompt[: number - 1], []]:
-            (row,) = engine.generate(shared_prompts([Row(prompt, uniform_L)]), decoding, EndsAtOddLengths())
+            (row,) = engine.generate(shared_prompts([Sequence(prompt, uniform_L)]), decoding, EndsAtOddLengths())
             prompt = row.tokens + answer
         expected.append(prompt)
 
-    begin, num_prefilled, prefill = Lane.begin, [], Lane._prefill
-
-    def begin_with_pages(self, *args):
-        self._page_size = page_size
-        begin(self, *args)
+    num_prefilled, prefill = [], Lane._prefill
 
     def counting(self, action, *args):
         num_prefilled.append(action.num_tokens)
         return prefill(self, action, *args)
 
-    monkeypatch.setattr(Lane, "begin", begin_with_pages)
+    pace(monkeypatch, Pacing(page_size))
     monkeypatch.setattr(Lane, "_prefill", counting)
     bytes_of_page = 4 * 2 * 4 * 2 * 16 * 4  # tokens, keys and values, layers, groups, channels, bytes
     monkeypatch.setattr(lane_module, "usable_memory", lambda device: (num_pages + 1) * bytes_of_page)
 
     def new_row(index, turn):
-        return lambda tokens: Row(tokens, uniform_L, index, turn, sequel=sequel() if turn < 3 else None)
+        return lambda tokens: Sequence(
+            tokens, uniform_L, index, turn, continuation=continuation() if turn < 3 else None
+        )
 
     engine, found, due = Engine([actor.model], max_rows=4), {}, []
     rows = [new_row(index, 0)(prompt) for index, prompt in enumerate(prompts)]
@@ -450,16 +451,16 @@ def test_a_row_goes_on_behind_an_answer_as_if_it_had_begun_there(generating, mon
             found[row.index] = row.tokens
             if row.number + 1 < num_turns[row.index]:
                 due.append((step + dice.randint(0, 11), row))
-            elif row.sequel is not None:
-                engine.stay(row)
+            elif row.continuation is not None:
+                engine.finish(row)
         for when, row in [each for each in due if each[0] <= step]:
             due.remove((when, row))
-            engine.go_on(row, answers[row.index][row.number], new_row(row.index, row.number + 1))
+            engine.resume(row, answers[row.index][row.number], new_row(row.index, row.number + 1))
         if engine.is_done:
             break
     assert [found[index] for index in range(14)] == expected
-    schedule = engine.lanes[0]._schedule
-    assert schedule.pages.num_free == engine.lanes[0]._cache.num_pages
+    schedule = engine.lanes[0]._scheduler
+    assert schedule.blocks.num_free == engine.lanes[0]._cache.num_pages
     num_new = sum(len(prompt) - 1 for prompt in prompts) + sum(
         len(answer) for of_prompt, number in zip(answers, num_turns, strict=True) for answer in of_prompt[: number - 1]
     )
@@ -478,8 +479,8 @@ def test_a_row_without_finite_logits_ends_the_run_with_its_prompt_and_token(gene
 
     def spoiling(self, hidden_BH):
         logits_BV = next_logits(self, hidden_BH)
-        for row, logits_V in zip(self.in_flight, logits_BV, strict=True):
-            if row.prompt == prompts[-1] and len(row.generated) == 4:
+        for row, logits_V in zip(self.running, logits_BV, strict=True):
+            if row.prompt == prompts[-1] and self.running.num_generated(row) == 4:
                 logits_V[7] = torch.nan
         return logits_BV
 
@@ -506,15 +507,15 @@ def test_weights_that_are_nan_end_the_run(generating, backend):
 
 def test_a_row_that_is_done_or_elsewhere_is_not_broken_by_logits_of_its_place():
     decoding = Decoding(SamplingParams(), max_length=4, min_length=0, end_ids=(2,), num_tokens=9)
-    rows = DeviceRows(5, 20, decoding, torch.device("cpu"))
-    rows.put_([0, 1, 2], [Row([3] * length, torch.zeros(4, dtype=torch.float64), 0) for length in (1, 2, 3)])
+    rows = DeviceBatch(5, 20, decoding, torch.device("cpu"))
+    rows.put_([0, 1, 2], [Sequence([3] * length, torch.zeros(4, dtype=torch.float64), 0) for length in (1, 2, 3)])
     advance_(torch.tensor([2, 5, 6, INVALID_TOKEN]), rows)
     advance_(torch.tensor([INVALID_TOKEN, INVALID_TOKEN, 7, INVALID_TOKEN]), rows)
     assert rows.is_invalid_R.tolist() == [False, True, False, False, False]
     assert rows.is_done_R.tolist() == [True, True, False, True, True]
     assert rows.position_R.tolist() == [1, 2, 4, 0, 0]  # the position of each row's newest token
     assert (rows.tokens_RT >= 0).all()
-    rows.move_(0, 1), rows.put_([1], [Row([4], torch.zeros(4, dtype=torch.float64), 0)])
+    rows.move_({0: 1}), rows.put_([1], [Sequence([4], torch.zeros(4, dtype=torch.float64), 0)])
     assert rows.is_invalid_R.tolist() == [True, False, False, False, False]
 
 

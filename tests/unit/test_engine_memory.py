@@ -30,7 +30,7 @@ def test_too_little_memory_lowers_the_rows_in_flight_and_says_so_once(generating
             assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
             assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
         engine = actor._rollout_generator._engine
-        assert engine.lanes[0]._schedule.num_slots == num_rows
+        assert engine.lanes[0]._scheduler.num_slots == num_rows
         assert sum(f"{num_rows} rows in flight instead of 9" in message for message in caplog.messages) == 1
 
 

@@ -8,7 +8,7 @@ import torch
 from nemo.collections.nlp.modules.common.text_generation_strategy import GPTModelTextGenerationStrategy
 from nemo.collections.nlp.modules.common.text_generation_utils import get_default_sampling_params
 
-from nemo_aligner.generation import module_decoder, rollouts, rows
+from nemo_aligner.generation import device_batch, module_decoder, rollouts
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.lane import Lane
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
@@ -71,10 +71,10 @@ def scripted(configured, monkeypatch):
             return logits_at([(row, tokens_Bt.size(1) - len(prompt)) for row, prompt in enumerate(prompts)])
 
         def of_engine(self, hidden_BH):
-            return logits_at([(all_rows.index(row), len(row.generated)) for row in self.in_flight])
+            return logits_at([(all_rows.index(row), self.running.num_generated(row)) for row in self.running])
 
         def generate(self, prompts, *options):
-            all_rows.extend(row for prompt in prompts for row in prompt.rows)
+            all_rows.extend(row for prompt in prompts for row in prompt.sequences)
             return engine_generate(self, prompts, *options)
 
         all_rows, engine_generate = [], Engine.generate
@@ -318,7 +318,7 @@ def test_nemos_way_stops_when_all_rows_are_done(scripted, tiny, monkeypatch):
 
     def draw(logits_BV, num_generated_B, previous_BT, *options):
         positions.append(previous_BT.size(1))
-        return rows.draw(logits_BV, num_generated_B, previous_BT, *options)
+        return device_batch.draw(logits_BV, num_generated_B, previous_BT, *options)
 
     monkeypatch.setattr(module_decoder, "draw", draw)
     scripted([[5], [6, 6, 6]], [[eos], [30, eos]], max_length=50)

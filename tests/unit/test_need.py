@@ -4,14 +4,19 @@ import heapq
 import random
 from collections import deque
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
+from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.rows import Row, SharedPrompt
-from nemo_aligner.generation.schedule import Schedule
+from nemo_aligner.generation.sampling import SamplingParams
+from nemo_aligner.generation.scheduler import Scheduler
+from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
 
 MAX_ROLLOUTS, LENGTH = 32, 40
+NO_STOP_STRINGS = EndStrings((), SimpleNamespace(eos_id=0))
 
 
 @dataclass
@@ -50,12 +55,12 @@ class Simulated:
 
             def new_row(number, prompt=prompt, tokens=tokens, need=need):
                 self.made.append((prompt, number))
-                return Row(tokens, None, prompt, number, need)
+                return Sequence(tokens, None, prompt, number, need, max_length=recorded[prompt, number][0])
 
             need.begin(new_row)
             self.needs.append(need)
             self.waiting.append(SharedPrompt(tokens, self.needs[-1].rows, self.needs[-1]))
-        self.schedule = Schedule(max_length=LENGTH, **cache)
+        self.schedule = Scheduler(decoding=Decoding(SamplingParams(), LENGTH, 0, (0,), 2), **cache)
 
     def accepted(self, prompt: int) -> list[int]:
         return sorted(number for number in self.judged[prompt] if self.recorded[prompt, number][1])[: self.num_wanted]
@@ -70,29 +75,31 @@ class Simulated:
             self.needs[prompt].includes(number)
             for prompt, number in [
                 *(each[1:] for each in due),
-                *((row.index, row.number) for row in schedule.in_flight),
+                *((row.index, row.number) for row in schedule.running),
             ]
         ):
             assert self.time < 100_000, "it does not come to an end"
             while due and due[0][0] <= self.time:
                 self.judge(*heapq.heappop(due)[1:])
-            schedule.drop_unneeded(0)
+            schedule.remove_unneeded(0)
             while not schedule.make_room(1):
-                schedule.postpone(self.waiting)
+                schedule.preempt(self.waiting)
             schedule.admit(self.waiting, 1)
             schedule.take_changes()
-            for row in schedule.in_flight:
-                row.generated.append(1)
-            self.num_tokens += len(schedule.in_flight)
+            self.num_tokens += len(schedule.running)
             self.time += 1
-            ended = [row for row in schedule.in_flight if len(row.generated) == self.recorded[row.index, row.number][0]]
-            schedule.leave(ended, 0)
+            running = schedule.running
+            progress = np.array([[len(row.prompt) + running.num_generated(row), 0, 1] for row in running], np.int64)
+            ended = running.update(
+                running.roster(), progress.reshape(-1, 3), np.zeros((len(running), 1)), NO_STOP_STRINGS
+            )
+            schedule.remove(ended, 0)
             for row in ended:
                 heapq.heappush(due, (self.time + delay, row.index, row.number))
 
 
 def begun(need: Need) -> Need:
-    need.begin(lambda number: Row([1], None, 0, number, need))
+    need.begin(lambda number: Sequence([1], None, 0, number, need))
     return need
 
 

@@ -10,7 +10,7 @@ import torch
 
 from nemo_aligner.generation.attention import PrefillAttention
 from nemo_aligner.generation.kv_cache import KVCache
-from nemo_aligner.generation.schedule import Prefill
+from nemo_aligner.generation.scheduler import Prefill
 from nemo_aligner.layers.config import ALL_BEFORE
 from nemo_aligner.layers.heads import cos_and_sin
 

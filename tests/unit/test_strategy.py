@@ -1,15 +1,16 @@
 """Where responses end according to the generation strategy, and the checks of finished responses."""
 
-from itertools import repeat
 from random import Random
 
+import numpy as np
 import pytest
 import torch
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import EndStrings, check_end_strings, text_of
-from nemo_aligner.generation.rows import Decoding, Row
+from nemo_aligner.generation.running import RunningSequences
 from nemo_aligner.generation.sampling import SamplingParams
+from nemo_aligner.generation.sequence import Decoding, Sequence
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.utils.text_generation_utils import (
@@ -255,8 +256,12 @@ def test_the_engine_and_the_strategy_end_any_row_with_the_same_token(actor, run)
         _, (length,), (is_end,) = run([row], [prompt_length], num_new, strings, min_length)
         end_ids = TrackLengthGPTModelTextGenerationStrategy(actor, torch.tensor([1]), 1).end_token_ids(E, strings)
         decoding = Decoding(SamplingParams(), num_new, min_length, tuple(end_ids), tokenizer.vocab_size)
-        in_engine = Row(row[:prompt_length], torch.empty(0), 0)
-        in_engine.extend(row[prompt_length:], repeat(0.0), decoding, EndStrings(strings, tokenizer).are_completed_by)
+        in_engine = Sequence(row[:prompt_length], torch.empty(0), 0)
+        running = RunningSequences(1, decoding)
+        running.add(in_engine, capacity=0)
+        progress = np.array([[len(row) - 1, 0, *row[prompt_length:]]])
+        running.update(running.roster(), progress, np.zeros((1, num_new)), EndStrings(strings, tokenizer))
+        running.remove(in_engine)
         assert (prompt_length + len(in_engine.generated), in_engine.is_end) == (length, is_end), (strings, row)
         ends.add(length if is_end else None)
     assert len(ends) > 10 and None in ends

@@ -1,0 +1,37 @@
+"""Which pages of the KV cache are free, and how many sequences and prompts use each of the others."""
+
+import bisect
+from collections.abc import Iterable
+
+
+class BlockManager:
+    def __init__(self, num_pages: int):
+        # Negated and ascending: the lowest pages, which are taken and freed most often, are at the cheap end.
+        self._free, self._num_users = list(range(1 - num_pages, 1)), [0] * num_pages
+
+    @property
+    def num_free(self) -> int:
+        return len(self._free)
+
+    def allocate(self, number: int, highest: bool = False) -> list[int]:
+        """The lowest or highest free pages, ascending; none if `number` is 0 or less."""
+        if number <= 0:
+            return []
+        place = slice(number) if highest else slice(-number, None)
+        pages = [-page for page in reversed(self._free[place])]
+        del self._free[place]
+        self.share(pages)
+        return pages
+
+    def share(self, pages: Iterable[int | None]) -> None:
+        for page in pages:
+            if page is not None:
+                self._num_users[page] += 1
+
+    def free(self, pages: Iterable[int | None]) -> None:
+        """None stands for a page that was freed before."""
+        for page in pages:
+            if page is not None:
+                self._num_users[page] -= 1
+                if self._num_users[page] == 0:
+                    bisect.insort(self._free, -page)

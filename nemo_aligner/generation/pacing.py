@@ -1,0 +1,71 @@
+"""How the engine schedules its work on a device, and how many sequences it runs at once.
+
+Only speed depends on these values. They follow from sizes and never from timings, because all ranks must agree.
+"""
+
+from dataclasses import dataclass
+
+# A decode step's launches and small kernels take about as long as reading this many bytes.
+_OVERHEAD_BYTES = 3 * 2**30
+# Tokens whose matmuls take as long as reading the weights: FLOP/s over bytes/s, from the A100 to the H200.
+_TOKENS_PER_READ = 200
+_SMALL_MODEL_BYTES = 4 * 2**30  # per rank; a step takes about two milliseconds at most
+_FEWEST_SEQUENCES, _MOST_SEQUENCES = 512, 2048
+_BYTES_PER_LOGIT = 32  # of top-p sampling, which sorts them
+
+
+@dataclass(frozen=True)
+class Pacing:
+    """The defaults suit a CPU, where the host is the device and every token costs the same.
+
+    Attributes:
+        page_size: positions per page of the KV cache. With None, a page holds a whole sequence, as a CPU's attention is
+            a matmul of contiguous tensors.
+        prefill_step: prefills are padded to a multiple of so many tokens.
+        steps_per_turn: decode steps between two looks of the host.
+        turns_ahead: turns that are queued before the host reads the tokens of an earlier one.
+        pads_batches: decode steps have only the sizes of `graph_size`.
+        speculates: adaptive sampling starts samples that will probably be surplus; see `Speculation`.
+    """
+
+    page_size: int | None = None
+    prefill_step: int = 1
+    steps_per_turn: int = 1
+    turns_ahead: int = 0
+    pads_batches: bool = False
+    speculates: bool = False
+
+
+# A sequence wastes half a page on average.
+PAGE_SIZE = 64
+# cuBLAS picks a different kernel for nearly every number of tokens, and loading one makes the host wait for all copies
+# in flight: 0.2 s if they are the optimizer state. With padding, a given number of prompts yields only a few sizes,
+# whose kernels are loaded in the first steps. On average 128 tokens are padding, 3 % of 4096; below 256 tokens the
+# share is larger, but there a GEMM takes as long as reading its weights.
+PREFILL_STEP = 256
+
+
+def pacing_for(has_kernels: bool, weight_bytes: int) -> Pacing:
+    """Without kernels a GPU decodes like a CPU: torch's attention reads lengths on the host, which no graph can."""
+    if not has_kernels:
+        return Pacing()
+    steps_per_turn = 4 if weight_bytes < _SMALL_MODEL_BYTES else 2
+    return Pacing(PAGE_SIZE, PREFILL_STEP, steps_per_turn, turns_ahead=1, pads_batches=True, speculates=True)
+
+
+def break_even_batch(weight_bytes: int, sequence_bytes: int) -> int:
+    """The batch size at which a decode step's sequences cost as much as its fixed part.
+
+    Args:
+        sequence_bytes: of the KV cache and recurrent state of a typical sequence.
+    """
+    return (weight_bytes + _OVERHEAD_BYTES) // (sequence_bytes + weight_bytes // _TOKENS_PER_READ + 1)
+
+
+def concurrent_sequences(memory: int, sequence_bytes: int, num_logits: int) -> int:
+    """As many as fit in `memory` bytes at their greatest length, of `sequence_bytes`, and have room for their logits.
+
+    The lower limit is for long responses, most of which end early; the scheduler admits only those that have pages.
+    """
+    fitting = min(memory // max(1, sequence_bytes), memory // 8 // (_BYTES_PER_LOGIT * num_logits))
+    return max(_FEWEST_SEQUENCES, min(_MOST_SEQUENCES, fitting // 256 * 256))

@@ -1,0 +1,384 @@
+"""Decides on the host which sequences are decoded next, and which pages of the KV cache they have. Knows no tensors.
+
+A sequence has the pages of the tokens that exist, whatever length it may reach. Sequences of one prompt share the pages
+that it fills. Sequences are admitted while pages are free. If the running ones need more than there are, the youngest
+is preempted; it comes first among the waiting, and its tokens are then prefilled like a prompt.
+
+How many sequences a prompt gets may depend on the rewards of its first ones (`Need`). It stays in the cache while more
+may follow, and running sequences leave once they are not needed.
+
+While an episode waits for its environment, its tokens stay in the cache like those of such a prompt. The environment's
+response is then prefilled after them.
+
+Where a page holds a whole sequence, running sequences have the first pages, in the order of their slots, so that a CPU
+finds them side by side in memory: they take the lowest free page, prompts the highest.
+
+With recurrent layers, each running sequence and each stored prompt also has a state. It is copied wherever pages are
+shared or a sequence changes its slot.
+"""
+
+import heapq
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+
+from nemo_aligner.generation.block_manager import BlockManager
+from nemo_aligner.generation.running import RunningSequences
+from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, any_waiting
+
+# Limits of one prefill: small enough for the memory of its activations, and for running sequences, which wait
+# meanwhile; large enough to fill the device.
+MAX_PROMPTS_PER_PREFILL, MAX_TOKENS_PER_PREFILL = 32, 4096
+
+
+@dataclass
+class Prefill:
+    """Tokens of several prompts, each from its position in `starts` on, for the pages and state slot of each."""
+
+    tokens: list[list[int]]
+    pages: list[list[int]]
+    starts: list[int]
+    num_padding: int
+    state_slots: list[int] = field(default_factory=list)
+
+    @property
+    def num_tokens(self) -> int:
+        return sum(map(len, self.tokens)) + self.num_padding
+
+
+@dataclass
+class Copies:
+    """All copies between two prefills, as one operation: every source is read before any target is written.
+
+    Attributes:
+        pages: the source of each target page, of which the first `length` positions are copied.
+        states: the source of each target slot of recurrent states; None resets the state.
+    """
+
+    pages: dict[int, int] = field(default_factory=dict)
+    length: int = 0
+    states: dict[int, int | None] = field(default_factory=dict)
+
+
+Action = Prefill | Copies
+
+
+@dataclass
+class Changes:
+    """What has happened to the slots, in this order: sequences moved to others, and sequences were admitted.
+
+    Attributes:
+        moved: for each slot, the one that its sequence had before.
+        admitted, pages: slots with new sequences, and with other pages than before.
+    """
+
+    moved: dict[int, int] = field(default_factory=dict)
+    admitted: list[int] = field(default_factory=list)
+    pages: set[int] = field(default_factory=set)
+
+
+class Scheduler:
+    """The running sequences, and the prompts in the cache whose sequences still wait.
+
+    Args:
+        num_pages, page_size: of the cache; a sequence of the greatest length fits in it, with a page to spare.
+        pages_per_row: of a sequence of the greatest length.
+        max_stored: prompts that may be in the cache while their sequences wait.
+        num_lanes: lanes that the waiting sequences are shared between.
+        prefill_step: prefills are padded to a multiple of so many tokens.
+        window: earlier positions that are attended to; None for all.
+        state_slots: for the recurrent states of at least `max_stored` prompts; None for a model without such states.
+    """
+
+    def __init__(
+        self,
+        *,
+        num_slots: int,
+        num_pages: int,
+        page_size: int,
+        pages_per_row: int,
+        decoding: Decoding,
+        max_stored: int = MAX_PROMPTS_PER_PREFILL,
+        num_lanes: int = 1,
+        prefill_step: int = 1,
+        window: int | None = None,
+        state_slots: range | None = None,
+    ):
+        self.num_slots, self.page_size, self._decoding = num_slots, page_size, decoding
+        self._has_whole_rows, self._window = pages_per_row == 1, window
+        self._max_stored, self._num_lanes, self._prefill_step = max_stored, num_lanes, prefill_step
+        self._has_states, self._free_states = state_slots is not None, list(state_slots or ())
+        self.running, self.blocks = RunningSequences(num_slots, decoding), BlockManager(num_pages)
+        self._stored: deque[SharedPrompt] = deque()
+        self._unstored_continuations: list[SharedPrompt] = []
+        self._actions: list[Action] = []
+        self._changes = Changes()
+
+    def take_changes(self) -> tuple[list[Action], Changes]:
+        """What has to be done in the cache, in this order, and what has changed in the slots, since the last call."""
+        made = self._actions, self._changes
+        self._actions, self._changes = [], Changes()
+        return made
+
+    @property
+    def is_at_most_half_full(self) -> bool:
+        return 2 * len(self.running) <= self.num_slots and not any_waiting(self._stored)
+
+    # Running sequences
+
+    def make_room(self, num_steps: int) -> bool:
+        """Give the running sequences the pages of their next `num_steps` tokens, if there are enough."""
+        lacking = self.running.lacking_capacity(num_steps)
+        growing = [(sequence, self._num_pages(positions)) for sequence, positions in lacking]
+        if sum(number for _, number in growing) > self.blocks.num_free:
+            return False
+        for sequence, number in growing:
+            sequence.pages += self.blocks.allocate(number)
+            self.running.set_capacity(sequence, len(sequence.pages) * self.page_size)
+            self._free_pages_outside_window(sequence)
+            self._changes.pages.add(sequence.slot)
+        return True
+
+    def remove(self, sequences: Collection[Sequence], num_steps: int) -> None:
+        """The last running sequences move to their slots. The device is up to `num_steps` tokens ahead of the host."""
+        for sequence in sorted(sequences, key=lambda each: each.slot, reverse=True):  # so that none of them moves
+            slot, last = sequence.slot, self.running.remove(sequence)
+            if sequence.is_finished and sequence.continuation is not None and sequence.is_needed:
+                self._keep(sequence, sequence.continuation, slot)
+            self.blocks.free(sequence.pages)
+            sequence.pages, last_slot = [], len(self.running)
+            origin = self._changes.moved.pop(last_slot, last_slot)
+            if last is not sequence:
+                self._changes.moved[slot] = origin
+                self._changes.pages.add(slot)
+                self._copy_state(slot, last_slot)
+                if self._has_whole_rows:
+                    self._move_page(last, num_steps)
+
+    def remove_unneeded(self, num_steps: int) -> list[Sequence]:
+        """Take out the sequences that are no longer needed, and prompts that need no more; see `remove`."""
+        unneeded = [sequence for sequence in self.running if not sequence.is_needed]
+        for sequence in unneeded:
+            sequence.is_finished = True
+        self.remove(unneeded, num_steps)
+        for prompt in [prompt for prompt in self._stored if not prompt.is_open]:
+            self._evict(prompt)
+        return unneeded
+
+    def preempt(self, waiting: deque[SharedPrompt], keep: SharedPrompt | None = None) -> None:
+        """Let a stored prompt other than `keep`, or else the youngest sequence, wait until more pages are free."""
+        prompt = next((prompt for prompt in reversed(self._stored) if prompt is not keep), None)
+        if prompt is not None:
+            self._evict(prompt)
+            waiting.appendleft(prompt)
+        else:
+            sequence = self.running.youngest()
+            self.remove([sequence], num_steps=0)
+            waiting.appendleft(SharedPrompt(sequence.tokens, deque([sequence])))
+
+    def drop_all(self) -> None:
+        """Forget all sequences and prompts, for good."""
+        self.running = RunningSequences(self.num_slots, self._decoding)
+        self._stored.clear()
+        self._unstored_continuations.clear()
+
+    def _keep(self, sequence: Sequence, prompt: SharedPrompt, slot: int) -> None:
+        """Leave its tokens in the cache for its next turn, if they are still all there and there is room."""
+        prompt.tokens, pages = sequence.tokens, [page for page in sequence.pages if page is not None]
+        num_stored = len(prompt.tokens) - 1  # the last one may not have been an input yet
+        has_room = len(self._stored) < self._max_stored and not (self._has_whole_rows and self.blocks.num_free == 0)
+        # If only the host knew of the sequence's end, the device may have gone on, and a state cannot be rewound.
+        is_state_lost = self._has_states and sequence.generated[-1] not in self._decoding.end_ids
+        if len(pages) < len(sequence.pages) or not has_room or is_state_lost:
+            self._unstored_continuations.append(prompt)
+            return
+        if self._has_whole_rows:
+            prompt.pages = [self._copy_of(pages[0], num_stored, highest=True)]
+        else:
+            prompt.pages = pages[: self._num_pages(num_stored)]
+            self.blocks.share(prompt.pages)
+        prompt.num_stored = num_stored
+        self._store(prompt, state_from=slot)
+
+    def _move_page(self, sequence: Sequence, num_steps: int) -> None:
+        (page,) = sequence.pages
+        assert page is not None
+        length = len(sequence.prompt) + self.running.num_generated(sequence) + num_steps
+        sequence.pages = [self._copy_of(page, min(length, self.page_size))]
+        self.blocks.free([page])
+
+    def _free_pages_outside_window(self, sequence: Sequence) -> None:
+        if self._window is not None:
+            length = len(sequence.prompt) + self.running.num_generated(sequence)
+            num_outside = max(0, length - 1 - self._window) // self.page_size
+            self.blocks.free(sequence.pages[:num_outside])
+            sequence.pages[:num_outside] = [None] * num_outside
+
+    # Waiting sequences
+
+    def admit(self, waiting: deque[SharedPrompt], num_steps: int) -> None:
+        """Start sequences while there are slots, and pages for them and their next `num_steps` tokens.
+
+        Running sequences wait for one prefill in a turn at most. The next sequence is one of the prompt with the fewest
+        undecided ones.
+        """
+        waiting += self._unstored_continuations
+        self._unstored_continuations.clear()
+        has_to_hurry, has_prefilled, has_preempted = bool(self.running), False, False
+        queue = self._queue() if len(self.running) < self.num_slots else []
+        while len(self.running) < self.num_slots:
+            num_undecided, place, prompt = queue[0] if queue else (0, 0, None)
+            if prompt is None or not prompt.is_stored or (num_undecided and not has_preempted and any_waiting(waiting)):
+                if has_to_hurry and has_prefilled:
+                    return
+                if has_prefilled := self._prefill_next(waiting):
+                    queue = self._queue()
+                    continue
+            if prompt is None:
+                return
+            if self._start_next(prompt, num_steps):
+                heapq.heappop(queue)
+                if prompt.has_sequences:
+                    heapq.heappush(queue, (prompt.num_undecided, place, prompt))
+            elif self.running or len(self._stored) == 1:
+                return
+            else:
+                self.preempt(waiting, keep=prompt)
+                queue, has_preempted = self._queue(), True
+
+    def _queue(self) -> list[tuple[int, int, SharedPrompt]]:
+        """A heap of the stored prompts that have waiting sequences."""
+        return sorted((each.num_undecided, place, each) for place, each in enumerate(_with_sequences(self._stored)))
+
+    def _start_next(self, prompt: SharedPrompt, num_steps: int) -> bool:
+        """False if there are too few pages."""
+        sequence: Sequence = prompt.sequences[0]
+        num_positions = len(sequence.prompt) + min(len(sequence.generated) + num_steps, self._decoding.max_length)
+        num_shared, rest = divmod(prompt.num_stored, self.page_size)
+        num_own = self._num_pages(num_positions) - num_shared
+        if not self._has_room(num_own):
+            return False
+        self.blocks.share(prompt.pages[:num_shared])
+        partial = [self._copy_of(prompt.pages[num_shared], rest)] if rest else []
+        sequence.pages = [*prompt.pages[:num_shared], *partial, *self.blocks.allocate(num_own - len(partial))]
+        self.running.add(sequence, len(sequence.pages) * self.page_size)
+        self._copy_state(sequence.slot, prompt.state_slot)
+        self._changes.admitted.append(sequence.slot)
+        self._changes.pages.add(sequence.slot)
+        prompt.sequences.popleft()
+        if not prompt.is_open:
+            self._evict(prompt)
+        return True
+
+    def _prefill_next(self, waiting: deque[SharedPrompt]) -> bool:
+        """Plan a prefill: the next pieces of stored prompts, or else new ones. False if there is nothing to do."""
+        if begun := [prompt for prompt in self._stored if not prompt.is_stored]:
+            if not (prompts := self._with_pages(begun)):
+                self._evict(begun[0])
+                waiting.appendleft(begun[0])
+        elif not (prompts := self._store_next(waiting)):
+            return False
+        if prompts := [prompt for prompt in prompts if not prompt.is_stored]:
+            starts = [prompt.num_stored for prompt in prompts]
+            pieces = [prompt.tokens[prompt.num_stored : -1][:MAX_TOKENS_PER_PREFILL] for prompt in prompts]
+            for prompt, piece in zip(prompts, pieces, strict=True):
+                prompt.num_stored += len(piece)
+            num_padding = -sum(map(len, pieces)) % self._prefill_step
+            pages, state_slots = [prompt.pages for prompt in prompts], [prompt.state_slot for prompt in prompts]
+            self._actions.append(Prefill(pieces, pages, starts, num_padding, state_slots))
+        return True
+
+    def _store_next(self, waiting: deque[SharedPrompt]) -> list[SharedPrompt]:
+        """Give pages to as many waiting prompts as one prefill takes; several cost little more than one.
+
+        Of waiting sequences, only this lane's share is taken, unless it has free slots for more.
+        """
+        num_waiting = sum(len(prompt.sequences) for prompt in waiting)
+        num_left, num_tokens = max(self.num_slots - len(self.running), num_waiting // self._num_lanes), 0
+        prompts: list[SharedPrompt] = []
+        while num_left > 0 and (first := next(_with_sequences(waiting), None)) is not None:
+            num_new = len(first.tokens) - 1
+            is_too_much = prompts and num_tokens + num_new > MAX_TOKENS_PER_PREFILL
+            if is_too_much or not self._can_store(self._num_pages(num_new), waiting):
+                break
+            prompt = _take(first, num_left, waiting)
+            prompt.pages = self.blocks.allocate(self._num_pages(num_new), highest=True)
+            num_tokens, num_left = num_tokens + num_new, num_left - len(prompt.sequences)
+            prompts.append(prompt)
+            self._store(prompt, state_from=None)
+        return prompts
+
+    def _with_pages(self, begun: list[SharedPrompt]) -> list[SharedPrompt]:
+        """The first of these, as many as one prefill takes and there are pages for; each then has its pages."""
+        prompts: list[SharedPrompt] = []
+        num_tokens = 0
+        for prompt in begun[:MAX_PROMPTS_PER_PREFILL]:
+            num_tokens += min(len(prompt.tokens) - 1 - prompt.num_stored, MAX_TOKENS_PER_PREFILL)
+            num_missing = self._num_pages(len(prompt.tokens) - 1) - len(prompt.pages)
+            has_room = num_missing <= 0 or self._has_room(num_missing)
+            if not has_room or (prompts and num_tokens > MAX_TOKENS_PER_PREFILL):
+                break
+            prompt.pages += self.blocks.allocate(num_missing, highest=True)
+            prompts.append(prompt)
+        return prompts
+
+    def _can_store(self, num_pages: int, waiting: deque[SharedPrompt]) -> bool:
+        """Whether there is room for another prompt; those that have no sequences now make some if needed."""
+        while len(self._stored) >= self._max_stored or not self._has_room(num_pages):
+            idle = next((prompt for prompt in self._stored if not prompt.has_sequences), None)
+            if idle is None:
+                return False
+            self._evict(idle)
+            waiting.append(idle)
+        return True
+
+    def _store(self, prompt: SharedPrompt, state_from: int | None) -> None:
+        self._stored.append(prompt)
+        if self._has_states:
+            prompt.state_slot = self._free_states.pop()
+            self._copy_state(prompt.state_slot, state_from)
+
+    def _evict(self, prompt: SharedPrompt) -> None:
+        self.blocks.free(prompt.pages)
+        if self._has_states:
+            self._free_states.append(prompt.state_slot)
+        prompt.pages, prompt.num_stored, prompt.state_slot = [], 0, -1
+        self._stored.remove(prompt)
+
+    # Pages and states
+
+    def _num_pages(self, num_positions: int) -> int:
+        return -(-num_positions // self.page_size)
+
+    def _has_room(self, num_pages: int) -> bool:
+        """Whether so many pages are free, and one more for each running sequence, which may need it soon."""
+        return self.blocks.num_free >= num_pages + (0 if self._has_whole_rows else len(self.running))
+
+    def _copy_of(self, source: int, length: int, highest: bool = False) -> int:
+        (page,), copies = self.blocks.allocate(1, highest), self._copies()
+        copies.pages[page], copies.length = copies.pages.get(source, source), max(copies.length, length)
+        return page
+
+    def _copy_state(self, slot: int, source: int | None) -> None:
+        if self._has_states:
+            states = self._copies().states
+            states[slot] = None if source is None else states.get(source, source)
+
+    def _copies(self) -> Copies:
+        """Those since the last prefill."""
+        if self._actions and isinstance(last := self._actions[-1], Copies):
+            return last
+        self._actions.append(copies := Copies())
+        return copies
+
+
+def _with_sequences(prompts: Iterable[SharedPrompt]) -> Iterator[SharedPrompt]:
+    return (prompt for prompt in prompts if prompt.has_sequences)
+
+
+def _take(prompt: SharedPrompt, number: int, waiting: deque[SharedPrompt]) -> SharedPrompt:
+    """The prompt with at most `number` of its sequences, or all if more may follow; the others wait."""
+    if len(prompt.sequences) <= number or prompt.may_grow:
+        waiting.remove(prompt)
+        return prompt
+    return SharedPrompt(prompt.tokens, deque(prompt.sequences.popleft() for _ in range(number)))

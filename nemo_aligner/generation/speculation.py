@@ -1,0 +1,53 @@
+"""Adaptive sampling on a GPU: how many samples of a prompt run ahead of their rewards.
+
+Each round of waiting for rewards costs a response's worth of decode steps, however few sequences run, so it is cheaper
+to start samples that turn out to be surplus. Acceptance goes by sample number, so the accepted ones stay the same.
+"""
+
+import math
+from collections.abc import Collection, Sequence
+
+from nemo_aligner.generation.need import Need
+
+_HISTORY = 0.5  # the weight of the earlier phases, at the start of each new one
+_SAMPLES_PER_EXPECTED = 1.0  # how many samples run ahead, for each that an acceptance is expected to take
+_BATCHES = 2.0  # break-even batches that the unsolved prompts share
+
+
+class Speculation:
+    """Remembers the pass rate from phase to phase. All ranks of a replica make the same calls."""
+
+    def __init__(self) -> None:
+        self._num_judged = self._num_accepted = 0.0
+        self._open: dict[Need, None] = {}  # unsolved prompts, in order
+
+    def begin(self, needs: Collection[Need], break_even_batch: int) -> None:
+        """Start a phase, and with it as many samples as the pass rate and the batch size justify."""
+        self._open = dict.fromkeys(need for need in needs if need.is_adaptive)
+        if self._open:
+            self._num_judged, self._num_accepted = _HISTORY * self._num_judged, _HISTORY * self._num_accepted
+            self._batch, self._level = _BATCHES * break_even_batch, 0
+            self._raise_level()
+
+    def observe(self, need: Need, judged: Collection[int], accepted: Sequence[int]) -> None:
+        """Called with the arguments of `need.judge`, before it."""
+        if need not in self._open:
+            return
+        self._num_judged += len(judged)
+        self._num_accepted += len(accepted) - need.num_accepted
+        if len(accepted) == need.num_wanted:
+            del self._open[need]
+        self._raise_level()
+
+    def _raise_level(self) -> None:
+        """The level is the number of running samples for each missing acceptance; started ones cannot be recalled."""
+        if not self._open:
+            return
+        expected = (self._num_judged + 2) / (self._num_accepted + 1)
+        first = next(iter(self._open))
+        share = self._batch / (len(self._open) * first.num_wanted)
+        level = min(first.max_rollouts, math.floor(max(_SAMPLES_PER_EXPECTED * expected, share)))
+        if level > self._level:
+            self._level = level
+            for need in self._open:
+                need.run_ahead(level)

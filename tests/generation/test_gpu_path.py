@@ -1,0 +1,127 @@
+"""The GPU's scheduling path on a CPU: the same tokens as the plain path, and device work that follows turns."""
+
+from collections import Counter
+
+import pytest
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from benchmarks.simulated_gpu import Device, accepted, simulate_phase, simulated_gpu
+from nemo_aligner import tensors
+from nemo_aligner.generation import lane, scheduler
+from nemo_aligner.generation.engine import Engine
+from nemo_aligner.generation.lane import Lane
+from nemo_aligner.generation.pacing import concurrent_sequences
+from nemo_aligner.generation.rollouts import RolloutGenerator
+from nemo_aligner.generation.sampling import SamplingParams
+from nemo_aligner.generation.scheduler import Scheduler
+from nemo_aligner.generation.sequence import Decoding, Sequence, shared_prompts
+from nemo_aligner.generation.settings import GenerationSettings
+from tests import by_need
+from tests.pacing import pace
+from tests.tiny import load_actor, prompts_of
+from tests.unit.test_engine import ragged_prompts
+from tests.unit.test_need import NO_STOP_STRINGS
+
+PAGE_BYTES = 4 * 2 * 4 * 2 * 16 * 4  # tokens, keys and values, layers, groups, channels, bytes
+
+
+@pytest.fixture(scope="module")
+def actor(tiny_nemo):
+    rs = {
+        "length_params.max_length": 40, "length_params.min_length": 2, "sampling_params.use_greedy": False,
+        "sampling_params.end_strings": ["a", "b1", "th"],
+    }  # fmt: skip
+    actor = load_actor(tiny_nemo, rs=rs, micro_batch_size=2, global_batch_size=4)
+    actor.prepare_for_inference()
+    return actor
+
+
+def with_new_engine(actor, max_rows):
+    actor._rollout_generator = RolloutGenerator(actor, GenerationSettings("engine", max_rows))
+    actor.seed_sampling(3)
+    return actor
+
+
+def sampled(actor, max_rows):
+    (rollouts,) = with_new_engine(actor, max_rows).roll_out([prompts_of(ragged_prompts(12))], 3)
+    return [(each.response.tolist(), each.is_end) for each in rollouts], [each.logprob for each in rollouts]
+
+
+@pytest.mark.parametrize(("max_rows", "num_pages", "steps"), [(None, 2000, 4), (7, 2000, 3), (9, 45, 4), (9, 45, 1)])
+def test_tokens_equal_those_of_the_plain_path(actor, monkeypatch, max_rows, num_pages, steps):
+    expected, logprobs = sampled(actor, 256)
+    assert {is_end for _, is_end in expected} == {False, True}
+    preempted, preempt = [], Scheduler.preempt
+    pace(monkeypatch, steps_per_turn=steps)
+    monkeypatch.setattr(Scheduler, "preempt", lambda *args, **more: preempted.append(preempt(*args, **more)))
+    monkeypatch.setattr(lane, "usable_memory", lambda device: (num_pages + 1) * PAGE_BYTES)
+    monkeypatch.setattr(scheduler, "MAX_TOKENS_PER_PREFILL", 23)
+    monkeypatch.setattr(tensors, "_COPIED_BYTES", PAGE_BYTES)
+    found, found_logprobs = sampled(actor, max_rows)
+    assert found == expected and bool(preempted) == (num_pages < 100)
+    assert found_logprobs == pytest.approx(logprobs, rel=1e-4)
+
+
+def test_adaptive_sampling_accepts_the_same_responses_with_more_samples_only_on_a_gpu(actor, monkeypatch):
+    prompts = prompts_of(ragged_prompts(6))
+    plain = by_need.by_need(by_need.phase_of(with_new_engine(actor, 128), by_need.SlowReward()), prompts)
+    pace(monkeypatch)
+    speculated = by_need.by_need(by_need.phase_of(with_new_engine(actor, 128), by_need.SlowReward()), prompts)
+    assert by_need.accepted(speculated) == by_need.accepted(plain) != {}
+    assert len(plain) < len(speculated) == len(prompts) * by_need.MAX_ROLLOUTS
+
+
+class Counting(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.operations = Counter()
+
+    def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
+        self.operations[operation] += 1
+        return operation(*args, **(kwargs or {}))
+
+
+def most_operations_per_turn(actor, num_at_once):
+    """In the turns in which half of the sequences end, the others move and as many start."""
+    lengths = [4, 24] * num_at_once
+    sequences = [Sequence([5] * 7, torch.zeros(24).double(), max_length=length) for length in lengths]
+    engine, counts = Engine([actor.model], num_at_once), []
+    engine.begin(shared_prompts(sequences), Decoding(SamplingParams(), 24, 0, (0,), 300), NO_STOP_STRINGS)
+    while not engine.is_done:
+        with Counting() as counting:
+            engine.step()
+        counts.append(counting.operations.total())
+    assert [len(each.generated) for each in sequences] == lengths
+    return max(counts)
+
+
+def test_device_operations_per_turn_do_not_grow_with_the_sequences_that_start_or_end(actor, monkeypatch):
+    pace(monkeypatch)
+    monkeypatch.setattr(Lane, "_step", lambda self, rows, chunk: lane.advance_(torch.ones(rows).long(), self._batch))
+    monkeypatch.setattr(Lane, "_prefill", lambda *args: None)
+    assert most_operations_per_turn(actor, 8) == most_operations_per_turn(actor, 256)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pass_rate", "bound"), [(0.03, 1.05), (0.5, 0.5)])
+def test_adaptive_sampling_takes_less_simulated_time_than_sampling_everything(tmp_path, pass_rate, bound):
+    from benchmarks.scheduling import MOST, prompts, tiny_actor
+
+    actor, rates, seconds, numbers = tiny_actor(tmp_path, []), dict.fromkeys(prompts(64), pass_rate), {}, {}
+    for num_wanted in (1, MOST):
+        with simulated_gpu(device := Device(), actor.tokenizer.eos_id, [5]):
+            for phase in range(3):
+                actor.seed_sampling(phase)
+                scored = simulate_phase(actor, device, rates, num_wanted, MOST)
+        seconds[num_wanted] = device.clock_s
+        numbers[num_wanted] = [[each.number for each in accepted(scored[prompt], 1)] for prompt in rates]
+    assert numbers[1] == numbers[MOST] and seconds[1] <= bound * seconds[MOST]
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_position", "length", "num_logits", "expected"),
+    [(40_960, 768, 49_152, 2048), (131_072, 768, 128_256, 1024), (131_072, 16_384, 128_256, 512)],
+)
+def test_concurrency_follows_the_memory(bytes_per_position, length, num_logits, expected):
+    assert concurrent_sequences(100 * 2**30, bytes_per_position * length, num_logits) == expected
