@@ -19,6 +19,8 @@ from nemo_aligner.rollout import Prompt, Rollout
 WAIT_S = 0.5
 # Of a step's responses, how many may be left unjudged by a reward that hangs, crashes or is turned away.
 MOST_LOST = 0.1
+_MOST_PER_WORKER = 32  # responses in a request; a built-in grader forks its process for each request
+_POLL_S = 0.002
 
 
 @dataclass(frozen=True)
@@ -59,8 +61,8 @@ class Judging:
     there will be, those that have ended are, a micro-batch's number at most: they gather while the reward is busy.
 
     Args:
-        rm: scores rollouts. If they gather, it gets `num_workers` requests at a time (without this attribute, one), and
-            besides these only full ones.
+        rm: scores rollouts. If they gather, it gets `num_workers` requests at a time; a single worker also gets full
+            ones to queue.
         batches: the prompts, in micro-batches.
         step: that of the run, which the reward may ask for.
         on_scored: called with rollouts as soon as they have their rewards.
@@ -178,10 +180,7 @@ class Judging:
         needed = [rollout for rollout in self._waiting if self.is_needed(rollout)]
         scored = [rollout for rollout in needed if rollout.reward is not None]
         self._waiting = [rollout for rollout in needed if rollout.reward is None]
-        size = self._batch_sizes[0]
-        while len(self._waiting) >= (1 if len(self._requests) < self._num_at_once else size):
-            batch, self._waiting = self._waiting[:size], self._waiting[size:]
-            self._request(batch)
+        self._request_waiting()
         may_wait = may_wait and not scored
         answered = share_from_source(lambda: self._answered(WAIT_S if may_wait else 0.0))
         for rollouts, future in map(self._requests.__getitem__, answered):
@@ -195,6 +194,20 @@ class Judging:
             raise reward_failed(self.lost, f"{len(self.lost)}")
         return self._judgements(scored) if self.is_by_need else []
 
+    def _request_waiting(self) -> None:
+        """Several workers get small requests, and only when they are idle, so a slow response holds up few others."""
+        size, num_idle = self._batch_sizes[0], self._num_at_once - len(self._requests)
+        if self._num_at_once == 1:
+            while len(self._waiting) >= (size if self._requests else 1):
+                batch, self._waiting = self._waiting[:size], self._waiting[size:]
+                self._request(batch)
+        elif self._waiting and num_idle > 0:
+            self._waiting.sort(key=attrgetter("number"))  # the rewards of these may make later ones surplus
+            size = min(size, _MOST_PER_WORKER, -(-len(self._waiting) // num_idle))
+            for start in range(0, min(len(self._waiting), size * num_idle), size):
+                self._request(self._waiting[start : start + size])
+            del self._waiting[: size * num_idle]
+
     def _request(self, rollouts: list[Rollout]) -> None:
         self._requests.append((rollouts, submit(self._rm, rollouts, self._pad_id, self._step)))
 
@@ -202,10 +215,10 @@ class Judging:
         """Indices of the requests whose rewards are there; waits for any of them."""
         end = time.monotonic() + timeout_s
         while True:
-            pause_s = min(timeout_s, 0.02)
-            answered = [index for index, (_, future) in enumerate(self._requests) if future.wait(pause_s)]
+            answered = [index for index, (_, future) in enumerate(self._requests) if future.wait(0.0)]
             if answered or not self._requests or time.monotonic() >= end:
                 return answered
+            self._requests[0][1].wait(_POLL_S)
 
     def _judgements(self, scored: list[Rollout]) -> list[Judgement]:
         assert self._wanted.accept is not None

@@ -104,7 +104,7 @@ def without_repetitions(rollouts: Sequence[Rollout]) -> list[Rollout]:
     For `num_select` > 1: otherwise a model that is sure of a response is trained on copies of it, and gets surer still.
     Source: distinct reasoning paths in rejection sampling fine-tuning (arXiv 2308.01825).
     """
-    return first_distinct(rollouts, lambda rollout: (rollout.prompt.index, *rollout.response.tolist()))
+    return first_distinct(rollouts, lambda rollout: (rollout.prompt.index, rollout.response.numpy().tobytes()))
 
 
 def first_distinct(rollouts: Sequence[Rollout], content: Callable[[Rollout], Hashable]) -> list[Rollout]:

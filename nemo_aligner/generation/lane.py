@@ -324,15 +324,15 @@ class Lane:
 
     def _apply(self, changes: Changes, num_before: int) -> None:
         """Bring the device's slots in line with the scheduler's."""
-        running = self.running
+        running, num_running = list(self.running), len(self.running)
         if changes.moved:
             self._batch.move_(changes.moved)
-        if len(running) < num_before:
-            self._batch.clear_(slice(len(running), num_before))
+        if num_running < num_before:
+            self._batch.clear_(slice(num_running, num_before))
         if changes.admitted:
             self._batch.put_(changes.admitted, [running[slot] for slot in changes.admitted])
-        pages = {slot: running[slot].pages for slot in changes.pages if slot < len(running)}
-        pages |= {slot: [] for slot in range(len(running), num_before)}
+        pages = {slot: running[slot].pages for slot in changes.pages if slot < num_running}
+        pages |= {slot: [] for slot in range(num_running, num_before)}
         if pages:
             self._cache.assign_(pages)
 

@@ -35,7 +35,7 @@ class RunningSequences:
         self._prompt_length_E = np.zeros_like(self._entry_B)
         self._num_generated_E = np.zeros_like(self._entry_B)
         self._limit_E = np.zeros_like(self._entry_B)
-        self._capacity_E = np.zeros_like(self._entry_B)
+        self._num_pages_E = np.zeros_like(self._entry_B)
         self._tokens_EL: np.ndarray = np.empty((num_slots, decoding.max_length), np.int32)
         self._logprobs_EL: np.ndarray = np.empty((num_slots, decoding.max_length), np.float32)
 
@@ -48,14 +48,15 @@ class RunningSequences:
     def __getitem__(self, slot: int) -> Sequence:
         return self._by_slot[slot]
 
-    def add(self, sequence: Sequence, capacity: int) -> None:
-        """Give it the next slot. `capacity` is the number of positions in its pages."""
+    def add(self, sequence: Sequence) -> None:
+        """Give it the next slot. It has its first pages."""
         entry, sequence.slot = self._free_entries.pop(), len(self._by_slot)
         self._by_slot.append(sequence)
         self._num_added += 1
         self._by_entry[entry], self._entry_B[sequence.slot], self._ticket_E[entry] = sequence, entry, self._num_added
         self._prompt_length_E[entry], self._num_generated_E[entry] = len(sequence.prompt), len(sequence.generated)
-        self._limit_E[entry], self._capacity_E[entry] = sequence.max_length or self._decoding.max_length, capacity
+        self._limit_E[entry] = sequence.max_length or self._decoding.max_length
+        self._num_pages_E[entry] = len(sequence.pages)
 
     def remove(self, sequence: Sequence) -> Sequence:
         """Bring it up to date and take it out. Returns the last sequence, which gets its slot, or itself."""
@@ -74,20 +75,21 @@ class RunningSequences:
         """As far as the host has seen."""
         return int(self._num_generated_E[self._entry_B[sequence.slot]])
 
-    def set_capacity(self, sequence: Sequence, capacity: int) -> None:
-        self._capacity_E[self._entry_B[sequence.slot]] = capacity
+    def note_pages(self, sequences: list[Sequence]) -> None:
+        """Call it with sequences that have got more pages."""
+        self._num_pages_E[self._entry_B[[each.slot for each in sequences]]] = [len(each.pages) for each in sequences]
 
     def youngest(self) -> Sequence:
         return self._by_slot[int(self._ticket_E[self._entries].argmax())]
 
-    def lacking_capacity(self, num_steps: int) -> list[tuple[Sequence, int]]:
-        """The sequences whose pages cannot hold their next `num_steps` tokens, and how many positions they lack."""
+    def lacking_pages(self, num_steps: int, page_size: int) -> tuple[list[Sequence], list[int]]:
+        """The sequences whose pages cannot hold their next `num_steps` tokens, and how many pages they lack."""
         entry_B = self._entries
         # a finished sequence stays at its last token, and writes its keys and values again
         generated_B = np.minimum(self._num_generated_E[entry_B] + num_steps, self._decoding.max_length)
-        lacking_B = self._prompt_length_E[entry_B] + generated_B - self._capacity_E[entry_B]
+        lacking_B = -(-(self._prompt_length_E[entry_B] + generated_B) // page_size) - self._num_pages_E[entry_B]
         slots = np.flatnonzero(lacking_B > 0)
-        return list(zip(map(self._by_slot.__getitem__, slots.tolist()), lacking_B[slots].tolist(), strict=True))
+        return [self._by_slot[slot] for slot in slots.tolist()], lacking_B[slots].tolist()
 
     def may_go_on_after(self, num_steps: int) -> bool:
         """Whether a sequence may need a decode step after the next `num_steps`."""

@@ -27,7 +27,7 @@ def random_streams(key: tuple[int, ...], row_ids: Iterable[tuple[int, ...]], len
     They depend only on `key` and the row's id, not on the row's batch, the number of replicas, or earlier draws. Key
     and ids are non-negative.
     """
-    return torch.from_numpy(np.stack([np.random.default_rng([*key, *row_id]).random(length) for row_id in row_ids]))
+    return torch.from_numpy(np.array([np.random.default_rng([*key, *row_id]).random(length) for row_id in row_ids]))
 
 
 def sample(

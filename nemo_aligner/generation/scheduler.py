@@ -21,6 +21,7 @@ import heapq
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 
 from nemo_aligner.generation.block_manager import BlockManager
 from nemo_aligner.generation.running import RunningSequences
@@ -128,15 +129,16 @@ class Scheduler:
 
     def make_room(self, num_steps: int) -> bool:
         """Give the running sequences the pages of their next `num_steps` tokens, if there are enough."""
-        lacking = self.running.lacking_capacity(num_steps)
-        growing = [(sequence, self._num_pages(positions)) for sequence, positions in lacking]
-        if sum(number for _, number in growing) > self.blocks.num_free:
+        growing, numbers = self.running.lacking_pages(num_steps, self.page_size)
+        if sum(numbers) > self.blocks.num_free:
             return False
-        for sequence, number in growing:
-            sequence.pages += self.blocks.allocate(number)
-            self.running.set_capacity(sequence, len(sequence.pages) * self.page_size)
-            self._free_pages_outside_window(sequence)
-            self._changes.pages.add(sequence.slot)
+        pages = iter(self.blocks.allocate(sum(numbers)))
+        for sequence, number in zip(growing, numbers, strict=True):
+            sequence.pages += islice(pages, number)
+            if self._window is not None:
+                self._free_pages_outside_window(sequence, self._window)
+        self.running.note_pages(growing)
+        self._changes.pages.update(sequence.slot for sequence in growing)
         return True
 
     def remove(self, sequences: Collection[Sequence], num_steps: int) -> None:
@@ -207,12 +209,11 @@ class Scheduler:
         sequence.pages = [self._copy_of(page, min(length, self.page_size))]
         self.blocks.free([page])
 
-    def _free_pages_outside_window(self, sequence: Sequence) -> None:
-        if self._window is not None:
-            length = len(sequence.prompt) + self.running.num_generated(sequence)
-            num_outside = max(0, length - 1 - self._window) // self.page_size
-            self.blocks.free(sequence.pages[:num_outside])
-            sequence.pages[:num_outside] = [None] * num_outside
+    def _free_pages_outside_window(self, sequence: Sequence, window: int) -> None:
+        length = len(sequence.prompt) + self.running.num_generated(sequence)
+        num_outside = max(0, length - 1 - window) // self.page_size
+        self.blocks.free(sequence.pages[:num_outside])
+        sequence.pages[:num_outside] = [None] * num_outside
 
     # Waiting sequences
 
@@ -261,7 +262,7 @@ class Scheduler:
         self.blocks.share(prompt.pages[:num_shared])
         partial = [self._copy_of(prompt.pages[num_shared], rest)] if rest else []
         sequence.pages = [*prompt.pages[:num_shared], *partial, *self.blocks.allocate(num_own - len(partial))]
-        self.running.add(sequence, len(sequence.pages) * self.page_size)
+        self.running.add(sequence)
         self._copy_state(sequence.slot, prompt.state_slot)
         self._changes.admitted.append(sequence.slot)
         self._changes.pages.add(sequence.slot)
