@@ -18,7 +18,7 @@ _COMPLETE = (
 )  # fmt: skip
 _INCOMPLETE = (
     "length", "content_filter", "model_length", "max_tokens", "max_output_tokens", "incomplete", "safety", "refusal",
-    "abort", "error",
+    "abort", "error", "failed", "cancelled", "model_context_window_exceeded", "pause_turn",
 )  # fmt: skip
 
 

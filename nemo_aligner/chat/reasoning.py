@@ -143,6 +143,7 @@ def _is_only_closed(text: str, think: ThinkTags) -> bool:
     """Whether the text closes reasoning that its prompt has opened, rather than quoting the tag in a sentence."""
     before, tag, after = text.partition(think.close.strip())
     is_quoted = before.endswith(("`", "'", '"')) and after.startswith(before[-1])
+    is_quoted |= before.count("```") % 2 == after.count("```") % 2 == 1
     is_in_sentence = before.endswith(" ") and re.match(r" [a-z]|[.,]", after) is not None
     return bool(tag) and think.open.strip() not in before and not (is_quoted or is_in_sentence)
 

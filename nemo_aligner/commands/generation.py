@@ -81,6 +81,8 @@ def _responses_in_words(tally: Tally, settings: OfflineSettings) -> str:
         parts.append(f"mean reward {tally.mean_reward}")
     if tally.num_truncated:
         parts.append(f"{tally.num_truncated:,} truncated (see --max-length)")
+    if tally.num_unanswered:
+        parts.append(f"{tally.num_unanswered:,} ended within their reasoning")
     if tally.num_unscored:
         parts.append(f"{tally.num_unscored:,} without a reward" if is_scored else "`megatron-rs score` adds rewards")
     return ", ".join(parts)
@@ -94,10 +96,8 @@ def _report_examples(tally: Tally, selection: Selection, output: Path, remedy: s
             f"no {kind} were written: no prompt has {lacking}; check --reward and --min-reward, or {remedy}"
         )
     share = f"{tally.num_solved:,} of {tally.num_prompts:,} prompts"
-    reward = f"{selection.threshold_on} reward" if selection.threshold_on else "reward"
-    threshold = (
-        "" if selection.min_reward is None else f", accepted with a {reward} of {selection.min_reward:g} or more"
-    )
+    threshold = "" if selection.min_reward is None else f", accepted with a reward of {selection.min_reward:g} or more"
+    threshold += f" for {selection.threshold_on}" if selection.threshold_on else ""
     say(f"dataset    {output}: {tally.num_examples:,} {kind}, from {share}{threshold}")
     if tally.num_unrewarded and selection.min_reward is None:
         say(f"warning: {tally.num_unrewarded:,} examples have a reward of 0 or less; --min-reward leaves them out")

@@ -100,7 +100,7 @@ class _Survey:
 
 
 def _saved_scores(journal: Journal) -> Iterator[dict[str, Any]]:
-    return (scores for _, _, scores in journal.read() if scores is not None)
+    return (entry.scores for entry in journal.read() if entry.scores is not None)
 
 
 def _score_remaining(file: ResponseFile, rewards: RunningRewards, journal: Journal) -> None:
@@ -125,6 +125,8 @@ def _migrate(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> N
     call = hashlib.sha256(repr({name: of.signature.description for name, of in rewards.functions.items()}).encode())
     for row in file.rows("looking for saved scores of"):
         call.update(repr(_as_in_0_4(row, file)).encode(errors="backslashreplace"))
+        if row.number < len(scores) and row.rollout().parsed.answer.has_reasoning:
+            del scores[row.number :]  # that version judged the reasoning too
     journal.path.unlink()
     if first.strip() == call.hexdigest():
         journal.add_scores([(number, 0, fields) for number, fields in enumerate(scores)])

@@ -24,6 +24,7 @@ class Tally:
 
     Attributes:
         skipped: how many prompts or requests got no response, by reason.
+        num_unanswered: responses that ended by themselves, but have only reasoning.
         num_solved: prompts with at least one example.
         num_unrewarded: examples with a reward of 0 or less.
     """
@@ -31,6 +32,7 @@ class Tally:
     num_prompts: int = 0
     num_responses: int = 0
     num_truncated: int = 0
+    num_unanswered: int = 0
     num_unscored: int = 0
     num_examples: int = 0
     num_solved: int = 0
@@ -50,6 +52,8 @@ class Tally:
         self.num_prompts += 1
         self.num_responses += len(responses)
         self.num_truncated += sum(not each.is_end for each in responses)
+        ended = (each.parsed for each in responses if each.is_end)
+        self.num_unanswered += sum(each.is_blank and each.answer.has_reasoning for each in ended)
         self.num_unscored += len(responses) - len(rewards)
         if rewards:
             self._num_means += 1

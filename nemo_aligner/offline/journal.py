@@ -1,6 +1,7 @@
 """An append-only file of responses and rewards, from which `generate`, `evaluate` and `score` resume.
 
 Each line is an event: {"response": line}, or {"rewards": [[prompt, number, fields], ...], "by": digest of the reward}.
+Rewards also have "format": 2, except those of version 0.4.0, which judged a response together with its reasoning.
 """
 
 import hashlib
@@ -9,7 +10,7 @@ import json
 import os
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from nemo_aligner.rollout import Rollout
 
@@ -18,6 +19,15 @@ _BLOCK = 1 << 16
 
 def digest(value: object) -> str:
     return hashlib.sha256(repr(value).encode(errors="backslashreplace")).hexdigest()[:12]
+
+
+class Entry(NamedTuple):
+    """Either the line or the scores of the rollout whose prompt index and number are `key`."""
+
+    key: tuple[int, int]
+    line: dict[str, Any] | None = None
+    scores: dict[str, Any] | None = None
+    judged_reasoning: bool = False
 
 
 class Journal:
@@ -31,16 +41,17 @@ class Journal:
         self.path, self._reward = path, reward
         self._file: io.BufferedWriter | None = None
 
-    def read(self) -> Iterator[tuple[tuple[int, int], dict[str, Any] | None, dict[str, Any] | None]]:
-        """In the order of writing: a rollout's prompt index and number, and either its line or its scores."""
+    def read(self) -> Iterator[Entry]:
+        """In the order of writing."""
         if not self.path.exists():
             return
         with open(self.path, "rb") as file:
             for event in (json.loads(text) for text in file if text.endswith(b"\n")):  # a kill may tear the last one
                 if (line := event.get("response")) is not None:
-                    yield (line["prompt_index"], line["number"]), line, None
+                    yield Entry((line["prompt_index"], line["number"]), line)
                 elif event["by"] == self._reward:
-                    yield from (((prompt, number), None, fields) for prompt, number, fields in event["rewards"])
+                    for prompt, number, fields in event["rewards"]:
+                        yield Entry((prompt, number), None, fields, "format" not in event)
 
     def add_lines(self, lines: Sequence[dict[str, Any]]) -> None:
         self._append([{"response": line} for line in lines])
@@ -50,7 +61,7 @@ class Journal:
 
     def add_scores(self, scores: Sequence[tuple[int, int, dict[str, Any]]]) -> None:
         """`scores`: of each rollout, its prompt's index, its number and its `score_fields`."""
-        self._append([{"rewards": scores, "by": self._reward}] if scores else [])
+        self._append([{"rewards": scores, "by": self._reward, "format": 2}] if scores else [])
 
     def close(self) -> None:
         """Sync the file to disk."""

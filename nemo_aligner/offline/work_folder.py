@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from nemo_aligner.chat.completion import Completion
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.journal import Journal, digest
@@ -147,8 +148,10 @@ class ChunkStore:
 def _saved(journal: Journal) -> dict[tuple[int, int], tuple[dict[str, Any], dict[str, Any] | None]]:
     """The newest line of each rollout, and its scores if it has any, by prompt index and number."""
     saved: dict[tuple[int, int], tuple[dict[str, Any], dict[str, Any] | None]] = {}
-    for key, line, scores in journal.read():
-        saved[key] = line or saved[key][0], scores
+    for key, line, scores, judged_reasoning in journal.read():
+        line = line or saved[key][0]
+        is_stale = judged_reasoning and Completion.from_fields(line).answer.block
+        saved[key] = line, None if is_stale else scores
     return saved
 
 

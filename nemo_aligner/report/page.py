@@ -70,7 +70,7 @@ def _of_evaluation(folder: Path) -> dict:
     if not models:
         raise ConfigError(f"{folder} has no responses yet")
     prompts, rule = shown_prompts(pd.DataFrame(), models, place="")
-    settings = {name: ", ".join(value) if isinstance(value, list) else value for name, value in notes.items()}
+    settings = {name: ", ".join(map(str, value)) if isinstance(value, list) else value for name, value in notes.items()}
     return {
         "is_evaluation": True,
         "settings": {name: value for name, value in settings.items() if name != "models" and value != ""},

@@ -219,7 +219,8 @@ class RewardFunction:
             pairs = zip(records, rollouts["responses"], strict=True)
             arguments[REASONING] = [record.get(REASONING) or getattr(text, "reasoning", "") for record, text in pairs]
         takes_messages = self._passes_messages and "completions" in self._rollout_columns  # which have it apart
-        if self._reads_tags and not takes_messages:
+        takes_reasoning = REASONING in self._keys and not any(REASONING in record for record in records)
+        if self._reads_tags and not (takes_messages or takes_reasoning):
             rollouts = {**rollouts, "responses": list(map(with_reasoning, rollouts["responses"]))}
         arguments |= {name: rollouts[column] for name, column in self._rollout_columns.items()}
         if "completions" in arguments:

@@ -48,6 +48,7 @@ def tell_beginning(
     kept = f"the {which} {'response' if rs.top_n_rollouts == 1 else f'{rs.top_n_rollouts} responses'} to each prompt"
     if rs.accept.at_least is not None:
         kept += f" with a reward of {rs.accept.at_least:g} or more"
+        kept += f" for {rs.accept.reward}" if isinstance(rs.accept.reward, str) else ""
     if rs.selection.at_random:
         kept = "randomly chosen responses, as a control experiment"
     elif rs.selection.method != "raft":

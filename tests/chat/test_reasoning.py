@@ -161,6 +161,7 @@ def test_unfinished_reasoning_is_no_answer(name):
         ({"content": [{"type": "redacted_thinking", "data": "x"}, {"type": "text", "text": "b"}]}, "", "b"),
         ({"content": "Close it with `</think>`."}, "", "Close it with `</think>`."),
         ({"content": "The tag </think> ends it."}, "", "The tag </think> ends it."),
+        ({"content": "```\n</think>\n```"}, "", "```\n</think>\n```"),
         ({"content": "Write <think>, then </think>."}, "", "Write <think>, then </think>."),
     ],
 )  # fmt: skip

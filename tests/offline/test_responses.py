@@ -8,6 +8,7 @@ import pytest
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.offline.work_folder import WorkFolder
 from tests.offline.conftest import read, reply, write
 
 PARTS = [{"type": "thinking", "thinking": [{"type": "text", "text": "Guess 41."}]}, {"type": "text", "text": "42"}]
@@ -41,6 +42,17 @@ def example(path="sft.jsonl"):
         {"response": REPLY},
         {"response": {"status_code": 200, "body": REPLY}},
         {"response": json.dumps(REPLY)},
+        {"response": {"message": MESSAGE, "done_reason": "stop"}},
+        {
+            "response": {
+                "error": None,
+                "status": "completed",
+                "output": [
+                    {"type": "reasoning", "summary": [{"type": "summary_text", "text": "Guess 41."}]},
+                    {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "42"}]},
+                ],
+            }
+        },
         {"messages": [{"role": "user", "content": "6 * 7?"}, {"role": "assistant", "content": PARTS}]},
     ],
 )
@@ -55,8 +67,9 @@ def test_reasoning_in_files(cli, columns):
     assert example("plain.jsonl") == {"role": "assistant", "content": "42"}
 
 
-def test_a_column_that_switches_reasoning_is_none(cli):
-    write("r.jsonl", [{"question": "q", "response": "42", "reasoning": "on", "reward": 1}])
+@pytest.mark.parametrize("setting", ["on", "xhigh", "N/A", True, {"effort": "high", "summary": "auto"}])
+def test_a_setting_is_no_reasoning(cli, setting):
+    write("r.jsonl", [{"question": "q", "response": "42", "reasoning": setting, "reward": 1}])
     cli("generate r.jsonl --output sft.jsonl")
     assert example() == {"role": "assistant", "content": "42"}
 
@@ -69,6 +82,21 @@ def test_rewards_get_the_answer_unless_they_look_for_tags(cli, server, content):
     cli("generate", server.url, "--prompts chats.jsonl --reward sees.py:seen --reward form.py:tags --output r.jsonl")
     line = read("r.jsonl")[0]
     assert line["details"] == {"seen/answer": "42", "seen/reasoning": "Guess 41."} and line["reward_tags"] == 1
+
+
+def test_a_function_that_takes_the_reasoning_gets_the_answer_beside_a_format_reward(cli):
+    Path("both.py").write_text(SEES + FORMAT)
+    write("r.jsonl", [{"question": "q", "response": "<think>41</think>42"}])
+    cli("score r.jsonl --reward both.py:seen")
+    assert read("r.jsonl")[0]["details"] == {"answer": "42", "reasoning": "41"}
+
+
+def test_saved_scores_that_judged_the_reasoning_are_not_reused(tmp_path):
+    work = WorkFolder(tmp_path, "reward", None)
+    lines = [{"prompt_index": 0, "number": at, "response": text} for at, text in enumerate(["<think>a</think>b", "b"])]
+    scores = {"rewards": [[0, number, {"reward": 1.0}] for number in (0, 1)], "by": work.reward}  # as in version 0.4.0
+    write(work.journal(0).path, [*({"response": line} for line in lines), scores])
+    assert [each.reward for each in next(work.groups(0, {0: {}}))] == [None, 1]
 
 
 def test_graders_judge_the_answer_after_reasoning_that_the_prompt_opened(cli):
@@ -88,6 +116,7 @@ def test_graders_judge_the_answer_after_reasoning_that_the_prompt_opened(cli):
         {"finish_reason": "MAX_TOKENS"},
         {"stop_reason": "max_tokens"},
         {"done_reason": "length"},
+        {"stop_reason": "model_context_window_exceeded"},
         {"truncated": True},
         {"response": {"choices": [{"message": {"content": "It is wi"}, "finish_reason": "length"}]}},
     ],
@@ -168,6 +197,7 @@ def test_weights_and_a_threshold_on_a_named_reward(cli, server):
         [each["reward"] for each in lines if each["prompt_index"] == row and each["reward_even"]] for row in range(6)
     ]
     assert [row["reward"] for row in read("sft.jsonl")] == [max(each) for each in even if each]
+    assert "report" in cli("evaluate sft.rollouts.jsonl --prompts chats.jsonl", rewards)
     cli("score sft.rollouts.jsonl", rewards)
     assert read("sft.rollouts.jsonl") == lines
     cli("generate sft.rollouts.jsonl --min-reward even=1 --output again.jsonl")

@@ -8,38 +8,29 @@ from nemo_aligner.chat.completion import is_complete, is_finish_reason
 from nemo_aligner.chat.reasoning import REASONING_KEYS, reasoning_of, text_of
 from nemo_aligner.data.nlp.chats import literal
 from nemo_aligner.data.nlp.columns import parsed
+from nemo_aligner.log import warn_once
 
 # A table's cell with typed parts or an API's reply, as JSON or as Python prints it
 _PARTS_AS_TEXT = re.compile(r"""\[\s*\{.*?["']type["']: ?["'](thinking|reasoning)["']""", re.DOTALL)
 _REPLY_AS_TEXT = re.compile(r"""\{.*?["']object["']: ?["'](chat\.|text_)completion["']""", re.DOTALL)
-# Some datasets have a column `reasoning` or `thinking` that only says whether it was enabled.
-_SWITCHES = {
-    "on",
-    "off",
-    "true",
-    "false",
-    "yes",
-    "no",
-    "none",
-    "low",
-    "medium",
-    "high",
-    "enabled",
-    "disabled",
-    "0",
-    "1",
-}
+# Some datasets have a column `reasoning` or `thinking` that only has a setting, such as "on" or "high".
+_SWITCH = re.compile(r"[A-Za-z/_-]{1,12}|[01]")
 _BOOLEANS = {"true": True, "false": False}
 
 
-def unwrap(value: object) -> tuple[object, dict[str, Any]]:
+def unwrap(value: Any) -> tuple[object, dict[str, Any]]:
     """A response as a text, as messages or as None, and the columns that an API's reply or a message has beside it."""
     if isinstance(value, str) and (_PARTS_AS_TEXT.match(value) or _REPLY_AS_TEXT.match(value)):
         value = literal(value) or value
     columns: dict[str, Any] = {}
     if isinstance(value, Mapping) and "body" in value:  # OpenAI's batch API
         value = value["body"]
-    if isinstance(value, Mapping) and value.keys() & {"choices", "error"} and "role" not in value:
+    if isinstance(value, Mapping) and isinstance(value.get("message"), Mapping):  # Ollama
+        value, columns = value["message"], {"done_reason": value.get("done_reason")}
+    if isinstance(value, Mapping) and isinstance(value.get("output"), list):  # OpenAI's Responses API
+        items = (each["content"] if _is_message(each) else [each] for each in value["output"])
+        value, columns = [part for parts in items for part in parts] or None, {"finish_reason": value.get("status")}
+    if isinstance(value, Mapping) and ("choices" in value or value.get("error")) and "role" not in value:
         choice, *others = value.get("choices") or [{}]
         if others:
             raise ValueError(f"the response has {1 + len(others)} choices; write one row for each")
@@ -64,12 +55,18 @@ def ends_in_null(chat: object) -> bool:
 
 def reasoning_in(columns: Mapping[str, Any]) -> str:
     """The reasoning that a row has in a column of its own; empty without any."""
-    given = {
-        key: columns[key]
-        for key in REASONING_KEYS
-        if key in columns and str(columns.get(key)).strip().lower() not in _SWITCHES
-    }
-    return reasoning_of({key: _structured(value) for key, value in given.items()})
+    for key in filter(columns.get, REASONING_KEYS):
+        value, is_ambiguous = _structured(columns[key]), key in ("reasoning", "thinking")
+        if not isinstance(value, (str, list)) or (is_ambiguous and _SWITCH.fullmatch(str(value).strip())):
+            continue
+        if reasoning := reasoning_of({key: value}):
+            if is_ambiguous:
+                warn_once(
+                    f"the column {key!r} is read as the responses' reasoning; if it is something else, rename it with "
+                    f"--columns '{{notes: {key}}}'"
+                )
+            return reasoning
+    return ""
 
 
 def is_finished(columns: Mapping[str, Any]) -> bool:
@@ -91,6 +88,10 @@ def is_finished(columns: Mapping[str, Any]) -> bool:
     # vLLM's stop_reason is the stop string, and Anthropic's is the finish reason.
     others = filter(is_finish_reason, (columns.get("stop_reason"), columns.get("done_reason")))
     return is_complete(reason or next(others, None))
+
+
+def _is_message(item: object) -> bool:
+    return isinstance(item, Mapping) and item.get("type") == "message" and isinstance(item.get("content"), list)
 
 
 def _is_part(value: object) -> bool:

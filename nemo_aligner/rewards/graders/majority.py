@@ -14,7 +14,7 @@ from nemo_aligner.rewards.graders.equal_values import is_right, parse_value
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.graders.maths import judge_math
-from nemo_aligner.rewards.graders.prose import sentences
+from nemo_aligner.rewards.graders.prose import HEDGE, sentences
 from nemo_aligner.rewards.graders.restatements import stated_label
 from nemo_aligner.rewards.graders.right_answers import offered_options
 from nemo_aligner.rewards.graders.texts import judge_choice
@@ -23,6 +23,7 @@ from nemo_aligner.rewards.graders.values import formulas, has_words
 _SHORT_WORDS = 3  # an unmarked response of at most this many words is its own answer
 _MAX_VALUES = 12  # that are tried for one response, from its end
 _LABEL = re.compile("[A-Z]")
+_NUMBERED_NAME = re.compile(r"(?!About|Answer|Approx|Around|Exactly|Just|Only|Total)[A-Z][a-z]+ \d+")  # Apollo 11
 _LEADING_LABEL = re.compile(r"(?:[Oo]ption |[Cc]hoice )?\(?([A-J])(?:[).:,](?!\w)| because)")
 
 
@@ -62,7 +63,8 @@ class MajorityVote(Grader):
     def _winners(self, group: Sequence[tuple[Reply, str]]) -> list[int]:
         """The indices of the replies that give the majority answer."""
         votes: dict[str, list[int]] = {}
-        for index, (_, answer) in enumerate(group):
+        # Longer answers first: a bare 5 equals both 5 km and 5 kg, which must stay apart.
+        for index, (_, answer) in sorted(enumerate(group), key=lambda each: (-len(each[1][1]), each[1][1])):
             if answer:
                 same = answer if answer in votes else next((known for known in votes if _equal(answer, known)), answer)
                 votes.setdefault(same, []).append(index)
@@ -96,13 +98,14 @@ def _candidates(reply: Reply) -> Iterator[str]:
     yield from filter(_LABEL.fullmatch, offered_options(reply.record, reply.question))
     if len(set(stated)) > 1:
         yield stated[-1]
-    if not has_words(whole) and not re.search(r"\bor\b", reply.said if len(set(stated)) > 1 else whole):
+    is_hedged = HEDGE.search(reply.said if len(set(stated)) > 1 else whole) is not None
+    if not is_hedged and (not has_words(whole) or _NUMBERED_NAME.fullmatch(whole)):
         yield from (whole.partition("=")[2].strip() if re.fullmatch(r"\w ?=[^=]+", whole) else "", whole)
     values = [
         formula.rpartition("=")[2].strip() for part in (*sentences(reply.said), *stated) for formula in formulas(part)
     ]
     yield from [*dict.fromkeys(reversed(values))][:_MAX_VALUES]
-    if len(set(stated)) <= 1:
+    if len(set(stated)) <= 1 and not is_hedged:
         yield whole
 
 
