@@ -138,7 +138,7 @@ class Rollout:
     @property
     def num_sampled(self) -> int:
         """The model's own tokens."""
-        return sum(end - start for start, end in self.own_parts)
+        return self.response.shape[0] if self.turns is None else sum(end - start for start, end in self.turns)
 
     @property
     def is_judged(self) -> bool:

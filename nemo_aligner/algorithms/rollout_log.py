@@ -16,6 +16,7 @@ from nemo_aligner.rollout import Prompt, Rollout
 
 TRAINED_ON = "trained_on"
 _LINE_START = '{"step": '  # and the number
+_as_json = json.JSONEncoder(ensure_ascii=False).encode
 
 
 class RolloutLog:
@@ -120,9 +121,7 @@ class RolloutLog:
 
     def _append(self, split: str, lines: list[dict]) -> None:
         self._path(split).parent.mkdir(parents=True, exist_ok=True)
-        content = "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in lines).encode(
-            errors="backslashreplace"
-        )
+        content = "".join(_as_json(line) + "\n" for line in lines).encode(errors="backslashreplace")
         with open(self._path(split), "ab", buffering=0) as file:
             start = file.tell()
             if file.write(content) < len(content):  # the next step must not go on in the middle of a line

@@ -4,6 +4,7 @@ import math
 from collections.abc import Collection, Sequence
 from itertools import chain
 
+import numpy as np
 import pandas as pd
 import torch
 from megatron.core import parallel_state
@@ -41,7 +42,7 @@ def rollout_table(
     unknown, originals = float("nan"), set(without_repetitions(rollouts))
     rows = [
         [
-            each.prompt.index, each.number, len(each.prompt.tokens), each.num_sampled, each.is_end, each.is_fit,
+            each.prompt.index, each.number, each.prompt.tokens.shape[0], each.num_sampled, each.is_end, each.is_fit,
             each not in originals, each.logprob, unknown if each.reward is None else each.reward, each in kept,
             unknown if acceptance is None else each.reward is not None and acceptance.passes(each),
             *((len(each.own_parts), each.episode.num_bad_calls if each.episode else 0) if has_tools else ()),
@@ -56,7 +57,7 @@ def rollout_table(
         *(f"{PART_PREFIX}{name}" for name in parts),
         *(f"{DETAIL_PREFIX}{name}" for name in details),
     ]
-    own = torch.tensor(rows, dtype=torch.float64).view(-1, len(columns))
+    own = torch.from_numpy(np.array(rows, np.float64)).view(-1, len(columns))
     everywhere = rebalance_nd_tensor(own, parallel_state.get_data_parallel_group())
     return pd.DataFrame(everywhere.cpu().numpy(), columns=columns)
 

@@ -45,9 +45,9 @@ class Acceptance:
             reward = min(applying, default=math.nan)
         else:
             reward = rollout.reward if self.reward is None else rollout.parts.get(self.reward, math.nan)
-        return bool(
-            np.float32(reward) >= np.float32(self.at_least)
-        )  # rewards are float32, and 0.9 is more than float32's
+        if reward is None or abs(reward - self.at_least) > 1e-6 * abs(reward):  # far faster than the line below
+            return reward is not None and reward > self.at_least
+        return bool(np.float32(reward) >= np.float32(self.at_least))  # rewards are float32, where 0.9 is less than 0.9
 
 
 @dataclass(frozen=True)
@@ -83,7 +83,7 @@ class Selection:
     def accept_first(self, rollouts: Sequence[Rollout]) -> list[Rollout]:
         """From rollouts of one prompt that were sampled by need: the first that pass, in the order of their numbers."""
         assert self.acceptance is not None
-        right = [rollout for rollout in rollouts if rollout.is_fit and self.acceptance.passes(rollout)]
+        right = [rollout for rollout in rollouts if self.acceptance.passes(rollout) and rollout.is_fit]
         return (without_repetitions(right) if self.settings.distinct else right)[: self.num_select]
 
 

@@ -67,6 +67,9 @@ class EndStrings:
         self._proper_suffixes = tuple(text[start:] for text in self._texts for start in range(1, len(text)))
         self._are_ascii = all(text.isascii() for text in self._texts)
         self._tokenizer = tokenizer
+        self._letters_of = functools.cache(lambda token: _letters(text_of([token], tokenizer)))
+        self._letters_of_texts = tuple(map(_letters, self._texts))
+        self._letters_of_suffixes = tuple(map(_letters, self._proper_suffixes))
         self._may_complete = dict.fromkeys(model_end_ids(tokenizer), False)  # these end a response by themselves
         self._may_complete_V: np.ndarray = np.zeros(0, np.int8)  # the same by token id; -1 where it is not known
 
@@ -79,7 +82,18 @@ class EndStrings:
 
     def are_completed_by(self, prompt: list[int], generated: list[int]) -> bool:
         """Whether the last of the `generated` tokens completes one of the strings in the row's text."""
-        return self.may_be_completed_by(generated[-1]) and self.ending(prompt + generated) != ""
+        may_end = self.may_be_completed_by(generated[-1]) and self._may_end_after(generated[-2:])
+        return may_end and self.ending(prompt + generated) != ""
+
+    def _may_end_after(self, tokens: list[int]) -> bool:
+        """A second filter, by two tokens: with the default string `<extra_id_1>`, every `>` passes the first.
+
+        Whitespace is ignored, as tokenizers add and remove it between tokens.
+        """
+        if not self._are_ascii:
+            return True
+        text = "".join(map(self._letters_of, tokens))
+        return text.startswith(self._letters_of_suffixes) or any(each in text for each in self._letters_of_texts)
 
     def are_all_of(self, prompt: list[int], response: list[int]) -> bool:
         """Whether a response that has ended consists of nothing but the token or string that ended it."""
@@ -140,3 +154,7 @@ class EndStrings:
             if is_enough or num_tokens >= len(tokens):
                 return text, num_known
             num_tokens *= 2
+
+
+def _letters(text: str) -> str:
+    return "".join(text.split())

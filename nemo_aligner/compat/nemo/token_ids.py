@@ -23,5 +23,8 @@ def _text_to_ids(self, text: str) -> list[int]:
 
 
 def _ids_to_text(self, ids: list[int]) -> str:
-    special = set(self.tokenizer.all_special_tokens)
-    return self.tokens_to_text([token for token in self.ids_to_tokens(ids) if token not in special])
+    special, known = set(self.tokenizer.all_special_tokens), vars(self).setdefault("_tokens_by_id", {})
+    ids = list(map(int, ids))
+    if new := list({*ids}.difference(known)):  # transformers looks tokens up one by one, in Python
+        known.update((id_, token) for id_, token in zip(new, self.ids_to_tokens(new), strict=True) if token is not None)
+    return self.tokens_to_text([token for token in map(known.get, ids) if token not in special])
