@@ -249,7 +249,9 @@ model: # keys that are not listed here come from the checkpoint's own config
 
     generation:
       backend: engine # engine: continuous batching; nemo: the slower reference, using Megatron's modules
-      max_rows_in_flight: 256 # maximum number of concurrent sequences; lowered if the KV cache does not fit in memory
+      # maximum number of concurrent sequences; lowered if the KV cache does not fit in memory; null: 512 to 2,048, as
+      # many as fit
+      max_rows_in_flight: 256
 
     training:
       packing: true # sequence packing; False: padded batches, the slower reference
