@@ -23,6 +23,7 @@ trainer: # hardware and the training loop
   rs: # the training loop
     max_epochs: 1 # number of passes over the training set
     max_steps: -1 # maximum number of RS steps, not counting model.rs.sft_steps; -1: limited by max_epochs
+    max_minutes: null # time budget of each start: the run finishes with the last step that fits, and takes at least one
     val_check_interval: 10 # RS steps between validations; 0: never validate
     val_at_start: true # also validate before the first step, unless val_check_interval is 0
     # RS steps between checkpoints, a multiple of val_check_interval; 0: one at the end

@@ -125,7 +125,7 @@ class ProgressLine:
     def __init__(self, is_shown: bool, unit: str = "step"):
         self._unit, self._heartbeat = unit, Heartbeat() if is_shown else None
         self._progress = Progress(
-            TextColumn(unit + " {task.completed} of {task.total}"),
+            TextColumn(unit + " {task.completed}{task.fields[of_total]}"),
             BarColumn(bar_width=20),
             TimeRemainingColumn(),
             TextColumn("left   {task.description}", markup=False),
@@ -136,14 +136,14 @@ class ProgressLine:
             speed_estimate_period=float("inf"),  # a step may take hours
             disable=not (is_shown and console.is_terminal),
         )
-        self._task = self._progress.add_task("")
+        self._task = self._progress.add_task("", total=None, of_total="")
         self._drawn_at = 0.0
 
     @contextlib.contextmanager
-    def running(self, total: int, completed: int) -> Iterator[None]:
-        """Context manager in which the line is on the terminal."""
-        self._progress.reset(self._task, total=total, completed=completed)
-        self._progress.advance(self._task, 0)  # from here on the time is taken
+    def running(self, total: int | None, completed: int) -> Iterator[None]:
+        """Context manager in which the line is on the terminal. `total`: None if it is not known yet."""
+        self._progress.reset(self._task, completed=completed)
+        self.advance(0, total)  # from here on the time is taken
         with _showing(self._progress):
             console.show_cursor(True)  # a process that is killed would leave it hidden
             yield
@@ -154,11 +154,14 @@ class ProgressLine:
         if self._heartbeat is not None:
             (task,) = self._progress.tasks
             self._heartbeat.say(
-                f"{self._unit} {task.completed:.0f} of {task.total:.0f} done; {what}", task.time_remaining
+                f"{self._unit} {task.completed:.0f}{task.fields['of_total']} done; {what}", task.time_remaining
             )
 
-    def advance(self, count: int = 1) -> None:
-        """That many steps are done."""
+    def advance(self, count: int = 1, total: int | None = None) -> None:
+        """That many more steps are done, of a new `total` if one is given."""
+        if total is not None:
+            (task,) = self._progress.tasks
+            task.total, task.fields["of_total"] = total, f" of {total}"  # `update` would discard the measured speed
         self._progress.advance(self._task, count)
 
     def refresh(self) -> None:

@@ -10,9 +10,7 @@ from typing_extensions import Self
 from nemo_aligner.algorithms.rollout_log import RolloutLog
 from nemo_aligner.log import log
 from nemo_aligner.report.best_step import difference
-
-# A difference of so many standard errors is no accident.
-SURE = 2
+from nemo_aligner.report.scores import SURE
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ from nemo_aligner.algorithms.run_settings import data_position, has_other_step_s
 from nemo_aligner.algorithms.settings import LoopSettings
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.device import current_device
+from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.log import log
 
@@ -20,6 +21,7 @@ class Position:
         step: RS steps done.
         rs_optimization_step: optimizer steps done, including those skipped because there was nothing to train on.
         consumed_samples: prompts consumed by the whole job.
+        is_limited_by_time: whether `max_steps` is an estimate of the steps that fit in `trainer.rs.max_minutes`.
     """
 
     def __init__(self, cfg: DictConfig, train_dataloader: DataLoader, run_timer: Timer, num_sft_steps: int):
@@ -27,7 +29,7 @@ class Position:
         self.num_sft_steps = num_sft_steps
         self.step = self.rs_optimization_step = self.consumed_samples = 0
         self._num_steps_before = 0  # prompts consumed, in steps of the present size, minus `step`
-        self._is_time_up = False
+        self._is_time_up = self.is_limited_by_time = False
         self.num_prompts_per_step = train_dataloader.batch_sampler.global_batch_size
         self.num_steps_per_epoch = compute_num_steps_per_epoch(train_dataloader.batch_sampler)
         self.set_max_steps()
@@ -45,6 +47,16 @@ class Position:
         limit = self._loop.max_steps
         if limit >= 0:
             self.max_steps = min(self.max_steps, self.num_sft_steps + limit)
+
+    def _fit_time_budget(self, num_steps: int, seconds: float) -> None:
+        """Limit `max_steps` to those that fit in `max_minutes`, at the pace of `num_steps` in `seconds`. Collective."""
+        if self._loop.max_minutes is None:
+            return
+        seconds_left = 60 * self._loop.max_minutes - self.run_timer.get_time_elapsed()
+        self.set_max_steps()
+        num_left = min(self.max_steps - self.step, max(0.0, seconds_left) * num_steps / seconds)
+        last_step = self.step + int(over_ranks("MIN", int(num_left)))
+        self.is_limited_by_time, self.max_steps = last_step < self.max_steps, last_step
 
     def _what_is_due(self) -> tuple[bool, bool, bool]:
         """After a step: whether to validate, whether to save, and whether training is over."""

@@ -45,7 +45,7 @@ from nemo_aligner.algorithms.settings import RSSettings, SelectionSettings
 from nemo_aligner.algorithms.step_clock import StepClock, timed
 from nemo_aligner.algorithms.step_profile import StepProfile, traced
 from nemo_aligner.algorithms.step_report import StepReport, table_of
-from nemo_aligner.algorithms.summaries import example, held_out, taught, trained
+from nemo_aligner.algorithms.summaries import detectable_change, example, held_out, taught, trained
 from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
 from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saves_in_background, saving_in_background
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
@@ -186,16 +186,19 @@ class RSTrainer(Position):
                 the rollouts at hand.
         """
         with self._supervision():
-            self.rollout_phase.estimate = FirstEstimate(self._max_tokens_left())
+            if self._loop.max_minutes is None:
+                self.rollout_phase.estimate = FirstEstimate(self._max_tokens_left())
             self._finish_earlier_start()
+            first_step, started_at = self.step, time.monotonic()
             while self.step < self.max_steps and not self._is_time_up:
                 rollouts = self.generate(self._next_prompts())
                 kept = self.select(rollouts)
                 loss, _ = self.run_training(self._optimizer_batches(kept))
                 in_words = taught if self._split == "sft" else trained
                 self.step += 1
+                self._fit_time_budget(self.step - first_step, time.monotonic() - started_at)
                 note(f"{self._place()} {in_words(self.report.metrics['train'], self.num_prompts_per_step, loss)}")
-                self.progress.advance()
+                self.progress.advance(total=self.max_steps)
                 self.rollout_phase.estimate = None  # the progress line now estimates from whole steps
                 validates, saves, is_train_end = self._what_is_due()
                 if validates:
@@ -328,6 +331,8 @@ class RSTrainer(Position):
         if acceptance is not None:
             metrics.update(pass_metrics(table, num_rollouts))
         note(f"validation {held_out(metrics, self.held_out.first_reward)}")
+        if self.step == 0 and (line := detectable_change(metrics, table.prompt.nunique())):
+            note(f"{'':11}{line}")
         self.report.log_rollouts("val", self.step, metrics, rollouts[0])
         num_passes = self.consumed_samples / self.train_dataloader.batch_sampler.total_samples
         self.held_out.look(Validation.of(self.step, table), num_passes, self.optimizer.param_groups[0]["lr"])
@@ -486,7 +491,7 @@ class RSTrainer(Position):
             self.termination.watching(),
             saving_in_background(self.ckpt_callback, ENDS_OF_A_RUN),
             gc_frozen(),
-            self.progress.running(self.max_steps, self.step),
+            self.progress.running(self.max_steps if self._loop.max_minutes is None else None, self.step),
         ):
             try:
                 self.run_timer.start_time()

@@ -31,6 +31,11 @@ class LoopSettings(OpenSection):
         ge=-1,
         description="maximum number of RS steps, not counting model.rs.sft_steps; -1: limited by max_epochs",
     )
+    max_minutes: float | None = Field(
+        None,
+        gt=0,
+        description="time budget of each start: the run finishes with the last step that fits, and takes at least one",
+    )
     val_check_interval: int = Field(examples=[10], description="RS steps between validations; 0: never validate")
     # runs of the original had no first validation
     val_at_start: bool = Field(

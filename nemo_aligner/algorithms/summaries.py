@@ -1,7 +1,9 @@
 """A run's steps and validations in a line each, and an example of its rollouts."""
 
+import math
+
 from nemo_aligner.generation.completions import prompt_text
-from nemo_aligner.report.scores import with_error
+from nemo_aligner.report.scores import SURE, TARGET_ERROR, with_error
 from nemo_aligner.rollout import PART_PREFIX, Rollout
 
 
@@ -40,6 +42,14 @@ def held_out(metrics: dict, first_reward: float | None) -> str:
         line += f"   {metrics['global_rewards'] - first_reward:+.3f} since the start"
     rates = [name for name in metrics if name.startswith("pass@") and not name.endswith("stderr")]
     return "   ".join([line, *(f"{name} {metrics[name]:.0%}" for name in rates), *_unjudged(metrics)])
+
+
+def detectable_change(metrics: dict, num_prompts: int) -> str | None:
+    """What a validation of this precision can show: two standard errors of a difference. None if it is precise."""
+    error = metrics["global_rewards_stderr"]
+    if not error > TARGET_ERROR:
+        return None
+    return f"{num_prompts} prompts detect a change of about {SURE * math.sqrt(2) * error:.2f}; smaller ones need more"
 
 
 def _unjudged(metrics: dict) -> list[str]:

@@ -93,7 +93,7 @@ def train(
     ] = None,
     validation: Annotated[
         list[str] | None,
-        DATA(callback=options.check_sources, help="Validation set (default: a fifth of --prompts, at most 128)"),
+        DATA(callback=options.check_sources, help="Validation set (default: up to a fifth of --prompts)"),
     ] = None,
     columns: options.Columns = None,
     system_prompt: options.SystemPrompt = None,
@@ -127,6 +127,9 @@ def train(
         int | None, TRAINING(min=-1, help="Number of sample-and-train steps (default: 20, or as --epochs needs)")
     ] = None,
     epochs: Annotated[int | None, TRAINING(min=1, help="Passes over the training set")] = None,
+    max_minutes: Annotated[
+        float | None, TRAINING(help="Time budget: take as many steps as fit, within --max-steps and --epochs if given")
+    ] = None,
     batch_size: Annotated[
         int | None, TRAINING(min=1, help="Prompts per step, over all GPUs (default: up to 64 per GPU, 16 on a CPU)")
     ] = None,

@@ -32,7 +32,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
-from nemo_aligner.report.run_files import PAGE
+from nemo_aligner.report.run_files import PAGE, settings_file
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.continuing import continue_settings
 from nemo_aligner.run.launcher import is_first_process
@@ -66,7 +66,7 @@ def train(request: TrainRequest, user_code: UserCode, output: Path | None = None
         check_responses(request, cfg, archive)
         if (earlier := _earlier_settings(folder)) is not None:
             _check_earlier_run(folder, earlier, cfg)
-        file = _settings_file(folder)
+        file = settings_file(folder)
         file.write_text(as_yaml(cfg, automatic), encoding="utf-8")
         console.print(f"settings   {file} (reuse it with --config)", soft_wrap=True)
     cfg.pretrained_checkpoint.restore_from_path = str(archive)
@@ -132,14 +132,9 @@ def check_responses(request: TrainRequest, cfg: DictConfig, model: Path) -> None
             GivenRollouts(load_tokenizer(model), cfg.model.data.seq_length).check(transcripts)
 
 
-def _settings_file(folder: Path) -> Path:
-    """Beside the folder, in which a new run would set it aside."""
-    return folder.with_name(f"{folder.name}.yaml")
-
-
 def _earlier_settings(folder: Path) -> DictConfig | None:
     """Those of the run that this one continues, if there is one."""
-    file = _settings_file(folder)
+    file = settings_file(folder)
     return OmegaConf.load(file) if (folder / "checkpoints").exists() and file.exists() else None
 
 

@@ -30,6 +30,7 @@ _NUM_EMPTY_PROMPTS = 4096
 _KEYS = {
     "lr": "model.optim.lr",
     "max_steps": "trainer.rs.max_steps",
+    "max_minutes": "trainer.rs.max_minutes",
     "batch_size": "model.rs.num_rollout_samples",
     "keep": "model.rs.top_n_rollouts",
     "reward_workers": "model.rs.reward.num_workers",

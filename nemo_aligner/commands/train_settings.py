@@ -18,6 +18,7 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.device import lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from nemo_aligner.report.scores import TARGET_ERROR
 from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import built_in_threshold, is_majority_vote
 from nemo_aligner.rewards.sources import function_sections
@@ -29,7 +30,9 @@ from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
 _PER_PROMPT = 8  # responses
 _STEPS = 20
-_MOST_HELD_OUT = 128
+_STEPS_OF_A_BUDGET = 1_000_000  # more than fit in any time budget
+_USUAL_HELD_OUT = 128
+_VALIDATION_SHARE = 0.1  # of the sampled responses
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
 _PACK_SIZES = (4096, 8192, 16384)  # tokens
 
@@ -129,7 +132,7 @@ def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
         yield "model.rs.top_n_rollouts", min(_PER_PROMPT, cfg.model.rs.num_rollouts_per_prompt)
     yield from _for_steps(num_trained, cfg)
     yield "model.rs.sft_steps", data.sft_epochs * (num_trained // cfg.model.rs.num_rollout_samples)
-    yield "trainer.rs.max_steps", _STEPS
+    yield "trainer.rs.max_steps", _STEPS if cfg.trainer.rs.max_minutes is None else _STEPS_OF_A_BUDGET
 
 
 def for_epochs(cfg: DictConfig, state: Mapping) -> Choices:
@@ -158,11 +161,23 @@ def _for_validation(num_prompts: int, cfg: DictConfig) -> Choices:
     yield "model.rs.num_val_samples", -(-per_replica // size) * size * num_replicas
 
 
+def _affordable_validation(cfg: DictConfig) -> int:
+    """Prompts for a standard error of one point at any pass rate, or as many as take a tenth of the sampling.
+
+    It does not depend on the length of the run, which keeps its validation set when it is extended.
+    """
+    rs = cfg.model.rs
+    per_step = _PER_STEP_AND_REPLICA[cfg.trainer.accelerator] * _num_replicas(cfg) * _PER_PROMPT
+    per_prompt = _PER_PROMPT if is_majority_vote(rs.reward.target) else rs.num_val_rollouts_per_prompt
+    affordable = int(_VALIDATION_SHARE * per_step * cfg.trainer.rs.val_check_interval) // per_prompt
+    return max(_USUAL_HELD_OUT, min(affordable, round((0.5 / TARGET_ERROR) ** 2)))
+
+
 def _num_held_out(paths: Sequence[str], cfg: DictConfig) -> int:
     files, num_replicas = [PromptFile(path, RecordForm.of(cfg.model.data)) for path in paths], _num_replicas(cfg)
     digests = (digests_of(file, cfg.model.seed, cfg.model.data.system_prompt).tolist() for file in files)
     num_prompts, num_different = sum(map(len, files)), len(set(chain(*digests)))
-    number = _multiple(min(_MOST_HELD_OUT, num_different // 5), num_replicas)
+    number = _multiple(min(_affordable_validation(cfg), num_different // 5), num_replicas)
     if number == 0:
         equal = f", of {num_prompts}," if num_different < num_prompts else ""
         raise ConfigError(

@@ -3,10 +3,11 @@
 import re
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import yaml
 
-from nemo_aligner.report.scores import with_error
+from nemo_aligner.report.scores import SURE, with_error
 
 _STEP = re.compile(r"\bstep=(\d+)")
 
@@ -57,3 +58,26 @@ def best_in_words(run: Path, heldout: pd.DataFrame) -> list[str]:
         f"{with_error(change, error, '+')} on the same prompts",
         f"           Step {best} was selected on these prompts, so its score is slightly optimistic.",
     ]
+
+
+def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int) -> list[str]:
+    """Why more steps may help, in words; nothing if the model is clearly worse than it has been.
+
+    Args:
+        heldout: the rollouts of all validations, as `read_rollouts` has them.
+        num_seen, num_prompts: prompts that the run has trained on, and those of an epoch.
+    """
+    reasons = []
+    if not heldout.empty:
+        of_step, last = dict(list(heldout.groupby("step"))), heldout.step.max()
+        best = max(of_step, key=lambda step: np.nan_to_num(of_step[step].reward.mean(), nan=-np.inf))
+        change, error = difference(of_step[best], of_step[last])
+        if change < -SURE * error:
+            return []
+        if middle := max((step for step in of_step if step <= last / 2), default=0):
+            change, error = difference(of_step[middle], of_step[last])
+            if change > SURE * error:
+                reasons.append(f"still improving, by {with_error(change, error, '+')} since step {middle}")
+    if num_seen < num_prompts:
+        reasons.append(f"only {num_seen:,} of {num_prompts:,} prompts were used")
+    return reasons

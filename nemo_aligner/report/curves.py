@@ -104,7 +104,9 @@ def _rewards(name: str, train: pd.DataFrame, heldout: pd.DataFrame, num_comparab
         first = {None: "all responses", 1: "first response to each prompt"}
         label = first.get(num_comparable, f"first {num_comparable} responses to each prompt")
         is_comparable = train.number < (num_comparable or math.inf)
-        chosen = {label: (is_comparable, BLUE), "trained on": (train.trained_on, ORANGE)}
+        chosen = {label: (is_comparable, BLUE)}
+        if train[train.trained_on][name].nunique() > 1:  # a constant line at 1 would flatten the others
+            chosen["trained on"] = train.trained_on, ORANGE
         for label, (rows, color) in chosen.items():
             means = train[rows].groupby("step")[name].mean()
             figure.add_scatter(x=means.index, y=means, name=label, line_color=color)

@@ -7,6 +7,8 @@ import pandas as pd
 from nemo_aligner.report.run_files import reward_names
 
 PASSES = 1.0  # what a grader gives a right response
+SURE = 2  # a difference of so many standard errors is no accident
+TARGET_ERROR = 0.01  # the standard error that a validation aims for
 
 
 def with_error(mean: float, error: float, sign: str = "") -> str:

@@ -1,6 +1,7 @@
 """What a run says of itself on the terminal: a few lines before its first step, and its result at the end."""
 
 import os
+import shlex
 import shutil
 import sys
 import textwrap
@@ -18,8 +19,8 @@ from nemo_aligner.data.nlp.data_files import data_in_words
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.log import log, note
-from nemo_aligner.report.best_step import best_checkpoint, best_in_words
-from nemo_aligner.report.run_files import PAGE, read_rollouts
+from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue
+from nemo_aligner.report.run_files import PAGE, read_rollouts, settings_file
 from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.rewards.names import short_name
 from nemo_aligner.rewards.sources import RewardSource
@@ -104,11 +105,16 @@ def _part(number: int, whole: int) -> str:
     return f"{number} of {whole}" if number < whole else str(whole)
 
 
-def tell_end(settings: RunSettings, log_dir: Path) -> None:
+def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer) -> None:
     heldout, best = read_rollouts(log_dir, "val"), best_checkpoint(log_dir)
     compared = best_in_words(log_dir, heldout)
     for line in [*changes_in_words(heldout), *compared]:
         note(line)
+    if trainer.held_out.reason_to_stop() is None:
+        num_prompts = trainer.num_steps_per_epoch * trainer.num_prompts_per_step
+        if reasons := reasons_to_continue(heldout, trainer.consumed_samples, num_prompts):
+            note(f"continue   {'; '.join(reasons)}")
+            note(f"           {_how_to_continue(trainer, log_dir)}")
     if (log_dir / PAGE).exists():
         note(f"report     {log_dir / PAGE}")
     archive = next((log_dir / "checkpoints").glob("*.nemo"), None)
@@ -126,6 +132,16 @@ def tell_end(settings: RunSettings, log_dir: Path) -> None:
     note(f"next       {_command()} convert {model} {log_dir}/hugging_face")
     if settings.model.data.system_prompt:
         note("           The model was trained with a system prompt; use the same one for inference")
+
+
+def _how_to_continue(trainer: RSTrainer, log_dir: Path) -> str:
+    """For as long again. A run of `megatron-rs train` has its settings in a file."""
+    file, num_steps = settings_file(log_dir), 2 * trainer.step - trainer.num_sft_steps
+    if not file.exists():
+        limits = "" if trainer.is_limited_by_time else f" with trainer.rs.max_steps={num_steps} and enough max_epochs"
+        return f"run the same command again{limits}"
+    command = f"{_command()} train --config {shlex.quote(str(file))}"
+    return command if trainer.is_limited_by_time else f"{command} --max-steps {num_steps}"
 
 
 def _command() -> str:

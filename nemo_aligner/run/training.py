@@ -148,7 +148,7 @@ def _train(config: RunConfig, user_code: UserCode) -> bool:
     rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
-        tell_end(settings, log_dir)
+        tell_end(settings, log_dir, rs_trainer)
     return is_complete
 
 

@@ -292,6 +292,13 @@ def test_sampled_by_need_only_the_first_responses_to_each_prompt_are_compared(tm
         assert (figure.data[0].name, figure.data[0].y[0]) == (label, pytest.approx(mean))
 
 
+@pytest.mark.parametrize(("rewards", "is_drawn"), [((1.0, 1.0), False), ((1.0, 0.5), True)])
+def test_the_reward_of_trained_responses_is_drawn_only_if_it_varies(tmp_path, rewards, is_drawn):
+    write_rollouts(tmp_path, "train", [{**right(True), "reward": reward} for reward in rewards])
+    _, _, figure = next(curves(read_rollouts(tmp_path, "train").assign(trained_on=True), pd.DataFrame(), {}))
+    assert ("trained on" in [line.name for line in figure.data]) == is_drawn
+
+
 def test_the_percentage_axis_is_fixed_when_no_response_finishes(tmp_path):
     write_rollouts(tmp_path, "train", [{"finished": False}])
     figures = {title: figure for title, _, figure in curves(read_rollouts(tmp_path, "train"), pd.DataFrame(), {})}

@@ -1,0 +1,23 @@
+"""`trainer.rs.max_minutes`."""
+
+import time
+
+import pytest
+
+from tests.fake_trainer import make_trainer
+from tests.unit.conftest import one_process  # noqa: F401
+
+
+@pytest.mark.usefixtures("one_process")
+@pytest.mark.parametrize(
+    ("minutes", "max_steps", "expected", "is_limited"),
+    [(1, -1, 4, True), (0.01, -1, 1, True), (1, 3, 3, False), (float("inf"), -1, 10, False)],
+)
+def test_a_run_finishes_with_the_last_step_that_fits(monkeypatch, minutes, max_steps, expected, is_limited):
+    """A step takes 13 s."""
+    trainer = make_trainer(max_epochs=5, max_steps=max_steps, max_minutes=minutes, val_check_interval=100)
+    monkeypatch.setattr(time, "monotonic", lambda: 13.0 * trainer.step)
+    trainer.fit()
+    assert (trainer.step, trainer.max_steps, trainer.is_limited_by_time) == (expected, expected, is_limited)
+    ((candidates, is_end),) = trainer.ckpt_callback.saved
+    assert is_end and "val_global_rewards" in candidates

@@ -1,0 +1,85 @@
+"""Time budgets, the size of the validation set, and the advice to continue a run."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+from nemo_aligner.algorithms.summaries import detectable_change
+from nemo_aligner.commands import train_settings
+from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.report.best_step import reasons_to_continue
+from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
+from tests.unit.test_commands import in_a_process
+
+
+def test_a_budget_lifts_only_the_default_limit_of_steps(dry_run, tiny_nemo):  # noqa: F811
+    loop = dry_run(tiny_nemo, *DATA, "--max-minutes", 2.5)[0].trainer.rs
+    assert loop.max_minutes == 2.5 and loop.max_steps >= loop.max_epochs >= 100_000
+    assert dry_run(tiny_nemo, *DATA, "--max-minutes", 2.5, "--max-steps", 7)[0].trainer.rs.max_steps == 7
+
+
+@pytest.mark.slow
+def test_the_printed_command_continues_the_run(invoke, tiny_nemo):  # noqa: F811
+    def advice(printed):
+        return shlex.split(re.search(r"megatron-rs (train --config .*)", printed)[1])
+
+    printed = in_a_process("train", tiny_nemo, *DATA, "--batch-size", 2, "--max-length", 4, "--run", "my run",
+                           "--max-minutes", 0.0001, "--output", "trained.nemo")  # fmt: skip
+    assert "step 1/1" in printed and "only 2 of 16 prompts were used" in printed and Path("trained.nemo").exists()
+    printed = in_a_process(*advice(printed))
+    assert "step 2/2" in printed
+    printed = in_a_process(*advice(printed), "--max-minutes", 10, "--max-steps", 4)
+    printed = in_a_process(*advice(printed))
+    assert "step 5/8" in printed and "step 8/8" in printed and "train --config" not in printed
+
+
+@pytest.mark.parametrize(
+    ("settings", "reward", "expected"),
+    [
+        (["trainer.accelerator=cpu", "trainer.devices=1"], "math", 128),
+        (["trainer.devices=1"], "math", 512),
+        (["trainer.devices=1"], "majority_vote", 128),
+        (["trainer.devices=1", "model.rs.num_val_rollouts_per_prompt=2"], "math", 256),
+        (["trainer.devices=1", "trainer.rs.val_check_interval=1"], "math", 128),
+        (["trainer.devices=4"], "math", 2048),
+        (["trainer.devices=10"], "math", 2500),
+    ],
+)
+def test_validation_takes_a_tenth_of_the_sampling_up_to_an_error_of_one_point(tmp_path, settings, reward, expected):
+    file = tmp_path / "prompts.jsonl"
+    file.write_text("".join(json.dumps({"text": f"fox {n}", "answer": n}) + "\n" for n in range(15_000)))
+    flags = {"prompts": [str(file)], "reward": [reward]}
+    request = train_request("model", flags, ["trainer.num_nodes=1", *settings], tmp_path / "run")
+    assert train_settings._num_held_out([str(file)], request.cfg) == expected
+
+
+def test_a_noisy_validation_says_what_it_can_detect():
+    assert detectable_change({"global_rewards_stderr": 0.017}, 128).startswith(
+        "128 prompts detect a change of about 0.05"
+    )
+    assert not any(detectable_change({"global_rewards_stderr": error}, 128) for error in (0.01, float("nan")))
+
+
+def validations(solved: dict[int, int]) -> pd.DataFrame:
+    """At each step, the first so many of 100 prompts are solved."""
+    rows = [(step, prompt, float(prompt < count)) for step, count in solved.items() for prompt in range(100)]
+    return pd.DataFrame(rows, columns=["step", "prompt", "reward"])
+
+
+@pytest.mark.parametrize(
+    ("solved", "num_seen", "expected"),
+    [
+        ({0: 5, 10: 10, 20: 20}, 9000, ["still improving, by +0.100 ± 0.030 since step 10"]),
+        ({0: 5, 10: 20, 20: 21}, 9000, []),
+        ({0: 5, 10: 20}, 9000, []),  # all of the gain may be from the first step
+        ({0: 5, 10: 20, 20: 21}, 1260, ["only 1,260 of 7,345 prompts were used"]),
+        ({0: 5, 10: 20, 20: 10}, 1260, []),
+        ({}, 1260, ["only 1,260 of 7,345 prompts were used"]),
+    ],
+)
+def test_reasons_to_continue(solved, num_seen, expected):
+    assert reasons_to_continue(validations(solved), num_seen, 7345) == expected
