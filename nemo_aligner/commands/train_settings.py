@@ -20,7 +20,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.report.scores import TARGET_ERROR
 from nemo_aligner.rewards.function_workers import default_num_workers
-from nemo_aligner.rewards.names import built_in_threshold, is_majority_vote
+from nemo_aligner.rewards.names import built_in_threshold, is_judge, is_majority_vote
 from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.launcher import started_layout
@@ -228,6 +228,8 @@ def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
         for key, reward in function_sections(rs).items():
             if reward.target and (count := default_num_workers(reward.target, has_local_model=True)) > 1:
                 yield f"{key}.num_workers", count
+    if any(is_judge(reward.target) for reward in function_sections(rs).values()):
+        yield "model.rs.generation.speculative_samples", False
     if (threshold := built_in_threshold(rs.reward.target)) is not None:
         yield "model.rs.accept.at_least", threshold
         if is_majority_vote(rs.reward.target):  # a single response has no majority

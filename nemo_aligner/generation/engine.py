@@ -57,18 +57,19 @@ class Engine:
     Args:
         chunks: one model, or, with virtual stages, one for each.
         max_rows: maximum number of running sequences; lowered if memory is short. None chooses it from the memory.
+        may_speculate: with False, adaptive sampling starts no more samples on a GPU than on a CPU.
 
     Attributes:
         is_done: every sequence has ended, and there will be no more.
     """
 
-    def __init__(self, chunks: list[torch.nn.Module], max_rows: int | None):
+    def __init__(self, chunks: list[torch.nn.Module], max_rows: int | None, may_speculate: bool = True):
         self._pipeline = Pipeline()
         num_stages, self._num_chunks = self._pipeline.num_stages, len(chunks)
         self._hidden_size = chunks[0].config.hidden_size
         self._dtype = next(chunks[0].parameters()).dtype
         self.lanes = [Lane(chunks, max_rows and -(-max_rows // num_stages), num_stages) for _ in range(num_stages)]
-        self._speculation = Speculation()
+        self._speculation, self._may_speculate = Speculation(), may_speculate
         self.is_done = True
 
     @torch.no_grad()
@@ -96,7 +97,8 @@ class Engine:
         for number, lane in enumerate(self.lanes):
             share = 1 / (num_stages - USABLE_SHARE * number)  # of what earlier lanes left free: equal for all lanes
             lane.begin(-(-num_rows // num_stages), self._waiting, decoding, share, longest)
-        adaptive = [need for need in self._needs if need.is_adaptive and self.lanes[0].pacing.speculates]
+        speculates = self._may_speculate and self.lanes[0].pacing.speculates
+        adaptive = [need for need in self._needs if need.is_adaptive and speculates]
         mean_length = sum(len(prompt.tokens) for prompt in prompts) // max(1, len(prompts))
         self._speculation.begin(adaptive, num_stages * self.lanes[0].break_even_batch(mean_length) if adaptive else 0)
         self._tick, self._last_tick = 0, -1

@@ -127,7 +127,8 @@ class RolloutGenerator:
 
     def _started_engine(self) -> Engine:
         if self._engine is None:
-            self._engine = Engine(self._model.get_model_module_list(), self._settings.max_rows_in_flight)
+            chunks, settings = self._model.get_model_module_list(), self._settings
+            self._engine = Engine(chunks, settings.max_rows_in_flight, settings.speculative_samples)
         return self._engine
 
     @functools.cached_property

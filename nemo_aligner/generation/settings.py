@@ -82,3 +82,6 @@ class GenerationSettings(Section):
         description="maximum number of concurrent sequences; lowered if the KV cache does not fit in memory; null: "
         "512 to 2,048, as many as fit",
     )
+    speculative_samples: bool = Field(
+        True, description="on a GPU, adaptive sampling starts surplus samples to save time; False saves reward calls"
+    )

@@ -21,6 +21,7 @@ from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.work_folder import WorkFolder
 from nemo_aligner.rewards.arguments import OF_TOOLS
+from nemo_aligner.rewards.names import is_judge
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.run.launcher import is_first_process
@@ -144,7 +145,9 @@ class Job(contextlib.ExitStack):
 
         archive, settings = archive_for_run(model, folder / "model"), self.settings
         with waiting(f"loading {model}"):
-            return stack.enter_context(local_model(archive, settings.sampling, settings.resources, self.tools))
+            may_speculate = not any(map(is_judge, settings.rewards.targets))
+            loaded = local_model(archive, settings.sampling, settings.resources, self.tools, may_speculate)
+            return stack.enter_context(loaded)
 
     def write(self, sampler: Sampler, rollouts: Path | None, dataset: Path | None = None) -> Tally:
         """Write what the work folder has, as `write_dataset` does, and report skipped prompts and token usage."""

@@ -78,7 +78,7 @@ def tensor_parallel_size(stored: DictConfig, resources: Resources) -> int:
 
 @contextlib.contextmanager
 def local_model(
-    archive: Path, sampling: Sampling, resources: Resources, tools: Environments | None
+    archive: Path, sampling: Sampling, resources: Resources, tools: Environments | None, may_speculate: bool
 ) -> Iterator["LocalModel"]:
     """Context manager in which the model is loaded and ready to sample. Collective over the job."""
     num_nodes, per_node = layout_of(resources)
@@ -91,6 +91,7 @@ def local_model(
         f"trainer.devices={per_node}",
         f"model.tensor_model_parallel_size={size}",
         f"model.global_batch_size={num_nodes * per_node}",
+        f"model.rs.generation.speculative_samples={may_speculate}",
     )
     with torch.no_grad(), policy.sampling(sampling.max_length, sampling.seed, tools, sampling.params):
         yield LocalModel(policy, sampling)

@@ -83,6 +83,8 @@ def _of_rollouts(
             "Prompts with an accepted response",
             _stacked(series, "fraction of prompts", [BLUE, GRAY]),
         )
+    if len(train):  # surplus samples are logged only if they end early, which favors short ones
+        train = train[train.number < (num_comparable or math.inf)]
     lengths = {name: of.groupby("step").num_tokens.mean() for name, of in _splits(train, heldout) if len(of)}
     yield "Response length", "Mean, in tokens", _lines(lengths)
     ended = {name: of.groupby("step").finished.mean() for name, of in _splits(train, heldout) if len(of)}

@@ -86,6 +86,11 @@ def built_in_threshold(target: str | None) -> float | None:
     return find_named(Source("--reward", target), "function").reward_if_right if target.startswith(PACKAGE) else None
 
 
+def is_judge(target: str | None) -> bool:
+    """Whether the reward is the LLM judge, whose calls may be paid for."""
+    return target in ("judge", GRADERS["judge"])
+
+
 def is_majority_vote(target: str | None) -> bool:
     """Whether the reward compares all responses to a prompt, and so needs a fixed number of them."""
     return target in ("majority_vote", GRADERS["majority_vote"])

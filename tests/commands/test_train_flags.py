@@ -63,6 +63,13 @@ def test_flags_set_their_keys_and_a_dry_run_needs_no_weights(dry_run, tiny_hf):
     assert "#   | fox 0" in text and "optimizer state" in text and not Path("runs").exists()
 
 
+@pytest.mark.parametrize(("rewards", "is_off"), [(["judge"], True), (["math", "judge"], True), (["math"], False)])
+def test_a_judge_gets_no_speculative_samples(rewards, is_off):
+    request = train_request("model", {"prompts": ["prompts.jsonl"], "reward": rewards}, [], Path("run"))
+    chosen = dict(train_settings._for_reward(request.cfg.model.rs, request.given))
+    assert chosen.get("model.rs.generation.speculative_samples", True) != is_off
+
+
 def test_a_whole_config_file_is_reproduced_and_flags_win(dry_run, tiny_nemo):
     first, text = dry_run(tiny_nemo, *DATA, "--run", "runs/mine", "--lr", 1e-3)
     Path("run.yaml").write_text(text)

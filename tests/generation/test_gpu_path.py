@@ -11,6 +11,7 @@ from nemo_aligner import tensors
 from nemo_aligner.generation import lane, scheduler
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.lane import Lane
+from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.pacing import concurrent_sequences
 from nemo_aligner.generation.rollouts import RolloutGenerator
 from nemo_aligner.generation.sampling import SamplingParams
@@ -37,8 +38,8 @@ def actor(tiny_nemo):
     return actor
 
 
-def with_new_engine(actor, max_rows):
-    actor._rollout_generator = RolloutGenerator(actor, GenerationSettings("engine", max_rows))
+def with_new_engine(actor, max_rows, **settings):
+    actor._rollout_generator = RolloutGenerator(actor, GenerationSettings("engine", max_rows, **settings))
     actor.seed_sampling(3)
     return actor
 
@@ -70,6 +71,9 @@ def test_adaptive_sampling_accepts_the_same_responses_with_more_samples_only_on_
     speculated = by_need.by_need(by_need.phase_of(with_new_engine(actor, 128), by_need.SlowReward()), prompts)
     assert by_need.accepted(speculated) == by_need.accepted(plain) != {}
     assert len(plain) < len(speculated) == len(prompts) * by_need.MAX_ROLLOUTS
+    frugal = with_new_engine(actor, 128, speculative_samples=False)
+    monkeypatch.setattr(Need, "run_ahead", lambda *args: pytest.fail("speculated"))
+    assert len(by_need.by_need(by_need.phase_of(frugal, by_need.SlowReward()), prompts)) < len(speculated)
 
 
 class Counting(TorchDispatchMode):

@@ -292,6 +292,12 @@ def test_sampled_by_need_only_the_first_responses_to_each_prompt_are_compared(tm
         assert (figure.data[0].name, figure.data[0].y[0]) == (label, pytest.approx(mean))
 
 
+def test_surplus_samples_do_not_shorten_the_plotted_responses(tmp_path):
+    write_rollouts(tmp_path, "train", [{"number": 0, "num_tokens": 9}, {"number": 5, "num_tokens": 1}])
+    figures = {title: figure for title, _, figure in curves(read_rollouts(tmp_path, "train"), pd.DataFrame(), {}, 1)}
+    assert list(figures["Response length"].data[0].y) == [9]
+
+
 @pytest.mark.parametrize(("rewards", "is_drawn"), [((1.0, 1.0), False), ((1.0, 0.5), True)])
 def test_the_reward_of_trained_responses_is_drawn_only_if_it_varies(tmp_path, rewards, is_drawn):
     write_rollouts(tmp_path, "train", [{**right(True), "reward": reward} for reward in rewards])
