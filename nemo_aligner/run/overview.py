@@ -138,8 +138,8 @@ def _how_to_continue(trainer: RSTrainer, log_dir: Path) -> str:
     """For as long again. A run of `megatron-rs train` has its settings in a file."""
     file, num_steps = settings_file(log_dir), 2 * trainer.step - trainer.num_sft_steps
     if not file.exists():
-        limits = "" if trainer.is_limited_by_time else f" with trainer.rs.max_steps={num_steps} and enough max_epochs"
-        return f"run the same command again{limits}"
+        limits = "" if trainer.is_limited_by_time else f", trainer.rs.max_steps={num_steps} and enough max_epochs"
+        return f"run the training script with exp_manager.explicit_log_dir={log_dir}{limits}"
     command = f"{_command()} train --config {shlex.quote(str(file))}"
     return command if trainer.is_limited_by_time else f"{command} --max-steps {num_steps}"
 
