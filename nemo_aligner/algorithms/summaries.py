@@ -49,7 +49,8 @@ def detectable_change(metrics: dict, num_prompts: int) -> str | None:
     error = metrics["global_rewards_stderr"]
     if not error > TARGET_ERROR:
         return None
-    return f"{num_prompts} prompts detect a change of about {SURE * math.sqrt(2) * error:.2f}; smaller ones need more"
+    change = SURE * math.sqrt(2) * error
+    return f"{num_prompts} prompts detect a change of about {change:.2f}; a smaller one needs a larger validation set"
 
 
 def _unjudged(metrics: dict) -> list[str]:

@@ -83,12 +83,16 @@ def _of_rollouts(
             "Prompts with an accepted response",
             _stacked(series, "fraction of prompts", [BLUE, GRAY]),
         )
-    if len(train):  # surplus samples are logged only if they end early, which favors short ones
-        train = train[train.number < (num_comparable or math.inf)]
+    train = _comparable(train, num_comparable)
     lengths = {name: of.groupby("step").num_tokens.mean() for name, of in _splits(train, heldout) if len(of)}
     yield "Response length", "Mean, in tokens", _lines(lengths)
     ended = {name: of.groupby("step").finished.mean() for name, of in _splits(train, heldout) if len(of)}
     yield "Finished responses", "Responses that were not truncated", _lines(ended).update_yaxes(_PERCENT)
+
+
+def _comparable(train: pd.DataFrame, num_comparable: int | None) -> pd.DataFrame:
+    """The samples that every prompt has. Later ones favor hard prompts, and surplus ones short responses."""
+    return train[train.number < (num_comparable or math.inf)] if len(train) else train
 
 
 def _splits(train: pd.DataFrame, heldout: pd.DataFrame) -> tuple:
@@ -105,12 +109,11 @@ def _rewards(name: str, train: pd.DataFrame, heldout: pd.DataFrame, num_comparab
     if len(train):
         first = {None: "all responses", 1: "first response to each prompt"}
         label = first.get(num_comparable, f"first {num_comparable} responses to each prompt")
-        is_comparable = train.number < (num_comparable or math.inf)
-        chosen = {label: (is_comparable, BLUE)}
-        if train[train.trained_on][name].nunique() > 1:  # a constant line at 1 would flatten the others
-            chosen["trained on"] = train.trained_on, ORANGE
+        chosen, trained = {label: (_comparable(train, num_comparable), BLUE)}, train[train.trained_on]
+        if trained[name].nunique() > 1:  # a constant line at 1 would flatten the others
+            chosen["trained on"] = trained, ORANGE
         for label, (rows, color) in chosen.items():
-            means = train[rows].groupby("step")[name].mean()
+            means = rows.groupby("step")[name].mean()
             figure.add_scatter(x=means.index, y=means, name=label, line_color=color)
     scores = {step: by_prompt(of_step, name) for step, of_step in heldout.groupby("step")} if len(heldout) else {}
     if scores:
