@@ -19,6 +19,8 @@ from nemo_aligner.log import log
 
 # Tags that every start logs.
 HYPERPARAMETERS = ("hp_metric", "_hparams_/")
+# The subfolder that holds the metrics during a start. NeMo leaves it alone, so the next start finds them after a kill.
+HELD_METRICS = ".metrics"
 
 
 @contextlib.contextmanager
@@ -47,29 +49,42 @@ def starting_in(
     is_resumed = resume_from is not None and Path(resume_from).resolve().parent == checkpoints.resolve()
     counters = read_counters(resume_from) if is_resumed else None
     moved = log_dir / f"run_{sum(path.is_dir() for path in log_dir.glob('run_*'))}"
+    if is_global_rank_zero():
+        _move([*log_dir.glob("*.tfevents.*"), *log_dir.glob(WANDB_ID)], log_dir / HELD_METRICS)
     yield resume_if_exists, resume_from
     if is_global_rank_zero() and counters is None:
         set_aside(log_dir, checkpoints, moved)
     elif is_global_rank_zero():
-        continue_logs(log_dir, moved, counters)
+        continue_logs(log_dir, counters)
 
 
-def continue_logs(log_dir: Path, moved: Path, counters: dict[str, int]) -> None:
+def _move(files: list[Path], folder: Path) -> None:
+    for path in files:
+        folder.mkdir(exist_ok=True)
+        path.rename(folder / path.name)
+
+
+def _release_metrics(log_dir: Path, destination: Path) -> None:
+    if (held := log_dir / HELD_METRICS).exists():
+        (held / "partial").unlink(missing_ok=True)
+        _move(list(held.iterdir()), destination)
+        held.rmdir()
+
+
+def continue_logs(log_dir: Path, counters: dict[str, int]) -> None:
     """Move the metrics back to the log folder, except those of steps that the resumed run repeats.
 
     Args:
-        moved: where NeMo has moved the files of the previous start.
         counters: those of the checkpoint that the run resumes from.
     """
-    for path in sorted(moved.glob("*.tfevents.*")):
-        with open(log_dir / path.name, "wb") as file:
+    for path in sorted((log_dir / HELD_METRICS).glob("*.tfevents.*")):
+        with open(path.with_name("partial"), "wb") as file:
             writer = RecordWriter(file)
             for event in RawEventFileLoader(str(path)).Load():
                 if _is_final(Event.FromString(event), counters):
                     writer.write(event)
-        path.unlink()
-    if (moved / WANDB_ID).exists():
-        (moved / WANDB_ID).rename(log_dir / WANDB_ID)
+        path.with_name("partial").replace(path)
+    _release_metrics(log_dir, log_dir)
 
 
 def _is_final(event: Event, counters: dict[str, int]) -> bool:
@@ -91,6 +106,7 @@ def set_aside(log_dir: Path, checkpoints: Path, moved: Path) -> None:
     Its model also stays in its place until the new run, which may start from it, replaces it. Unscored rollouts of the
     first step stay, too: they are what the new run would generate.
     """
+    _release_metrics(log_dir, moved)
     for folder in (log_dir / "rollouts", log_dir / "profile"):
         if folder.exists():
             moved.mkdir(exist_ok=True)

@@ -132,3 +132,27 @@ def test_a_resumed_run_is_one_run_in_weights_and_biases(tmp_path, wandb_id, monk
     assert wandb_id(tmp_path, id="theirs") == "theirs"
     monkeypatch.setenv("WANDB_RUN_ID", "theirs")
     assert wandb_id(tmp_path) is None
+
+
+@pytest.mark.parametrize("num_renames", range(4))
+def test_a_kill_during_a_start_loses_no_curves(tmp_path, monkeypatch, num_renames):
+    log_steps(tmp_path, range(3))
+    (tmp_path / "cmd-args.log").write_text("first start")
+    save_checkpoint(tmp_path)
+    done = []
+
+    def until_killed(rename):
+        def wrapped(*arguments):
+            rename(*arguments)
+            done.append(arguments)
+            if len(done) > num_renames:
+                raise KeyboardInterrupt
+
+        return wrapped
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(os, "rename", until_killed(os.rename))
+        patch.setattr(os, "replace", until_killed(os.replace))
+        start(tmp_path)
+    start(tmp_path)
+    assert logged_steps(tmp_path)["train_optim/loss"] == list(range(OPTIMIZER_STEP))
