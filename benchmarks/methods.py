@@ -14,28 +14,31 @@ from pathlib import Path
 
 import pandas as pd
 
-from nemo_aligner.report.run_files import read_rollouts
+from nemo_aligner.report.run_files import read_metrics, read_rollouts
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 INTENTS = {
     "card_arrival": "delivery", "exchange_rate": "currency", "lost_or_stolen_card": "theft",
     "request_refund": "return", "change_pin": "code",
 }  # fmt: skip
-FIXED = ["model.rs.num_rollouts_per_prompt=8"]
+OF_0_4 = ["model.rs.num_rollout_samples=16", "model.optim.lr=5e-5"]  # the defaults of version 0.4.0
+BUDGET_32 = [*OF_0_4, "model.rs.max_rollouts_per_prompt=32"]
+BUDGET_4 = ["model.rs.num_rollout_samples=32", "model.rs.max_rollouts_per_prompt=4"]
+FIXED = [*OF_0_4, "model.rs.num_rollouts_per_prompt=8"]
 FOUR_UPDATES = [*FIXED, "model.rs.top_n_rollouts=8", "model.global_batch_size=32"]
-MAXRL = ["model.rs.selection.method=maxrl"]
-LORA = "model.peft.peft_scheme=lora"
+MAXRL = [*OF_0_4, "model.rs.selection.method=maxrl"]
+LORA = ["model.peft.peft_scheme=lora", "model.optim.lr=5e-4"]
 METHODS = {
-    "adaptive": [],
-    "lr_2e-5": ["model.optim.lr=2e-5"],
-    "lr_1e-5": ["model.optim.lr=1e-5"],
+    "budget_32": BUDGET_32,
+    "budget_4": [*BUDGET_4, "model.optim.lr=5e-5"],
+    "budget_4_lr_2e-5": [*BUDGET_4, "model.optim.lr=2e-5"],
+    "lora_budget_32": [*BUDGET_32, *LORA],
+    "lora_budget_4": [*BUDGET_4, *LORA],
     "all_correct": [*FIXED, "model.rs.top_n_rollouts=8"],
     "four_updates": FOUR_UPDATES,
     "raft++": FOUR_UPDATES,
     "maxrl": MAXRL,
     "reinforce_rej": MAXRL,
-    "lora": [LORA],
-    "lora_qkv": [LORA, "model.peft.lora_tuning.target_modules=[attention_qkv]", "model.optim.lr=5e-5"],
 }
 
 
@@ -86,20 +89,24 @@ def main() -> None:
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--steps", type=int, default=6)
+    parser.add_argument("--minutes", type=float, help="train for this long, in place of --steps")
     args = parser.parse_args()
     args.folder.mkdir(parents=True, exist_ok=True)
+    length = f"max_steps={args.steps}" if args.minutes is None else f"max_minutes={args.minutes}"
     task = [
         *TASKS[args.task](args.source, args.folder), "--prompts", "train.jsonl", "--validation", "validation.jsonl",
-        f"trainer.rs.max_steps={args.steps}", f"trainer.rs.val_check_interval={args.steps}", "trainer.rs.report=False",
-        "model.rs.num_rollout_samples=16", "model.rs.val_sampling_params.use_greedy=True",
-        "exp_manager.create_checkpoint_callback=False", "model.rs.training.max_tokens_per_pack=1024",
+        f"trainer.rs.{length}", "trainer.rs.val_check_interval=1000", "trainer.rs.report=False",
+        "model.rs.val_sampling_params.use_greedy=True", "exp_manager.create_checkpoint_callback=False",
+        "model.rs.training.max_tokens_per_pack=1024",
     ]  # fmt: skip
     for seed in args.seeds:
         for method in args.methods:
-            run = f"{method}_{args.steps}_{seed}"
+            run = f"{method}_{length.replace('=', '_')}_{seed}"
             train(args.folder, run, *task, f"model.seed={seed}", *METHODS[method], method=method)
-            before, after = read_rollouts(args.folder / run, "val").groupby("step").reward.mean()
-            print(f"{method}, {args.steps} steps, seed {seed}: greedy accuracy {before:.1%} -> {after:.1%}", flush=True)
+            (_, before), (steps, after) = read_rollouts(args.folder / run, "val").groupby("step").reward.mean().items()
+            tokens = read_metrics(args.folder / run)["train_rollouts/tokens"].sum()
+            result = f"{steps} steps, {tokens:,.0f} sampled tokens, greedy accuracy {before:.1%} -> {after:.1%}"
+            print(f"{method}, seed {seed}: {result}", flush=True)
 
 
 if __name__ == "__main__":

@@ -18,8 +18,9 @@ from benchmarks.proxy.methods import METHODS
 from benchmarks.proxy.model import Model
 from benchmarks.proxy.training import NUM_EVALUATIONS, SLIPS, Run, evaluate, fine_tune, pretrain
 
-RATES, WARMUP, SEEDS = (1.5e-4, 3e-4, 6e-4, 1.2e-3), 20, range(1, 6)
-SCORES = ["greedy", "pass@1", "pass@8", "entropy", "shortcuts"]
+RATES, WARMUP, SEEDS = (3e-4, 6e-4, 1.2e-3), 20, range(1, 6)
+WARMED_UP = "first_of_8"  # the method that is also tried with a warm-up
+SCORES = ["greedy", "pass@1", "pass@8", "entropy", "shortcuts", "lucky"]
 
 
 def train_all(pool: Executor, model: Model, runs: list[Run]) -> pd.DataFrame:
@@ -48,7 +49,7 @@ def compare(pool: Executor, start: float, model: Model, methods: list[str]) -> N
 
     best = (final["greedy"] + final["pass@1"]).groupby("method", sort=False).idxmax()
     variants = [Run(start, name, lr, 0, 0, "test") for name, lr in best]
-    variants += [replace(run, warmup=WARMUP) for run in variants if run.method == "first"]
+    variants += [replace(run, warmup=WARMUP) for run in variants if run.method == WARMED_UP]
     results = train_all(pool, model, [replace(run, seed=seed) for run in variants for seed in SEEDS])
     keys = ["method", "lr", "warmup"]
     for share in (0.5, 1.0):
@@ -61,11 +62,12 @@ def compare(pool: Executor, start: float, model: Model, methods: list[str]) -> N
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
+    parser.add_argument("--starts", nargs="+", type=float, choices=SLIPS, default=list(SLIPS), help="pass rates")
     args = parser.parse_args()
     torch.set_num_threads(1)
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(2, context, initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        for start, model in zip(SLIPS, pool.map(pretrain, SLIPS), strict=True):
+        for start, model in zip(args.starts, pool.map(pretrain, args.starts), strict=True):
             compare(pool, start, model, args.methods)
 
 

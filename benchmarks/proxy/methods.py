@@ -9,9 +9,6 @@ from torch import Tensor
 from benchmarks.proxy.model import Model
 from benchmarks.proxy.task import END, MAX_RESPONSE, is_correct, response_mask
 
-# The samples that adaptive sampling adds for an unsolved prompt in each round, about as the library does on a CPU.
-ADAPTIVE = (2, 4, 8, 18)
-
 
 @dataclass(frozen=True)
 class Samples:
@@ -75,19 +72,19 @@ def loss_of(model: Model, prompts: Tensor, responses: Tensor, weights: Tensor) -
 
 @dataclass(frozen=True)
 class Method:
+    """`rounds`: the samples that an unsolved prompt gets in each round, about as in the library on a CPU."""
+
     rounds: tuple[int, ...]
     weigh: Callable[[Tensor], Tensor]
-    num_prompts: int = 32
 
 
 METHODS = {
-    "first": Method(ADAPTIVE, first_correct),  # the library's default
-    "all_sampled": Method(ADAPTIVE, all_correct),
-    "all_of_8": Method((8,), all_correct),
-    "maxrl": Method((8,), maxrl),
-    "grpo": Method((8,), grpo),
-    # These tell apart why `first` and `all_of_8` differ: the number of steps, the sampling budget, and the selection.
-    "first_small_steps": Method(ADAPTIVE, first_correct, num_prompts=10),
+    "first_of_32": Method((2, 4, 8, 18), first_correct),
     "first_of_8": Method((2, 2, 4), first_correct),
+    "first_of_4": Method((2, 2), first_correct),
+    "all_sampled_of_8": Method((2, 2, 4), all_correct),
     "all_of_4": Method((4,), all_correct),
+    "maxrl_8": Method((8,), maxrl),
+    "grpo_8": Method((8,), grpo),
+    "grpo_4": Method((4,), grpo),
 }

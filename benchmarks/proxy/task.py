@@ -55,6 +55,17 @@ def response_mask(responses: Tensor) -> Tensor:
     return is_end.cumsum(1) - is_end.long() == 0
 
 
+def has_valid_steps(prompts: Tensor, responses: Tensor) -> Tensor:
+    """bool [rows]: whether a response writes out every step with its true result. A lucky guess does not."""
+    value, is_valid = prompts[:, 0], torch.ones(len(prompts), dtype=torch.bool)
+    for step in range(MOST_STEPS):
+        operation = prompts[:, 1 + step]
+        value = _TABLES[(operation - NUM_VALUES).clamp(max=NUM_OPERATIONS - 1), value]
+        is_written = (responses[:, 2 * step] == operation) & (responses[:, 2 * step + 1] == value)
+        is_valid &= is_written | (operation == BLANK)
+    return is_valid
+
+
 def is_correct(responses: Tensor, answers: Tensor) -> Tensor:
     """bool [rows]: whether a response ends with `# answer END`, however it got there."""
     last = (response_mask(responses).sum(1) - 1).clamp(min=2)

@@ -1,6 +1,7 @@
 """Pretraining, one fine-tuning run, and their evaluation."""
 
 import copy
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
@@ -8,12 +9,13 @@ from torch import Tensor
 
 from benchmarks.proxy.methods import METHODS, loss_of, sample
 from benchmarks.proxy.model import Model
-from benchmarks.proxy.task import BLANK, is_correct, problems, response_mask
+from benchmarks.proxy.task import BLANK, has_valid_steps, is_correct, problems, response_mask
 
 NUM_EVALUATED, NUM_EVALUATIONS = 1000, 4
 NUM_TOKENS = 512_000  # sampled in a run: about 200 steps of GRPO
+NUM_PROMPTS, PROMPTS_PER_STEP = 4000, 32
 SLIPS = {0.03: 0.45, 0.3: 0.1}  # in the pretraining data, by starting pass rate
-SPLITS = {"validation": 1001, "test": 1002}  # seeds; only short problems can also occur in training
+SPLITS = {"validation": 1001, "test": 1003}  # seeds; only short problems can also occur in training
 
 
 @dataclass(frozen=True)
@@ -71,17 +73,33 @@ def evaluate(model: Model, split: str) -> dict[str, float]:
     return {name: round(value.mean().item(), 3) for name, value in values.items()}
 
 
+def _batches(dice: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
+    """Prompts and answers of each step, epoch after epoch. A small sampling budget sees each prompt more often."""
+    prompts, answers, _ = problems(NUM_PROMPTS, dice)
+    while True:
+        for rows in torch.randperm(NUM_PROMPTS, generator=dice).split(PROMPTS_PER_STEP):
+            yield prompts[rows], answers[rows]
+
+
 def fine_tune(model: Model, run: Run) -> list[dict[str, float]]:
-    """An evaluation after each equal share of `NUM_TOKENS`. Every step has new problems."""
+    """An evaluation after each equal share of `NUM_TOKENS`.
+
+    `lucky` is the percentage of the positive loss weight so far that went to responses with a wrong or missing step.
+    """
     model, dice, method = copy.deepcopy(model), _dice(run.seed), METHODS[run.method]
-    optimizer, step, num_tokens, curve = _adamw(model, run.lr), 0, 0, []
+    optimizer, batches, step, num_tokens, curve = _adamw(model, run.lr), _batches(dice), 0, 0, []
+    lucky, reinforced = 0.0, 0.0
     for share in range(1, NUM_EVALUATIONS + 1):
         while num_tokens < NUM_TOKENS * share / NUM_EVALUATIONS:
-            prompts, answers, _ = problems(method.num_prompts, dice)
+            prompts, answers = next(batches)
             samples = sample(model, prompts, answers, method.rounds, dice)
-            step, num_tokens = step + 1, num_tokens + samples.num_tokens
+            step, num_tokens, weights = step + 1, num_tokens + samples.num_tokens, method.weigh(samples.correct)
             optimizer.param_groups[0]["lr"] = run.lr * min(1.0, step / max(1, run.warmup))
-            if (loss := loss_of(model, prompts, samples.responses, method.weigh(samples.correct))) is not None:
+            if (loss := loss_of(model, prompts, samples.responses, weights)) is not None:
                 _update(model, optimizer, loss)
-        curve.append({"step": step, **evaluate(model, run.split)})
+            rows, columns = (weights > 0).nonzero(as_tuple=True)
+            is_valid = has_valid_steps(prompts[rows], samples.responses[rows, columns])
+            lucky += weights[rows, columns][~is_valid].sum().item()
+            reinforced += weights[rows, columns].sum().item()
+        curve.append({"step": step, "lucky": round(100 * lucky / reinforced, 1), **evaluate(model, run.split)})
     return curve
