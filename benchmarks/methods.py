@@ -89,23 +89,21 @@ def main() -> None:
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--steps", type=int, default=6)
-    parser.add_argument("--minutes", type=float, help="train for this long, in place of --steps")
     args = parser.parse_args()
     args.folder.mkdir(parents=True, exist_ok=True)
-    length = f"max_steps={args.steps}" if args.minutes is None else f"max_minutes={args.minutes}"
     task = [
         *TASKS[args.task](args.source, args.folder), "--prompts", "train.jsonl", "--validation", "validation.jsonl",
-        f"trainer.rs.{length}", "trainer.rs.val_check_interval=1000", "trainer.rs.report=False",
+        f"trainer.rs.max_steps={args.steps}", f"trainer.rs.val_check_interval={args.steps}", "trainer.rs.report=False",
         "model.rs.val_sampling_params.use_greedy=True", "exp_manager.create_checkpoint_callback=False",
         "model.rs.training.max_tokens_per_pack=1024",
     ]  # fmt: skip
     for seed in args.seeds:
         for method in args.methods:
-            run = f"{method}_{length.replace('=', '_')}_{seed}"
+            run = f"{method}_{args.steps}_{seed}"
             train(args.folder, run, *task, f"model.seed={seed}", *METHODS[method], method=method)
-            (_, before), (steps, after) = read_rollouts(args.folder / run, "val").groupby("step").reward.mean().items()
+            before, after = read_rollouts(args.folder / run, "val").groupby("step").reward.mean()
             tokens = read_metrics(args.folder / run)["train_rollouts/tokens"].sum()
-            result = f"{steps} steps, {tokens:,.0f} sampled tokens, greedy accuracy {before:.1%} -> {after:.1%}"
+            result = f"{args.steps} steps, {tokens:,.0f} sampled tokens, greedy accuracy {before:.1%} -> {after:.1%}"
             print(f"{method}, seed {seed}: {result}", flush=True)
 
 

@@ -50,7 +50,7 @@ def detectable_change(metrics: dict, num_prompts: int) -> str | None:
     if not error > TARGET_ERROR:
         return None
     change = SURE * math.sqrt(2) * error
-    return f"{num_prompts} prompts detect a change of about {change:.2f}; a smaller one needs a larger validation set"
+    return f"{num_prompts} prompts can detect a change of about {change:.2f} or more"
 
 
 def _unjudged(metrics: dict) -> list[str]:

@@ -3,14 +3,14 @@
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.names import stored_target
-from nemo_aligner.run.command_line import configuration, read_config_file
+from nemo_aligner.run.command_line import configuration, read_config_file, settings_file
 from nemo_aligner.settings import misspelt
 
 _AUTOMATIC = "automatic"
@@ -79,6 +79,12 @@ def _targets(content: dict) -> set[str]:
     several = select(content, "model.rs.rewards")
     rewards = [select(content, "model.rs.reward"), *(several.values() if isinstance(several, dict) else ())]
     return {stored_target(target) for reward in rewards if (target := select(reward, "target"))}
+
+
+def earlier_settings(folder: Path) -> DictConfig | None:
+    """The saved settings of the run that a start in `folder` continues, if there is one."""
+    file = settings_file(folder)
+    return cast(DictConfig, OmegaConf.load(file)) if (folder / "checkpoints").exists() and file.exists() else None
 
 
 def as_yaml(cfg: DictConfig, automatic: Iterable[str]) -> str:

@@ -5,7 +5,6 @@ from dataclasses import replace
 from typing import Any
 
 from nemo_aligner.commands.reward_flags import threshold_of, weights_of
-from nemo_aligner.commands.train_request import SAMPLES_PER_KEPT
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.settings import Format, OfflineSettings, Resources, Rewards, Sampling, Selection, Tools
@@ -15,6 +14,7 @@ from nemo_aligner.run.command_line import mapping
 from nemo_aligner.run.typed_text import with_escapes_read
 from nemo_aligner.settings import check_needs
 
+_SAMPLES_PER_KEPT = 32  # more than in training, where the next epoch tries an unsolved prompt again
 _VOTE, _FIXED_NUMBER = "--reward majority_vote", "a fixed number of samples, such as -n 8"
 
 
@@ -84,7 +84,7 @@ def _selection(flags: Mapping[str, Any], rewards: Rewards, is_n_given: bool, is_
     is_adaptive = keep is not None and not (rewards.is_vote or is_file)
     is_greedy = flags["temperature"] == 0
     if is_adaptive and not is_n_given:
-        n = 1 if is_greedy else SAMPLES_PER_KEPT * keep
+        n = 1 if is_greedy else _SAMPLES_PER_KEPT * keep
     has_reward, is_sum = bool(rewards.targets) or is_file, len(rewards.targets) > 1
     least = (keep or 1) * (2 if kind == "preference" else 1)
     check_needs(

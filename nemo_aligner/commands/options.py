@@ -88,7 +88,8 @@ Keep = Annotated[
     SAMPLING(
         min=1,
         metavar="K",
-        help="Adaptive sampling: sample until a prompt has K accepted responses, at most -n times (default: 32 x K)",
+        help="Adaptive sampling: sample until a prompt has K accepted responses, at most -n times "
+        "(default: 4 x K in train, 32 x K in generate)",
     ),
 ]
 

@@ -13,7 +13,7 @@ from omegaconf import DictConfig, OmegaConf
 from nemo_aligner.algorithms.run_settings import PRETRAINED
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
-from nemo_aligner.commands.config_file import as_yaml
+from nemo_aligner.commands.config_file import as_yaml, earlier_settings
 from nemo_aligner.commands.output import hand_over, trained_model
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.commands.train_settings import (
@@ -32,8 +32,8 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
-from nemo_aligner.report.run_files import PAGE, settings_file
-from nemo_aligner.run.command_line import exit_on_config_error
+from nemo_aligner.report.run_files import PAGE
+from nemo_aligner.run.command_line import exit_on_config_error, settings_file
 from nemo_aligner.run.continuing import continue_settings
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.pretrained import archive_for_run, is_same_model
@@ -64,7 +64,7 @@ def train(request: TrainRequest, user_code: UserCode, output: Path | None = None
     cfg, state, automatic = complete_settings(request, load_checkpoint_model_config(str(archive)))
     if is_first:
         check_responses(request, cfg, archive)
-        if (earlier := _earlier_settings(folder)) is not None:
+        if (earlier := earlier_settings(folder)) is not None:
             _check_earlier_run(folder, earlier, cfg)
         file = settings_file(folder)
         file.write_text(as_yaml(cfg, automatic), encoding="utf-8")
@@ -98,7 +98,7 @@ def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictCo
     cfg, given, data, folder = copy.deepcopy(request.cfg), request.given, request.data, request.folder
     cfg.pretrained_checkpoint.restore_from_path = request.model
     cfg.exp_manager.explicit_log_dir, cfg.exp_manager.name = str(folder), folder.name
-    earlier = _earlier_settings(folder)
+    earlier = earlier_settings(folder)
     is_split = data.validation or cfg.model.data.held_out is not None or cfg.model.data.splits_string is not None
     if earlier is not None and not is_split:
         for key in ("held_out", "splits_string"):  # the validation set stays the same
@@ -130,12 +130,6 @@ def check_responses(request: TrainRequest, cfg: DictConfig, model: Path) -> None
         transcripts = [each for each in records if any("place" in given for given in each["rollouts"])]
         if transcripts:
             GivenRollouts(load_tokenizer(model), cfg.model.data.seq_length).check(transcripts)
-
-
-def _earlier_settings(folder: Path) -> DictConfig | None:
-    """Those of the run that this one continues, if there is one."""
-    file = settings_file(folder)
-    return OmegaConf.load(file) if (folder / "checkpoints").exists() and file.exists() else None
 
 
 def _check_earlier_run(folder: Path, earlier: DictConfig, cfg: DictConfig) -> None:

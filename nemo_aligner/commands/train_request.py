@@ -11,7 +11,14 @@ from typing import Any
 from huggingface_hub.utils import WeakFileLock
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from nemo_aligner.commands.config_file import fill_null_sections, read_file, remove, replaced_keys, select
+from nemo_aligner.commands.config_file import (
+    earlier_settings,
+    fill_null_sections,
+    read_file,
+    remove,
+    replaced_keys,
+    select,
+)
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.commands.reward_flags import threshold_of, weights_of
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
@@ -23,7 +30,8 @@ from nemo_aligner.run.command_line import configuration, mapping, read_config_fi
 from nemo_aligner.run.typed_text import with_escapes_read
 from nemo_aligner.settings import leaves
 
-SAMPLES_PER_KEPT = 32  # the default budget of adaptive sampling
+# The default budget of adaptive sampling. A larger one mostly adds lucky guesses at prompts that are still too hard.
+SAMPLES_PER_KEPT = 4
 _NUM_EMPTY_PROMPTS = 4096
 
 # Flags that set one key each.
@@ -122,7 +130,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     fill_null_sections(cfg)
     for _, key, value in of_flags:
         OmegaConf.update(cfg, key, value, merge=False, force_add=True)
-    for key, value in _implied_settings(flags, cfg):
+    for key, value in _implied_settings(flags, cfg, folder):
         if key not in given or (key not in typed and OmegaConf.select(cfg, key) is None):
             OmegaConf.update(cfg, key, value, merge=False, force_add=True)
             given.append(key)
@@ -187,7 +195,7 @@ def _flag_settings(flags: Mapping[str, Any]) -> Iterator[tuple[str, str, object]
         yield "best", "exp_manager.checkpoint_callback_params.save_best_model", True
 
 
-def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig) -> Iterator[tuple[str, object]]:
+def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig, folder: Path) -> Iterator[tuple[str, object]]:
     """What follows from the flags, unless the user says otherwise."""
     if "rollouts" in flags:
         yield "model.data.data_impl", "rollouts"
@@ -198,7 +206,14 @@ def _implied_settings(flags: Mapping[str, Any], cfg: DictConfig) -> Iterator[tup
     if "keep" in flags and cfg.model.data.data_impl != "rollouts":
         yield "model.rs.accept.at_least", 1.0
         if not any(map(is_majority_vote, flags.get("reward") or [cfg.model.rs.reward.target])):
-            yield "model.rs.max_rollouts_per_prompt", SAMPLES_PER_KEPT * flags["keep"]
+            yield "model.rs.max_rollouts_per_prompt", _budget(flags["keep"], earlier_settings(folder))
+
+
+def _budget(keep: int, earlier: DictConfig | None) -> int:
+    """A resumed run keeps its samples per kept response, whatever the default is today."""
+    if earlier is None or not earlier.model.rs.get("max_rollouts_per_prompt"):
+        return SAMPLES_PER_KEPT * keep
+    return earlier.model.rs.max_rollouts_per_prompt * keep // earlier.model.rs.top_n_rollouts
 
 
 def _has_named_rewards(flags: Mapping[str, Any]) -> bool:

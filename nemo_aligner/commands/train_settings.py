@@ -52,8 +52,8 @@ def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str
     if cfg.model.data.data_impl == "rollouts":
         yield from _for_responses(data, cfg)
     else:
-        yield from _for_prompts(data, cfg)
         yield from _for_reward(cfg.model.rs, given)
+        yield from _for_prompts(data, cfg)
     yield from for_memory(stored, cfg)
 
 
@@ -128,6 +128,8 @@ def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
     num_trained, num_held_out = count_split_prompts(cfg.model.data, cfg.model.seed)
     yield from _for_validation(num_held_out, cfg)
     yield "model.rs.num_rollouts_per_prompt", max(_PER_PROMPT, cfg.model.rs.top_n_rollouts)
+    if is_majority_vote(cfg.model.rs.reward.target):  # a single response has no majority
+        yield "model.rs.num_val_rollouts_per_prompt", cfg.model.rs.num_rollouts_per_prompt
     if cfg.model.rs.selection.method != "raft":
         yield "model.rs.top_n_rollouts", min(_PER_PROMPT, cfg.model.rs.num_rollouts_per_prompt)
     yield from _for_steps(num_trained, cfg)
@@ -201,9 +203,15 @@ def _for_responses(data: Data, cfg: DictConfig) -> Choices:
     yield from _for_steps(len(prompts), cfg)
 
 
+def _prompts_per_step(cfg: DictConfig) -> int:
+    """Of a large dataset. A small sampling budget gets more prompts, so that a step has as many responses."""
+    budget = min(_PER_PROMPT, cfg.model.rs.max_rollouts_per_prompt or _PER_PROMPT)
+    return _PER_STEP_AND_REPLICA[cfg.trainer.accelerator] * _num_replicas(cfg) * (_PER_PROMPT // budget)
+
+
 def _for_steps(num_prompts: int, cfg: DictConfig) -> Choices:
     num_replicas = _num_replicas(cfg)
-    num_steps = -(-num_prompts // (_PER_STEP_AND_REPLICA[cfg.trainer.accelerator] * num_replicas))
+    num_steps = -(-num_prompts // _prompts_per_step(cfg))
     yield "model.rs.num_rollout_samples", max(1, num_prompts // num_steps // num_replicas) * num_replicas
     yield from _for_batches(cfg)
 
@@ -232,11 +240,8 @@ def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
         yield "model.rs.generation.speculative_samples", False
     if (threshold := built_in_threshold(rs.reward.target)) is not None:
         yield "model.rs.accept.at_least", threshold
-        if is_majority_vote(rs.reward.target):  # a single response has no majority
-            yield "model.rs.num_val_rollouts_per_prompt", rs.num_rollouts_per_prompt
-            return
         wants_else = rs.accept.at_least is None or rs.selection.at_random or rs.selection.skip_always_solved
-        wants_else |= rs.selection.method != "raft"
+        wants_else |= rs.selection.method != "raft" or is_majority_vote(rs.reward.target)
         can = rs.generation.backend == "engine" and not rs.sampling_params.use_greedy
         if can and not wants_else and "model.rs.num_rollouts_per_prompt" not in given:
             yield "model.rs.max_rollouts_per_prompt", SAMPLES_PER_KEPT * rs.top_n_rollouts
@@ -296,7 +301,7 @@ def fit_learning_rate(cfg: DictConfig, stored: Mapping | None) -> None:
 
     It was chosen for the steps of a large data set or, when a run resumes, for those that its checkpoint has `stored`.
     """
-    before = _PER_STEP_AND_REPLICA[cfg.trainer.accelerator] * _num_replicas(cfg)
+    before = _prompts_per_step(cfg)
     if stored is not None:
         before = stored["model.global_batch_size"] / stored["model.rs.top_n_rollouts"]
     now = cfg.model.global_batch_size / cfg.model.rs.top_n_rollouts

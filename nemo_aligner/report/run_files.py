@@ -85,8 +85,3 @@ def read_metrics(run: Path) -> dict[str, pd.Series]:
         points = events.Scalars(name)
         curves[name] = pd.Series([point.value for point in points], [point.step for point in points])
     return curves
-
-
-def settings_file(folder: Path) -> Path:
-    """Where `megatron-rs train` saves a run's settings: beside its folder, in which a new run would set them aside."""
-    return folder.with_name(f"{folder.name}.yaml")

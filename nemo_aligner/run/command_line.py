@@ -156,6 +156,11 @@ def describe_unknown_key(key: str, settings: dict) -> str:
     return f"{key} is not in the configuration; a new key{example} needs a + before it: +{key}=..."
 
 
+def settings_file(folder: Path) -> Path:
+    """Where `megatron-rs train` saves a run's settings: beside its folder, in which a new run would set them aside."""
+    return folder.with_name(f"{folder.name}.yaml")
+
+
 def mapping(option: str, text: str | None) -> dict:
     """The value of an option that is a mapping in YAML."""
     try:

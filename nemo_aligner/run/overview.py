@@ -20,10 +20,11 @@ from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.log import log, note
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue
-from nemo_aligner.report.run_files import PAGE, read_rollouts, settings_file
+from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.rewards.names import short_name
 from nemo_aligner.rewards.sources import RewardSource
+from nemo_aligner.run.command_line import settings_file
 from nemo_aligner.run.settings import RunSettings
 
 

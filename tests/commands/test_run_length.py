@@ -59,7 +59,7 @@ def test_validation_takes_a_tenth_of_the_sampling_up_to_an_error_of_one_point(tm
 
 def test_a_noisy_validation_says_what_it_can_detect():
     assert detectable_change({"global_rewards_stderr": 0.017}, 128).startswith(
-        "128 prompts detect a change of about 0.05"
+        "128 prompts can detect a change of about 0.05"
     )
     assert not any(detectable_change({"global_rewards_stderr": error}, 128) for error in (0.01, float("nan")))
 
