@@ -30,6 +30,7 @@ MAXRL = [*OF_0_4, "model.rs.selection.method=maxrl"]
 LORA = ["model.peft.peft_scheme=lora", "model.optim.lr=5e-4"]
 METHODS = {
     "budget_32": BUDGET_32,
+    "budget_8": [*OF_0_4, "model.rs.max_rollouts_per_prompt=8"],
     "budget_4": [*BUDGET_4, "model.optim.lr=5e-5"],
     "budget_4_lr_2e-5": [*BUDGET_4, "model.optim.lr=2e-5"],
     "lora_budget_32": [*BUDGET_32, *LORA],

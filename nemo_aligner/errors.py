@@ -13,6 +13,10 @@ class RewardError(RuntimeError):
     """A reward could not be obtained. The message is one line and the same on every rank of the replica."""
 
 
+class SamplingStopped(RewardError):
+    """An endpoint has failed, or the token budget is spent. Ends a job as a failing reward does."""
+
+
 class NoAnswer(Exception):
     """A server could not be reached, or did not answer in time."""
 

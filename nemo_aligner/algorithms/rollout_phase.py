@@ -13,7 +13,7 @@ from nemo_aligner.algorithms.step_clock import StepClock, timed
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import fail_on_all_ranks
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp, over_ranks
-from nemo_aligner.errors import ConfigError, PromptError, RewardError
+from nemo_aligner.errors import ConfigError, PromptError, RewardError, SamplingStopped
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
 from nemo_aligner.rollout import Prompt, Rollout
 
@@ -159,7 +159,7 @@ class RolloutPhase:
     def _wait_for_rewards(self, judging: Judging, failure: RewardError | None) -> None:
         """Until all replicas have theirs, or have failed to get them."""
         while True:
-            is_open = judging.is_open and failure is None
+            is_open = judging.is_open and (failure is None or isinstance(failure, SamplingStopped))
             with self.timer("score" if is_open else "rollout"):
                 if self.sync(not is_open):
                     break

@@ -15,6 +15,8 @@ from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.files.sources import is_data_file
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.errors import ConfigError, RewardError
+from nemo_aligner.offline.dataset import Tally
+from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.lines import as_line
 from nemo_aligner.offline.ranks import from_first_process, work_alone, world_size
@@ -53,6 +55,7 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
         return
     if output is not None and output.exists() and not (output / _WORK).exists():
         raise ConfigError(f"{output} exists; give another --output, or remove it")
+    tallies: list[Tally] = []
     with Job(settings, list(sampled.values())) as job:
         kept = {
             name: _KeptResponses(Path(given), job, bool(sampled))
@@ -63,21 +66,25 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
             folder: Path = from_first_process(lambda: _start_folder(output, named, settings, bool(sampled)))
             job.callback(_remove_if_empty, folder)
             for name, model in local.items():
-                _sample(job, model, responses_file(folder, name))
+                tallies.append(_sample(job, model, responses_file(folder, name)))
         if not is_first_process():
             return
         for name in (name for name in named if name not in local):
             if name in kept:
                 kept[name].score(responses_file(folder, name))
             else:
-                _sample(job, named[name], responses_file(folder, name))
-    remove_folder(folder / _WORK)
+                tallies.append(_sample(job, named[name], responses_file(folder, name)))
+    worst = max(tallies, key=lambda tally: tally.outcomes["failed"], default=Tally())
+    if not worst.outcomes["failed"]:
+        remove_folder(folder / _WORK)
     page = write_page(folder)
     print_evaluation(folder)
     print(f"report     {page}")
+    retry = f"the same command with --output {folder} retries only these"
+    report_failures(worst.outcomes["failed"], worst.num_prompts, "prompts", retry)
 
 
-def _sample(job: Job, model: str, path: Path) -> None:
+def _sample(job: Job, model: str, path: Path) -> Tally:
     sampler = job.sampler(model, path.parent / _WORK / path.stem)
     try:
         job.sample(model, sampler)
@@ -85,9 +92,11 @@ def _sample(job: Job, model: str, path: Path) -> None:
         if is_first_process() and job.write(sampler, path).num_responses:
             say(f"responses  {path} (so far; to continue, repeat the command with --output {path.parent})")
         raise
-    if from_first_process(lambda: job.write(sampler, path).num_responses) == 0:
+    tally: Tally = from_first_process(lambda: job.write(sampler, path))
+    if tally.num_responses == 0:
         raise ConfigError(f"no prompt got a response from {model}, for the reasons above")
     say(f"responses  {path}")
+    return tally
 
 
 def _named(models: Sequence[str]) -> dict[str, str]:
@@ -185,6 +194,7 @@ def _start_folder(given: Path | None, named: Mapping[str, str], settings: Offlin
     if samples:
         sampling, tools = settings.sampling, settings.tools
         notes |= {"n": settings.selection.num_samples, "max_length": sampling.max_length, "seed": sampling.seed}
+        notes |= {"extra_body": sampling.extra_body} if sampling.extra_body else {}
         notes |= {**sampling.params, **(asdict(tools) if tools.environment or tools.tools else {})}
     write_notes(folder, named, notes)
     return folder

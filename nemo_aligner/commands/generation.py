@@ -7,7 +7,8 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.offline.dataset import Tally, write_dataset
+from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
+from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.settings import OfflineSettings, Selection, is_endpoint
@@ -18,18 +19,14 @@ from nemo_aligner.run.run_lock import hold_log_dir
 
 @ending_in_one_line()
 def generate(model: str, settings: OfflineSettings, output: Path) -> None:
-    """Sample from a model or an endpoint. The work is saved in `<output>.partial` until `output` is complete."""
+    """Sample from a model or an endpoint. The work is saved in `<output>.partial` until no prompt has failed."""
     folder, selection = output.with_name(f"{output.name}.partial"), settings.selection
     is_dataset = selection.format != "rollouts"
-    rollouts = (
-        output.with_name(f"{output.name.removesuffix('.gz').rsplit('.', 1)[0]}.rollouts.jsonl")
-        if is_dataset
-        else output
-    )
+    rollouts = sibling(output, "rollouts") if is_dataset else output
     if is_endpoint(model) and not is_first_process():
         return
     if not folder.exists():
-        _check_new(output, rollouts)
+        _check_new(output, rollouts, sibling(output, "failed"))
     with Job(settings, [model]) as job:
         hold_log_dir(folder, "--output")
         with job.all_ranks():
@@ -38,13 +35,19 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
         if not is_first_process():
             return
         tally = job.write(sampler, rollouts, output if is_dataset else None)
-    if tally.num_responses == 0:
+    say(f"summary    {tally.outcomes_in_words}")
+    if tally.num_responses == 0 and not tally.outcomes["failed"]:
         sampler.work.remove()
+        sibling(output, "failed").unlink()
         raise ConfigError("no prompt got a response, for the reasons above")
-    say(f"rollouts   {rollouts}: {_responses_in_words(tally, settings)}")
-    if is_dataset:
+    if tally.num_responses:
+        say(f"rollouts   {rollouts}: {_responses_in_words(tally, settings)}")
+    if is_dataset and (tally.num_examples or not tally.outcomes["failed"]):
         _report_examples(tally, selection, output, "raise -n: the same command then reuses the saved responses")
-    sampler.work.remove()
+    if not tally.outcomes["failed"]:
+        sampler.work.remove()
+    retry = f"the same command retries only these, as long as {folder} is kept"
+    report_failures(tally.outcomes["failed"], tally.num_prompts, "prompts", retry)
 
 
 @ending_in_one_line()

@@ -252,6 +252,8 @@ def generate(
     tensor_parallel: options.TensorParallel = None,
     concurrency: options.Concurrency = 16,
     api_key_env: options.ApiKeyEnv = "OPENAI_API_KEY",
+    extra_body: options.ExtraBody = None,
+    token_budget: options.TokenBudget = None,
 ) -> None:
     """Sample responses, and build an SFT or preference dataset from the accepted ones.
 
@@ -306,6 +308,8 @@ def evaluate(
     tensor_parallel: options.TensorParallel = None,
     concurrency: options.Concurrency = 16,
     api_key_env: options.ApiKeyEnv = "OPENAI_API_KEY",
+    extra_body: options.ExtraBody = None,
+    token_budget: options.TokenBudget = None,
     output: Annotated[
         Path | None,
         OUTPUT(

@@ -65,14 +65,18 @@ def evaluate_settings(flags: Mapping[str, Any], samples: bool) -> OfflineSetting
 
 def _settings(flags: Mapping[str, Any], rewards: Rewards, selection: Selection) -> OfflineSettings:
     end_strings = list(map(with_escapes_read, flags["end"] or ()))
+    extra_body = mapping("--extra-body", flags["extra_body"]) or None
+    of_resources = ("devices", "tensor_parallel", "concurrency", "api_key_env", "token_budget")
     return OfflineSettings(
         prompts=list(flags["prompts"]),
         form=form_of(flags),
-        sampling=Sampling(flags["max_length"], flags["temperature"], flags["top_p"], end_strings, flags["seed"]),
+        sampling=Sampling(
+            flags["max_length"], flags["temperature"], flags["top_p"], end_strings, flags["seed"], extra_body
+        ),
         selection=selection,
         rewards=rewards,
         tools=Tools(flags["environment"], list(flags["tools"] or ()), flags["max_turns"], flags["tools_timeout"]),
-        resources=Resources(flags["devices"], flags["tensor_parallel"], flags["concurrency"], flags["api_key_env"]),
+        resources=Resources(**{name: flags[name] for name in of_resources}),
     )
 
 

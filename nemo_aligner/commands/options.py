@@ -132,3 +132,10 @@ TensorParallel = Annotated[int | None, HARDWARE(min=1, help="Tensor-parallel siz
 
 Concurrency = Annotated[int, SERVER(min=1, help="Maximum number of requests in flight")]
 ApiKeyEnv = Annotated[str, SERVER(metavar="NAME", help="Environment variable that holds the API key")]
+ExtraBody = Annotated[
+    str | None, SERVER(help="Further fields of each request, as YAML or JSON: '{reasoning_effort: high}'")
+]
+TokenBudget = Annotated[
+    int | None,
+    SERVER(min=1, help="Stop once an endpoint has used this many prompt and completion tokens; raise it to continue"),
+]

@@ -4,7 +4,6 @@ import contextlib
 import hashlib
 import json
 from collections.abc import Iterator
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ import pandas as pd
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.journal import Journal, digest
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
@@ -29,13 +29,16 @@ from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.reward_errors import exit_on_reward_error
 from nemo_aligner.terminal import console
 
+_RETRY = 1  # in the journal, the rollout number of a row that is scored again
+
 
 @exit_on_config_error()
 @exit_on_reward_error()
 def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
     """Write the rewards into a JSON Lines or Parquet file, which is replaced once all are known.
 
-    If a reward fails, the next call continues after the responses that were scored.
+    If a reward fails, the next call continues after the responses that were scored. If it fails on single
+    responses, the file is written, and the next call scores only those.
     """
     replace_file = replacer(path)
     file = ResponseFile(str(path), form, default_reward=1.0)
@@ -45,18 +48,33 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
         survey.check.check_columns(running)
         if survey.num_null == len(file):
             raise ConfigError(f"{path}: every response is null; map another column with --columns '{{response: NAME}}'")
-        journal = Journal(
-            path.with_name(f".rewards-{path.name}"), digest((running.identity, file.records.fingerprint, form))
-        )
+        journal = _journal(path, running, form, file)
         _migrate(journal, file, running)
         _score_remaining(file, running, journal)
     replace_file(survey.updates(journal))
     names = ["reward", *(f"{PART_PREFIX}{name}" for name in running.functions if len(running.functions) > 1)]
     skipped = f"; skipped {survey.num_null} rows whose response is null" if survey.num_null else ""
     console.print(f"{len(file) - survey.num_null} responses: {survey.means(journal, names)}{skipped}")
-    journal.path.unlink()
+    if num_failed := sum(map(_has_failed, _saved_scores(journal))):
+        _carry_over(journal, _journal(path, running, form, ResponseFile(str(path), form, default_reward=1.0)))
+    else:
+        journal.path.unlink()
     if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
         console.print(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
+    report_failures(num_failed, len(file), "responses", "their reward is null, and the same command retries only these")
+
+
+def _journal(path: Path, rewards: RunningRewards, form: RecordForm, file: ResponseFile) -> Journal:
+    return Journal(path.with_name(f".rewards-{path.name}"), digest((rewards.identity, file.records.fingerprint, form)))
+
+
+def _carry_over(old: Journal, new: Journal) -> None:
+    """Append the scores again for the rewritten file, which has another fingerprint."""
+    if next(new.read(), None) is not None:  # the file has not changed
+        return
+    with contextlib.closing(new):
+        for number, scores in enumerate(_saved_scores(old)):
+            new.add_scores([(number, 0, scores)])
 
 
 class _Survey:
@@ -100,14 +118,25 @@ class _Survey:
 
 
 def _saved_scores(journal: Journal) -> Iterator[dict[str, Any]]:
-    return (entry.scores for entry in journal.read() if entry.scores is not None)
+    """Of each row in order. The journal has them in that order, followed by those of failed rows that were retried."""
+    retried = {key[0]: scores for key, _, scores, _ in journal.read() if key[1] == _RETRY and scores}
+    first = (scores for key, _, scores, _ in journal.read() if key[1] != _RETRY and scores)
+    return (retried.get(number, scores) for number, scores in enumerate(first))
+
+
+def _has_failed(scores: dict[str, Any]) -> bool:
+    return SCORING_FAILED in scores.get("details", ())
 
 
 def _score_remaining(file: ResponseFile, rewards: RunningRewards, journal: Journal) -> None:
-    num_saved = sum(1 for _ in _saved_scores(journal))
-    if num_saved:
-        console.print(f"{num_saved} of {len(file)} responses have been scored before")
-    rows = ((row, row.rollout()) for row in islice(file.rows("scoring"), num_saved, None))
+    has_failed = bytes(map(_has_failed, _saved_scores(journal)))
+    if has_failed:
+        console.print(f"{has_failed.count(0)} of {len(file)} responses have been scored before")
+    rows = (
+        (row, row.rollout(number=_RETRY if place < len(has_failed) else 0))
+        for place, row in enumerate(file.rows("scoring"))
+        if place >= len(has_failed) or has_failed[place]
+    )
     with contextlib.closing(journal):
         for rollouts in scored(rows, rewards, file.records.place):
             journal.add_rewards(rollouts)

@@ -52,15 +52,17 @@ def function_tool(source: Source, function: Any, name: str | None = None) -> Too
     if not docstring.strip():
         raise source.error(f"{name} has no docstring", "add one that tells the model what it does")
     about, descriptions = _read_docstring(docstring)
-    properties, required, adapters = {}, [], {}
+    properties, required, adapters, definitions = {}, [], {}, dict[str, dict]()
     for parameter in inspect.signature(function).parameters.values():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             continue
-        schema, adapters[parameter.name] = _parameter_type(source, function, parameter)
+        schema, adapters[parameter.name] = _parameter_type(source, function, parameter, definitions)
+        definitions |= schema.pop("$defs", {})
         properties[parameter.name] = {**schema, **descriptions.get(parameter.name, {})}
         if parameter.default is parameter.empty:
             required.append(parameter.name)
     parameters = {"type": "object", "properties": properties, **({"required": required} if required else {})}
+    parameters |= {"$defs": definitions} if definitions else {}  # a $ref is resolved from the root of `parameters`
     schema = {"type": "function", "function": {"name": name, "description": about, "parameters": parameters}}
     return Tool(schema, functools.partial(_run, function, adapters))
 
@@ -96,17 +98,27 @@ def _run(function: Callable, adapters: dict[str, TypeAdapter], given: dict[str, 
     return function(**arguments)
 
 
-def _parameter_type(source: Source, function: Callable, parameter: inspect.Parameter) -> tuple[dict, TypeAdapter]:
-    """The JSON schema and the validator of a parameter; without an annotation, any value is accepted."""
+def _parameter_type(
+    source: Source, function: Callable, parameter: inspect.Parameter, definitions: dict[str, dict]
+) -> tuple[dict, TypeAdapter]:
+    """The JSON schema and the validator of a parameter; without an annotation, any value is accepted.
+
+    Args:
+        definitions: the nested types of earlier parameters, whose names this one's must not reuse for other types.
+    """
     try:
         hint = get_type_hints(function, include_extras=True).get(parameter.name, Any)
-        schema = {key: value for key, value in _adapter(hint).json_schema().items() if key != "title"}
+        schema = _adapter(hint).json_schema()
     except (NameError, PydanticSchemaGenerationError, PydanticUserError) as error:
         problem = str(error).partition("\n")[0]
         raise source.error(
             f"{function.__name__}({parameter.name}) has a type that a model cannot write: {problem}",
             "annotate it with a JSON type, such as str, int or list[str]",
         ) from error
+    if any(definitions.get(name, each) != each for name, each in schema.get("$defs", {}).items()):
+        schema = _adapter(hint).json_schema(ref_template=f"#/$defs/{parameter.name}_{{model}}")
+        schema["$defs"] = {f"{parameter.name}_{name}": each for name, each in schema["$defs"].items()}
+    schema.pop("title", None)
     return schema, _adapter(hint | None if parameter.default is None else hint)
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
 
+from nemo_aligner.offline.failures import failure_of, plain_reason
 from nemo_aligner.offline.lines import as_line
 from nemo_aligner.offline.selecting import examples, identity
 from nemo_aligner.offline.settings import Selection
@@ -16,6 +17,7 @@ from nemo_aligner.report.scores import with_error
 from nemo_aligner.rollout import Rollout
 
 _MOST_REASONS = 5  # a server's messages may all differ
+OUTCOMES = ("written", "unsolved", "truncated", "failed", "left out")
 
 
 @dataclass
@@ -23,7 +25,8 @@ class Tally:
     """Counts of what was written.
 
     Attributes:
-        skipped: how many prompts or requests got no response, by reason.
+        skipped: how many prompts failed or were left out, by reason.
+        outcomes: the number of prompts for each of `OUTCOMES`.
         num_unanswered: responses that ended by themselves, but have only reasoning.
         num_solved: prompts with at least one example.
         num_unrewarded: examples with a reward of 0 or less.
@@ -38,13 +41,14 @@ class Tally:
     num_solved: int = 0
     num_unrewarded: int = 0
     skipped: Counter[str] = field(default_factory=Counter)
+    outcomes: Counter[str] = field(default_factory=Counter)
     _num_means: int = 0
     _sum: float = 0.0
     _sum_of_squares: float = 0.0
 
     def add_responses(self, rollouts: Sequence[Rollout]) -> list[Rollout]:
         """Count the rollouts of one prompt; returns those that are responses."""
-        for reason in {each.parsed.error for each in rollouts} - {""}:
+        if reason := _problem(rollouts):
             is_listed = reason in self.skipped or len(self.skipped) < _MOST_REASONS
             self.skipped[reason if is_listed else "for other reasons"] += 1
         responses = [each for each in rollouts if not each.parsed.error]
@@ -61,6 +65,24 @@ class Tally:
             self._sum_of_squares += fmean(rewards) ** 2
         return responses
 
+    def add_outcome(self, rollouts: Sequence[Rollout], is_written: bool) -> None:
+        """A prompt has failed if any request that it needed has, even if other responses to it are written."""
+        responses = [each for each in rollouts if not each.parsed.error]
+        if failure_of(rollouts):
+            outcome = "failed"
+        elif not responses:
+            outcome = "left out"
+        elif not any(each.is_end for each in responses):
+            outcome = "truncated"
+        else:
+            outcome = "written" if is_written else "unsolved"
+        self.outcomes[outcome] += 1
+
+    @property
+    def outcomes_in_words(self) -> str:
+        shown = OUTCOMES if self.outcomes["left out"] else OUTCOMES[:-1]
+        return f"{self.num_prompts:,} prompts: {', '.join(f'{self.outcomes[name]:,} {name}' for name in shown)}"
+
     @property
     def mean_reward(self) -> str:
         """The mean over prompts, with its standard error."""
@@ -72,21 +94,41 @@ class Tally:
         return (f"{count} of {self.num_prompts} prompts {reason}" for reason, count in self.skipped.items())
 
 
+def _problem(rollouts: Sequence[Rollout]) -> str | None:
+    return failure_of(rollouts) or next((each.parsed.error for each in rollouts if each.parsed.error), None)
+
+
+def sibling(output: Path, kind: str) -> Path:
+    """`sft.rollouts.jsonl` for `sft.parquet` and "rollouts"."""
+    return output.with_name(f"{output.name.removesuffix('.gz').rsplit('.', 1)[0]}.{kind}.jsonl")
+
+
 def write_dataset(
-    groups: Iterable[Sequence[Rollout]], selection: Selection, rollouts: Path | None, dataset: Path | None
+    groups: Iterable[Sequence[Rollout]],
+    selection: Selection,
+    rollouts: Path | None,
+    dataset: Path | None,
+    failed: Path | None = None,
 ) -> Tally:
     """Write all responses to `rollouts`, and the selected examples, without duplicates, to `dataset`.
 
     Args:
         groups: the rollouts of each prompt.
+        failed: lists the prompts that failed or were left out; an earlier list is removed.
     """
     tally = Tally()
+    if failed is not None:
+        failed.unlink(missing_ok=True)
     with contextlib.ExitStack() as stack:
         seen = stack.enter_context(contextlib.closing(Seen()))
         write_example = stack.enter_context(writing(dataset)) if dataset else None
         write_response = stack.enter_context(writing(rollouts)) if rollouts else None
+        write_failed = stack.enter_context(writing(failed)) if failed else None
         for group in groups:
-            responses = tally.add_responses(group)
+            responses, rows = tally.add_responses(group), []
+            if write_failed is not None and (reason := _problem(group)):
+                prompt = group[0].prompt
+                write_failed({"prompt_index": prompt.index, "reason": plain_reason(reason), "record": prompt.record})
             if write_response is not None:
                 for rollout in responses:
                     write_response(as_line(rollout))
@@ -97,4 +139,5 @@ def write_dataset(
                     write_example(row)
                     tally.num_examples += 1
                     tally.num_unrewarded += row.get("reward", 1) <= 0
+            tally.add_outcome(group, is_written=bool(rows) or dataset is None)
     return tally

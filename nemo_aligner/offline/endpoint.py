@@ -1,42 +1,41 @@
 """An OpenAI-compatible server as the source of rollouts."""
 
 import asyncio
+import contextlib
 import itertools
-import json
-import re
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-import openai
-
-from nemo_aligner.chat.completion import Completion, is_complete
-from nemo_aligner.chat.messages import with_call_ids
-from nemo_aligner.chat.reasoning import Message
-from nemo_aligner.errors import ConfigError, RewardError
+from nemo_aligner.chat.completion import Completion
+from nemo_aligner.errors import ConfigError, SamplingStopped
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
-from nemo_aligner.log import log, warn_once
-from nemo_aligner.offline.endpoint_episodes import AsyncEnvironments, Reply, play, seed_of
+from nemo_aligner.log import log
+from nemo_aligner.offline.chat_protocol import Reply, ToolNames, as_sent, reply_of
+from nemo_aligner.offline.endpoint_episodes import AsyncEnvironments, play, seed_of
+from nemo_aligner.offline.failures import SAMPLING_FAILED
 from nemo_aligner.offline.request_stream import RequestStream
 from nemo_aligner.offline.settings import Resources, Sampling
-from nemo_aligner.rewards.chat_client import BadReply, ChatClient
+from nemo_aligner.rewards.chat_client import ChatClient, ChatPrompt
+from nemo_aligner.rewards.chat_options import Option, extra_options
+from nemo_aligner.rewards.chat_service import Attempts, ChatService, usage_of
 from nemo_aligner.rewards.function_process import TimeLimits
-from nemo_aligner.rewards.refusals import verdict_on
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
-from nemo_aligner.workers.failure import Failure, describe
-from nemo_aligner.workers.retry import MAX_SERVER_ERRORS, pause_s
+from nemo_aligner.workers.failure import Failure, failed
+from nemo_aligner.workers.retry import LONGEST_PAUSE_S, pause_s
 
 REQUEST_TIMEOUT_S = 1800.0  # a reasoning model may think for a long time
 RETRY_FOR_S = TimeLimits.total
+_SAMPLES_OF_A_BAD_PROMPT = 3  # that fail in a row, before its others are not requested
+_HOPELESS = 50  # prompts that fail before any has succeeded
+_WARN_EVERY_S = 10 * LONGEST_PAUSE_S
+_FLAGS = {"max_tokens": "--max-length", "temperature": "--temperature", "top_p": "--top-p", "stop": "--end"}
 _SAVED = "the responses so far are saved, and the same command continues"
-
-
-class EndpointError(RewardError):
-    """The server will answer no request, or has been busy for too long. Ends a job as a failing reward does."""
 
 
 class Endpoint:
@@ -48,38 +47,48 @@ class Endpoint:
 
     Attributes:
         name: the model's name on the server.
+        had_server_errors: since `begin_pass`, a prompt has failed in a way that may not last.
 
     Raises:
-        ConfigError: if the server is unreachable, or rejects the key or the model.
+        ConfigError: if the server is unreachable, or rejects the key, the model or an option.
     """
 
     def __init__(
         self, url: str, sampling: Sampling, resources: Resources, tools: Environments | None, first_record: Mapping
     ):
-        url, _, name = url.partition("#")
-        self._client = ChatClient(url, name, resources.api_key_env, REQUEST_TIMEOUT_S, "--api-key-env")
-        self._seed, self._concurrency = sampling.seed, resources.concurrency
-        self._options: dict[str, Any] = {"max_tokens": sampling.max_length, "temperature": sampling.temperature}
-        optional = {"top_p": sampling.top_p, "stop": [*sampling.end_strings]}
-        self._options |= {key: value for key, value in optional.items() if value}
+        self._url, _, name = url.partition("#")
+        self._sampling, self._concurrency, self._budget = sampling, resources.concurrency, resources.token_budget
+        client = ChatClient(self._url, name, resources.api_key_env, REQUEST_TIMEOUT_S, "--api-key-env")
         try:
-            self.name = self._client.model = name or self._only_model()
-            probe = [{"role": "user", "content": "Say OK."}] if "messages" in first_record else "1, 2,"
-            self._client.check(probe, {**self._options, "max_tokens": min(16, sampling.max_length)})
+            options = _options(sampling)
+            self.name = client.model = name or _only_model(client)
+            self._service = ChatService(client, options, "messages" in first_record, self._budget is not None)
+            self._service.check(first_record.get("messages") or "")
         except ValueError as error:
             raise ConfigError(str(error)) from None
-        self._loop = asyncio.new_event_loop()
+        self._loop, self._stopped, self._reason_to_stop = asyncio.new_event_loop(), asyncio.Event(), ""
         self._environments = None if tools is None else AsyncEnvironments(tools)
-        self._num_answers = 0
-        self._paused_until = 0.0
-        self._is_outage_reported = False
+        self._stream: RequestStream | None = None
+        self._warned_at, self._earlier_tokens, self._has_responses = -math.inf, 0, False
+        self.begin_pass()
 
-    def _only_model(self) -> str:
-        names = self._client.served_models()
-        if len(names) != 1:
-            url, some = self._client.url, ", ".join(names[:8])
-            raise ValueError(f"{url} has {len(names)} models ({some}); choose one as {url}#NAME")
-        return names[0]
+    def resume(self, num_tokens: int, has_responses: bool) -> None:
+        """Take over from the earlier starts of the job."""
+        self._earlier_tokens, self._has_responses = num_tokens, has_responses
+
+    def begin_pass(self) -> None:
+        """Forget which prompts have failed."""
+        self._failures: dict[int, list[Failure]] = {}
+        self.had_server_errors = False
+
+    def status(self, num_done: int, num_prompts: int) -> str:
+        """Tokens used and projected, for the progress line. `num_done`: the prompts outside the current chunk."""
+        parts, used = [f"{len(self._failures):,} prompts failed"] if self._failures else [], self._num_tokens
+        num_done += 0 if self._stream is None else self._stream.num_finished_prompts
+        if used:
+            total = f" of about {float(f'{used * num_prompts / num_done:.2g}'):,.0f}" if num_done else ""
+            parts.append(f"{used:,}{total if num_done < num_prompts else ''} tokens")
+        return "".join(f"; {part}" for part in parts)
 
     def prompt(self, index: int, record: dict) -> Prompt | str:
         return Prompt(NO_TOKENS, index, record) if record.get("text") != "" else "are left out: they are empty"
@@ -87,7 +96,8 @@ class Endpoint:
     def begin_rollouts(
         self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], check: Callable[[], object]
     ) -> RolloutStream:
-        return RequestStream(self._loop, needs, self._rollout, self._concurrency, self._environments)
+        self._stream = RequestStream(self._loop, needs, self._rollout, self._concurrency, self._environments)
+        return self._stream
 
     def parse(self, rollout: Rollout) -> bool:
         """Each reply was parsed when it arrived."""
@@ -100,96 +110,105 @@ class Endpoint:
             task.cancel()
         if tasks:
             self._loop.run_until_complete(asyncio.wait(tasks))
-        self._loop.run_until_complete(self._client.close())
+        self._loop.run_until_complete(self._service.client.close())
         self._loop.close()
 
+    @property
+    def _num_tokens(self) -> int:
+        return self._earlier_tokens + self._service.usage.total()
+
     async def _rollout(self, prompt: Prompt, number: int) -> Rollout:
-        record, usage, turns = prompt.record, Counter[str](), itertools.count()
-
-        async def ask(messages: Sequence[Mapping] | str, tools: Sequence[Mapping]) -> Reply | Failure:
-            options = {**self._options, "seed": seed_of(self._seed, prompt.index, number, next(turns))}
-            options |= {"tools": list(tools)} if tools else {}
-            if record.get("chat_template_kwargs"):
-                options["extra_body"] = {"chat_template_kwargs": record["chat_template_kwargs"]}
-            reply = await self._request(messages if isinstance(messages, str) else _as_sent(messages), options)
-            if isinstance(reply, Failure):
-                return reply
-            usage.update({key: getattr(reply.usage, key, None) or 0 for key in ("prompt_tokens", "completion_tokens")})
-            return _reply_of(reply.choices[0].to_dict(warnings=False), messages, self._options.get("stop", ()))
-
-        rollout = Rollout(prompt, NO_TOKENS, is_end=False, number=number)
-        completion = await play(rollout, ask, self._environments, seed_of(self._seed, prompt.index, number))
+        """Raises SamplingStopped if the job cannot go on."""
+        self._check_limits()
+        rollout, usage = Rollout(prompt, NO_TOKENS, is_end=False, number=number), Counter[str]()
+        if len(failures := self._failures.get(prompt.index, [])) >= _SAMPLES_OF_A_BAD_PROMPT:
+            completion: Completion | Failure = failures[0]
+        else:
+            completion = await self._play(rollout, usage)
         if isinstance(completion, Failure):
-            completion = Completion.failed(f"had requests that the server rejected: {completion.reason}")
+            self._failures.setdefault(prompt.index, []).append(completion)
+            self.had_server_errors |= completion.is_server_error
+            completion = Completion.failed(SAMPLING_FAILED + completion.reason)
+        else:
+            self._has_responses = True
+            del self._failures.get(prompt.index, [])[1:]
         rollout.set_text(replace(completion, num_tokens=usage["completion_tokens"] or None, usage=dict(usage)))
         return rollout
 
-    async def _request(self, prompt: Sequence[Mapping] | str, options: Mapping[str, Any]) -> Any:
-        """The reply, or a `Failure` if the server cannot answer this request. Retries as `workers.retry` describes."""
-        deadline, num_server_errors = time.monotonic() + RETRY_FOR_S, 0
-        for num_retries in itertools.count():
-            await asyncio.sleep(max(0.0, self._paused_until - time.monotonic()))
-            try:
-                reply = await self._client.complete(prompt, options)
-            except (openai.OpenAIError, BadReply) as error:
-                failure = verdict_on(error, is_returned=True)
-                if failure is None:
-                    raise EndpointError(f"{self._client.url} {describe(error)}; {_SAVED}") from None
-            else:
-                self._note_answer()
+    def _check_limits(self) -> None:
+        if self._budget is not None and self._num_tokens >= self._budget:
+            raise self._stop(
+                f"--token-budget {self._budget} is spent; the responses are saved, so raise it to continue"
+            )
+        if not self._has_responses and len(self._failures) >= _HOPELESS:
+            reason = next(iter(self._failures.values()))[0].reason
+            raise self._stop(f"{self._url} has rejected all of the first {len(self._failures)} prompts: {reason}")
+
+    async def _play(self, rollout: Rollout, usage: Counter[str]) -> Completion | Failure:
+        """Adds the tokens of each turn to `usage`."""
+        key, turns = (self._sampling.seed, rollout.prompt.index, rollout.number), itertools.count()
+        template_kwargs = rollout.prompt.record.get("chat_template_kwargs")
+
+        async def ask(prompt: ChatPrompt, tools: Sequence[Mapping], earlier: Sequence[Reply]) -> Reply | Failure:
+            names, fields = ToolNames(tools), dict[str, Any](seed=seed_of(*key, next(turns)))
+            fields |= {"tools": names.schemas} if tools else {}
+            if template_kwargs:
+                general = (self._sampling.extra_body or {}).get("chat_template_kwargs") or {}
+                fields["chat_template_kwargs"] = {**general, **template_kwargs}
+            reply = await self._request(prompt if isinstance(prompt, str) else as_sent(prompt, earlier, names), fields)
+            if isinstance(reply, Failure):
                 return reply
-            num_server_errors += failure.is_server_error
-            if failure.kind != "busy" or (num_server_errors >= MAX_SERVER_ERRORS and self._num_answers):
-                return failure
-            seconds = pause_s([failure], num_retries)
-            if time.monotonic() + seconds >= deadline:
-                raise EndpointError(f"{self._client.url} still {failure.reason}; {_SAVED}")
-            if not self._is_outage_reported:
-                log.warning(f"{self._client.url} {failure.reason}; retrying for up to {RETRY_FOR_S:.0f} s")
-                self._is_outage_reported = True
-            self._paused_until = max(self._paused_until, time.monotonic() + failure.retry_after_s)  # for all requests
-            await asyncio.sleep(seconds)
+            usage.update(usage_of(reply))
+            text = prompt if isinstance(prompt, str) else ""
+            return reply_of(reply.choices[0].to_dict(warnings=False), text, self._sampling.end_strings, names)
 
-    def _note_answer(self) -> None:
-        self._num_answers += 1
-        if ignored := self._client.unsupported - {"max_tokens"}:  # which has another name
-            warn_once(f"{self._client.url} does not support {', '.join(sorted(ignored))}; sampling without it")
+        return await play(rollout, ask, self._environments, seed_of(*key))
 
+    async def _request(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Any:
+        """The reply, or a `Failure` of this request alone. A failing service is retried for `RETRY_FOR_S`."""
+        attempts, failing_since, retries = Attempts(), math.inf, itertools.count()
+        while failed(result := await self._service.attempt(prompt, fields, attempts), "busy"):
+            now, seconds = time.monotonic(), pause_s([result], next(retries))
+            failing_since = min(failing_since, now)
+            if now + seconds >= max(failing_since, self._service.answered_at) + RETRY_FOR_S:
+                raise self._stop(f"{self._url} still {result.reason}; {_SAVED}")
+            if now - self._warned_at > _WARN_EVERY_S:
+                log.warning(f"{self._url} {result.reason}; retrying for up to {RETRY_FOR_S:.0f} s")
+                self._warned_at = now
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._stopped.wait(), seconds)
+                raise SamplingStopped(self._reason_to_stop)
+        if failed(result, "error"):
+            raise self._stop(f"{self._url} {result.reason}; {_SAVED}")
+        return result
 
-def _as_sent(messages: Sequence[Mapping]) -> list[dict]:
-    """The protocol has the arguments of tool calls as JSON text, and needs their ids."""
-    sent = with_call_ids(map(dict, messages))
-    for message in sent:
-        if message.get("tool_calls"):
-            message["tool_calls"] = [
-                {**call, "function": {**call["function"], "arguments": json.dumps(call["function"]["arguments"])}}
-                for call in message["tool_calls"]
-            ]
-    return sent
-
-
-def _reply_of(choice: Mapping[str, Any], prompt: Sequence[Mapping] | str, stop_strings: Sequence[str]) -> Reply:
-    message = _with_valid_unicode(choice.get("message") or {"content": choice.get("text")})
-    text = prompt if isinstance(prompt, str) else ""
-    answer = Message.parse({**message, "role": "assistant"}, text, is_exact=bool(text))
-    is_finished = is_complete(choice.get("finish_reason"))
-    stop_string = _stop_string(choice, text + answer.text, stop_strings) if is_finished else ""
-    return Reply(
-        replace(answer, fields={"role": "assistant"}), is_finished, stop_string, message.get("tool_calls") or ()
-    )
+    def _stop(self, reason: str) -> SamplingStopped:
+        """Wakes the requests that wait for a retry."""
+        self._stopped.set()
+        self._reason_to_stop = self._reason_to_stop or reason
+        return SamplingStopped(self._reason_to_stop)
 
 
-def _stop_string(choice: Mapping[str, Any], text: str, stop_strings: Sequence[str]) -> str:
-    """The one that the server has cut off. vLLM and SGLang name it; otherwise only a missing closing tag shows it."""
-    for key in ("stop_reason", "matched_stop"):
-        if key in choice:
-            return choice[key] if choice[key] in stop_strings else ""
-    tags = ((string, re.fullmatch(r"\s*</(\w+)>\s*", string)) for string in stop_strings)
-    return next((string for string, tag in tags if tag and text.rfind(f"<{tag[1]}>") > text.rfind(string.strip())), "")
+def _options(sampling: Sampling) -> dict[str, Option]:
+    """A temperature of 1 is sent too, since servers have other defaults; but it is what those that reject it use."""
+    values = {
+        "max_tokens": sampling.max_length,
+        "temperature": sampling.temperature,
+        "top_p": sampling.top_p or None,
+        "stop": [*sampling.end_strings] or None,
+    }
+    options = {
+        name: Option(value, f"{_FLAGS[name]} {value}", is_required=name not in ("temperature", "top_p") or value != 1)
+        for name, value in values.items()
+        if value is not None
+    }
+    return options | extra_options(sampling.extra_body or {}, "--extra-body", {**_FLAGS, "seed": "--seed"})
 
 
-def _with_valid_unicode(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace lone surrogates, which JSON allows but tokenizers and Arrow reject, with U+FFFD."""
-    return json.loads(
-        json.dumps(message, ensure_ascii=False).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
-    )
+def _only_model(client: ChatClient) -> str:
+    names = client.served_models()
+    if len(names) != 1:
+        raise ValueError(
+            f"{client.url} has {len(names)} models ({', '.join(names[:8])}); choose one as {client.url}#NAME"
+        )
+    return names[0]

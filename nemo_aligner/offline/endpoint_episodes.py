@@ -3,50 +3,25 @@
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from nemo_aligner.chat.call_formats import parameters_of
 from nemo_aligner.chat.completion import Completion
-from nemo_aligner.chat.messages import Call, as_call, assistant_message, numbered, tools_of
+from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.generation.environments import Environments, Opening, opening_messages
 from nemo_aligner.generation.episode_rules import EpisodeState, History, Query, Turn
 from nemo_aligner.generation.need import Need
+from nemo_aligner.offline.chat_protocol import Reply
+from nemo_aligner.rewards.chat_client import ChatPrompt
 from nemo_aligner.rollout import NO_TOKENS, Episode, Prompt, Rollout
 from nemo_aligner.workers.failure import Failure
 
-
-@dataclass(frozen=True)
-class Reply:
-    """An assistant turn from the server; `calls` are in the protocol's form."""
-
-    answer: Message
-    is_finished: bool
-    stop_string: str = ""
-    calls: Sequence[dict] = ()
-
-    def parsed_calls(self, first: int = 1) -> list[Call] | None:
-        """With ids that every chat template accepts; None if one is malformed."""
-        try:
-            return numbered(map(as_call, self.calls), first)
-        except ValueError:
-            return None
-
-    def with_calls(self, calls: Sequence[Call] | None) -> Message:
-        fields = assistant_message("", calls or ())
-        del fields["content"]
-        return replace(self.answer, fields=fields)
-
-    def as_completion(self, prompt: str) -> Completion:
-        finish_reason: Any = "stop" if self.is_finished else "length"
-        return Completion(prompt, self.answer, finish_reason, self.stop_string, raw=self.answer.inline)
-
-
-# Samples a turn for a chat or a raw text, with the schemas of the tools.
-Ask = Callable[[Sequence[Mapping] | str, Sequence[Mapping]], Awaitable[Reply | Failure]]
+# Samples a turn for a chat or a raw text, given the schemas of the tools and the server's earlier turns.
+Ask = Callable[[ChatPrompt, Sequence[Mapping], Sequence[Reply]], Awaitable[Reply | Failure]]
 
 
 def seed_of(*key: int) -> int:
@@ -94,7 +69,7 @@ async def play(rollout: Rollout, ask: Ask, environments: AsyncEnvironments | Non
     record = rollout.prompt.record
     if environments is not None:
         return await _Episode(ask, environments).play(rollout, seed)
-    reply = await ask(record.get("messages") or record["text"], tools_of(record))
+    reply = await ask(record.get("messages") or record["text"], tools_of(record), ())
     if isinstance(reply, Failure):
         return reply
     completion = reply.as_completion(record["messages"][-1]["content"] if "messages" in record else record["text"])
@@ -134,7 +109,7 @@ class _Episode:
     async def _take_turns(self, state: EpisodeState) -> Failure | None:
         """Until the episode is over, its environment fails, or the server rejects a request, which is returned."""
         while True:
-            reply = await self._ask(state.history.messages, state.opening.tools)
+            reply = await self._ask(state.history.messages, state.opening.tools, self._replies[1:])
             if isinstance(reply, Failure):
                 return reply
             calls = reply.parsed_calls(first=1 + sum(len(each.calls) for each in self._replies))

@@ -2,7 +2,6 @@
 
 import contextlib
 import shutil
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -12,7 +11,7 @@ from nemo_aligner.data.nlp.in_words import prompts_in_words
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.offline.dataset import Tally, write_dataset
+from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
@@ -25,9 +24,10 @@ from nemo_aligner.rewards.names import is_judge
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.run.launcher import is_first_process
+from nemo_aligner.settings import check_needs
 from nemo_aligner.terminal import console, counting, waiting
 
-_FLAGS = {"max_length": "--max-length", "top_p": "--top-p", "end_strings": "--end"}
+_FLAGS = {"max_length": "--max-length", "top_p": "--top-p", "end_strings": "--end", "extra_body": "--extra-body"}
 
 
 def say(line: str) -> None:
@@ -49,6 +49,11 @@ class Job(contextlib.ExitStack):
     def __init__(self, settings: OfflineSettings, models: Sequence[str]):
         super().__init__()
         self.settings, self._has_local_model = settings, not all(map(is_endpoint, models))
+        has_endpoint, needed = any(map(is_endpoint, models)), "an endpoint as the model"
+        check_needs(
+            ("--extra-body", settings.sampling.extra_body is not None, needed, has_endpoint),
+            ("--token-budget", settings.resources.token_budget is not None, needed, has_endpoint),
+        )
         with waiting("reading the prompts"):
             self.prompts = PromptSet(settings.prompts, settings.form)
         for file in self.prompts.files:
@@ -133,11 +138,27 @@ class Job(contextlib.ExitStack):
             say(f"continues  {sampler.work.path}")
         if not sampler.pending:
             return
+        if model in self._endpoints:
+            self._sample_from_endpoint(self._endpoints[model], sampler)
+            return
         with contextlib.ExitStack() as stack:
-            source: RolloutSource = self._endpoints.get(model) or self._load(model, sampler.work.path, stack)
-            sampler.run(source)
-        if is_first_process():
+            sampler.run(self._load(model, sampler.work.path, stack))
+        if is_first_process() and not sampler.pending:
             shutil.rmtree(sampler.work.path / "model_pretrained", ignore_errors=True)
+
+    def _sample_from_endpoint(self, endpoint: Any, sampler: Sampler) -> None:
+        endpoint.resume(sampler.work.usage().total(), sampler.work.has_responses)
+        try:
+            sampler.run(endpoint, endpoint.status)
+            if endpoint.had_server_errors:  # an outage may spare the short control request
+                say("retrying the failed prompts once")
+                endpoint.begin_pass()
+                sampler.run(endpoint, endpoint.status)
+        finally:
+            if (usage := sampler.work.usage()).total():
+                say(
+                    f"tokens     {usage['prompt_tokens']:,} prompt and {usage['completion_tokens']:,} completion tokens"
+                )
 
     def _load(self, model: str, folder: Path, stack: contextlib.ExitStack) -> RolloutSource:
         from nemo_aligner.offline.local_model import local_model
@@ -149,15 +170,15 @@ class Job(contextlib.ExitStack):
             loaded = local_model(archive, settings.sampling, settings.resources, self.tools, may_speculate)
             return stack.enter_context(loaded)
 
-    def write(self, sampler: Sampler, rollouts: Path | None, dataset: Path | None = None) -> Tally:
-        """Write what the work folder has, as `write_dataset` does, and report skipped prompts and token usage."""
-        usage: Counter[str] = Counter()
-        groups = counting(sampler.groups(lambda each: usage.update(each.parsed.usage)), "writing", len(self.prompts))
-        tally = write_dataset(groups, self.settings.selection, rollouts, dataset)
+    def write(self, sampler: Sampler, rollouts: Path, dataset: Path | None = None) -> Tally:
+        """Write what the work folder has, as `write_dataset` does, and list the prompts without a result."""
+        groups = counting(sampler.groups(), "writing", len(self.prompts))
+        failed = sibling(dataset or rollouts, "failed")
+        tally = write_dataset(groups, self.settings.selection, rollouts, dataset, failed)
         for line in tally.skipped_in_words():
             say(line)
-        if usage:
-            say(f"tokens     {usage['prompt_tokens']:,} prompt and {usage['completion_tokens']:,} completion tokens")
+        if failed.exists():
+            say(f"failed     {failed} lists these prompts with the reasons")
         return tally
 
 

@@ -17,6 +17,7 @@ class RequestStream(RolloutStream):
     """The event loop runs only within `step`, so there is no second thread.
 
     A request that has been sent is not cancelled when it turns out to be surplus: it is paid for, and counted.
+    For the same reason, an error is raised only after the other requests in flight have ended.
 
     Args:
         respond: samples the rollout of a prompt with a number.
@@ -35,7 +36,7 @@ class RequestStream(RolloutStream):
     ):
         self._loop, self._needs, self._respond, self._concurrency = loop, needs, respond, concurrency
         self._environments = environments
-        self._tasks: set[asyncio.Task[Rollout]] = set()
+        self._tasks: dict[asyncio.Task[Rollout], Prompt] = {}
         self._error: BaseException | None = None
         self._has_judgements = False  # those of saved responses come first, and may make requests unnecessary
         self._open = dict(needs)  # the prompts that may still send a request
@@ -54,18 +55,27 @@ class RequestStream(RolloutStream):
     def awaits_rewards(self) -> bool:
         return self._environments is not None and not self._tasks and not self._has_room()
 
+    @property
+    def num_finished_prompts(self) -> int:
+        unfinished = {prompt for prompt, need in self._open.items() if need.rows or need.may_grow}
+        return len(self._needs) - len(unfinished.union(self._tasks.values()))
+
     def step(self) -> list[Rollout]:
-        if self._error is not None:
+        if self._error is not None and not self._tasks:
             raise self._error
-        while self._has_judgements and self._has_room() and (prompt := self._next_prompt()) is not None:
-            self._tasks.add(self._loop.create_task(self._respond(prompt, self._needs[prompt].rows.popleft().number)))
+        may_send = self._has_judgements and self._error is None
+        while may_send and self._has_room() and (prompt := self._next_prompt()) is not None:
+            number = self._needs[prompt].rows.popleft().number
+            self._tasks[self._loop.create_task(self._respond(prompt, number))] = prompt
         if not self._tasks:
             return []
         waiting = asyncio.wait(self._tasks, timeout=_STEP_S, return_when=asyncio.FIRST_COMPLETED)
-        done, self._tasks = self._loop.run_until_complete(waiting)
+        done, _ = self._loop.run_until_complete(waiting)
+        for task in done:
+            del self._tasks[task]
+            self._error = self._error or task.exception()
         if self._environments is not None:
             self._environments.deliver()
-        self._error = next(filter(None, [task.exception() for task in done]), None)  # after the others are saved
         return [task.result() for task in done if task.exception() is None]
 
     def judge(self, judgements: Collection[Judgement]) -> None:

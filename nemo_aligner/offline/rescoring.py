@@ -7,6 +7,7 @@ from itertools import islice
 
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.errors import ConfigError, RewardError
+from nemo_aligner.offline.failures import mark_failed_scoring
 from nemo_aligner.offline.scored_file import Row
 from nemo_aligner.offline.scorer import RunningRewards
 from nemo_aligner.offline.writing import text_digest
@@ -75,9 +76,12 @@ def scored(
             return
         started, number, rollouts, future = in_flight.popleft()
         try:
-            assign(future.scores(), _answered(rollouts))
+            scores = future.scores()
         except RewardError as error:
             raise RewardError(f"{error}; rows are counted from 0, starting at {place(number)}") from error.__cause__
+        assign(scores, answered := _answered(rollouts))
+        for row, rollout in enumerate(answered):
+            mark_failed_scoring(rollout, is_lost=row in scores.lost)
         if time.monotonic() - started < quick_s:
             size = min(2 * size, _MOST)
         yield rollouts

@@ -58,37 +58,42 @@ class Sampler:
         identity = {"prompt file": [file.fingerprint for file in prompts.files], **sampled_with}
         self._chunk_size: int = from_first_process(lambda: work.open(identity, -(-len(prompts) // num_chunks)))
         self._chunks = range(-(-len(prompts) // self._chunk_size))
-        self.pending: list[int] = from_first_process(
-            lambda: [chunk for chunk in self._chunks if not work.done_file(chunk).exists()]
-        )
+        self.pending = self._find_pending()
 
-    def run(self, source: RolloutSource) -> None:
-        """Complete the pending chunks.
+    def _find_pending(self) -> list[int]:
+        return from_first_process(lambda: [chunk for chunk in self._chunks if not self.work.done_file(chunk).exists()])
+
+    def run(self, source: RolloutSource, status: Callable[[int, int], str] = lambda done, total: "") -> None:
+        """Work through the pending chunks; those with failed prompts stay pending.
+
+        Args:
+            status: the end of the progress line, given the number of prompts in finished chunks and in all chunks.
 
         Raises:
             RewardError, StopRequested: on every rank; everything that was sampled or scored is saved.
         """
         replica, num_replicas = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
         progress, termination = ProgressLine(torch.distributed.get_rank() == 0, "prompt"), TerminationWatch()
-        phase = RolloutPhase(source, self._scorer, termination.sync, progress.say, StepClock())
         num_done = len(self._prompts) - sum(len(self._rows(chunk)) for chunk in self.pending)
+
+        def say(what: str) -> None:
+            progress.say(what + status(num_done, len(self._prompts)))
+
+        phase = RolloutPhase(source, self._scorer, termination.sync, say, StepClock())
         with termination.watching(), progress.running(len(self._prompts), num_done):
             for start in range(0, len(self.pending), num_replicas):
                 chunks = self.pending[start : start + num_replicas]
                 self._run_chunk(phase, source, chunks[replica] if replica < len(chunks) else len(self._chunks))
-                progress.advance(sum(len(self._rows(chunk)) for chunk in chunks))
+                count = sum(len(self._rows(chunk)) for chunk in chunks)
+                num_done += count
+                progress.advance(count)
         torch.distributed.barrier()
+        self.pending = self._find_pending()
 
-    def groups(self, on_each: Callable[[Rollout], object] = lambda rollout: None) -> Iterator[Sequence[Rollout]]:
-        """The saved rollouts of each prompt, in order. Local.
-
-        Args:
-            on_each: sees every rollout, including the surplus of adaptive sampling, which is left out.
-        """
+    def groups(self) -> Iterator[Sequence[Rollout]]:
+        """The saved rollouts of each prompt, in order, without the surplus of adaptive sampling. Local."""
         for chunk in self._chunks:
             for group in self.work.groups(chunk, self._prompts.read(self._rows(chunk))):
-                for rollout in group:
-                    on_each(rollout)
                 yield without_surplus(group, self._selection)
 
     def _rows(self, chunk: int) -> range:

@@ -1,6 +1,6 @@
 """The immutable settings of `generate` and `evaluate`. Imports neither torch nor NeMo."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -20,6 +20,7 @@ class Sampling:
     top_p: float | None = None
     end_strings: Sequence[str] = ()
     seed: int = 0
+    extra_body: Mapping[str, Any] | None = None  # further fields of the requests to an endpoint
 
     @property
     def params(self) -> dict[str, Any]:
@@ -88,12 +89,14 @@ class Resources:
     Attributes:
         concurrency: requests in flight to an endpoint.
         api_key_env: the name of the environment variable with the endpoint's key.
+        token_budget: the prompt and completion tokens of an endpoint, over all starts of a job; None is no limit.
     """
 
     devices: int | None = None
     tensor_parallel: int | None = None
     concurrency: int = 16
     api_key_env: str = "OPENAI_API_KEY"
+    token_budget: int | None = None
 
 
 @dataclass(frozen=True)

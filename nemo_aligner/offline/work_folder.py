@@ -5,7 +5,7 @@ of ranks, and memory depends on the chunk size alone.
 
     job.json             the settings that the responses depend on, and the chunk size
     000000.jsonl         the chunk's `Journal`
-    000000.<digest>      marks the chunk as complete for one reward and one selection
+    000000.<digest>      marks the chunk as complete, without failed prompts, for one reward and one selection
 """
 
 import base64
@@ -14,7 +14,7 @@ import io
 import json
 import os
 import shutil
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ import torch
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
 from nemo_aligner.offline.journal import Journal, digest
 from nemo_aligner.offline.lines import as_line, from_line, set_scores
 from nemo_aligner.rewards.find_function import Source
@@ -61,6 +62,8 @@ class WorkFolder:
                 )
             return earlier["chunk_size"]
         self.path.mkdir(parents=True, exist_ok=True)
+        for of_chunk in self.path.glob("[0-9]*"):  # they have only failures, perhaps because of other settings
+            of_chunk.unlink()
         with open(file, "w") as text:
             json.dump({**settings, "chunk_size": chunk_size}, text, indent=1)
             text.flush()
@@ -69,7 +72,7 @@ class WorkFolder:
 
     @property
     def has_responses(self) -> bool:
-        return any(file.stat().st_size for file in self.path.glob("*.jsonl"))
+        return any("response" in line for line in self._lines())
 
     def journal(self, chunk: int) -> Journal:
         return Journal(self.path / f"{chunk:06}.jsonl", self.reward)
@@ -84,6 +87,17 @@ class WorkFolder:
         for (index, number), (line, scores) in sorted(_saved(self.journal(chunk)).items()):
             groups[index].append(_restored(line, scores, prompts[index], number))
         return iter(groups.values())
+
+    def usage(self) -> Counter[str]:
+        """The tokens of all saved requests to an endpoint, including surplus ones and failed episodes."""
+        usage = Counter[str]()
+        for line in self._lines():
+            usage.update(line.get("usage") or {})
+        return usage
+
+    def _lines(self) -> Iterator[dict[str, Any]]:
+        journals = (Journal(file, self.reward) for file in self.path.glob("*.jsonl"))
+        return (entry.line for journal in journals for entry in journal.read() if entry.line)
 
     def remove(self) -> None:
         remove_folder(self.path)
@@ -108,6 +122,7 @@ class ChunkStore:
     def __init__(self, work: WorkFolder, chunk: int, is_empty: bool, parse: Callable[[Rollout], bool]):
         self._work, self._chunk, self._is_empty, self._parse = work, chunk, is_empty, parse
         self._journal = work.journal(chunk)
+        self._scored: set[Rollout] = set()
 
     def load(self, prompts: Sequence[Prompt], max_rollouts: int) -> list[Rollout]:
         by_index, rollouts = {prompt.index: prompt for prompt in prompts}, []
@@ -116,12 +131,17 @@ class ChunkStore:
             if index not in by_index or number >= max_rollouts:
                 continue
             rollout = _restored(line, scores, by_index[index], number)
+            if sampling_failed(rollout):
+                continue
+            if SCORING_FAILED in rollout.details:
+                rollout.reward, rollout.details = None, {}
             if _ENVIRONMENT in line:
                 plain = torch.load(io.BytesIO(base64.b64decode(line[_ENVIRONMENT])), weights_only=True)
                 if rollout.reward is None and not can_be_restored(plain, self._work.environment):
                     continue
                 rollout.episode = Episode(NO_TOKENS, environment=environment_from_plain(plain, self._work.environment))
             rollouts.append(rollout)
+        self._scored.update(each for each in rollouts if each.reward is not None)
         return rollouts
 
     def add_responses(self, rollouts: Collection[Rollout]) -> None:
@@ -132,16 +152,21 @@ class ChunkStore:
         if is_replica_source():
             self._journal.add_lines([{**as_line(each), "record": None, **_environment(each)} for each in rollouts])
 
-    def add_rewards(self, rollouts: Collection[Rollout]) -> None:
+    def add_rewards(self, rollouts: Collection[Rollout], are_lost: bool = False) -> None:
+        self._scored.update(rollouts)
+        for rollout in rollouts:
+            mark_failed_scoring(rollout, are_lost)
         if is_replica_source():
             self._journal.add_rewards(rollouts)
 
     @contextlib.contextmanager
     def guarding(self, needed: Callable[[], list[Rollout]]) -> Iterator[None]:
-        """Marks the chunk as complete if the phase succeeds; an interrupted one has saved everything already."""
+        """Marks the chunk as complete if no prompt has failed; an interrupted phase has saved everything already."""
         with contextlib.closing(self._journal):
             yield
-        if not self._is_empty and is_replica_source():
+            unsaved = (each for each in needed() if each not in self._scored)
+            self.add_rewards([each for each in unsaved if "unjudged" in each.details], are_lost=True)
+        if not self._is_empty and is_replica_source() and failure_of(needed()) is None:
             self._work.done_file(self._chunk).touch()
 
 

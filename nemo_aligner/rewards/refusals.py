@@ -13,6 +13,15 @@ _LATER = (408, 409, 425, 429)
 # Those that every other request would get as well: no key, no credit, no such model or address
 _OF_ALL_REQUESTS = (401, 402, 404, 405, 407)
 _MISTAKES = (TypeError, NameError, AttributeError, ImportError, SyntaxError)
+REQUEST_FAILED = "had its request rejected by the server: "  # begins the reason, if a service fails on one response
+
+
+class RequestFailed(Exception):
+    """Stands for a `Failure` whose kind is known already."""
+
+    def __init__(self, failure: Failure):
+        super().__init__(failure.reason)
+        self.failure = failure
 
 
 def verdict_on(error: BaseException, is_returned: bool = False) -> Failure | None:
@@ -25,6 +34,8 @@ def verdict_on(error: BaseException, is_returned: bool = False) -> Failure | Non
     """
     if not isinstance(error, Exception):
         return None
+    if isinstance(error, RequestFailed):
+        return error.failure
     status = _status(error)
     if status in _OF_ALL_REQUESTS or getattr(error, "code", None) == "insufficient_quota":
         return None

@@ -1,5 +1,6 @@
 """A working directory with prompts and rewards, and a mock of an OpenAI-compatible server."""
 
+import contextlib
 import json
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -46,13 +47,21 @@ def seeded(request):
     return reply(str(request["seed"] % 1000))
 
 
+def is_control(request) -> bool:
+    return request.get("prompt") == "1, 2," or request.get("messages", [{}])[-1].get("content") == "Say OK."
+
+
+def error(status, message):
+    return status, {"error": {"message": message}}
+
+
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         self._send(200, {"data": [{"id": name} for name in self.server.models]})
 
     def do_POST(self):
         server, request = self.server, json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if "seed" not in request:  # the check at the start
+        if is_control(request):
             return self._send(*server.greet(request))
         with server.lock:
             server.requests.append({**request, "key": self.headers["Authorization"], "path": self.path})
@@ -64,12 +73,13 @@ class _Handler(BaseHTTPRequestHandler):
         self._send(*answer)
 
     def _send(self, status, body):
-        content = json.dumps(body).encode()
+        content = body if isinstance(body, bytes) else json.dumps(body).encode()
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(content)))
-        self.end_headers()
-        self.wfile.write(content)
+        with contextlib.suppress(ConnectionError):  # the client has given up
+            self.end_headers()
+            self.wfile.write(content)
 
     def log_message(self, *args):
         pass
@@ -77,7 +87,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server():
-    """Set `answer`, a function from a request to a status and a body."""
+    """Set `answer`, a function from a request to a status and a body, and `greet` for control requests."""
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as mock:
         mock.requests, mock.lock, mock.in_flight, mock.most_in_flight = [], threading.Lock(), 0, 0
         mock.answer, mock.greet, mock.models = seeded, lambda request: reply("OK"), ["teacher"]

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.offline import endpoint, sampler
+from nemo_aligner.offline import sampler
 from nemo_aligner.offline.endpoint_episodes import seed_of
 from nemo_aligner.workers import retry
-from tests.offline.conftest import read, reply, seeded, write
+from tests.offline.conftest import error, read, reply, seeded, write
 
 EVEN = "--prompts chats.jsonl --reward mine.py:even"
 KEY = "sk-secret-123"
@@ -20,10 +20,6 @@ KEY = "sk-secret-123"
 def drawn(prompt: int, count: int) -> list[int]:
     """What the mock answers, in order."""
     return [seed_of(0, prompt, number, 0) % 1000 for number in range(count)]
-
-
-def error(status, message):
-    return status, {"error": {"message": message}}
 
 
 def test_keep_stops_at_the_first_accepted_responses(cli, server):
@@ -85,27 +81,6 @@ def test_responses_outlive_a_broken_reward_and_are_scored_by_the_fixed_one(cli, 
     assert len(server.requests) == 12 and [line["reward"] for line in read("out.jsonl")] == [7] * 12
 
 
-def test_busy_servers_are_retried_and_rejected_prompts_reported(cli, server, monkeypatch):
-    monkeypatch.setattr(retry, "FIRST_PAUSE_S", 1e-4)
-    attempts = Counter()
-
-    def answer(request):
-        question = request["messages"][0]["content"]
-        attempts[question] += 1
-        if question in ("q1", "q2"):
-            return error(400, "context length exceeded") if question == "q1" else error(500, "cannot parse")
-        return {1: error(429, "slow down"), 2: error(503, "loading")}.get(attempts[question]) or seeded(request)
-
-    server.answer = answer
-    said = cli("generate", server.url, "--prompts chats.jsonl --output out.jsonl")
-    assert [line["prompt_index"] for line in read("out.jsonl")] == [0, 3, 4, 5]
-    assert attempts["q1"] == 1 and attempts["q2"] >= retry.MAX_SERVER_ERRORS
-    assert "1 of 6 prompts had requests that the server rejected" in said and "context length exceeded" in said
-    monkeypatch.setattr(endpoint, "RETRY_FOR_S", 0.05)
-    server.answer = lambda request: error(503, "down")
-    assert "same command continues" in cli("generate", server.url, "--prompts chats.jsonl --output b.jsonl", code=1)
-
-
 @pytest.mark.parametrize("failure", [reply("cut", "abort"), reply("cut", "error"), (200, {"choices": []})])
 def test_failures_with_status_200_are_retried(cli, server, monkeypatch, failure):
     monkeypatch.setattr(retry, "FIRST_PAUSE_S", 1e-4)
@@ -129,10 +104,17 @@ def test_evaluate_with_lone_surrogates_and_a_rejected_prompt(cli, server):
     server.answer = answer
     write("old.jsonl", [{"question": f"q{n}", "response": "2" if n else "\ud83d"} for n in range(6)])
     said = cli(
-        "evaluate old.jsonl", f"{server.url}#teacher", "--prompts chats.jsonl --reward mine.py:length --output ev"
+        "evaluate old.jsonl",
+        f"{server.url}#teacher",
+        "--prompts chats.jsonl --reward mine.py:length --output ev",
+        code=1,
     )
     assert re.search(r"scored prompts +6 +5", said) and Path("ev/report.html").exists()
     assert {line["response"] for line in read("ev/teacher.jsonl")} == {"\U0001f600 \ufffd"}
+    server.answer, server.requests[:] = seeded, []
+    cli("evaluate old.jsonl", f"{server.url}#teacher", "--prompts chats.jsonl --reward mine.py:length --output ev")
+    assert len(server.requests) == 1 and len(read("ev/teacher.jsonl")) == 6
+    assert not Path("ev/partial").exists() and not Path("ev/teacher.failed.jsonl").exists()
 
 
 def test_wrong_urls_and_flags_fail_before_sampling(cli, server):

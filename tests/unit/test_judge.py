@@ -50,7 +50,7 @@ def short_context(request):
 
 
 def no_credit(request):
-    is_first = "there?" in request["messages"][-1]["content"]
+    is_first = "Say OK" in request["messages"][-1]["content"]
     return reply() if is_first else refusal("You exceeded your quota", 429, code="insufficient_quota")
 
 
@@ -128,13 +128,13 @@ def test_what_a_model_does_not_take_is_left_out(server, kind):
     rated, server.requests[:] = judge(server, kind), []
     assert asyncio.run(rated(["?"], ["yes"])) == [0.8]
     num_tries = len(server.requests)
-    assert asyncio.run(judge(server, kind)(["?"] * 4, ["yes"] * 4)) == [0.8] * 4 and num_tries <= 4
+    assert asyncio.run(judge(server, kind)(["?"] * 4, ["yes"] * 4)) == [0.8] * 4 and num_tries <= 9
 
 
 def test_a_text_that_is_too_long_is_one_response(server):
     rated, server.requests[:] = judge(server, "short_context"), []
     good, bad = asyncio.run(rated(["?"] * 2, ["yes", LONG]))
-    assert good == 0.8 and verdict_on(bad, is_returned=True).kind == "rejected" and len(server.requests) == 2
+    assert good == 0.8 and verdict_on(bad, is_returned=True).kind == "rejected" and len(server.requests) == 5
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_a_text_that_is_too_long_is_one_response(server):
     [
         ("busy", "busy", "Rate limit reached"),
         ("router", "busy", "Provider returned error"),
-        ("no_credit", None, ""),
+        ("no_credit", "error", "exceeded your quota"),
         ("cut_off", "rejected", "raised NoRating: the judge's reply was truncated; raise max_tokens=1024"),
         ("thinks", "rejected", "truncated"),
         ("refuses", "rejected", 'ends with no rating: "I can\'t."'),

@@ -1,0 +1,187 @@
+"""Finds out which options a server takes by trying them. Its error messages are only shown, never interpreted."""
+
+import json
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from nemo_aligner.errors import one_line
+from nemo_aligner.log import warn_once
+from nemo_aligner.rewards.chat_client import ChatPrompt
+
+SYSTEM = "the system role"
+_LIMITS = ("max_tokens", "max_completion_tokens")  # OpenAI's reasoning models take only the second
+_SMALL_LIMIT = 16
+_RESERVED = ("model", "messages", "prompt", "tools", "stream", "n")
+_PROBE = {"role": "user", "content": "Say OK."}
+_SYSTEM_PROBE = {"role": "system", "content": "Answer with one word."}
+
+# Sends a request, and returns the error with which the server rejects it, or None if it is answered.
+Try = Callable[[ChatPrompt, Mapping[str, Any]], Awaitable[Exception | None]]
+
+
+class Unsupported(ValueError):
+    """The server rejects an option that must not be left out. The message begins with the user's setting."""
+
+
+@dataclass(frozen=True)
+class Option:
+    """A field of every request.
+
+    Attributes:
+        setting: what the user calls it.
+        is_required: otherwise it is left out, with a warning, if the server rejects it.
+    """
+
+    value: Any
+    setting: str
+    is_required: bool = True
+
+
+def extra_options(fields: Mapping[str, Any], setting: str, own: Mapping[str, str]) -> dict[str, Option]:
+    """A provider's own fields as required options.
+
+    Args:
+        own: for the fields that other settings determine, the names of those settings.
+
+    Raises:
+        ValueError: for a field that cannot be given this way, or a value that is not JSON.
+    """
+    own = {**own, "max_completion_tokens": own["max_tokens"]}
+    for name, value in fields.items():
+        if name in own or name in _RESERVED:
+            fix = f"use {own[name]}" if name in own else "remove it"
+            raise ValueError(f"{setting} cannot set {name}; {fix}")
+        try:
+            json.dumps(value, allow_nan=False)
+        except (TypeError, ValueError):
+            raise ValueError(f"{setting} {name}={value} is not a JSON value; put it in quotes") from None
+    return {name: Option(value, f"{setting} {name}={value}") for name, value in fields.items()}
+
+
+class RequestForm:
+    """Turns prompts into requests that one server accepts.
+
+    Args:
+        options: by field name, including `max_tokens`.
+        is_chat: whether prompts are messages or texts, which use different routes.
+
+    Attributes:
+        is_settled: the server has answered the probe with all options that are still in use.
+    """
+
+    def __init__(self, url: str, options: Mapping[str, Option], is_chat: bool):
+        self._url, self._options, self._is_chat = url, options, is_chat
+        self._fields = {name: option.value for name, option in options.items()}
+        self._accepts: dict[str, bool] = {}  # of the seed and the system role, once it is known
+        self.is_settled = False
+
+    def request(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> tuple[ChatPrompt, dict[str, Any]]:
+        """The prompt and all fields to send, given those of this request alone."""
+        if not isinstance(prompt, str) and SYSTEM in _features(prompt, fields) and not self._accepts.get(SYSTEM, True):
+            system, first, *others = prompt
+            prompt = [{**first, "content": f"{system['content']}\n\n{first['content']}"}, *others]
+        own = {name: value for name, value in fields.items() if self._accepts.get(name, True)}
+        return prompt, {**self._fields, **own}
+
+    def note_answered(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> None:
+        """The arguments of `request`, after the server has answered it."""
+        self._accepts = dict.fromkeys(_features(prompt, fields), True) | self._accepts
+
+    async def probe(self, attempt: Try, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Exception | None:
+        """Send a short prompt with the job's options, and adapt those that may be adapted.
+
+        Args:
+            prompt, fields: of one of the job's requests. Its seed and system role are tried too, if they are new.
+
+        Returns:
+            The error with which the server rejects even the plainest request, or None.
+
+        Raises:
+            Unsupported: if it rejects a required option. What `attempt` raises passes through.
+        """
+        error = await attempt(self._probe, self._fields)
+        if error is not None and not self.is_settled:
+            error = await self._settle(attempt)
+        if error is not None:
+            return error
+        self.is_settled = True
+        for feature in _features(prompt, fields):
+            if feature not in self._accepts:
+                await self._try_feature(attempt, feature)
+        return None
+
+    @property
+    def _probe(self) -> ChatPrompt:
+        return [_PROBE] if self._is_chat else "1, 2,"
+
+    async def _settle(self, attempt: Try) -> Exception | None:
+        """An outage that ends in the meantime looks like a rejected option, so all options get a last try."""
+        try:
+            fields = await self._negotiate(attempt)
+        except Unsupported:
+            if await attempt(self._probe, self._fields) is None:
+                return None
+            raise
+        if isinstance(fields, Exception):
+            return fields
+        if (error := await attempt(self._probe, self._fields)) is not None:
+            if dropped := [f"{name}={self._fields[name]}" for name in self._fields.keys() - {*fields, "max_tokens"}]:
+                warn_once(f"{self._url} rejects {', '.join(dropped)}, and uses its own default: {_said(error)}")
+            self._fields = fields
+        return None
+
+    async def _negotiate(self, attempt: Try) -> dict[str, Any] | Exception:
+        """The fields that are accepted when they are added one at a time, the required ones first."""
+        fields = await self._limit(attempt)
+        if isinstance(fields, Exception):
+            return fields
+        others = sorted(self._options.items(), key=lambda item: not item[1].is_required)
+        for name, option in (item for item in others if item[0] != "max_tokens"):
+            error = await attempt(self._probe, {**fields, name: option.value})
+            if error is None:
+                fields[name] = option.value
+            elif option.is_required:
+                raise _unsupported(option, error)
+        return fields
+
+    async def _limit(self, attempt: Try) -> dict[str, Any] | Exception:
+        """The length limit under the name that the server reads. It is renamed only if no value is accepted."""
+        option, errors = self._options["max_tokens"], []
+        for name in _LIMITS:
+            if (error := await attempt(self._probe, {name: option.value})) is None:
+                return {name: option.value}
+            if option.value > _SMALL_LIMIT and await attempt(self._probe, {name: _SMALL_LIMIT}) is None:
+                raise _unsupported(option, error)
+            errors.append(error)
+        if await attempt(self._probe, {}) is not None:
+            return errors[0]
+        if option.is_required:
+            raise _unsupported(option, errors[0])
+        return {}
+
+    async def _try_feature(self, attempt: Try, feature: str) -> None:
+        if feature == SYSTEM:
+            error = await attempt([_SYSTEM_PROBE, _PROBE], self._fields)
+        else:
+            error = await attempt(self._probe, {**self._fields, "seed": 1})
+        if error is not None and await attempt(self._probe, self._fields) is not None:
+            return  # the service has failed in the meantime
+        self._accepts[feature] = error is None
+        if error is not None:
+            effect = "system prompts precede the first message" if feature == SYSTEM else "responses are not seeded"
+            warn_once(f"{self._url} rejects {feature}, so {effect}")
+
+
+def _features(prompt: ChatPrompt, fields: Collection[str]) -> list[str]:
+    """The parts of a single request that can be worked around without changing how it is sampled."""
+    has_system = not isinstance(prompt, str) and len(prompt) > 1 and prompt[0]["role"] == "system"
+    return [*(["seed"] if "seed" in fields else []), *([SYSTEM] if has_system else [])]
+
+
+def _said(error: Exception) -> str:
+    return one_line(str(error))
+
+
+def _unsupported(option: Option, error: Exception) -> Unsupported:
+    return Unsupported(f"{option.setting}: the server rejects it; change or remove it. It said: {_said(error)}")

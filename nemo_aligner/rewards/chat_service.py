@@ -1,0 +1,169 @@
+"""Tells a request that can never succeed from a failing service, for endpoints and LLM judges.
+
+Providers disagree about status codes, so a control request decides: a short prompt with the job's options. A failure
+belongs to a request only if the request fails again between two controls that succeed.
+"""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from nemo_aligner.errors import one_line
+from nemo_aligner.rewards.chat_client import CHECK_TIMEOUT_S, REQUEST_ERRORS, ChatClient, ChatPrompt, WebPage
+from nemo_aligner.rewards.chat_options import Option, RequestForm, Unsupported
+from nemo_aligner.rewards.refusals import verdict_on
+from nemo_aligner.workers.failure import Failure, describe
+from nemo_aligner.workers.retry import MAX_SERVER_ERRORS
+
+RATE_WINDOW_S = 60.0  # rate limits are per minute
+_MAX_TIMEOUTS = 2
+_ENDLESS_PAUSE_S = 3600.0
+_TRIES_OF_A_PROBE = 3
+
+
+@dataclass
+class Attempts:
+    """The history of one request. `num_failed` restarts when the service turns out to be at fault."""
+
+    num_failed: int = 0
+
+
+class ChatService:
+    """One model on a server. The caller waits between attempts, and gives up at its own deadline.
+
+    Args:
+        options, is_chat: see `RequestForm`.
+        needs_usage: there is a token budget, so a server that reports no usage gets no further requests.
+
+    Attributes:
+        answered_at: `time.monotonic()` of the last reply, apart from those to controls.
+        usage: the sum of `usage_of` over the same replies.
+    """
+
+    def __init__(
+        self, client: ChatClient, options: Mapping[str, Option], is_chat: bool = True, needs_usage: bool = False
+    ):
+        self.client, self._form = client, RequestForm(client.url, options, is_chat)
+        self.answered_at, self.usage = time.monotonic(), Counter[str]()
+        self._needs_usage, self._lacks_usage = needs_usage, False
+        self._control: asyncio.Future[Failure | None] | None = None
+
+    def check(self, example: ChatPrompt) -> None:
+        """Send the first control, so that a wrong setting is found at once. A busy server passes.
+
+        Args:
+            example: a prompt of the job. It is not sent, but shows whether the system role is needed.
+
+        Raises:
+            ValueError: one line that begins with the setting to correct.
+        """
+
+        async def probe() -> Exception | None:
+            client = self.client.with_timeout(CHECK_TIMEOUT_S)
+            try:
+                return await self._form.probe(partial(_rejection, client), example, {})
+            except REQUEST_ERRORS as error:
+                return error
+            finally:
+                await client.close()
+
+        with ThreadPoolExecutor(1) as thread:  # a notebook's own thread has an event loop already
+            error = thread.submit(asyncio.run, probe()).result()
+        if error is not None and (problem := self.client.wrong_setting(error, _failure(error).kind == "busy")):
+            raise ValueError(problem)
+
+    async def attempt(self, prompt: ChatPrompt, fields: Mapping[str, Any], attempts: Attempts) -> Any:
+        """The reply, or a `Failure`: "busy" (try later), "rejected" (this request only), or "error" (all requests).
+
+        Args:
+            fields: those of this request alone, such as its seed.
+        """
+        if self._needs_usage and self._lacks_usage:
+            return Failure("error", "reports no token usage, so a token budget cannot be kept; remove the budget")
+        for _ in range(2):
+            try:
+                reply = await self.client.complete(*self._form.request(prompt, fields))
+            except REQUEST_ERRORS as error:
+                failure, attempts.num_failed = _failure(error), attempts.num_failed + 1
+                if not self._is_in_doubt(error, failure, attempts):
+                    return failure
+                reason = one_line(str(error))
+            else:
+                self.answered_at, usage = time.monotonic(), usage_of(reply)
+                self.usage.update(usage)
+                self._lacks_usage = not any(usage.values())
+                self._form.note_answered(prompt, fields)
+                return reply
+            if self._control is None or self._control.done():  # requests that fail together share one
+                self._control = asyncio.ensure_future(self._send_control(prompt, fields))
+            if (of_service := await asyncio.shield(self._control)) is not None:
+                attempts.num_failed = 0
+                return of_service
+        return Failure("rejected", reason, is_server_error=failure.kind == "busy")
+
+    def _is_in_doubt(self, error: Exception, failure: Failure, attempts: Attempts) -> bool:
+        """Whether the request itself may be the cause."""
+        if failure.kind != "busy":
+            return failure.kind == "rejected"
+        if failure.retry_after_s >= _ENDLESS_PAUSE_S:
+            return True
+        if isinstance(error, asyncio.TimeoutError):
+            return attempts.num_failed >= _MAX_TIMEOUTS
+        # While other requests use up a rate limit, this one may only be unlucky.
+        may_compete = _status(error) == 429 and time.monotonic() - self.answered_at < RATE_WINDOW_S
+        return attempts.num_failed >= MAX_SERVER_ERRORS and not may_compete
+
+    async def _send_control(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Failure | None:
+        """None if the service works."""
+        try:
+            error = await self._form.probe(partial(_rejection, self.client), prompt, fields)
+        except Unsupported as unsupported:
+            return Failure("error", f"cannot be used with {unsupported}")
+        except REQUEST_ERRORS as raised:
+            error = raised
+        if error is None:
+            return None
+        failure = _failure(error)
+        is_outage = failure.kind == "busy" or isinstance(error, WebPage)
+        return replace(failure, kind="busy" if is_outage else "error")
+
+
+def usage_of(reply: Any) -> dict[str, int]:
+    """`prompt_tokens` and `completion_tokens`, 0 if unknown. Some providers count reasoning only in the total."""
+    counts = (getattr(reply.usage, f"{kind}_tokens", None) for kind in ("prompt", "completion", "total"))
+    prompt, completion, total = (int(count) if isinstance(count, (int, float)) else 0 for count in counts)
+    return {"prompt_tokens": prompt, "completion_tokens": max(completion, total - prompt)}
+
+
+async def _rejection(client: ChatClient, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Exception | None:
+    """A `Try`, which raises errors that say nothing about the options. llama.cpp rejects some with status 500."""
+    for _ in range(_TRIES_OF_A_PROBE):
+        try:
+            await client.complete(prompt, fields)
+            return None
+        except REQUEST_ERRORS as error:
+            rejection = error
+            if _status(error) != 500:
+                break
+    if _status(rejection) == 500 or (_failure(rejection).kind == "rejected" and not isinstance(rejection, WebPage)):
+        return rejection
+    raise rejection
+
+
+def _failure(error: Exception) -> Failure:
+    """What the error means on its own. Only a wrong key and OpenAI's code for spent credit are beyond doubt."""
+    if _status(error) == 401 or getattr(error, "code", None) == "insufficient_quota":
+        return Failure("error", describe(error))
+    if isinstance(error, asyncio.TimeoutError):
+        return Failure("busy", f"sent {error}")
+    failure = verdict_on(error, is_returned=True) or Failure("rejected", describe(error))
+    return replace(failure, is_server_error=False)  # the controls decide, not a count in `retry_batch`
+
+
+def _status(error: Exception) -> int | None:
+    return getattr(error, "status_code", None)
