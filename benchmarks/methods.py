@@ -35,6 +35,7 @@ METHODS = {
     "budget_4_lr_2e-5": [*BUDGET_4, "model.optim.lr=2e-5"],
     "lora_budget_32": [*BUDGET_32, *LORA],
     "lora_budget_4": [*BUDGET_4, *LORA],
+    "lora_budget_4_lr_2e-4": [*BUDGET_4, *LORA, "model.optim.lr=2e-4"],
     "all_correct": [*FIXED, "model.rs.top_n_rollouts=8"],
     "four_updates": FOUR_UPDATES,
     "raft++": FOUR_UPDATES,

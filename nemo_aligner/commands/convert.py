@@ -6,6 +6,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
+from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
@@ -16,17 +17,30 @@ from nemo_aligner.terminal import console
 
 
 @exit_on_config_error()
-def convert(source: Path, target: Path, precision: str, tokenizer: Path | None, lora: Path | None) -> None:
+def convert(
+    source: Path, target: Path, precision: str | None, tokenizer: Path | None, lora: Path | None, original: Path | None
+) -> None:
     show_only_notes()
     is_export = target.suffix != ".nemo"
-    if lora is not None and not is_export:
-        raise ConfigError(f"--lora has no effect on a conversion to {target}; leave it out")
+    for flag, value in (("--lora", lora), ("--original", original)):
+        if value is not None and not is_export:
+            raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
+    for flag, given in (("--precision", precision), ("--tokenizer", tokenizer)):
+        if given is not None and original is not None:
+            raise ConfigError(f"--original keeps the original's precision and tokenizer; leave out {flag}")
+    precision = precision or "32"
     precisions = nemo_to_hf.PRECISIONS if is_export else hf_to_nemo.PRECISIONS
     if precision not in precisions:
         raise ConfigError(f"--precision={precision} must be one of {', '.join(precisions)}")
     if is_export:
         with as_archive(source) as archive:
-            if lora is None and holds_adapters(archive):
+            are_adapters = lora is None and holds_adapters(archive)
+            if original is not None and are_adapters:
+                with as_archive(original) as base:
+                    export_into_original(base, target, original, archive)
+            elif original is not None:
+                export_into_original(archive, target, original, lora)
+            elif are_adapters:
                 export_adapters(archive, target, precision)
             else:
                 nemo_to_hf.export(archive, target, precision, lora and str(lora), tokenizer)

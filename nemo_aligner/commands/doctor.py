@@ -1,10 +1,11 @@
 """What this machine and environment can do."""
 
+import bisect
+import copy
 import importlib.metadata
 import os
 import platform
 from collections.abc import Iterator
-from itertools import chain
 from pathlib import Path
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
@@ -13,15 +14,18 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import torch
 from omegaconf import DictConfig
 
-from nemo_aligner.commands.train_settings import for_machine, for_memory, take
+from nemo_aligner.commands.train_settings import for_hardware, take
 from nemo_aligner.device import lacks_bf16, triton_problem
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.dispatch import linear_attention_problem
+from nemo_aligner.offline.layout import parallel_sizes
+from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.optim.host_buffer import host_memory
-from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.command_line import configuration, exit_on_config_error
-from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters, on_host
+from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters
+from nemo_aligner.run.memory_plan import SCHEME, plan_in_words, plan_training, training_problem
 from nemo_aligner.run.model_size import cache_sizes
 from nemo_aligner.run.pretrained_config import stored_config
 
@@ -61,23 +65,42 @@ def report_on_model(model: Path) -> list[str]:
     config = stored_config(model)
     lines = [_line("model", f"{num_parameters(config) / 1e9:.2f} billion parameters")]
     lines.append(_line("rollouts", _rollout_caches(config)))
+    lines.append(_line("sampling", _sampling(config)))
     for scheme, name in (("none", "full fine-tuning"), ("lora", "LoRA")):
-        cfg = configuration("gpt_rs_actor", [f"model.peft.peft_scheme={scheme}"])
-        take(chain(for_machine(config), for_memory(config, cfg)), cfg)
-        needed, there = memory_of_run(config, cfg), memory_there(cfg)
-        streams = cfg.trainer.accelerator == "gpu" and kind_of(cfg.model.optim.name).is_distributed
-        num_tokens = (there - needed.in_training(0, streams)) // needed.per_token // 100 * 100
-        found = f"fits, with sequences of up to {min(num_tokens, cfg.model.encoder_seq_length):,} tokens"
-        if needed.at_least(streams) > there or num_tokens <= 0:
-            least = max(needed.at_least(streams), needed.in_training(0, streams))
-            found = f"does not fit: needs {least / GIB:.0f} GiB of memory, {there / GIB:.0f} GiB available"
-        elif on_host(needed, cfg) > host_memory():
-            found = f"does not fit: needs {on_host(needed, cfg) / GIB:.0f} GiB of host memory, "
-            found += f"{host_memory() / GIB:.0f} GiB available"
-        lines.append(_line(name, found))
+        cfg = configuration("gpt_rs_actor", [f"{SCHEME}={scheme}"])
+        take(for_hardware(config, cfg, ()), cfg)
+        lines.append(_line(name, _training(config, cfg)))
         if scheme == "none":
-            lines.append(_line("", f"a checkpoint takes {needed.checkpoint / GIB:.1f} GiB of disk space"))
+            size = memory_of_run(config, cfg).checkpoint
+            lines.append(_line("", f"a checkpoint takes {size / GIB:.1f} GiB of disk space"))
     return lines
+
+
+def _sampling(config: DictConfig) -> str:
+    try:
+        sizes = parallel_sizes(config, Resources(), Sampling.max_length)
+    except ConfigError as error:
+        return f"does not fit: {error}"
+    return "fits" if sizes == (1, 1) else "fits with TP={}, PP={}".format(*sizes)
+
+
+def _training(config: DictConfig, cfg: DictConfig) -> str:
+    if (problem := training_problem(config, cfg)) is not None:
+        return f"does not fit: {problem}"
+    plan = plan_in_words(cfg)
+    fits = f"fits with {plan}" if plan else "fits"
+
+    def fails(num_tokens: int) -> bool:
+        longer = copy.deepcopy(cfg)
+        longer.model.rs.training.max_tokens_per_pack = num_tokens
+        take((plan_training(config, longer, lambda key: False) or {}).items(), longer)
+        needed, streams = memory_of_run(config, longer), longer.model.rs.training.stream_adam_states
+        return needed.in_training(num_tokens, streams) > memory_there(cfg)
+
+    context = cfg.model.encoder_seq_length
+    lengths = [*(2**power for power in range(7, context.bit_length()) if 2**power < context), context]
+    count = bisect.bisect_left(lengths, True, key=fails)
+    return f"{fits}; sequences of up to {lengths[count - 1]:,} tokens can be trained" if count else f"{fits}, barely"
 
 
 def _rollout_caches(config: DictConfig) -> str:

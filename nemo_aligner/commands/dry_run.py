@@ -13,7 +13,6 @@ from nemo_aligner.commands.config_file import as_yaml
 from nemo_aligner.commands.train import check_responses, complete_settings
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.convert.hf_source import open_source
-from nemo_aligner.convert.hub import local_model
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.data.nlp.prompts import PromptFile
@@ -22,11 +21,11 @@ from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.config import resolve_config
-from nemo_aligner.run.memory import GIB, check_room, memory_of_run, memory_there, num_parameters, tokens_at_a_time
-from nemo_aligner.run.pretrained import is_archive, is_run
-from nemo_aligner.run.pretrained_config import stored_config
+from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
+from nemo_aligner.run.memory_plan import check_room, plan_in_words
+from nemo_aligner.run.pretrained import is_archive
+from nemo_aligner.run.pretrained_config import config_and_tokenizer, stored_config
 from nemo_aligner.run.quiet_terminal import show_only_notes
-from nemo_aligner.run.trained import beginning_of, model_of_run
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
@@ -36,7 +35,7 @@ from nemo_aligner.settings import leaves
 def dry_run(request: TrainRequest, user_code: UserCode) -> None:
     """Print the resolved settings as YAML for `--config`, and as comments a prompt and the memory estimate."""
     show_only_notes()
-    model = _config_and_tokenizer(request.model)
+    model = config_and_tokenizer(request.model)
     stored = stored_config(model)
     if model.is_file() and not is_archive(model):  # GGUF
         folder = user_code.enter_context(tempfile.TemporaryDirectory())
@@ -50,13 +49,6 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
     check_user_code(resolved, user_code, str(model))
     check_responses(request, resolved, model)
     check_room(resolved)
-
-
-def _config_and_tokenizer(model: str) -> Path:
-    """A run or a checkpoint has them in the model that it started from."""
-    path = local_model(model, needs_weights=False)
-    path = model_of_run(path) if is_run(path) else path
-    return beginning_of(path) if (path / "common.pt").exists() else path
 
 
 def _derived(cfg: DictConfig) -> Iterator[str]:
@@ -83,6 +75,8 @@ def _memory(cfg: DictConfig) -> Iterator[str]:
     needed, num_tokens = memory_of_run(cfg.model, cfg), tokens_at_a_time(cfg)
     place = "GPU" if needed.on_gpu else "process"
     yield f"Memory estimate per {place}, for {num_parameters(cfg.model) / 1e6:,.0f} million parameters:"
+    if plan := plan_in_words(cfg):
+        yield f"  with {plan}"
     sizes = {
         "weights and gradients": needed.held,
         "optimizer state": needed.state,

@@ -165,7 +165,7 @@ def train(
     from nemo_aligner.run.command_line import exit_on_config_error
     from nemo_aligner.run.fast_imports import long_lived_objects
     from nemo_aligner.run.first_checks import check_files_and_rewards
-    from nemo_aligner.run.pretrained import check_model_for_run, preparing_for_run
+    from nemo_aligner.run.pretrained import before_long_preparation, check_model_for_run, preparing_for_run
     from nemo_aligner.run.user_code import UserCode
     from nemo_aligner.terminal import waiting
 
@@ -183,6 +183,11 @@ def train(
         if output is not None:
             make_parent(output)
             check_output(output, request.folder)
+        if (config := before_long_preparation(model, request.folder)) is not None:
+            with waiting("checking that the model fits"), long_lived_objects():
+                from nemo_aligner.commands.train import check_fits
+
+                check_fits(request, config)
         with preparing_for_run(model, request.folder), waiting("loading"), long_lived_objects():
             from nemo_aligner.commands.train import train
 
@@ -250,6 +255,7 @@ def generate(
     tools_timeout: options.ToolsTimeout = 60,
     devices: options.Devices = None,
     tensor_parallel: options.TensorParallel = None,
+    pipeline_parallel: options.PipelineParallel = None,
     concurrency: options.Concurrency = 16,
     api_key_env: options.ApiKeyEnv = "OPENAI_API_KEY",
     extra_body: options.ExtraBody = None,
@@ -306,6 +312,7 @@ def evaluate(
     tools_timeout: options.ToolsTimeout = 60,
     devices: options.Devices = None,
     tensor_parallel: options.TensorParallel = None,
+    pipeline_parallel: options.PipelineParallel = None,
     concurrency: options.Concurrency = 16,
     api_key_env: options.ApiKeyEnv = "OPENAI_API_KEY",
     extra_body: options.ExtraBody = None,
@@ -398,17 +405,26 @@ def serve(
 def convert(
     source: options.Model,
     target: Annotated[Path, typer.Argument(help="Where to write it: NAME.nemo, or a Hugging Face folder")],
-    precision: Annotated[str, typer.Option(help="Precision of the written weights: 32 or bf16")] = "32",
+    precision: Annotated[
+        str | None, typer.Option(help="Precision of the written weights: 32 or bf16 (default: 32)")
+    ] = None,
     tokenizer: Annotated[str | None, typer.Option(help=f"For a model without a tokenizer: {options.TOKENIZER}")] = None,
     lora: Annotated[
         Path | None, typer.Option(help=".nemo archive of LoRA adapters to merge into the exported model")
+    ] = None,
+    original: Annotated[
+        str | None,
+        typer.Option(
+            help="The Hugging Face model that training started from, by name or folder. The export is then a copy of "
+            "it with the trained weights, including its vision encoder and config"
+        ),
     ] = None,
 ) -> None:
     """Convert a model to Megatron's format, or back to Hugging Face's."""
     source, tokenizer = _fetch(source), tokenizer and _fetch(tokenizer, needs_weights=False)
     from nemo_aligner.commands.convert import convert
 
-    convert(source, target, precision, tokenizer, lora)
+    convert(source, target, precision, tokenizer, lora, original and _fetch(original))
 
 
 @command()
@@ -483,7 +499,7 @@ def _settings(context: typer.Context) -> list[str]:
 
 
 def _prepare_sources(models: list[str]) -> None:
-    """Check URLs and download models, before the slow imports."""
+    """Check URLs and the names of models, before the slow imports."""
     from nemo_aligner.data.files.sources import is_data_file
     from nemo_aligner.offline.settings import is_endpoint
 
@@ -492,4 +508,4 @@ def _prepare_sources(models: list[str]) -> None:
             if "@" in urlsplit(model).netloc or urlsplit(model).query:  # the URL is written to logs and reports
                 raise typer.BadParameter("a URL must have no credentials or query; pass the key with --api-key-env")
         elif not is_data_file(model):
-            _fetch(model)
+            _fetch(model, needs_weights=False)

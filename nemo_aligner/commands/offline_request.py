@@ -66,7 +66,7 @@ def evaluate_settings(flags: Mapping[str, Any], samples: bool) -> OfflineSetting
 def _settings(flags: Mapping[str, Any], rewards: Rewards, selection: Selection) -> OfflineSettings:
     end_strings = list(map(with_escapes_read, flags["end"] or ()))
     extra_body = mapping("--extra-body", flags["extra_body"]) or None
-    of_resources = ("devices", "tensor_parallel", "concurrency", "api_key_env", "token_budget")
+    of_resources = ("devices", "tensor_parallel", "pipeline_parallel", "concurrency", "api_key_env", "token_budget")
     return OfflineSettings(
         prompts=list(flags["prompts"]),
         form=form_of(flags),

@@ -129,6 +129,7 @@ ToolsTimeout = Annotated[float, TOOLS(min=0.1, help=TOOLS_TIMEOUT)]
 
 Devices = Annotated[int | None, HARDWARE(min=1, help="GPUs per node, or CPU processes (default: all GPUs, or 1)")]
 TensorParallel = Annotated[int | None, HARDWARE(min=1, help="Tensor-parallel size: GPUs that share each layer")]
+PipelineParallel = Annotated[int | None, HARDWARE(min=1, help="Pipeline-parallel size: stages that split the layers")]
 
 Concurrency = Annotated[int, SERVER(min=1, help="Maximum number of requests in flight")]
 ApiKeyEnv = Annotated[str, SERVER(metavar="NAME", help="Environment variable that holds the API key")]

@@ -7,6 +7,8 @@ from pathlib import Path
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
+from collections.abc import Sequence
+
 import torch
 from omegaconf import DictConfig, OmegaConf
 
@@ -20,6 +22,7 @@ from nemo_aligner.commands.train_settings import (
     choices,
     fit_learning_rate,
     for_epochs,
+    for_hardware,
     for_spare_memory,
     is_given,
     refitted_batches,
@@ -36,7 +39,9 @@ from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.run.command_line import exit_on_config_error, settings_file
 from nemo_aligner.run.continuing import continue_settings
 from nemo_aligner.run.launcher import is_first_process
+from nemo_aligner.run.memory_plan import SCHEME, TARGETS, training_problem
 from nemo_aligner.run.pretrained import archive_for_run, is_same_model
+from nemo_aligner.run.pretrained_config import stored_config
 from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.training import run
 from nemo_aligner.run.user_code import UserCode
@@ -103,7 +108,8 @@ def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictCo
     if earlier is not None and not is_split:
         for key in ("held_out", "splits_string"):  # the validation set stays the same
             cfg.model.data[key] = earlier.model.data.get(key)
-    chosen = take(choices(stored, data, cfg, given), cfg, given)
+    kept = [] if earlier is None else _keep_adapters(cfg, earlier, given)
+    chosen = take(choices(stored, data, cfg, [*given, *kept]), cfg, [*given, *kept])
     if cfg.exp_manager.create_wandb_logger:
         chosen |= take([("exp_manager.wandb_logger_kwargs.name", folder.name)], cfg, given)
     if continue_settings(cfg, [*given, *_KIND_OF_RUN]):
@@ -120,6 +126,23 @@ def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictCo
     chosen |= take(for_epochs(cfg, state), cfg, given)
     automatic = [key for key, value in chosen.items() if key not in _FROM_FLAGS and OmegaConf.select(cfg, key) == value]
     return cfg, state, automatic
+
+
+def _keep_adapters(cfg: DictConfig, earlier: DictConfig, given: Sequence[str]) -> list[str]:
+    """The memory plan of a resumed run is for the adapters that it has. Returns the keys that it must not change."""
+    if OmegaConf.select(earlier, SCHEME) != "lora":
+        return []
+    keys = (SCHEME, TARGETS, "model.peft.lora_tuning.adapter_dim")
+    take(((key, OmegaConf.select(earlier, key)) for key in keys), cfg, given)
+    return [TARGETS]
+
+
+def check_fits(request: TrainRequest, model: Path) -> None:
+    """Raise ConfigError if no plan fits the machine. `model` need not have its weights yet."""
+    cfg, stored = copy.deepcopy(request.cfg), stored_config(model)
+    take(for_hardware(stored, cfg, request.given), cfg, request.given)
+    if (problem := training_problem(stored, cfg)) is not None:
+        raise ConfigError(problem)
 
 
 def check_responses(request: TrainRequest, cfg: DictConfig, model: Path) -> None:

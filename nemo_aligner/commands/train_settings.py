@@ -24,7 +24,8 @@ from nemo_aligner.rewards.names import built_in_threshold, is_judge, is_majority
 from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.launcher import started_layout
-from nemo_aligner.run.memory import RECOMPUTED, fits_streamed, memory_of_run, memory_there, on_host, tokens_at_a_time
+from nemo_aligner.run.memory import memory_of_run, memory_there, tokens_at_a_time
+from nemo_aligner.run.memory_plan import plan_training
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
@@ -45,8 +46,8 @@ def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str
     Args:
         given: keys that the user has set, in `cfg`.
     """
-    yield from for_machine(stored)
-    yield from _for_lora(stored, cfg.model.peft)
+    yield from for_hardware(stored, cfg, given)
+    yield "model.optim.lr", _learning_rate(stored, cfg)
     if data.validation:
         _warn_of_trained_prompts(data, cfg)
     if cfg.model.data.data_impl == "rollouts":
@@ -54,7 +55,6 @@ def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str
     else:
         yield from _for_reward(cfg.model.rs, given)
         yield from _for_prompts(data, cfg)
-    yield from for_memory(stored, cfg)
 
 
 def is_given(key: str, given: Sequence[str]) -> bool:
@@ -85,6 +85,13 @@ def _warn_of_trained_prompts(data: Data, cfg: DictConfig) -> None:
         )
 
 
+def for_hardware(stored: DictConfig, cfg: DictConfig, given: Sequence[str]) -> Choices:
+    """Those of the `choices` that need no data, and decide whether the run fits."""
+    yield from for_machine(stored)
+    yield from _for_lora(cfg.model.peft)
+    yield from (plan_training(stored, cfg, lambda key: is_given(key, given)) or {}).items()
+
+
 def for_machine(stored: DictConfig) -> Choices:
     """For a model with the config `stored`."""
     num_gpus = torch.cuda.device_count()
@@ -98,19 +105,17 @@ def for_machine(stored: DictConfig) -> Choices:
     yield "trainer.num_nodes", num_nodes
     yield "trainer.devices", per_node if per_node > 1 else max(1, num_gpus)
     yield "model.optim.name", _optimizer(num_gpus)
-    yield "model.optim.lr", _learning_rate(stored)
     context = context_of(stored)
     yield from context.items()
     yield "model.rs.length_params.max_length", min(256, context["model.encoder_seq_length"] // 2)
 
 
-def _for_lora(stored: DictConfig, peft: DictConfig) -> Choices:
+def _for_lora(peft: DictConfig) -> Choices:
     """Restored adapters keep the targets of the configuration, which they have to match."""
     if peft.peft_scheme == "lora" and torch.cuda.device_count() > 0:
         yield "model.optim.name", "mcore_distributed_optim"  # Apex's does not train adapters
     if peft.peft_scheme == "lora" and peft.restore_from_path is None:
         yield "model.peft.lora_tuning.target_modules", ["all"]
-        yield "model.optim.lr", float(f"{10 * _learning_rate(stored):.0e}")
 
 
 def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
@@ -247,23 +252,6 @@ def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
             yield "model.rs.max_rollouts_per_prompt", SAMPLES_PER_KEPT * rs.top_n_rollouts
 
 
-def for_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
-    """Make room on a GPU for the tokens that are trained on, by what costs the least time first."""
-
-    def lacks_room() -> bool:
-        streams = cfg.model.rs.training.stream_adam_states
-        return memory_of_run(stored, cfg).in_training(tokens_at_a_time(cfg), streams) > memory_there(cfg)
-
-    if cfg.trainer.accelerator != "gpu":
-        return
-    if lacks_room() and "bf16" in str(cfg.trainer.precision) and on_host(memory_of_run(stored, cfg), cfg):
-        yield "model.rs.training.stream_adam_states", True
-        if fits_streamed(stored, cfg):  # Apex's needs all of its state on the GPU to start and to save
-            yield "model.optim.name", "mcore_distributed_optim"
-    if lacks_room() and "activations_checkpoint_granularity" not in cfg.model:
-        yield from RECOMPUTED.items()
-
-
 def for_spare_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
     """Where training takes at most half of a GPU even so, skip offloading and train on large packs.
 
@@ -309,8 +297,11 @@ def fit_learning_rate(cfg: DictConfig, stored: Mapping | None) -> None:
         cfg.model.optim.lr = float(f"{cfg.model.optim.lr * math.sqrt(now / before):.0e}")
 
 
-def _learning_rate(stored) -> float:
-    """Smaller models take, and need, larger steps."""
+def _learning_rate(stored: DictConfig, cfg: DictConfig) -> float:
+    """Smaller models and new adapters need larger steps. Training on a model's own samples is unstable at 5e-5."""
     hidden_size, num_mlps = stored.hidden_size, stored.get("num_moe_experts") or 1
     num_parameters = stored.num_layers * hidden_size * (4 * hidden_size + 3 * stored.ffn_hidden_size * num_mlps)
-    return 5e-5 if num_parameters < 5e8 else 1e-5 if num_parameters < 4e9 else 2e-6
+    of_small = 5e-5 if cfg.model.data.data_impl == "rollouts" else 2e-5
+    rate = of_small if num_parameters < 5e8 else 1e-5 if num_parameters < 4e9 else 2e-6
+    has_new_adapters = cfg.model.peft.peft_scheme == "lora" and cfg.model.peft.restore_from_path is None
+    return float(f"{10 * rate:.0e}") if has_new_adapters else rate

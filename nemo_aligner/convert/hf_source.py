@@ -18,6 +18,7 @@ from nemo_aligner.convert.gguf_metadata import config_of
 from nemo_aligner.convert.gguf_tokenizer import tokenizer_of
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
 from nemo_aligner.convert.other_formats import what_it_is
+from nemo_aligner.convert.safetensors_files import DTYPES
 from nemo_aligner.convert.source_config import QUANTIZED, SourceConfig, read_config, text_config
 from nemo_aligner.errors import one_line
 from nemo_aligner.hub import check_is_fetched
@@ -42,9 +43,11 @@ class HFFolder:
     Attributes:
         config: a `SourceConfig`.
         generation_config: contents of `generation_config.json`, None if there is no such file.
+        has_vision: its architecture wraps the language model, beside a vision encoder.
+        num_left_out: tensors that are not part of the language model.
     """
 
-    def __init__(self, path: Path):
+    def __init__(self, path: Path, warns: bool = True):
         """Raises ValueError, in one line, for a file that is missing or broken, or a model that is not supported."""
         self.path = path
         raw = _read_json(path / "config.json")
@@ -52,7 +55,7 @@ class HFFolder:
         self.generation_config = _read_json(path / "generation_config.json")
         self._file_of = _weight_index(path)
         names, family = [name for name in self._file_of if not name.startswith("mtp.")], self.config.family
-        if num_left := len(self._file_of) - len(names):
+        if warns and (num_left := len(self._file_of) - len(names)):
             log.warning(f"{path}: {num_left} tensors for multi-token prediction are left out")
         self._stored_as = {with_published_root(name, family): name for name in names}
         # transformers saves Qwen3.5's language model alone with the names that it has next to the vision model
@@ -60,8 +63,9 @@ class HFFolder:
             self._stored_as = _names_of_text_model(names)
             if raw.get("tie_word_embeddings") and "lm_head.weight" not in self._stored_as:
                 self.config.hf.tie_word_embeddings = True
-            if num_left := len(names) - len(self._stored_as):
+            if warns and (num_left := len(names) - len(self._stored_as)):
                 log.warning(f"{path}: converting its language model; {num_left} tensors for images are left out")
+        self.has_vision, self.num_left_out = text_config(raw) is not raw, len(self._file_of) - len(self._stored_as)
         self._scales_of = self._take_mxfp4_pairs() if family.has_fused_experts else {}
         self._check_is_not_quantized()
         self._places = {
@@ -108,6 +112,28 @@ class HFFolder:
                 return tuple(weights.get_slice(stored).get_shape())
         return _load_torch_file(file)[stored].shape
 
+    @property
+    def is_quantized(self) -> bool:
+        return bool(self._scales_of)
+
+    def stored_tensors(self) -> dict[str, torch.Tensor]:
+        """All tensors by the names in the files, on the meta device: only their shapes and dtypes."""
+        found = {}
+        for file in sorted(set(self._file_of.values())):
+            names = [name for name, its_file in self._file_of.items() if its_file == file]
+            if not file.endswith(".safetensors"):
+                found |= {name: _load_torch_file(self.path / file)[name].to("meta") for name in names}
+                continue
+            with _opened_safetensors(self.path / file) as weights:
+                for name, part in ((name, weights.get_slice(name)) for name in names):
+                    found[name] = torch.empty(part.get_shape(), dtype=DTYPES[part.get_dtype()], device="meta")
+        return found
+
+    def place_of(self, name: str) -> tuple[str, Index] | None:
+        """The stored tensor that holds the one of this Hugging Face name, and the index within it, if it is a part."""
+        name = name.removeprefix(self._prefix)
+        return self._places.get(name) or ((self._stored_as[name], ()) if name in self._stored_as else None)
+
     def origin(self) -> dict[str, str | None]:
         """The model's name and revision on the hub if the folder is in the hub's cache, else its absolute path."""
         path = self.path.absolute()
@@ -129,13 +155,14 @@ class HFFolder:
         if stored is None:
             raise ValueError(f"{self.path}: the checkpoint has no tensor {name!r}")
         if stored not in self._scales_of:
-            return self._read(stored, index)
-        blocks, scales = self._read(stored, index), self._read(self._scales_of[stored], index)
+            return self.read_stored(stored, index)
+        blocks, scales = self.read_stored(stored, index), self.read_stored(self._scales_of[stored], index)
         if blocks.shape != (*scales.shape, 16) or scales.dim() != 2 or {blocks.dtype, scales.dtype} != {torch.uint8}:
             raise ValueError(f"{self.path}: {stored!r} and its scales are not in MXFP4; copy the files again")
         return mxfp4.dequantize(blocks, scales).t()
 
-    def _read(self, stored: str, index: Index) -> torch.Tensor:
+    def read_stored(self, stored: str, index: Index = ()) -> torch.Tensor:
+        """A tensor, or a part of it, by its name in the files."""
         file = self.path / self._file_of[stored]
         if file.suffix == ".safetensors":
             with _opened_safetensors(file) as weights:
@@ -203,8 +230,8 @@ class GGUFFile:
         return sorted(set(self._tensors) - set(map(_gguf_name, names)) - {"rope_freqs.weight"})
 
 
-def open_source(path: str | Path) -> HFFolder | GGUFFile:
-    """Open a model folder or a `.gguf` file for reading.
+def open_source(path: str | Path, warns: bool = True) -> HFFolder | GGUFFile:
+    """Open a model folder or a `.gguf` file for reading; `warns` of the tensors that a conversion leaves out.
 
     Raises:
         ValueError: if the path is neither, naming it and what is missing.
@@ -227,7 +254,7 @@ def open_source(path: str | Path) -> HFFolder | GGUFFile:
         check_is_fetched(file)
     if not (path / "config.json").is_file():
         raise ValueError(f"{path}: {what_it_is(path)}")
-    return HFFolder(path)
+    return HFFolder(path, warns)
 
 
 def source_config(path: Path) -> SourceConfig:

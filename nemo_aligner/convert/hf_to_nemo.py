@@ -72,6 +72,7 @@ def convert(
         cfg.hf_generation_config = source.generation_config
         if isinstance(source, HFFolder):
             cfg.hf_base_model = source.origin()
+            cfg.hf_original = {"has_vision": source.has_vision, "num_left_out": source.num_left_out}
         destroy_num_microbatches_calculator()  # NeMo would enforce an earlier model's batch sizes
         model_class = MegatronGPTRewardModel if source.config.is_reward_model else ConvertedGPTModel
         model = model_class(cfg, cpu_trainer())

@@ -75,7 +75,7 @@ def _fetched(name: str, revision: str | None, needs_weights: bool) -> Path:
             raise
         except transfer_errors():
             folder = _cached_without_listing(name, revision)
-            if folder is None or (needs_weights and not _has_weights(folder)):
+            if folder is None or (needs_weights and not has_weights(folder)):
                 raise
             return folder
         settings = [file for file in repository.files if _SETTINGS.fullmatch(file)]
@@ -101,7 +101,8 @@ def _cached_without_listing(name: str, revision: str | None) -> Path | None:
         return None
 
 
-def _has_weights(folder: Path) -> bool:
+def has_weights(folder: Path) -> bool:
+    """Whether a Hugging Face folder has all of its weight files."""
     weights = _weight_files({file.name for file in folder.iterdir()}, folder)
     return bool(weights) and all((folder / file).exists() for file in weights)
 

@@ -6,6 +6,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from omegaconf import DictConfig, OmegaConf
@@ -68,11 +69,6 @@ def export(
     ):
         cfg = archive.config()
         family = family_of(cfg, archive_path)
-        updates = {}
-        if lora_path is not None:
-            lora_cfg = stored_lora_config(lora_path, key="--lora")
-            check_same_model(lora_cfg, cfg, f"--lora: {lora_path}")
-            updates = lora_updates(lora_path, key="--lora")
         folder = Path(workspace, output_path.name)
         folder.mkdir()
         if tokenizer_path is None:
@@ -97,11 +93,37 @@ def export(
             Path(folder, "generation_config.json").write_text(f"{content}\n", encoding="utf-8")
         elif not _is_reward_model(cfg):
             GenerationConfig.from_model_config(config).save_pretrained(folder)
-        stored = StoredTensors(archive.folder, cfg.num_layers, archive.where)
-        shapes, tensors = _expected(config, family), _tensors(stored, cfg, config.vocab_size, family, updates)
-        in_float32 = {name for name in shapes if name.endswith(".e_score_correction_bias")}
-        write_sharded(folder, shapes, config.dtype, tensors, in_float32=in_float32)
+        shapes = _expected(config, family)
+        dtypes = {name: torch.float32 if name.endswith(".e_score_correction_bias") else config.dtype for name in shapes}
+        write_sharded(folder, shapes, dtypes, hf_tensors(archive, family, config.vocab_size, lora_path))
         folder.replace(output_path)
+    if (original := cfg.get("hf_original")) is not None and original.num_left_out:
+        log.warning(
+            f"the export is a text-only model: it lacks {original.num_left_out} tensors of the original, for images or "
+            "multi-token prediction. For a complete copy, add --original with the model that training started from to "
+            "`megatron-rs convert`"
+        )
+
+
+def hf_tensors(
+    archive: Any, family: Family, vocab_size: int, lora_path: str | Path | None
+) -> Iterator[tuple[str, torch.Tensor]]:
+    """The tensors of an `opened` archive by their Hugging Face names, with the adapters at `lora_path` merged.
+
+    Raises:
+        ConfigError: if the adapters do not belong to this model.
+    """
+    cfg, updates = archive.config(), {}
+    if lora_path is not None:
+        check_same_model(stored_lora_config(lora_path, key="--lora"), cfg, f"--lora: {lora_path}")
+        updates = lora_updates(lora_path, key="--lora")
+    return _tensors(StoredTensors(archive.folder, cfg.num_layers, archive.where), cfg, vocab_size, family, updates)
+
+
+def differing_settings(cfg: DictConfig, other: Mapping) -> list[tuple[str, object, object]]:
+    """Key, value in an archive's config, and value in `other`, which is from `Family.settings`."""
+    found = {**ADDED_SETTINGS, **other}
+    return [(key, value, found.get(key)) for key, value in _settings(cfg).items() if found.get(key) != value]
 
 
 def check_is_new(output_path: Path) -> None:
@@ -142,8 +164,7 @@ def matching_family(cfg: DictConfig, path: Path) -> Family:
     candidates = [FAMILIES[known_as]] if known_as in FAMILIES else list(FAMILIES.values())
     closest = None
     for family in candidates:
-        found = {**ADDED_SETTINGS, **family.settings(flat_values(_completed(family, settings, kept)))}
-        differing = [(key, value, found.get(key)) for key, value in settings.items() if found.get(key) != value]
+        differing = differing_settings(cfg, family.settings(flat_values(_completed(family, settings, kept))))
         if not differing:
             return family
         if closest is None or len(differing) < len(closest[1]):

@@ -14,15 +14,18 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.convert.families import Family
 from nemo_aligner.convert.hf_to_nemo import PRECISIONS
+from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.merge_lora import adapted_layers
 from nemo_aligner.convert.nemo_to_hf import check_is_new, matching_family
 from nemo_aligner.convert.safetensors_files import write_sharded
+from nemo_aligner.convert.source_config import text_config
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_config, stored_lora_settings
 
 _KEY = "--input"
+_MAY_HAVE_VISION = ("gemma3_text", "mistral", "ministral3", "qwen3_5_text", "qwen3_5_moe_text")
 
 
 def export_adapters(archive_path: str | Path, output_path: str | Path, precision: str = "32") -> None:
@@ -39,15 +42,24 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
     family = matching_family(cfg, archive_path)
     tensors = dict(_tensors(str(archive_path), cfg, family))
     layers = lora.layer_selection and sorted(number - 1 for number in set(lora.layer_selection))
+    modules: list[str] | str = sorted({name.split(".")[-3] for name in tensors})
+    base_model = _base_model(cfg)
+    if _has_vision(cfg, family, base_model):
+        # The vision encoder has modules of the same names, and PEFT takes no list of layers beside a pattern.
+        numbers = "|".join(map(str, layers)) if layers else r"\d+"
+        modules, layers = rf"model\.(language_model\.)?layers\.({numbers})\..*\.({'|'.join(modules)})", None
+        wrapped = {name.replace(".layers.", ".language_model.layers.", 1): x for name, x in tensors.items()}
+        # `AutoModelForCausalLM` loads only the language model from Qwen3.5's folder; an unnamed base may be either.
+        tensors = wrapped | (tensors if base_model is None or family.model_type.startswith("qwen3_5") else {})
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": _base_model(cfg),
+        "base_model_name_or_path": base_model,
         "revision": OmegaConf.select(cfg, "hf_base_model.revision"),
         "r": lora.adapter_dim,
         "lora_alpha": lora.shapes["alpha"],
         "lora_dropout": lora.adapter_dropout,
-        "target_modules": sorted({name.split(".")[-3] for name in tensors}),
+        "target_modules": modules,
         "layers_to_transform": layers,
         "fan_in_fan_out": family.model_type == "gpt2",  # its weights are [I, O]
         "bias": "none",
@@ -73,6 +85,22 @@ def _base_model(cfg: DictConfig) -> str | None:
         "model that their run started from with `megatron-rs convert`, and load them on top of that"
     )
     return None
+
+
+def _has_vision(cfg: DictConfig, family: Family, base_model: str | None) -> bool:
+    """Whether the base model wraps its language model. Archives before version 0.5.0 do not say, so its config is read.
+
+    Raises:
+        ConfigError: if that is necessary, and the hub cannot be reached.
+    """
+    if (known := OmegaConf.select(cfg, "hf_original.has_vision")) is not None:
+        return known
+    if base_model is None or family.model_type not in _MAY_HAVE_VISION:
+        return False
+    revision = OmegaConf.select(cfg, "hf_base_model.revision")
+    folder = local_model(f"{base_model}@{revision}" if revision else base_model, needs_weights=False)
+    raw = json.loads((folder / "config.json").read_text(encoding="utf-8"))
+    return text_config(raw) is not raw
 
 
 def _tensors(path: str, cfg: DictConfig, family: Family) -> Iterator[tuple[str, torch.Tensor]]:

@@ -6,7 +6,7 @@ https://github.com/huggingface/safetensors#format. Tests read them with the libr
 
 import contextlib
 import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import torch
@@ -15,29 +15,32 @@ from nemo_aligner.errors import ConfigError
 
 # transformers' own limit, and its names for the files
 MAX_FILE_BYTES = 5 * 10**9
-_DTYPES = {torch.float32: "F32", torch.bfloat16: "BF16"}
+DTYPES = {
+    "F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "I64": torch.int64,
+    "I32": torch.int32, "I16": torch.int16, "I8": torch.int8, "U8": torch.uint8, "BOOL": torch.bool,
+}  # fmt: skip
+_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 
 def write_sharded(
     folder: Path,
     shapes: Mapping[str, torch.Size],
-    dtype: torch.dtype,
+    dtype: torch.dtype | Mapping[str, torch.dtype],
     tensors: Iterable[tuple[str, torch.Tensor]],
     name: str = "model",
-    in_float32: Collection[str] = (),
 ) -> None:
     """Write a model's tensors to `folder`, with an index if they need several files.
 
     Args:
         shapes: name -> shape of every tensor that there must be.
+        dtype: of all tensors, or of each.
         tensors: all of them, in any order.
         name: how the files' names begin.
-        in_float32: tensors that are written in float32, whatever `dtype` is.
 
     Raises:
         ConfigError: naming a tensor that is missing, superfluous or of another shape.
     """
-    dtypes = {tensor_name: torch.float32 if tensor_name in in_float32 else dtype for tensor_name in shapes}
+    dtypes = dtype if isinstance(dtype, Mapping) else dict.fromkeys(shapes, dtype)
     files = _split(shapes, dtypes)
     names = [f"{name}.safetensors"]
     if len(files) > 1:
@@ -84,7 +87,7 @@ def _begin(file, shapes: Mapping[str, torch.Size], dtypes: Mapping[str, torch.dt
     header, offset = {"__metadata__": {"format": "pt"}}, 0
     for name, shape in shapes.items():
         end = offset + shape.numel() * dtypes[name].itemsize
-        header[name] = {"dtype": _DTYPES[dtypes[name]], "shape": list(shape), "data_offsets": [offset, end]}
+        header[name] = {"dtype": _NAMES[dtypes[name]], "shape": list(shape), "data_offsets": [offset, end]}
         offset = end
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)  # aligns the data

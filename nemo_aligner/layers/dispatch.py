@@ -3,16 +3,25 @@
 import functools
 import importlib.metadata
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any, TypeVar, cast
 
 import torch
 from packaging.version import Version
 
 from nemo_aligner.device import triton_problem
+from nemo_aligner.errors import one_line
+from nemo_aligner.layers.compile_notes import announce_compilation
+from nemo_aligner.log import log
 
 Operation = TypeVar("Operation", bound=Callable)
 
-_module = functools.cache(importlib.import_module)  # when it is needed: Triton is installed only where there is a GPU
+
+@functools.cache
+def _module(name: str) -> ModuleType:
+    """Imported when it is needed: Triton is installed only where there is a GPU."""
+    announce_compilation()
+    return importlib.import_module(name)
 
 
 def has_kernels(x: torch.Tensor) -> bool:
@@ -34,13 +43,24 @@ def linear_attention_problem() -> str | None:
 def with_kernel(in_torch: Operation, module: str = "") -> Operation:
     """Have the kernel take its place where the first argument is on a GPU, unless it returns `NotImplemented`.
 
+    If Triton cannot compile or launch the kernel on this GPU, torch takes over for good, with a warning.
+
     `module` has the kernel of an operation outside this folder.
     """
     module = module or in_torch.__module__.replace(".layers.", ".layers.kernels.")
+    has_failed = False
 
     @functools.wraps(in_torch)
     def operation(x: torch.Tensor, *args: Any) -> Any:
-        result = getattr(_module(module), in_torch.__name__)(x, *args) if has_kernels(x) else NotImplemented
+        nonlocal has_failed
+        result = NotImplemented
+        if has_kernels(x) and not has_failed:
+            kernel = getattr(_module(module), in_torch.__name__)
+            try:
+                result = kernel(x, *args)
+            except _module("triton").TritonError as error:  # raised before the kernel has written anything
+                has_failed, reason = True, one_line(str(error)[-200:])
+                log.warning(f"{in_torch.__name__} uses plain PyTorch, as its kernel does not run on this GPU: {reason}")
         return in_torch(x, *args) if result is NotImplemented else result
 
     return cast(Operation, operation)

@@ -48,7 +48,7 @@ class Job(contextlib.ExitStack):
 
     def __init__(self, settings: OfflineSettings, models: Sequence[str]):
         super().__init__()
-        self.settings, self._has_local_model = settings, not all(map(is_endpoint, models))
+        self.settings, self._local_models = settings, [model for model in models if not is_endpoint(model)]
         has_endpoint, needed = any(map(is_endpoint, models)), "an endpoint as the model"
         check_needs(
             ("--extra-body", settings.sampling.extra_body is not None, needed, has_endpoint),
@@ -62,7 +62,7 @@ class Job(contextlib.ExitStack):
             self.tools = stack.enter_context(having_tools(**asdict(settings.tools)))
             given = () if self.tools is None else OF_TOOLS
             records = self.prompts.with_places()
-            rewards = running_rewards(settings.rewards, records, given, self._has_local_model, self.tools)
+            rewards = running_rewards(settings.rewards, records, given, bool(self._local_models), self.tools)
             self.rewards = stack.enter_context(rewards)
             self._resolve_threshold()
             if models:
@@ -107,13 +107,24 @@ class Job(contextlib.ExitStack):
     @contextlib.contextmanager
     def all_ranks(self) -> Iterator[None]:
         """Context manager for the part that all processes run: sampling from local models."""
+        if self._local_models:
+            self._check_models_fit()
         with end_all_ranks_on_error():
-            if self._has_local_model:
+            if self._local_models:
                 with waiting("loading"):
                     from nemo_aligner.offline.local_model import join_job
 
                     join_job(self.settings.resources)
             yield
+
+    def _check_models_fit(self) -> None:
+        with waiting("checking that the model fits"):
+            from nemo_aligner.offline.layout import parallel_sizes
+            from nemo_aligner.run.pretrained_config import config_and_tokenizer, stored_config
+
+            for model in self._local_models:
+                stored = stored_config(config_and_tokenizer(model))
+                parallel_sizes(stored, self.settings.resources, self.settings.sampling.max_length)
 
     def sampler(self, model: str, folder: Path) -> Sampler:
         """The job of one model in a work folder. For a local model, collective within `all_ranks`."""

@@ -7,14 +7,12 @@ from pathlib import Path
 import torch
 from megatron.core import parallel_state
 from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy
-from omegaconf import DictConfig
 from pytorch_lightning import Trainer
 
 from nemo_aligner.chat.template import template_of
 from nemo_aligner.compat import cpu
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
-from nemo_aligner.device import current_device, gpu_memory, lacks_bf16
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.device import current_device
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.need import Need
@@ -22,29 +20,12 @@ from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_checkpoint_model_config
+from nemo_aligner.offline.layout import layout_of, parallel_sizes
 from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.rollout import Prompt, Rollout
-from nemo_aligner.run.launcher import ignore_slurm_without_tasks, started_layout
-from nemo_aligner.run.memory import num_parameters
+from nemo_aligner.run.launcher import ignore_slurm_without_tasks
 from nemo_aligner.run.policy import load_policy
 from nemo_aligner.run.quiet_terminal import show_only_notes
-from nemo_aligner.settings import check_multiple
-
-_SHARE_OF_WEIGHTS = 0.7  # of a GPU's memory at most; the rest is for the KV cache
-
-
-def layout_of(resources: Resources) -> tuple[int, int]:
-    """Nodes, and processes per node. Raises ConfigError if the flags contradict the machine or the launcher."""
-    num_gpus, started = torch.cuda.device_count(), started_layout()
-    num_nodes, per_node = started or (1, resources.devices or max(1, num_gpus))
-    if resources.devices not in (None, per_node):
-        raise ConfigError(f"--devices {resources.devices}, but the launcher started {per_node} processes per node")
-    if 0 < num_gpus < per_node:
-        raise ConfigError(f"{per_node} processes per node need as many GPUs, but this node has {num_gpus}")
-    check_multiple(
-        {"the number of processes": num_nodes * per_node}, {"--tensor-parallel": resources.tensor_parallel or 1}
-    )
-    return num_nodes, per_node
 
 
 def join_job(resources: Resources) -> None:
@@ -62,34 +43,24 @@ def join_job(resources: Resources) -> None:
     trainer.strategy.setup_environment()
 
 
-def tensor_parallel_size(stored: DictConfig, resources: Resources) -> int:
-    """As given, or the smallest size at which the weights leave room for the KV cache."""
-    heads = stored.get("num_query_groups") or stored.num_attention_heads
-    if resources.tensor_parallel is not None:
-        check_multiple({"the model's key-value heads": heads}, {"--tensor-parallel": resources.tensor_parallel})
-        return resources.tensor_parallel
-    if current_device().type == "cpu":
-        return 1
-    _, per_node = layout_of(resources)
-    sizes = [size for size in range(1, per_node + 1) if per_node % size == heads % size == 0]
-    num_bytes = num_parameters(stored) * (4 if lacks_bf16() else 2)
-    return next((size for size in sizes if num_bytes <= size * _SHARE_OF_WEIGHTS * gpu_memory(0)), sizes[-1])
-
-
 @contextlib.contextmanager
 def local_model(
     archive: Path, sampling: Sampling, resources: Resources, tools: Environments | None, may_speculate: bool
 ) -> Iterator["LocalModel"]:
     """Context manager in which the model is loaded and ready to sample. Collective over the job."""
     num_nodes, per_node = layout_of(resources)
-    size = tensor_parallel_size(load_checkpoint_model_config(str(archive)), resources)
-    if parallel_state.is_initialized() and parallel_state.get_tensor_model_parallel_world_size() != size:
+    sizes = parallel_sizes(load_checkpoint_model_config(str(archive)), resources, sampling.max_length)
+    if parallel_state.is_initialized() and sizes != (
+        parallel_state.get_tensor_model_parallel_world_size(),
+        parallel_state.get_pipeline_model_parallel_world_size(),
+    ):
         parallel_state.destroy_model_parallel()  # of the previous model
     policy = load_policy(
         archive,
         f"trainer.num_nodes={num_nodes}",
         f"trainer.devices={per_node}",
-        f"model.tensor_model_parallel_size={size}",
+        f"model.tensor_model_parallel_size={sizes[0]}",
+        f"model.pipeline_model_parallel_size={sizes[1]}",
         f"model.global_batch_size={num_nodes * per_node}",
         f"model.rs.generation.speculative_samples={may_speculate}",
     )

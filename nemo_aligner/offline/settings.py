@@ -94,6 +94,7 @@ class Resources:
 
     devices: int | None = None
     tensor_parallel: int | None = None
+    pipeline_parallel: int | None = None
     concurrency: int = 16
     api_key_env: str = "OPENAI_API_KEY"
     token_budget: int | None = None

@@ -9,20 +9,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from nemo_aligner.checkpoint.background_save import bytes_left_over
 from nemo_aligner.device import gpu_memory
-from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.optim.settings import kind_of
-from nemo_aligner.run.model_size import mlp_inner, num_in_adapters, num_in_experts, num_parameters, saved_per_token
+from nemo_aligner.run.model_size import (
+    mlp_inner,
+    num_in_adapters,
+    num_in_experts,
+    num_on_largest_rank,
+    num_parameters,
+    saved_per_token,
+)
 
 GIB = 2**30
 REST = 3 * GIB  # CUDA's context, kernels, and what a step needs for a moment
-LORA = "model.peft.peft_scheme=lora"
-STREAMED = ["model.optim.name=mcore_distributed_optim", "model.rs.training.stream_adam_states=True"]
 RECOMPUTED = {
     "model.activations_checkpoint_granularity": "full", "model.activations_checkpoint_method": "uniform",
     "model.activations_checkpoint_num_layers": 1,
@@ -34,6 +38,12 @@ _OF_APEX = 2 + 2, 11  # 16 bits are enough to restore the weights from those in 
 _OF_THE_RUN = (
     "optim", "tensor_model_parallel_size", "pipeline_model_parallel_size", "activations_checkpoint_granularity", "peft",
     "expert_model_parallel_size",
+)  # fmt: skip
+# What the estimates read of a run's config.
+SIZING_KEYS = (
+    *(f"model.{key}" for key in _OF_THE_RUN if key != "optim"), "model.optim.name", "model.micro_batch_size",
+    "model.num_moe_experts", "model.data.seq_length", "model.rs.length_params.max_length", "model.rs.training",
+    "model.rs.offload_adam_states", "trainer.precision", "trainer.accelerator", "trainer.devices", "trainer.num_nodes",
 )  # fmt: skip
 
 
@@ -78,20 +88,25 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
     of_trained, in_checkpoint, num_adapted = held + state, weight + state, 0
     if _has_adapters(own):  # their optimizer state is too small to be worth offloading, so it counts as held
         held, state, num_adapted = weight, 0, num_in_adapters(own, _lora(own))
-    shards = (own.get("tensor_model_parallel_size") or 1) * (own.get("pipeline_model_parallel_size") or 1)
+    tensor_size, num_stages = (own.get(f"{kind}_model_parallel_size") or 1 for kind in ("tensor", "pipeline"))
+    shards = tensor_size * num_stages
     num_replicas = cfg.trainer.devices * cfg.trainer.num_nodes // shards if optimizer.is_distributed else 1
     whole, num_sharing = num_parameters(own), own.get("expert_model_parallel_size") or 1
     of_experts = num_in_experts(own) if num_sharing > 1 else 0
-    of_replica = whole - of_experts + of_experts // num_sharing
-    state_here = state * (whole if optimizer.is_distributed else of_replica) // shards // max(1, num_replicas)
+    of_rank = num_on_largest_rank(own, tensor_size, num_stages)
+    held_here = of_rank - (of_experts - of_experts // num_sharing) // shards
+    state_here = state * (of_rank if optimizer.is_distributed else held_here) // max(1, num_replicas)
     # five parts of a matrix or more are under way, the largest an embedding; Adam takes a third of that for a moment
-    under_way = own["hidden_size"] * (4 * mlp_inner(own) + 4 * (own.get("override_vocab_size") or 0) // 3)
+    under_way = (
+        own["hidden_size"] * (4 * mlp_inner(own) + 4 * (own.get("override_vocab_size") or 0) // 3) // tensor_size
+    )
     return RunMemory(
-        held=(held * of_replica + of_trained * num_adapted) // shards,
+        held=held * held_here + of_trained * num_adapted // shards,
         state=state_here,
         passing=min(state_here, state * under_way) if optimizer.saves_from_host else None,
         gathered=weight * of_experts // shards,
-        per_token=weight * saved_per_token(own, _is_fused(own), _is_recomputed(own)) // shards,
+        # the first stage has a share of the layers, but as many micro-batches under way as there are stages
+        per_token=weight * saved_per_token(own, _is_fused(own), _is_recomputed(own)) // tensor_size,
         checkpoint=in_checkpoint * (num_adapted if _has_adapters(own) else whole),
         on_gpu=cfg.trainer.accelerator == "gpu",
     )
@@ -133,55 +148,8 @@ def on_host(needed: RunMemory, cfg: DictConfig) -> int:
     return needed.state * cfg.trainer.devices if offloads else 0
 
 
-def fits_streamed(model: Mapping, cfg: DictConfig) -> bool:
-    """Whether the run has room with the settings `STREAMED`."""
-    cfg = DictConfig(OmegaConf.merge(cfg, OmegaConf.from_dotlist(STREAMED)))
-    needed, can = memory_of_run(model, cfg), "bf16" in str(cfg.trainer.precision)
-    return can and needed.at_least(streams=True) <= memory_there(cfg) and 0 < on_host(needed, cfg) <= host_memory()
-
-
-def _way_to_fit(cfg: DictConfig) -> str:
-    if _has_adapters(cfg.model):
-        return "split the model over GPUs (model.tensor_model_parallel_size)"
-    if fits_streamed(cfg.model, cfg):
-        return f"set {' '.join(STREAMED)}"
-    return f"set {LORA} to train adapters, or split the model over more GPUs"
-
-
-def check_room(cfg: DictConfig) -> None:
-    """Refuse a run that cannot fit, and warn of one that may not; `cfg.model` includes the archive's config.
-
-    Raises:
-        ConfigError: one line with what is needed, what there is, and the setting that helps.
-    """
-    needed, there, on_gpu = memory_of_run(cfg.model, cfg), memory_there(cfg), cfg.trainer.accelerator == "gpu"
-    place, size = "a GPU" if on_gpu else "this machine", num_parameters(cfg.model) / 1e9
-    num_tokens, streams = tokens_at_a_time(cfg), cfg.model.rs.training.stream_adam_states
-    if needed.at_least(streams) > there:
-        raise ConfigError(
-            f"a model of {size:.1f} billion parameters takes {needed.at_least(streams) / GIB:.0f} GiB of memory in "
-            f"training, and {place} has {there / GIB:.0f}; {_way_to_fit(cfg)}"
-        )
-    if on_host(needed, cfg) > host_memory():
-        fix = "model.rs.offload_adam_states=False" if needed.in_training(num_tokens, False) <= there else LORA
-        raise ConfigError(
-            f"the optimizer's state takes {on_host(needed, cfg) / GIB:.0f} GiB of host memory while it is off the GPU, "
-            f"and this machine has {host_memory() / GIB:.0f}; set {fix}"
-        )
-    if on_gpu and needed.in_training(num_tokens, streams) > there:
-        fix = " ".join(f"++{key}={value}" for key, value in RECOMPUTED.items())
-        if _is_recomputed(cfg.model):
-            fix = "a lower model.micro_batch_size or model.rs.length_params.max_length"
-        if not streams and on_host(needed, cfg):
-            fix = "model.rs.training.stream_adam_states=True"
-        log.warning(
-            f"training on {num_tokens} tokens at a time may take {needed.in_training(num_tokens, streams) / GIB:.0f} "
-            f"GiB, and {place} has {there / GIB:.0f}; if it does, set {fix}"
-        )
-    _check_disk(cfg, needed)
-
-
-def _check_disk(cfg: DictConfig, needed: RunMemory) -> None:
+def check_disk(cfg: DictConfig, needed: RunMemory) -> None:
+    """Warn if the run's checkpoints will not fit."""
     folder = Path(cfg.exp_manager.get("explicit_log_dir") or cfg.exp_manager.get("exp_dir") or ".").absolute()
     free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
     if not cfg.exp_manager.create_checkpoint_callback:

@@ -4,6 +4,7 @@ Biases, norms, routers and convolutions are small enough to be left out.
 """
 
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from typing import NamedTuple
 
 from nemo_aligner.layers.segments import CHUNK
@@ -27,6 +28,17 @@ def num_parameters(model: Mapping) -> int:
     return in_layers + num_tables * model["hidden_size"] * (model.get("override_vocab_size") or 0)
 
 
+def num_on_largest_rank(model: Mapping, tensor_size: int, num_stages: int) -> int:
+    """Parameters of a rank with these parallel sizes. The first and the last stage each have a vocabulary table."""
+    table = model["hidden_size"] * (model.get("override_vocab_size") or 0)
+    if num_stages == 1:
+        return num_parameters(model) // tensor_size
+    of_stage = [table, *[0] * (num_stages - 2), table]
+    for layer, each in _all_matrices(model):
+        of_stage[layer * num_stages // model["num_layers"]] += each.copies * each.inputs * each.outputs
+    return max(of_stage) // tensor_size
+
+
 def num_in_experts(model: Mapping) -> int:
     """Parameters of all routed experts."""
     return sum(each.copies * each.inputs * each.outputs for _, each in _all_matrices(model) if each.of_experts)
@@ -37,12 +49,13 @@ def num_in_adapters(model: Mapping, lora: Mapping) -> int:
     targets = {module for name in lora.get("target_modules") or () for module in TARGETS.get(name, ())}
     layers = lora.get("layer_selection") or range(1, model["num_layers"] + 1)
     adapted = (each for layer, each in _all_matrices(model) if each.target in targets and layer + 1 in layers)
-    return sum(each.copies * lora["adapter_dim"] * (each.inputs + each.outputs) for each in adapted)
+    return (lora.get("adapter_dim") or 0) * sum(each.copies * (each.inputs + each.outputs) for each in adapted)
 
 
 def saved_per_token(model: Mapping, is_fused: bool, is_recomputed: bool) -> int:
     """Activations that the backward pass needs at its peak; a number in float32 counts twice."""
-    of_layers = [sum(_saved(model, mixer, is_fused) for mixer in layer) for layer in _layers(model)]
+    of_mixer = {mixer: _saved(model, mixer, is_fused) for mixer in set(chain(*_layers(model)))}
+    of_layers = [sum(of_mixer[mixer] for mixer in layer) for layer in _layers(model)]
     saved = model["num_layers"] * model["hidden_size"] + max(of_layers) if is_recomputed else sum(of_layers)
     num_recurrent = sum("recurrent" in layer for layer in _layers(model))
     if num_recurrent:  # a fused layer recomputes its recurrence, so that one layer has these at a time

@@ -25,6 +25,7 @@ from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.rewards.names import short_name
 from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.run.command_line import settings_file
+from nemo_aligner.run.memory_plan import plan_in_words
 from nemo_aligner.run.settings import RunSettings
 
 
@@ -61,6 +62,8 @@ def tell_beginning(
         lora, trainable = cfg.model.peft.lora_tuning, _millions(x for x in model.parameters() if x.requires_grad)
         targets = ", ".join(lora.target_modules)
         note(f"LoRA       rank {lora.adapter_dim}, targets {targets}; {trainable:,.1f} million trainable parameters")
+    if plan := plan_in_words(cfg):
+        note(f"memory     {plan}")
     note(f"prompts    {_prompts_in_words(trainer)}")
     for understood in data_in_words(cfg.model.data):
         note(textwrap.fill(f"read as    {understood}", width=80, subsequent_indent=" " * 11, break_on_hyphens=False))

@@ -10,13 +10,15 @@ from pathlib import Path
 from huggingface_hub.utils import WeakFileLock
 
 from nemo_aligner.checkpoint.archive import CONFIG_FILE
-from nemo_aligner.convert.hub import check_given, local_model
+from nemo_aligner.convert.hub import check_given, has_weights, local_model
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.run.converting import kept_for
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.model_cache import cache_entry, convert_cached
 from nemo_aligner.terminal import waiting
+
+_QUICKLY_CONVERTED = 2**31  # bytes; such a conversion overlaps with the imports, and fits any GPU
 
 
 def locate(model: str | Path) -> Path:
@@ -88,6 +90,18 @@ def check_model_for_run(model: str, run: Path) -> None:
     """As `check_given`, but a run that has its converted model no longer needs the original."""
     if not _kept_archive(model, run).exists():
         check_given(model)
+
+
+def before_long_preparation(model: str | Path, run: Path) -> Path | None:
+    """The model's path with at least its config, if `preparing_for_run` would download it or convert a large one."""
+    if _kept_archive(model, run).exists():
+        return None
+    path = local_model(model, needs_weights=False)
+    if is_run(path) or _is_checkpoint(path) or is_archive(path):
+        return None
+    is_complete = Path(model).expanduser().exists() or has_weights(path)
+    size = sum(file.stat().st_size for file in ([path] if path.is_file() else path.iterdir()) if file.is_file())
+    return None if is_complete and size < _QUICKLY_CONVERTED else path
 
 
 @contextlib.contextmanager

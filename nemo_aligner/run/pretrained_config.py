@@ -5,9 +5,19 @@ from pathlib import Path
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.convert.hf_source import source_config
+from nemo_aligner.convert.hf_to_nemo import padded_vocab_size
+from nemo_aligner.convert.hub import local_model
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config
-from nemo_aligner.run.pretrained import is_archive
+from nemo_aligner.run.pretrained import is_archive, is_run
+from nemo_aligner.run.trained import beginning_of, model_of_run
+
+
+def config_and_tokenizer(model: str) -> Path:
+    """Where they are, without downloading weights. A run or a checkpoint has them in the model that it started from."""
+    path = local_model(model, needs_weights=False)
+    path = model_of_run(path) if is_run(path) else path
+    return beginning_of(path) if (path / "common.pt").exists() else path
 
 
 def stored_config(model: Path) -> DictConfig:
@@ -22,5 +32,7 @@ def stored_config(model: Path) -> DictConfig:
         source = source_config(model)
     except ValueError as error:
         raise ConfigError(str(error)) from error
-    more = {"override_vocab_size": source.hf.vocab_size, "encoder_seq_length": source.hf.max_position_embeddings}
-    return OmegaConf.create({**source.settings(), **more})
+    settings = source.settings()
+    num_rows = padded_vocab_size(source.hf.vocab_size, settings["num_query_groups"])
+    more = {"override_vocab_size": num_rows, "encoder_seq_length": source.hf.max_position_embeddings}
+    return OmegaConf.create({**settings, **more})

@@ -33,7 +33,7 @@ from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.config import RunConfig, resolve_config
-from nemo_aligner.run.memory import check_room
+from nemo_aligner.run.memory_plan import check_room
 from nemo_aligner.run.overview import tell_beginning, tell_end
 from nemo_aligner.run.pretrained import archive_for_run
 from nemo_aligner.run.quiet_terminal import show_only_notes

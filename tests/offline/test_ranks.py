@@ -33,7 +33,13 @@ def on_ranks(launcher: str, *arguments) -> str:
 
 
 @pytest.mark.parametrize(
-    ("launcher", "flags"), [("lightning", "--devices 2"), ("torchrun", "--tensor-parallel 2"), ("srun", "")]
+    ("launcher", "flags"),
+    [
+        ("lightning", "--devices 2"),
+        ("torchrun", "--tensor-parallel 2"),
+        ("torchrun", "--pipeline-parallel 2"),
+        ("srun", ""),
+    ],
 )
 def test_two_ranks(cli, tiny_nemo, launcher, flags):
     write("texts.jsonl", [{"text": f"the quick fox {number}"} for number in range(5)])

@@ -6,7 +6,8 @@ from omegaconf import OmegaConf
 from nemo_aligner.commands import train_settings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run import memory
-from nemo_aligner.run.memory import GIB, check_room, memory_of_run, num_parameters
+from nemo_aligner.run.memory import GIB, memory_of_run, num_parameters
+from nemo_aligner.run.memory_plan import check_room, plan_training
 
 GPT_1B = {
     "num_layers": 24, "hidden_size": 2048, "ffn_hidden_size": 8192, "num_attention_heads": 16,
@@ -110,13 +111,15 @@ def machine(monkeypatch):
 
 def test_what_cannot_fit_is_refused_with_what_helps(machine):
     machine(gpu=40)
-    with pytest.raises(ConfigError, match=r"^a model of 8\.0 billion .* takes 138 GiB .*a GPU has 40; .*scheme=lora "):
+    with pytest.raises(
+        ConfigError, match=r"^a model of 8\.0 billion .* takes 138 GiB .*a GPU has 40; .*--lora .*, or use 2 such GPUs"
+    ):
         check_room(run_config(LLAMA_8B))
     adapters = run_config(LLAMA_8B)
     adapters.model.peft.peft_scheme = "lora"
     assert machine(gpu=80) == [] and check_room(adapters) is None
     machine(gpu=10)
-    with pytest.raises(ConfigError, match=r"takes 18 GiB .*tensor_model_parallel_size"):
+    with pytest.raises(ConfigError, match=r"takes 18 GiB .*use 2 such GPUs"):
         check_room(adapters)
 
 
@@ -130,10 +133,10 @@ def test_the_settings_that_are_named_make_eight_billion_fit_in_80_gb(machine, op
     assert warnings == []
 
 
-@pytest.mark.parametrize(("gpu", "fix"), [(80, "peft_scheme=lora"), (180, "offload_adam_states=False")])
+@pytest.mark.parametrize(("gpu", "fix"), [(80, "--lora"), (180, "offload_adam_states=False")])
 def test_a_host_without_room_for_the_state_is_refused(machine, gpu, fix):
     machine(gpu=gpu, host=64)
-    with pytest.raises(ConfigError, match=rf"takes 90 GiB of host memory .* has 64; set model.*{fix}$"):
+    with pytest.raises(ConfigError, match=rf"takes 90 GiB of host memory .* has 64; .*{fix}"):
         check_room(run_config(LLAMA_8B, stream_adam_states=gpu == 80))
 
 
@@ -145,7 +148,7 @@ def test_a_host_without_room_for_the_state_is_refused(machine, gpu, fix):
 def test_the_command_makes_room_only_as_far_as_needed(machine, gpu, scheme, streams, recomputes):
     warnings, cfg = machine(gpu=gpu), run_config(LLAMA_8B)
     cfg.model.peft.peft_scheme = scheme
-    train_settings.take(train_settings.for_memory(LLAMA_8B, cfg), cfg)
+    train_settings.take(plan_training(LLAMA_8B, cfg, lambda key: False).items(), cfg)
     check_room(cfg)
     assert warnings == [] and cfg.model.rs.training.stream_adam_states == streams
     assert ("activations_checkpoint_granularity" in cfg.model) == recomputes

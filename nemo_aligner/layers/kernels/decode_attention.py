@@ -42,6 +42,9 @@ def plan_attention(
     block_t, num_warps = (32, 1) if num_programs > at_once else (64, 2)
     if keys_PGSD.itemsize > 2 or head_dim > 128:
         block_t, num_warps = 32, 4 if keys_PGSD.itemsize > 2 else 2
+    # Keys and values of a block, for each stage; float32 needs as much again for the products' operands.
+    has_room = 4 * block_t * head_dim * keys_PGSD.itemsize < launch.shared_memory(table_BN.device)
+    block_t = block_t if has_room else 16
     suits_hopper = (keys_PGSD.itemsize, page_size, head_dim) == (2, 64, 128) and num_queries <= 32
     if by_hopper := suits_hopper and not has_whole_rows and hopper.can_run(table_BN.device):
         num_programs, in_bundle = max(1, at_once // 2), min(8, 32 // num_queries)
@@ -56,11 +59,14 @@ def plan_attention(
     plan = bounds_B4, costs_B2, costs_B2.flatten().cumsum(0, dtype=torch.int32), bundle_BK
 
     def fill(heads_BGXD: torch.Tensor, cached: tuple, parts: list, options: AttentionOptions) -> None:
-        _parts_kernel[(num_groups, num_programs)](
-            heads_BGXD, *cached, table_BN, num_pages, num_rows, *plan, *parts, Q=num_queries,
-            BLOCK_Q=max(16, triton.next_power_of_2(num_queries)), num_warps=num_warps, num_stages=2,
-            WHOLE_ROWS=has_whole_rows, **score_options(heads_BGXD, options), **sizes, **early,
-        )  # fmt: skip
+        def start(num_stages: int) -> None:
+            _parts_kernel[(num_groups, num_programs)](
+                heads_BGXD, *cached, table_BN, num_pages, num_rows, *plan, *parts, Q=num_queries,
+                BLOCK_Q=max(16, triton.next_power_of_2(num_queries)), num_warps=num_warps, num_stages=num_stages,
+                WHOLE_ROWS=has_whole_rows, **score_options(heads_BGXD, options), **sizes, **early,
+            )  # fmt: skip
+
+        launch.run_with_fallback(start, 2 if has_room else 1, 1)
 
     if by_hopper:
         from nemo_aligner.layers.kernels.hopper.decode_attention import plan_parts

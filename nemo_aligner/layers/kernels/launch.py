@@ -9,6 +9,8 @@ of every kernel must call it: then all earlier kernels have ended, too, and what
 """
 
 import functools
+from collections.abc import Callable
+from typing import Any
 
 import torch
 import triton
@@ -66,3 +68,17 @@ def num_multiprocessors(device: torch.device) -> int:
 def shared_memory(device: torch.device) -> int:
     """Maximum bytes of shared memory per program."""
     return torch.cuda.get_device_properties(device).shared_memory_per_block_optin
+
+
+@functools.cache
+def has_tensor_memory(device: torch.device) -> bool:
+    """Data-center Blackwell, where the operands of a matrix product take more shared memory."""
+    return torch.cuda.get_device_capability(device)[0] in (10, 11)
+
+
+def run_with_fallback(start: Callable[[Any], object], tile: object, smallest: object) -> None:
+    """Launch with `tile`, or with `smallest` if the GPU has no room for it, which depends on Triton's version too."""
+    try:
+        start(tile)
+    except triton.OutOfResources:
+        start(smallest)

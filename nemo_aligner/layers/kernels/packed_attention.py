@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 # A program's own tokens, the others that it reads at a time, warps and stages; the best of those tried on an H200.
 _FORWARD, _OF_QUERIES, _OF_KEYS, _OF_WIDE_KEYS = (64, 64, 4, 3), (64, 64, 4, 2), (64, 32, 4, 3), (64, 64, 8, 2)
+_SMALLEST = 32, 32, 4, 1
 
 
 def packed_attention(
@@ -62,13 +63,17 @@ def attention_of_heads(
     # of each query the logarithm of its softmax's sum, and the product of its context with that one's gradient
     sums_2NT = heads_TGXD.new_empty(2, context_TND.size(1), num_tokens, dtype=torch.float32)
     is_tight = launch.shared_memory(heads_TGXD.device) < 780 * sizes["BLOCK_D"]  # the tiles above would not fit
+    is_tight |= head_dim > 128 and launch.has_tensor_memory(heads_TGXD.device)
 
     def run(kernel: Any, tile: tuple[int, ...], *tensors: torch.Tensor | int | None) -> None:
-        own, others, warps, stages = (32, 32, 4, 1) if is_tight else tile
-        kernel[(context_TND.size(1), len(sequences.lengths), triton.cdiv(max(sequences.lengths), own))](
-            heads_TGXD, sequences.table_Q5, sums_2NT, num_tokens, *tensors, G=num_groups, Q=num_queries,
-            WINDOW=options.window, OWN=own, OTHERS=others, num_warps=warps, num_stages=stages, **sizes,
-        )  # fmt: skip
+        def start(tile: tuple[int, ...]) -> None:
+            own, others, warps, stages = tile
+            kernel[(context_TND.size(1), len(sequences.lengths), triton.cdiv(max(sequences.lengths), own))](
+                heads_TGXD, sequences.table_Q5, sums_2NT, num_tokens, *tensors, G=num_groups, Q=num_queries,
+                WINDOW=options.window, OWN=own, OTHERS=others, num_warps=warps, num_stages=stages, **sizes,
+            )  # fmt: skip
+
+        launch.run_with_fallback(start, _SMALLEST if is_tight else tile, _SMALLEST)
 
     def gradient(grad_TND: torch.Tensor) -> list[torch.Tensor]:
         grad_TND, grad_TGXD = grad_TND.contiguous(), torch.empty_like(heads_TGXD)

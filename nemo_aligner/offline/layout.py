@@ -1,0 +1,67 @@
+"""How `generate` and `evaluate` spread a local model over the job's processes."""
+
+from collections.abc import Mapping
+
+import torch
+
+from nemo_aligner.device import gpu_memory, lacks_bf16
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.offline.settings import Resources
+from nemo_aligner.optim.host_buffer import host_memory
+from nemo_aligner.run.launcher import started_layout
+from nemo_aligner.run.memory import GIB, REST
+from nemo_aligner.run.memory_plan import gpus_for_sampling, layouts, plan_sampling
+from nemo_aligner.run.model_size import num_parameters
+from nemo_aligner.settings import check_multiple
+
+
+def layout_of(resources: Resources) -> tuple[int, int]:
+    """Nodes, and processes per node. Raises ConfigError if the flags contradict the machine or the launcher."""
+    num_gpus, started = torch.cuda.device_count(), started_layout()
+    num_nodes, per_node = started or (1, resources.devices or max(1, num_gpus))
+    if resources.devices not in (None, per_node):
+        raise ConfigError(f"--devices {resources.devices}, but the launcher started {per_node} processes per node")
+    if 0 < num_gpus < per_node:
+        raise ConfigError(f"{per_node} processes per node need as many GPUs, but this node has {num_gpus}")
+    sizes = {"--tensor-parallel": resources.tensor_parallel, "--pipeline-parallel": resources.pipeline_parallel}
+    check_multiple(
+        {"the number of processes": num_nodes * per_node}, {key: size for key, size in sizes.items() if size}
+    )
+    return num_nodes, per_node
+
+
+def parallel_sizes(model: Mapping, resources: Resources, max_length: int) -> tuple[int, int]:
+    """The tensor- and pipeline-parallel size for a model with this config: as given, or as its weights need.
+
+    Raises:
+        ConfigError: if a given size does not divide the model, or the model does not fit; with the fix.
+    """
+    (num_nodes, per_node), tensor, stages = layout_of(resources), resources.tensor_parallel, resources.pipeline_parallel
+    # Given sizes may span nodes.
+    every = layouts(model, per_node * num_nodes, 1) if tensor else layouts(model, per_node, num_nodes)
+    possible = [(tp, pp) for tp, pp in every if tensor in (None, tp) and stages in (None, pp)]
+    if not possible:
+        heads = model.get("num_query_groups") or model["num_attention_heads"]
+        valid = ", ".join(f"{tp} and {pp}" for tp, pp in every)
+        raise ConfigError(
+            f"--tensor-parallel has to divide the model's {heads} key-value heads, and --pipeline-parallel its "
+            f"{model['num_layers']} layers; these sizes work here: {valid}"
+        )
+    on_gpu = torch.cuda.device_count() > 0
+    weight_bytes = 2 if on_gpu and not lacks_bf16() else 4
+    there = gpu_memory(0) if on_gpu else host_memory() // per_node + REST  # a CPU has no CUDA context
+    if found := plan_sampling(model, possible, weight_bytes, there, max_length):
+        return found
+    size = num_parameters(model)
+    fix = "use a smaller model, or an endpoint"
+    if plan_sampling(model, every, weight_bytes, there, max_length):
+        fix = "leave out --tensor-parallel and --pipeline-parallel"
+    elif plan_sampling(model, every, weight_bytes, there, num_tokens=1):
+        fix = f"lower --max-length {max_length}"
+    elif on_gpu and (count := gpus_for_sampling(model, weight_bytes, there, max_length)):
+        fix = f"use {count} such GPUs"
+    place = f"{num_nodes * per_node} x {there / GIB:.0f} GiB of GPU memory" if on_gpu else "this machine's memory"
+    raise ConfigError(
+        f"a model of {size / 1e9:.1f} billion parameters has {weight_bytes * size / GIB:.0f} GiB of weights, which do "
+        f"not fit in {place} together with the KV cache; {fix}"
+    )

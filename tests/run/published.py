@@ -1,0 +1,68 @@
+"""The sizes in the configs of popular models, with their published numbers of parameters, in billions.
+
+For vision-language models, that is the language model.
+"""
+
+
+def sizes(model_type, layers, hidden, ffn, heads, groups, vocabulary, tied=False, **more):
+    return {
+        "model_type": model_type, "num_hidden_layers": layers, "hidden_size": hidden, "num_attention_heads": heads,
+        "num_key_value_heads": groups, "vocab_size": vocabulary, "tie_word_embeddings": tied,
+        **({"intermediate_size": ffn} if ffn else {}), **more,
+    }  # fmt: skip
+
+
+def experts(count, chosen, key="num_experts", **more):
+    return {key: count, "num_experts_per_tok": chosen, **more}
+
+
+QWEN_3_5 = {"head_dim": 256, "linear_num_key_heads": 16, "linear_num_value_heads": 32}
+NANO_3 = {
+    "hybrid_override_pattern": "MEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEMEM*EMEMEMEME", "head_dim": 128,
+    "mamba_num_heads": 64, "mamba_head_dim": 64, "n_groups": 8, "ssm_state_size": 128, "moe_intermediate_size": 1856,
+    "moe_shared_expert_intermediate_size": 3712, **experts(128, 6, "n_routed_experts"),
+}  # fmt: skip
+LOCAL = "num_local_experts"
+PUBLISHED = {
+    "SmolLM2-360M": (0.36, sizes("llama", 32, 960, 2560, 15, 5, 49152, True)),
+    "Llama-3.1-8B": (8.03, sizes("llama", 32, 4096, 14336, 32, 8, 128256)),
+    "Llama-3.3-70B": (70.6, sizes("llama", 80, 8192, 28672, 64, 8, 128256)),
+    "Mistral-7B-v0.3": (7.25, sizes("mistral", 32, 4096, 14336, 32, 8, 32768)),
+    "Mistral-Small-24B": (23.6, sizes("mistral", 40, 5120, 32768, 32, 8, 131072, head_dim=128)),
+    "Qwen2.5-7B": (7.62, sizes("qwen2", 28, 3584, 18944, 28, 4, 152064)),
+    "Qwen2.5-72B": (72.7, sizes("qwen2", 80, 8192, 29568, 64, 8, 152064)),
+    "Qwen3-4B": (4.02, sizes("qwen3", 36, 2560, 9728, 32, 8, 151936, True, head_dim=128)),
+    "Qwen3-32B": (32.8, sizes("qwen3", 64, 5120, 25600, 64, 8, 151936, head_dim=128)),
+    "gemma-2b": (2.51, sizes("gemma", 18, 2048, 16384, 8, 1, 256000, True, head_dim=256)),
+    "gemma-2-9b": (9.24, sizes("gemma2", 42, 3584, 14336, 16, 8, 256000, True, head_dim=256)),
+    "gemma-3-27b": (27.0, sizes("gemma3_text", 62, 5376, 21504, 32, 16, 262208, True, head_dim=128)),
+    "phi-4": (14.7, sizes("phi3", 40, 5120, 17920, 40, 10, 100352)),
+    "OLMo-2-13B": (13.7, sizes("olmo2", 40, 5120, 13824, 40, 40, 100352)),
+    "Olmo-3-7B": (7.30, sizes("olmo3", 32, 4096, 11008, 32, 32, 100278)),
+    "EXAONE-4.0-32B": (32.0, sizes("exaone4", 64, 5120, 27392, 40, 8, 102400, head_dim=128)),
+    "granite-3.3-8b": (8.17, sizes("granite", 40, 4096, 12800, 32, 8, 49159, True)),
+    "SmolLM3-3B": (3.08, sizes("smollm3", 36, 2048, 11008, 16, 4, 128256, True)),
+    "gpt2-xl": (1.56, {"model_type": "gpt2", "n_layer": 48, "n_embd": 1600, "n_head": 25}),
+    "Mixtral-8x7B": (46.7, sizes("mixtral", 32, 4096, 14336, 32, 8, 32000, **experts(8, 2, LOCAL))),
+    "Qwen3-30B-A3B": (
+        30.5,
+        sizes("qwen3_moe", 48, 2048, 6144, 32, 4, 151936, head_dim=128, **experts(128, 8, moe_intermediate_size=768)),
+    ),
+    "Qwen3-235B-A22B": (
+        235,
+        sizes("qwen3_moe", 94, 4096, 12288, 64, 4, 151936, head_dim=128, **experts(128, 8, moe_intermediate_size=1536)),
+    ),
+    "OLMoE-1B-7B": (6.92, sizes("olmoe", 16, 2048, 1024, 16, 16, 50304, **experts(64, 8))),
+    "Ministral-3-14B": (13.5, sizes("ministral3", 40, 5120, 16384, 32, 8, 131072, head_dim=128)),
+    "Qwen3.5-9B": (8.95, sizes("qwen3_5_text", 32, 4096, 12288, 16, 4, 248320, **QWEN_3_5)),
+    "Qwen3.5-35B-A3B": (
+        34.7,
+        sizes(
+            "qwen3_5_moe_text", 40, 2048, None, 16, 2, 248320, **QWEN_3_5,
+            **experts(256, 8, moe_intermediate_size=512, shared_expert_intermediate_size=512),
+        ),
+    ),
+    "Nemotron-3-Nano-30B-A3B": (31.6, sizes("nemotron_h", 52, 2688, 1856, 32, 2, 131072, **NANO_3)),
+    "gpt-oss-20b": (20.9, sizes("gpt_oss", 24, 2880, 2880, 64, 8, 201088, head_dim=64, **experts(32, 4, LOCAL))),
+    "gpt-oss-120b": (116.8, sizes("gpt_oss", 36, 2880, 2880, 64, 8, 201088, head_dim=64, **experts(128, 4, LOCAL))),
+}  # fmt: skip

@@ -1,0 +1,142 @@
+"""The plans for popular models on usual machines are valid, fit, and are the same in every command."""
+
+import json
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from nemo_aligner.commands import doctor
+from nemo_aligner.commands.main import app
+from nemo_aligner.commands.train import complete_settings
+from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.convert import hub
+from nemo_aligner.convert.families import FAMILIES
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.offline import layout
+from nemo_aligner.offline.settings import Resources
+from nemo_aligner.run import memory
+from nemo_aligner.run.config import resolve_config
+from nemo_aligner.run.memory import GIB
+from nemo_aligner.run.memory_plan import check_room, plan_in_words
+from nemo_aligner.run.model_size import num_parameters
+from nemo_aligner.run.pretrained_config import stored_config
+from tests.run.published import PUBLISHED
+from tests.tiers import slow_except
+
+GPUS = {24: 23.6, 80: 79.2, 141: 139.8}  # GB on the box, and GiB that torch reports
+
+
+@pytest.fixture
+def machine(monkeypatch, tmp_path):
+    """Sets the number and size of the GPUs, each with 200 GiB of host memory."""
+    monkeypatch.chdir(tmp_path)
+    Path("prompts.jsonl").write_text("".join(json.dumps({"text": f"{n} +", "answer": n}) + "\n" for n in range(200)))
+
+    def of(count, gigabytes):
+        properties = SimpleNamespace(total_memory=int(GPUS[gigabytes] * GIB))
+        monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
+        monkeypatch.setattr(torch.cuda, "get_device_capability", lambda index: (9, 0))
+        monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: properties)
+        monkeypatch.setattr(torch.cuda, "get_per_process_memory_fraction", lambda index: 1.0)
+        monkeypatch.setattr(memory, "host_memory", lambda: 200 * count * GIB)
+
+    return of
+
+
+def folder_of(name) -> Path:
+    Path(name).mkdir(exist_ok=True)
+    Path(name, "config.json").write_text(json.dumps(PUBLISHED[name][1]))
+    return Path(name)
+
+
+def planned(name, *settings, **flags):
+    """The config with which `train` would start, after all checks of a run."""
+    request = train_request(name, {"prompts": ["prompts.jsonl"], "reward": ["math"], **flags}, settings, Path("run"))
+    stored = stored_config(folder_of(name))
+    cfg = resolve_config(complete_settings(request, stored)[0], stored).values
+    check_room(cfg)
+    return cfg
+
+
+def test_every_family_is_listed_with_its_published_size(machine):
+    assert {config["model_type"] for _, config in PUBLISHED.values()} == set(FAMILIES)
+    found = {name: num_parameters(stored_config(folder_of(name))) / 1e9 for name in PUBLISHED}
+    assert found == pytest.approx({name: billions for name, (billions, _) in PUBLISHED.items()}, rel=0.01)
+
+
+@pytest.mark.parametrize("name", slow_except(list(PUBLISHED), "Qwen3.5-35B-A3B"))
+def test_doctor_and_the_commands_agree(machine, name):
+    billions, stored = PUBLISHED[name][0], stored_config(folder_of(name))
+    for count, size in ((count, size) for count in (1, 8) for size in GPUS):
+        machine(count, size)
+        verdicts = {line[:20].strip(): line[20:] for line in doctor.report_on_model(Path(name))}
+        # Bytes per parameter that the GPUs need at least; with 2.5 times as much, some layout has to fit.
+        for kind, least, flags in (("full fine-tuning", 6, {}), ("LoRA", 2, {"lora": True}), ("sampling", 2, None)):
+            share = least * billions * 1e9 / (count * GPUS[size] * GIB)
+            try:
+                if flags is None:
+                    layout.parallel_sizes(stored, Resources(), 256)
+                    words = ""
+                else:
+                    words = plan_in_words(planned(name, **flags))
+            except ConfigError as error:
+                assert verdicts[kind] == f"does not fit: {error}" and share > 0.4, (count, size, kind)
+                assert re.search(r"--lora|use \d+ such GPUs", str(error))
+            else:
+                assert verdicts[kind].startswith("fits") and words in verdicts[kind] and share < 1, (count, size, kind)
+
+
+@pytest.mark.parametrize(
+    ("name", "count", "size", "flags", "expected"),
+    [
+        ("Llama-3.1-8B", 8, 80, {}, ""),
+        ("Llama-3.1-8B", 1, 80, {}, "streamed optimizer state"),
+        ("Llama-3.3-70B", 8, 80, {"lora": True}, "TP=2"),
+        ("Qwen3.5-35B-A3B", 1, 80, {"lora": True}, "LoRA on attention only"),
+        ("Qwen3.5-35B-A3B", 1, 141, {"lora": True}, ""),
+        ("Qwen3.5-35B-A3B", 8, 24, {"lora": True}, "TP=2, PP=2, LoRA on attention only"),
+        ("Qwen3-30B-A3B", 8, 141, {}, "EP=4"),
+        ("Llama-3.3-70B", 8, 80, {"lora": True, "tensor_parallel": 8}, "TP=8"),
+    ],
+)
+def test_plans(machine, name, count, size, flags, expected):
+    machine(count, size)
+    assert plan_in_words(planned(name, **flags)) == expected
+
+
+def test_given_settings_are_kept_and_the_advice_works(machine):
+    machine(1, 80)
+    with pytest.raises(ConfigError, match=r"; set \S+target_modules=\[attention\]") as refusal:
+        planned("Qwen3.5-35B-A3B", "model.peft.lora_tuning.target_modules=[all]", lora=True)
+    planned("Qwen3.5-35B-A3B", *str(refusal.value).partition("; set ")[2].split(), lora=True)
+    with pytest.raises(ConfigError, match=r"use (\d) such GPUs") as refusal:
+        planned("Llama-3.3-70B", lora=True)
+    machine(int(re.search(r"use (\d)", str(refusal.value))[1]), 80)
+    planned("Llama-3.3-70B", lora=True)
+
+
+def test_sampling_uses_stages_where_the_heads_cannot_be_split(machine):
+    machine(8, 24)
+    stored = stored_config(folder_of("Qwen3.5-35B-A3B"))
+    assert layout.parallel_sizes(stored, Resources(), 256) == (2, 2)
+    with pytest.raises(ConfigError, match="2 key-value heads"):
+        layout.parallel_sizes(stored, Resources(tensor_parallel=4), 256)
+    with pytest.raises(ConfigError, match="leave out --tensor-parallel"):
+        layout.parallel_sizes(stored, Resources(pipeline_parallel=1), 256)
+
+
+@pytest.mark.parametrize("command", ["train", "generate --output out.jsonl", "evaluate"])
+def test_a_model_that_cannot_fit_is_not_downloaded(machine, monkeypatch, command):
+    def fetched(name, revision, needs_weights):
+        assert not needs_weights
+        return folder_of("Llama-3.3-70B")
+
+    machine(1, 24)
+    monkeypatch.setattr(hub, "_fetched", fetched)
+    arguments = f"{command} meta/llama --prompts prompts.jsonl --reward math".split()
+    result = CliRunner().invoke(app, arguments, catch_exceptions=False)
+    assert result.exit_code == 2 and "such GPUs" in result.output, result.output
