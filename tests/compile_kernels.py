@@ -2,17 +2,21 @@
 
     make test-kernels ARGS="--gpus B200 T4 --cases decode"
 
-Nothing is launched, so this says nothing about results; `tests/gpu` does. Each case runs with two batch sizes of the
-same class, and fails if the second one compiles again.
+Nothing is launched, so this says nothing about results; `tests/gpu` does. Each case runs with several batch sizes, and
+fails if they need more than two variants of a kernel.
 """
 
 import argparse
 import multiprocessing
 import re
 import sys
+from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
 
+import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
+
+# isort: split
 import torch
 
 from nemo_aligner.layers.activation import Activation
@@ -27,7 +31,7 @@ GPUS = {
     "B200": (100, 227, 148), "RTX5090": (120, 99, 170),
 }  # fmt: skip
 SILU = Activation("silu", torch.nn.functional.silu, True)
-BATCH_SIZES = (37, 43)
+BATCH_SIZES = (37, 43, 53, 59, 61)
 
 
 def cases(dtype):
@@ -155,11 +159,12 @@ def check(name, pattern):
                 continue
             first = len(launched)
             try:
-                call(BATCH_SIZES[0])
-                known = {compiled.hash for _, compiled in launched[first:]}
-                call(BATCH_SIZES[1])
-                again = {kernel for kernel, compiled in launched[first:] if compiled.hash not in known}
-                assert not again, f"another batch size compiles {', '.join(sorted(again))} again"
+                variants = []
+                for count in BATCH_SIZES:
+                    call(count)
+                    variants.append(Counter(kernel for kernel, _ in {(x, y.hash) for x, y in launched[first:]}))
+                again = [kernel for kernel, count in variants[-1].items() if count > 2 * variants[0][kernel]]
+                assert not again, f"other batch sizes compile {', '.join(again)} again"
                 sizes = [compiled.metadata.shared for _, compiled in launched[first:]]
                 result = f"{max(sizes) / 1024:.0f} of {kib} KiB" if sizes else "left to torch"
             except Exception as error:

@@ -12,11 +12,13 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from benchmarks.gsm8k import summary, task
+from benchmarks.gsm8k.budget import GO, READY
 
-ADAPTIVE = "model.rs.max_rollouts_per_prompt=32"  # the default with a built-in grader
+ADAPTIVE = "model.rs.max_rollouts_per_prompt=4"  # the default with a built-in grader
 MAXRL = "model.rs.selection.method=maxrl model.rs.num_rollouts_per_prompt=16"
 # Trainer -> its configurations. TRL's default learning rate of 1e-6 is meant for much larger models and longer runs.
 CANDIDATES = {
@@ -26,24 +28,40 @@ CANDIDATES = {
 RANDOM_SELECTION = "model.rs.selection.at_random=True"
 
 
-def run_module(name: str, log: Path, *arguments: object) -> None:
-    """In a process of its own, so that each has the whole GPU."""
+def start_module(name: str, log: Path, *arguments: object) -> subprocess.Popen:
     print(f"{name}; the log is {log}", flush=True)
     with log.open("w") as file:
         command = [sys.executable, "-m", f"benchmarks.gsm8k.{name}", *map(str, arguments)]
-        subprocess.run(command, stdout=file, stderr=file, check=True)
+        return subprocess.Popen(command, stdout=file, stderr=file)
 
 
-def train(args: argparse.Namespace, trainer: str, settings: str, seed: int, snapshots: int | None = None) -> Path:
-    names = (setting.rpartition(".")[2] for setting in settings.split())
-    run = args.folder / "_".join([trainer, *names, f"{args.seconds}s", f"seed{seed}"])
-    if not (run / "finished").exists():
-        shutil.rmtree(run, ignore_errors=True)
-        run.mkdir()
-        arguments = args.model, run, args.seconds, snapshots or args.snapshots, seed, *settings.split()
-        run_module(f"train_{trainer}", run / "log.txt", *arguments)
-        (run / "finished").touch()
-    return run
+def finish(process: subprocess.Popen) -> None:
+    if process.wait():
+        raise subprocess.CalledProcessError(process.returncode, process.args)
+
+
+def train(args: argparse.Namespace, jobs: list[tuple[str, str]], seed: int, snapshots: int | None = None) -> list[Path]:
+    """The folders of runs with these trainers and settings. They start up together, then train one at a time."""
+    runs, processes = [], {}
+    try:
+        for trainer, settings in jobs:
+            names = (setting.rpartition(".")[2] for setting in settings.split())
+            runs.append(run := args.folder / "_".join([trainer, *names, f"{args.seconds}s", f"seed{seed}"]))
+            if not (run / "finished").exists():
+                shutil.rmtree(run, ignore_errors=True)
+                run.mkdir()
+                arguments = args.model, run, args.seconds, snapshots or args.snapshots, seed, *settings.split()
+                processes[run] = start_module(f"train_{trainer}", run / "log.txt", *arguments)
+        while any(process.poll() is None and not (run / READY).exists() for run, process in processes.items()):
+            time.sleep(0.5)
+        for run, process in processes.items():
+            (run / GO).touch()
+            finish(process)
+            (run / "finished").touch()
+    finally:
+        for process in processes.values():
+            process.kill()
+    return runs
 
 
 def evaluate(args: argparse.Namespace, split: str, runs: list[Path]) -> list[dict]:
@@ -51,14 +69,14 @@ def evaluate(args: argparse.Namespace, split: str, runs: list[Path]) -> list[dic
     if missing := [run for run in runs if not (run / f"{split}.json").exists()]:
         limit = [] if args.limit is None else ["--limit", args.limit]
         samples = args.samples if split == "test" else 0
-        run_module("evaluate", args.folder / f"{split}.log", args.model, split, samples, *missing, *limit)
+        finish(start_module("evaluate", args.folder / f"{split}.log", args.model, split, samples, *missing, *limit))
     return [json.loads((run / f"{split}.json").read_text()) for run in runs]
 
 
 def tune(args: argparse.Namespace, trainer: str) -> str:
     """The configuration that ends with the best greedy accuracy on the validation split."""
     candidates = CANDIDATES[trainer]
-    runs = [train(args, trainer, settings, seed=0, snapshots=1) for settings in candidates]
+    runs = [run for settings in candidates for run in train(args, [(trainer, settings)], seed=0, snapshots=1)]
     records = evaluate(args, "validation", runs)
     scores = dict(zip(candidates, (record["snapshots"][-1]["greedy"][0] for record in records), strict=True))
     for settings, score in scores.items():
@@ -77,7 +95,8 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--seconds", type=int, default=180, help="of training in each run")
     parser.add_argument("--snapshots", type=int, default=6, help="points of the greedy accuracy curve")
-    parser.add_argument("--samples", type=int, default=32, help="k of pass@k")
+    parser.add_argument("--samples", type=int, default=8, help="k of pass@k")
+    parser.add_argument("--control", action=argparse.BooleanOptionalAction, default=True, help="add random selection")
     parser.add_argument("--limit", type=int, help="evaluate only this many problems, to rehearse")
     args = parser.parse_args()
     os.environ.setdefault("CUDA_VISIBLE_DEVICES", "0")
@@ -87,12 +106,13 @@ def main() -> None:
     untrained.mkdir(parents=True, exist_ok=True)
     task.write_splits(args.train, args.test, args.folder)
     ours, theirs = (getattr(args, trainer) or tune(args, trainer) for trainer in CANDIDATES)
-    pairs = [(train(args, "rs", ours, seed), train(args, "grpo", theirs, seed)) for seed in args.seeds]
+    pairs = [train(args, [("rs", ours), ("grpo", theirs)], seed) for seed in args.seeds]
     runs = {
         "Rejection sampling": [run for run, _ in pairs],
         "GRPO (TRL)": [run for _, run in pairs],
-        "Random selection": [train(args, "rs", RANDOM_SELECTION, args.seeds[0])],
     }
+    if args.control:
+        runs["Random selection"] = train(args, [("rs", RANDOM_SELECTION)], args.seeds[0])
     start, *_ = evaluate(args, "test", [untrained, *(run for each in runs.values() for run in each)])
     records = {name: evaluate(args, "test", each) for name, each in runs.items()}
     print(summary.table(start["snapshots"][0], records))

@@ -9,6 +9,8 @@ from pathlib import Path
 import psutil
 import torch
 
+READY, GO = "ready", "go"  # files in a run's folder
+
 
 def trainer_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
@@ -22,11 +24,14 @@ def trainer_arguments() -> argparse.Namespace:
 
 
 class Budget:
-    """Create it right before the first step: the time until then counts as start-up."""
+    """Create it right before the first step: the time until then counts as start-up. It waits for the run's turn."""
 
     def __init__(self, args: argparse.Namespace):
         self._args = args
         self._startup = time.time() - psutil.Process().create_time()
+        (args.run / READY).touch()
+        while not (args.run / GO).exists():
+            time.sleep(0.1)
         self._start, self._num_intervals = time.monotonic(), 0
         self._snapshots: list[dict[str, float]] = []
 

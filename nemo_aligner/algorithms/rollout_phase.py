@@ -154,7 +154,13 @@ class RolloutPhase:
                 judging.score_partial_batches()
             is_due = stream.is_waiting or step % steps_between_judgements == 0
             if stream.awaits_rewards or (judging.is_eager and is_due):
-                stream.judge(judging.new_judgements(may_wait=stream.is_waiting))
+                try:
+                    stream.judge(judging.new_judgements(may_wait=stream.is_waiting))
+                except RewardError:
+                    for ended in stream.drain():
+                        store.add_responses(ended)
+                        self.sync(False)
+                    raise
 
     def _wait_for_rewards(self, judging: Judging, failure: RewardError | None) -> None:
         """Until all replicas have theirs, or have failed to get them."""

@@ -6,7 +6,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 from nemo_aligner.commands.interruptions import ending_in_one_line
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
@@ -31,7 +31,12 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
         hold_log_dir(folder, "--output")
         with job.all_ranks():
             sampler = job.sampler(model, folder)
-            job.sample(model, sampler)
+            try:
+                job.sample(model, sampler)
+            except RewardError:
+                if sampler.work.has_responses:
+                    say(f"saved      {folder} has the work so far; once the cause is fixed, the same command continues")
+                raise
         if not is_first_process():
             return
         tally = job.write(sampler, rollouts, output if is_dataset else None)
@@ -84,6 +89,8 @@ def _responses_in_words(tally: Tally, settings: OfflineSettings) -> str:
         parts.append(f"mean reward {tally.mean_reward}")
     if tally.num_truncated:
         parts.append(f"{tally.num_truncated:,} truncated (see --max-length)")
+    if tally.num_malformed:
+        parts.append(f"{tally.num_malformed:,} with a malformed tool call")
     if tally.num_unanswered:
         parts.append(f"{tally.num_unanswered:,} ended within their reasoning")
     if tally.num_unscored:

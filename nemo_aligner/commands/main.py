@@ -131,7 +131,8 @@ def train(
         float | None, TRAINING(help="Time budget: take as many steps as fit, within --max-steps and --epochs if given")
     ] = None,
     batch_size: Annotated[
-        int | None, TRAINING(min=1, help="Prompts per step, over all GPUs (default: up to 64 per GPU, 16 on a CPU)")
+        int | None,
+        TRAINING(min=1, help="Prompts per step, over all GPUs (default: 64 to 128 per GPU, 16 to 32 on a CPU)"),
     ] = None,
     sft_epochs: Annotated[
         int, TRAINING(min=0, help="Epochs of SFT on the reference answers, before rejection sampling")

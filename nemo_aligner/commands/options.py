@@ -134,7 +134,8 @@ PipelineParallel = Annotated[int | None, HARDWARE(min=1, help="Pipeline-parallel
 Concurrency = Annotated[int, SERVER(min=1, help="Maximum number of requests in flight")]
 ApiKeyEnv = Annotated[str, SERVER(metavar="NAME", help="Environment variable that holds the API key")]
 ExtraBody = Annotated[
-    str | None, SERVER(help="Further fields of each request, as YAML or JSON: '{reasoning_effort: high}'")
+    str | None,
+    SERVER(metavar="YAML", help="Further fields of each request, as YAML or JSON: '{reasoning_effort: high}'"),
 ]
 TokenBudget = Annotated[
     int | None,

@@ -52,6 +52,10 @@ class RolloutStream(ABC):
     def judge(self, judgements: Collection[Judgement]) -> None:
         """Tell what is known of rollouts that have ended, on which it depends whether their prompts get more."""
 
+    def drain(self) -> Iterator[list[Rollout]]:
+        """After a failure: start nothing new, and yield the rollouts in flight that are paid for, as they end."""
+        return iter(())
+
     def in_order(self, batches: Sequence[Sequence[Prompt]], num_rollouts: int) -> Iterator[list[Rollout]]:
         """Yield the rollouts of each batch, `num_rollouts` neighbouring ones to a prompt, as soon as it is complete."""
         of_prompt: dict[Prompt, list[Rollout]] = defaultdict(list)

@@ -36,9 +36,11 @@ class Reply:
             return None
 
     def with_calls(self, calls: Sequence[Call] | None) -> Message:
+        """Malformed calls, for which `calls` is None, stay as text."""
         fields = assistant_message("", calls or ())
         del fields["content"]
-        return replace(self.answer, fields=fields)
+        malformed = json.dumps(self.calls, ensure_ascii=False) if calls is None else ""
+        return replace(self.answer, content=self.answer.content + malformed, fields=fields)
 
     def as_completion(self, prompt: str) -> Completion:
         finish_reason: Any = "stop" if self.is_finished else "length"

@@ -27,6 +27,7 @@ class Tally:
     Attributes:
         skipped: how many prompts failed or were left out, by reason.
         outcomes: the number of prompts for each of `OUTCOMES`.
+        num_malformed: responses with a tool call that could not be parsed.
         num_unanswered: responses that ended by themselves, but have only reasoning.
         num_solved: prompts with at least one example.
         num_unrewarded: examples with a reward of 0 or less.
@@ -35,6 +36,7 @@ class Tally:
     num_prompts: int = 0
     num_responses: int = 0
     num_truncated: int = 0
+    num_malformed: int = 0
     num_unanswered: int = 0
     num_unscored: int = 0
     num_examples: int = 0
@@ -55,7 +57,8 @@ class Tally:
         rewards = [each.reward for each in responses if each.reward is not None and each.is_judged]
         self.num_prompts += 1
         self.num_responses += len(responses)
-        self.num_truncated += sum(not each.is_end for each in responses)
+        self.num_truncated += sum(map(_is_truncated, responses))
+        self.num_malformed += sum(not each.parsed.is_well_formed for each in responses)
         ended = (each.parsed for each in responses if each.is_end)
         self.num_unanswered += sum(each.is_blank and each.answer.has_reasoning for each in ended)
         self.num_unscored += len(responses) - len(rewards)
@@ -72,7 +75,7 @@ class Tally:
             outcome = "failed"
         elif not responses:
             outcome = "left out"
-        elif not any(each.is_end for each in responses):
+        elif all(map(_is_truncated, responses)):
             outcome = "truncated"
         else:
             outcome = "written" if is_written else "unsolved"
@@ -92,6 +95,11 @@ class Tally:
 
     def skipped_in_words(self) -> Iterator[str]:
         return (f"{count} of {self.num_prompts} prompts {reason}" for reason, count in self.skipped.items())
+
+
+def _is_truncated(rollout: Rollout) -> bool:
+    """A malformed call ends an endpoint's episode early, too."""
+    return not rollout.is_end and rollout.parsed.is_well_formed
 
 
 def _problem(rollouts: Sequence[Rollout]) -> str | None:

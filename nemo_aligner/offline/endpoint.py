@@ -23,7 +23,7 @@ from nemo_aligner.offline.request_stream import RequestStream
 from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.rewards.chat_client import ChatClient, ChatPrompt
 from nemo_aligner.rewards.chat_options import Option, extra_options
-from nemo_aligner.rewards.chat_service import Attempts, ChatService, usage_of
+from nemo_aligner.rewards.chat_service import Attempts, ChatService
 from nemo_aligner.rewards.function_process import TimeLimits
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.workers.failure import Failure, failed
@@ -35,7 +35,6 @@ _SAMPLES_OF_A_BAD_PROMPT = 3  # that fail in a row, before its others are not re
 _HOPELESS = 50  # prompts that fail before any has succeeded
 _WARN_EVERY_S = 10 * LONGEST_PAUSE_S
 _FLAGS = {"max_tokens": "--max-length", "temperature": "--temperature", "top_p": "--top-p", "stop": "--end"}
-_SAVED = "the responses so far are saved, and the same command continues"
 
 
 class Endpoint:
@@ -137,9 +136,7 @@ class Endpoint:
 
     def _check_limits(self) -> None:
         if self._budget is not None and self._num_tokens >= self._budget:
-            raise self._stop(
-                f"--token-budget {self._budget} is spent; the responses are saved, so raise it to continue"
-            )
+            raise self._stop(f"--token-budget {self._budget} is spent; raise it to continue")
         if not self._has_responses and len(self._failures) >= _HOPELESS:
             reason = next(iter(self._failures.values()))[0].reason
             raise self._stop(f"{self._url} has rejected all of the first {len(self._failures)} prompts: {reason}")
@@ -155,23 +152,24 @@ class Endpoint:
             if template_kwargs:
                 general = (self._sampling.extra_body or {}).get("chat_template_kwargs") or {}
                 fields["chat_template_kwargs"] = {**general, **template_kwargs}
-            reply = await self._request(prompt if isinstance(prompt, str) else as_sent(prompt, earlier, names), fields)
+            sent, attempts = prompt if isinstance(prompt, str) else as_sent(prompt, earlier, names), Attempts()
+            reply = await self._request(sent, fields, attempts)
+            usage.update(attempts.usage)
             if isinstance(reply, Failure):
                 return reply
-            usage.update(usage_of(reply))
             text = prompt if isinstance(prompt, str) else ""
             return reply_of(reply.choices[0].to_dict(warnings=False), text, self._sampling.end_strings, names)
 
         return await play(rollout, ask, self._environments, seed_of(*key))
 
-    async def _request(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Any:
+    async def _request(self, prompt: ChatPrompt, fields: Mapping[str, Any], attempts: Attempts) -> Any:
         """The reply, or a `Failure` of this request alone. A failing service is retried for `RETRY_FOR_S`."""
-        attempts, failing_since, retries = Attempts(), math.inf, itertools.count()
+        failing_since, retries = math.inf, itertools.count()
         while failed(result := await self._service.attempt(prompt, fields, attempts), "busy"):
             now, seconds = time.monotonic(), pause_s([result], next(retries))
             failing_since = min(failing_since, now)
             if now + seconds >= max(failing_since, self._service.answered_at) + RETRY_FOR_S:
-                raise self._stop(f"{self._url} still {result.reason}; {_SAVED}")
+                raise self._stop(f"{self._url} still {result.reason}")
             if now - self._warned_at > _WARN_EVERY_S:
                 log.warning(f"{self._url} {result.reason}; retrying for up to {RETRY_FOR_S:.0f} s")
                 self._warned_at = now
@@ -179,7 +177,7 @@ class Endpoint:
                 await asyncio.wait_for(self._stopped.wait(), seconds)
                 raise SamplingStopped(self._reason_to_stop)
         if failed(result, "error"):
-            raise self._stop(f"{self._url} {result.reason}; {_SAVED}")
+            raise self._stop(f"{self._url} {result.reason}")
         return result
 
     def _stop(self, reason: str) -> SamplingStopped:

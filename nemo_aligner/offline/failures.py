@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from nemo_aligner.errors import RewardError
 from nemo_aligner.log import log
-from nemo_aligner.rewards.refusals import REQUEST_FAILED
+from nemo_aligner.rewards.refusals import NO_RATING, REQUEST_FAILED
 from nemo_aligner.rollout import Rollout
 
 TOLERATED_SHARE = 0.01  # of failed prompts, above which the exit code is 1
@@ -20,7 +20,7 @@ def sampling_failed(rollout: Rollout) -> bool:
 def mark_failed_scoring(rollout: Rollout, is_lost: bool) -> None:
     """Note if the reward is missing because of a crash, a timeout or a service, not by the function's own verdict."""
     reason = str(rollout.details.get("unjudged", ""))
-    if is_lost or reason.startswith(REQUEST_FAILED):
+    if is_lost or reason.startswith((REQUEST_FAILED, NO_RATING)):
         rollout.details[SCORING_FAILED] = reason
 
 

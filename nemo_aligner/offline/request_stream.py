@@ -1,7 +1,7 @@
 """Rollouts that coroutines produce concurrently, as a `RolloutStream`."""
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from functools import partial
 
 from nemo_aligner.generation.need import Judgement, Need
@@ -77,6 +77,11 @@ class RequestStream(RolloutStream):
         if self._environments is not None:
             self._environments.deliver()
         return [task.result() for task in done if task.exception() is None]
+
+    def drain(self) -> Iterator[list[Rollout]]:
+        self._has_judgements = False
+        while self._tasks:
+            yield self.step()
 
     def judge(self, judgements: Collection[Judgement]) -> None:
         self._has_judgements = True

@@ -47,7 +47,9 @@ def load_function(source: Source, constants: dict, completions: str = "text") ->
         ConfigError: one line with the key, its value and the fix.
     """
     function = find_function(source)
-    description = f"{source.target} {constants} {digest_of_files(source, function)}"
+    limits = function.limits if inspect.isclass(function) and issubclass(function, Grader) else ()
+    decisive = {name: value for name, value in constants.items() if name not in limits}
+    description = f"{source.target} {decisive} {digest_of_files(source, function)}"
     is_built_in = inspect.isclass(function) and function.__module__.startswith(Grader.__module__.rpartition(".")[0])
     reads_tags = bool(_REASONING_TAG.search(ascii(constants).encode()))
     reads_tags = reads_tags or (not is_built_in and mentions(_REASONING_TAG, source, function))

@@ -23,7 +23,13 @@ _TITLE = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
 
 
 class BadReply(Exception):
-    """A reply without a completion. `status_code` is that of the error that it stands for."""
+    """A reply without a completion. `status_code` is that of the error that it stands for.
+
+    Attributes:
+        usage: the reply's token counts, if it has any; they may be billed.
+    """
+
+    usage: Any = None
 
     def __init__(self, reason: str, status_code: int | None = 500):
         super().__init__(reason)
@@ -81,7 +87,11 @@ class ChatClient:
             raise BadReply("the reply is incomplete") from None
         if isinstance(reply, str):
             self._check_sender(reply, status_code=502)
-        self._check_choices(reply)
+        try:
+            self._check_choices(reply)
+        except BadReply as error:
+            error.usage = getattr(reply, "usage", None)
+            raise
         return reply
 
     async def close(self) -> None:

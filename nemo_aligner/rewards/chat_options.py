@@ -125,9 +125,9 @@ class RequestForm:
             raise
         if isinstance(fields, Exception):
             return fields
-        if (error := await attempt(self._probe, self._fields)) is not None:
+        if await attempt(self._probe, self._fields) is not None:
             if dropped := [f"{name}={self._fields[name]}" for name in self._fields.keys() - {*fields, "max_tokens"}]:
-                warn_once(f"{self._url} rejects {', '.join(dropped)}, and uses its own default: {_said(error)}")
+                warn_once(f"{self._url} rejects {', '.join(dropped)}, and uses its own default")
             self._fields = fields
         return None
 
@@ -179,9 +179,5 @@ def _features(prompt: ChatPrompt, fields: Collection[str]) -> list[str]:
     return [*(["seed"] if "seed" in fields else []), *([SYSTEM] if has_system else [])]
 
 
-def _said(error: Exception) -> str:
-    return one_line(str(error))
-
-
 def _unsupported(option: Option, error: Exception) -> Unsupported:
-    return Unsupported(f"{option.setting}: the server rejects it; change or remove it. It said: {_said(error)}")
+    return Unsupported(f"{option.setting}: the server rejects it; change or remove it. It said: {one_line(str(error))}")

@@ -9,7 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -21,16 +21,22 @@ from nemo_aligner.workers.failure import Failure, describe
 from nemo_aligner.workers.retry import MAX_SERVER_ERRORS
 
 RATE_WINDOW_S = 60.0  # rate limits are per minute
-_MAX_TIMEOUTS = 2
+_MAX_COSTLY_FAILURES = 2  # timeouts, and failures that are billed
 _ENDLESS_PAUSE_S = 3600.0
 _TRIES_OF_A_PROBE = 3
 
 
 @dataclass
 class Attempts:
-    """The history of one request. `num_failed` restarts when the service turns out to be at fault."""
+    """The history of one request.
+
+    Attributes:
+        num_failed: restarts when the service turns out to be at fault.
+        usage: `prompt_tokens` and `completion_tokens` of all replies, also of those that reported a failure.
+    """
 
     num_failed: int = 0
+    usage: Counter[str] = field(default_factory=Counter)
 
 
 class ChatService:
@@ -42,7 +48,7 @@ class ChatService:
 
     Attributes:
         answered_at: `time.monotonic()` of the last reply, apart from those to controls.
-        usage: the sum of `usage_of` over the same replies.
+        usage: the sum of `Attempts.usage` over all requests.
     """
 
     def __init__(
@@ -84,19 +90,19 @@ class ChatService:
             fields: those of this request alone, such as its seed.
         """
         if self._needs_usage and self._lacks_usage:
-            return Failure("error", "reports no token usage, so a token budget cannot be kept; remove the budget")
+            return Failure("error", "reports no token usage, so a token budget cannot be kept")
         for _ in range(2):
             try:
                 reply = await self.client.complete(*self._form.request(prompt, fields))
             except REQUEST_ERRORS as error:
+                self._count(error, attempts)
                 failure, attempts.num_failed = _failure(error), attempts.num_failed + 1
                 if not self._is_in_doubt(error, failure, attempts):
                     return failure
                 reason = one_line(str(error))
             else:
-                self.answered_at, usage = time.monotonic(), usage_of(reply)
-                self.usage.update(usage)
-                self._lacks_usage = not any(usage.values())
+                self._count(reply, attempts)
+                self.answered_at, self._lacks_usage = time.monotonic(), not self.usage.total()
                 self._form.note_answered(prompt, fields)
                 return reply
             if self._control is None or self._control.done():  # requests that fail together share one
@@ -106,14 +112,18 @@ class ChatService:
                 return of_service
         return Failure("rejected", reason, is_server_error=failure.kind == "busy")
 
+    def _count(self, reply_or_error: object, attempts: Attempts) -> None:
+        for total in (self.usage, attempts.usage):
+            total.update(_usage_of(reply_or_error))
+
     def _is_in_doubt(self, error: Exception, failure: Failure, attempts: Attempts) -> bool:
         """Whether the request itself may be the cause."""
         if failure.kind != "busy":
             return failure.kind == "rejected"
         if failure.retry_after_s >= _ENDLESS_PAUSE_S:
             return True
-        if isinstance(error, asyncio.TimeoutError):
-            return attempts.num_failed >= _MAX_TIMEOUTS
+        if isinstance(error, asyncio.TimeoutError) or any(_usage_of(error).values()):
+            return attempts.num_failed >= _MAX_COSTLY_FAILURES
         # While other requests use up a rate limit, this one may only be unlucky.
         may_compete = _status(error) == 429 and time.monotonic() - self.answered_at < RATE_WINDOW_S
         return attempts.num_failed >= MAX_SERVER_ERRORS and not may_compete
@@ -133,10 +143,11 @@ class ChatService:
         return replace(failure, kind="busy" if is_outage else "error")
 
 
-def usage_of(reply: Any) -> dict[str, int]:
-    """`prompt_tokens` and `completion_tokens`, 0 if unknown. Some providers count reasoning only in the total."""
-    counts = (getattr(reply.usage, f"{kind}_tokens", None) for kind in ("prompt", "completion", "total"))
-    prompt, completion, total = (int(count) if isinstance(count, (int, float)) else 0 for count in counts)
+def _usage_of(reply: object) -> dict[str, int]:
+    """0 for an unknown count. Some providers count reasoning only in the total."""
+    usage = getattr(reply, "usage", None)
+    counts = (str(getattr(usage, f"{kind}_tokens", 0)).removesuffix(".0") for kind in ("prompt", "completion", "total"))
+    prompt, completion, total = (int(count) if count.isdecimal() else 0 for count in counts)
     return {"prompt_tokens": prompt, "completion_tokens": max(completion, total - prompt)}
 
 

@@ -14,6 +14,7 @@ _LATER = (408, 409, 425, 429)
 _OF_ALL_REQUESTS = (401, 402, 404, 405, 407)
 _MISTAKES = (TypeError, NameError, AttributeError, ImportError, SyntaxError)
 REQUEST_FAILED = "had its request rejected by the server: "  # begins the reason, if a service fails on one response
+NO_RATING = "raised NoRating: "  # and if a judge's reply has no rating
 
 
 class RequestFailed(Exception):

@@ -186,12 +186,13 @@ def _read(values, num_rows: int, name_row: Callable[[int], str]) -> Scores:
                 scores.rewards[row] = _as_float(value)
             except ValueError as error:
                 raise RewardError(f"the reward function returned {error} for {name_row(row)}") from None
-    for row, reason in scores.lost.items():
-        log.warning(f"unscored, as the reward function {reason}: {name_row(row)}")
-    if scores.unjudged:
-        row, reason = next(iter(scores.unjudged.items()))
-        count = f", and {len(scores.unjudged) - 1} more of {num_rows}" if len(scores.unjudged) > 1 else ""
-        log.warning(f"unscored, as the reward function {reason}: {name_row(row)}{count}")
+    alike = [
+        [row for row in scores.lost if scores.lost[row] == reason] for reason in dict.fromkeys(scores.lost.values())
+    ]
+    for first, *others in filter(None, [*alike, list(scores.unjudged)]):
+        reason = scores.lost.get(first) or scores.unjudged[first]
+        count = f", and {len(others)} more of {num_rows}" if others else ""
+        log.warning(f"unscored, as the reward function {reason}: {name_row(first)}{count}")
     return scores
 
 

@@ -83,3 +83,26 @@ def validations(solved: dict[int, int]) -> pd.DataFrame:
 )
 def test_reasons_to_continue(solved, num_seen, expected):
     assert reasons_to_continue(validations(solved), num_seen, 7345) == expected
+
+
+@pytest.mark.parametrize(
+    ("flags", "budget", "num_prompts"),
+    [([], 4, 32), (["--keep", 2], 8, 16), (["--keep", 1, "-n", 32], 32, 16), (["-n", 8], None, 16)],
+)
+def test_a_small_budget_gets_more_prompts_at_the_same_rate(dry_run, tiny_nemo, flags, budget, num_prompts):  # noqa: F811
+    Path("many.jsonl").write_text("".join(json.dumps({"text": f"fox {n}", "answer": n}) + "\n" for n in range(768)))
+    model = dry_run(tiny_nemo, "--prompts", "many.jsonl", "--reward", "math", *flags)[0].model
+    assert (model.rs.max_rollouts_per_prompt, model.rs.num_rollout_samples, model.optim.lr) == (
+        budget,
+        num_prompts,
+        2e-5,
+    )
+
+
+@pytest.mark.parametrize(("keep", "expected"), [(1, 32), (2, 64)])
+def test_a_resumed_run_keeps_its_samples_per_kept_response(tmp_path, keep, expected):
+    (tmp_path / "prompts.jsonl").write_text('{"text": "fox", "answer": 1}\n')
+    (tmp_path / "run/checkpoints").mkdir(parents=True)
+    (tmp_path / "run.yaml").write_text("model: {rs: {max_rollouts_per_prompt: 32, top_n_rollouts: 1}}")
+    flags = {"prompts": [str(tmp_path / "prompts.jsonl")], "reward": ["math"], "keep": keep}
+    assert train_request("model", flags, [], tmp_path / "run").cfg.model.rs.max_rollouts_per_prompt == expected

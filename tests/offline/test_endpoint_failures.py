@@ -139,6 +139,21 @@ def test_a_budget_needs_a_server_that_counts_tokens(cli, server):
     assert len(server.requests) == 1
 
 
+def test_billed_failures_are_counted_and_not_repeated_often(cli, server):
+    server.answer = lambda request: reply("cut", "error") if number_of(request) == 2 else seeded(request)
+    said = cli("generate", server.url, JOB, code=1)
+    assert len(server.requests) == 5 + 2 * 3 and "110 prompt and 33 completion tokens" in said
+
+
+def test_a_malformed_call_is_kept_and_not_called_truncated(cli, server):
+    Path("tools.py").write_text('def add(a: int):\n    """Add."""\n')
+    call = {"id": "x", "function": {"name": "add", "arguments": "{broken"}}
+    server.answer = lambda request: reply(None, "tool_calls", tool_calls=[call])
+    said = cli("generate", server.url, JOB, "--tools tools.py:add")
+    assert "0 truncated" in said and "6 with a malformed tool call" in said
+    assert "{broken" in read("out.jsonl")[0]["messages"][0]["content"]
+
+
 def test_progress_projects_the_total(cli, server, monkeypatch):
     prompts(100)
     lines = []
@@ -155,12 +170,13 @@ def judged(server):
 
     def answer(request):
         if request["model"] != "judge":
+            time.sleep(0.05)  # so that some are in flight when the judge fails
             return reply("An answer.")
         if len(server.rated) >= server.credit:
             return error(403, "buy more credit")
         if found := re.search(r"request\nq(\d+)\n.*\nAn answer", request["messages"][-1]["content"]):
             if int(found[1]) in server.refused:
-                return error(400, "too long")
+                return error(400, "too long") if found[1] == "4" else reply("Let me think", "length")
             server.rated.append(int(found[1]))
         return reply("Rating: 8")
 
@@ -178,6 +194,12 @@ def test_a_judge_without_credit_stops_the_job(cli, server, judged):
     assert [line["reward"] for line in read("out.jsonl")] == [pytest.approx(0.8)] * 150
     assert sorted(server.rated) == list(range(150))
     assert sum(request["model"] != "judge" for request in server.requests) == 150
+
+
+def test_raising_the_judges_budget_keeps_its_ratings(cli, server, judged):
+    for budget, code in ((50, 1), (5000, 0)):
+        cli("generate", server.url, JOB, f'{judged[:-1]},"token_budget":{budget}}}', code=code)
+    assert sorted(server.rated) == list(range(6))
 
 
 @pytest.mark.parametrize("command", ["generate", "score"])

@@ -12,6 +12,8 @@ class Grader(Section):
 
     Attributes:
         reward_if_right: what a right response gets; None if no reward says that a response is right.
+        limits: the settings that change no reward, so that saved rewards stay valid when they are changed.
     """
 
+    limits: ClassVar[tuple[str, ...]] = ()
     reward_if_right: ClassVar[float | None] = 1
