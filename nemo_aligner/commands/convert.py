@@ -12,23 +12,27 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.pretrained import as_archive
+from nemo_aligner.run.pretrained_config import stored_config
 from nemo_aligner.run.quiet_terminal import show_only_notes
+from nemo_aligner.run.trained import beginning_of
 from nemo_aligner.terminal import console
+
+
+def _start_of(source: Path) -> Path | None:
+    """For a run or a checkpoint, the model that it started from: merging its adapters forgets what that one omitted."""
+    checkpoint = next(source.glob("checkpoints/*/common.pt"), source / "common.pt")
+    return beginning_of(checkpoint.parent) if checkpoint.exists() else None
 
 
 @exit_on_config_error()
 def convert(
-    source: Path, target: Path, precision: str | None, tokenizer: Path | None, lora: Path | None, original: Path | None
+    source: Path, target: Path, precision: str, tokenizer: Path | None, lora: Path | None, original: Path | None
 ) -> None:
     show_only_notes()
     is_export = target.suffix != ".nemo"
     for flag, value in (("--lora", lora), ("--original", original)):
         if value is not None and not is_export:
             raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
-    for flag, given in (("--precision", precision), ("--tokenizer", tokenizer)):
-        if given is not None and original is not None:
-            raise ConfigError(f"--original keeps the original's precision and tokenizer; leave out {flag}")
-    precision = precision or "32"
     precisions = nemo_to_hf.PRECISIONS if is_export else hf_to_nemo.PRECISIONS
     if precision not in precisions:
         raise ConfigError(f"--precision={precision} must be one of {', '.join(precisions)}")
@@ -44,6 +48,7 @@ def convert(
                 export_adapters(archive, target, precision)
             else:
                 nemo_to_hf.export(archive, target, precision, lora and str(lora), tokenizer)
+                nemo_to_hf.mention_omitted(stored_config(_start_of(source) or archive))
     else:
         try:
             hf_to_nemo.convert(str(source), str(target), precision, tokenizer_path=tokenizer and str(tokenizer))

@@ -24,7 +24,7 @@ from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.command_line import configuration, exit_on_config_error
-from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters
+from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
 from nemo_aligner.run.memory_plan import SCHEME, plan_in_words, plan_training, training_problem
 from nemo_aligner.run.model_size import cache_sizes
 from nemo_aligner.run.pretrained_config import stored_config
@@ -92,10 +92,10 @@ def _training(config: DictConfig, cfg: DictConfig) -> str:
 
     def fails(num_tokens: int) -> bool:
         longer = copy.deepcopy(cfg)
-        longer.model.rs.training.max_tokens_per_pack = num_tokens
+        longer.model.rs.length_params.max_length = num_tokens // 2
         take((plan_training(config, longer, lambda key: False) or {}).items(), longer)
         needed, streams = memory_of_run(config, longer), longer.model.rs.training.stream_adam_states
-        return needed.in_training(num_tokens, streams) > memory_there(cfg)
+        return needed.in_training(tokens_at_a_time(longer), streams) > memory_there(cfg)
 
     context = cfg.model.encoder_seq_length
     lengths = [*(2**power for power in range(7, context.bit_length()) if 2**power < context), context]

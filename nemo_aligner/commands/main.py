@@ -404,11 +404,10 @@ def serve(
 
 @command()
 def convert(
+    context: typer.Context,
     source: options.Model,
     target: Annotated[Path, typer.Argument(help="Where to write it: NAME.nemo, or a Hugging Face folder")],
-    precision: Annotated[
-        str | None, typer.Option(help="Precision of the written weights: 32 or bf16 (default: 32)")
-    ] = None,
+    precision: Annotated[str, typer.Option(help="Precision of the written weights: 32 or bf16")] = "32",
     tokenizer: Annotated[str | None, typer.Option(help=f"For a model without a tokenizer: {options.TOKENIZER}")] = None,
     lora: Annotated[
         Path | None, typer.Option(help=".nemo archive of LoRA adapters to merge into the exported model")
@@ -416,12 +415,15 @@ def convert(
     original: Annotated[
         str | None,
         typer.Option(
+            metavar="MODEL",
             help="The Hugging Face model that training started from, by name or folder. The export is then a copy of "
-            "it with the trained weights, including its vision encoder and config"
+            "it with the trained weights, including its vision encoder and config",
         ),
     ] = None,
 ) -> None:
     """Convert a model to Megatron's format, or back to Hugging Face's."""
+    for flag in sorted(_given_flags(context).keys() & {"precision", "tokenizer"}) if original else ():
+        raise typer.BadParameter(f"--original keeps the original's precision and tokenizer; leave out --{flag}")
     source, tokenizer = _fetch(source), tokenizer and _fetch(tokenizer, needs_weights=False)
     from nemo_aligner.commands.convert import convert
 

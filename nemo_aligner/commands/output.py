@@ -42,10 +42,12 @@ def hand_over(folder: Path, output: Path, cfg: DictConfig) -> None:
         shutil.copyfile(trained, partial)
     else:
         from nemo_aligner.convert import nemo_to_hf  # here, as the checks above run before NeMo is imported
+        from nemo_aligner.models.restore import load_checkpoint_model_config
 
         precision = "bf16" if "bf16" in str(cfg.trainer.precision) else "32"
         whole, lora = (cfg.pretrained_checkpoint.restore_from_path, str(trained)) if has_adapters else (trained, None)
         nemo_to_hf.export(str(whole), str(partial), precision, lora)
+        nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
     written = {**_written_by(folder), str(output.absolute()): partial.stat().st_mtime_ns}
     (folder / _WRITTEN).write_text(json.dumps(written))
     _remove(output)  # of an earlier end of this run

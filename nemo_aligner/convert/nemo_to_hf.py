@@ -97,11 +97,15 @@ def export(
         dtypes = {name: torch.float32 if name.endswith(".e_score_correction_bias") else config.dtype for name in shapes}
         write_sharded(folder, shapes, dtypes, hf_tensors(archive, family, config.vocab_size, lora_path))
         folder.replace(output_path)
-    if (original := cfg.get("hf_original")) is not None and original.num_left_out:
+
+
+def mention_omitted(cfg: DictConfig) -> None:
+    """After a plain `export`, given the config of the model or of the one that its run started from."""
+    if count := OmegaConf.select(cfg, "hf_original.num_left_out"):
         log.warning(
-            f"the export is a text-only model: it lacks {original.num_left_out} tensors of the original, for images or "
-            "multi-token prediction. For a complete copy, add --original with the model that training started from to "
-            "`megatron-rs convert`"
+            f"the export is a text-only model: it lacks {count} tensors of the original, for images or multi-token "
+            "prediction. For a complete copy, give `megatron-rs convert` the model that training started from as "
+            "--original"
         )
 
 

@@ -42,10 +42,10 @@ def parallel_sizes(model: Mapping, resources: Resources, max_length: int) -> tup
     possible = [(tp, pp) for tp, pp in every if tensor in (None, tp) and stages in (None, pp)]
     if not possible:
         heads = model.get("num_query_groups") or model["num_attention_heads"]
-        valid = ", ".join(f"{tp} and {pp}" for tp, pp in every)
+        valid = ", ".join(f"TP={tp} with PP={pp}" for tp, pp in every)
         raise ConfigError(
             f"--tensor-parallel has to divide the model's {heads} key-value heads, and --pipeline-parallel its "
-            f"{model['num_layers']} layers; these sizes work here: {valid}"
+            f"{model['num_layers']} layers; on this machine, these do: {valid}"
         )
     on_gpu = torch.cuda.device_count() > 0
     weight_bytes = 2 if on_gpu and not lacks_bf16() else 4
@@ -59,7 +59,12 @@ def parallel_sizes(model: Mapping, resources: Resources, max_length: int) -> tup
     elif plan_sampling(model, every, weight_bytes, there, num_tokens=1):
         fix = f"lower --max-length {max_length}"
     elif on_gpu and (count := gpus_for_sampling(model, weight_bytes, there, max_length)):
-        fix = f"use {count} such GPUs"
+        is_uneven = count < num_nodes * per_node
+        fix = (
+            f"it cannot be split evenly over all of them, so use --devices {count}"
+            if is_uneven
+            else f"use {count} such GPUs"
+        )
     place = f"{num_nodes * per_node} x {there / GIB:.0f} GiB of GPU memory" if on_gpu else "this machine's memory"
     raise ConfigError(
         f"a model of {size / 1e9:.1f} billion parameters has {weight_bytes * size / GIB:.0f} GiB of weights, which do "

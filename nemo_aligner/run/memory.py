@@ -43,7 +43,8 @@ _OF_THE_RUN = (
 SIZING_KEYS = (
     *(f"model.{key}" for key in _OF_THE_RUN if key != "optim"), "model.optim.name", "model.micro_batch_size",
     "model.num_moe_experts", "model.data.seq_length", "model.rs.length_params.max_length", "model.rs.training",
-    "model.rs.offload_adam_states", "trainer.precision", "trainer.accelerator", "trainer.devices", "trainer.num_nodes",
+    "model.rs.loss_normalization", "model.rs.offload_adam_states", "trainer.precision",
+    "trainer.accelerator", "trainer.devices", "trainer.num_nodes",
 )  # fmt: skip
 
 
@@ -112,11 +113,15 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
     )
 
 
+def longest_sequence(cfg: DictConfig) -> int:
+    """Tokens, if prompts are no longer than responses may be."""
+    return min(cfg.model.data.seq_length, 2 * cfg.model.rs.length_params.max_length)
+
+
 def tokens_at_a_time(cfg: DictConfig) -> int:
-    """Of the longest packs, if prompts are no longer than responses may be."""
-    width = min(cfg.model.data.seq_length, 2 * cfg.model.rs.length_params.max_length)
+    """Of the longest packs."""
     num_rows = cfg.model.micro_batch_size * (2 if _is_fused(cfg.model) and not cfg.model.get("num_moe_experts") else 1)
-    return cfg.model.rs.training.max_tokens_per_pack or num_rows * width
+    return cfg.model.rs.training.max_tokens_per_pack or num_rows * longest_sequence(cfg)
 
 
 def _has_adapters(model: Mapping) -> bool:

@@ -5,6 +5,7 @@
 
 import contextlib
 import itertools
+import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -15,7 +16,16 @@ from nemo_aligner.log import log
 from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.run import memory
 from nemo_aligner.run.combinations import EP, PP, TP
-from nemo_aligner.run.memory import GIB, RECOMPUTED, REST, memory_of_run, memory_there, on_host, tokens_at_a_time
+from nemo_aligner.run.memory import (
+    GIB,
+    RECOMPUTED,
+    REST,
+    longest_sequence,
+    memory_of_run,
+    memory_there,
+    on_host,
+    tokens_at_a_time,
+)
 from nemo_aligner.run.model_size import cache_sizes, num_on_largest_rank, num_parameters
 
 Settings = dict[str, Any]  # by their full keys
@@ -23,7 +33,7 @@ Settings = dict[str, Any]  # by their full keys
 TARGETS, _RANK = "model.peft.lora_tuning.target_modules", "model.peft.lora_tuning.adapter_dim"
 SCHEME, _OPTIMIZER = "model.peft.peft_scheme", "model.optim.name"
 _OFFLOAD, _STREAM = "model.rs.offload_adam_states", "model.rs.training.stream_adam_states"
-_MCORE = "mcore_distributed_optim"
+_PACK, _MCORE = "model.rs.training.max_tokens_per_pack", "mcore_distributed_optim"
 _SHARE_OF_WEIGHTS = 0.7  # of a GPU's memory, if possible; the rest is for the KV cache
 _GPUS_PER_NODE = 8
 _LARGER_JOBS = (2, 4, 8, 16, 32, 64, 128)  # numbers of GPUs that an error may suggest
@@ -46,7 +56,9 @@ def layouts(model: Mapping, per_node: int, num_nodes: int) -> list[tuple[int, in
 # ---- training
 
 
-def plan_training(model: Mapping, cfg: DictConfig, is_given: Callable[[str], bool]) -> Settings | None:
+def plan_training(
+    model: Mapping, cfg: DictConfig, is_given: Callable[[str], bool], host_bytes: float | None = None
+) -> Settings | None:
     """The settings to change so that the run fits, by what costs the least time first; None if nothing fits.
 
     If no plan has room for the longest sequences, it is the one that comes closest; `check_room` warns of it.
@@ -54,13 +66,14 @@ def plan_training(model: Mapping, cfg: DictConfig, is_given: Callable[[str], boo
     Args:
         model: its config, as archives have it.
         is_given: whether the user has set a key, which then stays as it is.
+        host_bytes: the memory of a node; by default, that of this one.
     """
     closest: tuple[int, Settings] | None = None
     model, there, trial = _plain(model), memory_there(cfg), _sizing_part(cfg)
     for settings in _candidates(model, cfg, is_given):
         with _temporarily(trial, settings):
             needed, streams = memory_of_run(model, trial), trial.model.rs.training.stream_adam_states
-            if needed.at_least(streams) > there or on_host(needed, trial) > memory.host_memory():
+            if needed.at_least(streams) > there or on_host(needed, trial) > (host_bytes or memory.host_memory()):
                 continue
             peak = needed.in_training(tokens_at_a_time(trial), streams)
         if peak <= there or not needed.on_gpu:
@@ -86,11 +99,16 @@ def _candidates(model: Mapping, cfg: DictConfig, is_given: Callable[[str], bool]
             states += [{_STREAM: True, _OPTIMIZER: _MCORE}]
             states += [{_STREAM: True}] if kind_of(cfg.model.optim.name).is_distributed else []
     recomputed = [{}] if "activations_checkpoint_granularity" in cfg.model else [{}, RECOMPUTED]
+    rs, pack = cfg.model.rs, longest_sequence(cfg)
+    can_resize = rs.training.get("packing") and rs.get("loss_normalization") == "global_batch"
+    if can_resize and pack < tokens_at_a_time(cfg):
+        recomputed.append({**recomputed[-1], _PACK: pack})
     for parts in itertools.product(_splits(model, cfg, has_lora), targets, recomputed, states):
         wanted = {key: value for part in parts for key, value in part.items()}
         changed = {key: value for key, value in wanted.items() if _value(cfg, key) != value}
-        is_untested = EP in wanted and _STREAM in wanted
-        if not (is_untested or any(map(is_given, changed))):
+        is_untested = EP in wanted and wanted.get(_STREAM)
+        is_invalid = (_PACK in wanted or rs.training.max_tokens_per_pack) and wanted.get(PP, _value(cfg, PP)) > 1
+        if not (is_untested or is_invalid or any(map(is_given, changed))):
             yield changed
 
 
@@ -147,9 +165,10 @@ def training_problem(model: Mapping, cfg: DictConfig) -> str | None:
     """Why the run cannot start with these settings, and the smallest change that would help; None if it can."""
     needed, there = memory_of_run(model, cfg), memory_there(cfg)
     if (least := needed.at_least(cfg.model.rs.training.stream_adam_states)) > there:
+        each, place = ("per GPU ", "a GPU") if needed.on_gpu else ("", "this machine")
         problem = (
-            f"a model of {num_parameters(model) / 1e9:.1f} billion parameters takes {least / GIB:.0f} GiB of memory in "
-            f"training, and {'a GPU' if needed.on_gpu else 'this machine'} has {there / GIB:.0f}"
+            f"a model of {num_parameters(model) / 1e9:.1f} billion parameters takes {least / GIB:.0f} GiB of memory "
+            f"{each}in training, and {place} has {there / GIB:.0f}"
         )
     elif on_host(needed, cfg) > memory.host_memory():
         problem = (
@@ -162,26 +181,36 @@ def training_problem(model: Mapping, cfg: DictConfig) -> str | None:
 
 
 def _smallest_change(model: Mapping, cfg: DictConfig) -> str:
-    """Other settings on this machine, else LoRA on it or more GPUs of its kind."""
+    """Other settings on this machine, else LoRA on it, or other hardware with GPUs of its kind."""
 
-    def plan(settings: Settings) -> Settings | None:
+    def plan(settings: Settings, host_bytes: float | None = None) -> Settings | None:
         with _temporarily(cfg, settings):
-            return plan_training(model, cfg, lambda key: False)
+            return plan_training(model, cfg, lambda key: False, host_bytes)
+
+    def other_hardware(start: Settings) -> str | None:
+        for job in (start | _job(count) for count in (now, *_LARGER_JOBS) if count >= now):
+            if plan(job) is not None:
+                return f"use {job['trainer.devices'] * job['trainer.num_nodes']} such GPUs"
+            if (settings := plan(job, math.inf)) is not None:
+                with _temporarily(cfg, job | settings):
+                    host = f"{on_host(memory_of_run(model, cfg), cfg) / GIB:.0f} GiB of host memory per node"
+                return f"use {job['trainer.devices'] * job['trainer.num_nodes']} such GPUs and {host}"
+        return None
 
     if (settings := plan({})) is not None:
         return f"set {_as_typed(settings)}"
+    on_gpu, now = cfg.trainer.accelerator == "gpu", cfg.trainer.devices * cfg.trainer.num_nodes
+    for count in range(cfg.trainer.devices - 1, 1, -1) if on_gpu and cfg.trainer.num_nodes == 1 else ():
+        if plan(_job(count)) is not None:
+            return f"the model cannot be split evenly over {now} GPUs, but fits with --devices {count}"
     lora = {SCHEME: "lora", TARGETS: ["all"], _RANK: OmegaConf.select(cfg, _RANK) or 32, _STREAM: False}
-    ways = []
-    has_lora = OmegaConf.select(cfg, SCHEME) == "lora"
-    if not has_lora and plan(lora) is not None:
-        ways.append(f"train adapters with --lora ({SCHEME}=lora)")
-    if cfg.trainer.accelerator == "gpu":
-        now = cfg.trainer.devices * cfg.trainer.num_nodes
-        for words, start in [("", {})] + ([] if has_lora or ways else [(" with --lora", lora)]):
-            counts = (count for count in _LARGER_JOBS if count > now and plan(start | _job(count)) is not None)
-            if count := next(counts, None):
-                ways.append(f"use {count} such GPUs{words}")
-    return ", or ".join(ways) or "use a smaller model, or a machine with more memory"
+    ways = [other_hardware({}) if on_gpu else None]
+    if OmegaConf.select(cfg, SCHEME) != "lora":
+        if plan(lora) is not None:
+            ways.insert(0, f"train adapters with --lora ({SCHEME}=lora)")
+        elif on_gpu and (way := other_hardware(lora)):
+            ways.insert(0, f"{way} with --lora")
+    return ", or ".join(filter(None, ways)) or "use a smaller model, or a machine with more memory"
 
 
 def _job(num_gpus: int) -> Settings:
@@ -256,7 +285,7 @@ def plan_sampling(
 
 def gpus_for_sampling(model: Mapping, weight_bytes: int, there: int, num_tokens: int) -> int | None:
     """The fewest GPUs of this size on which the model can sample; None if no usual job has enough."""
-    for count in (1, *_LARGER_JOBS):
+    for count in sorted({*range(1, _GPUS_PER_NODE), *_LARGER_JOBS}):
         per_node = min(count, _GPUS_PER_NODE)
         if plan_sampling(model, layouts(model, per_node, count // per_node), weight_bytes, there, num_tokens):
             return count

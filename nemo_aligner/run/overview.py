@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 from megatron.core import parallel_state
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.progress import count_validated
 from nemo_aligner.algorithms.rs import RSTrainer
@@ -133,7 +133,10 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer) -> None:
         model = str(log_dir)  # which stands for the best
     elif _has_lora(settings):
         model = f"{settings.pretrained_checkpoint.restore_from_path} --lora {archive}"
-    note(f"next       {_command()} convert {model} {log_dir}/hugging_face")
+    original = ""
+    if OmegaConf.select(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
+        original = f" --original {shlex.quote(OmegaConf.select(trainer.model.cfg, 'hf_base_model.name') or 'MODEL')}"
+    note(f"next       {_command()} convert {model} {log_dir}/hugging_face{original}")
     if settings.model.data.system_prompt:
         note("           The model was trained with a system prompt; use the same one for inference")
 

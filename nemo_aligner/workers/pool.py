@@ -5,6 +5,7 @@ the processes it has started, and workers end when this process does, however it
 """
 
 import contextlib
+import gc
 import math
 import os
 import select
@@ -84,6 +85,7 @@ class WorkerPool:
             return self._add(Worker(ours))
         pid = os.fork()
         if pid == 0:
+            gc.freeze()  # this process's garbage may belong to threads that a fork lacks; finalizing it can crash
             os.close(self._lifeline_writer)
             ours.close()
             serve(self._service, theirs, self._lifeline)

@@ -14,7 +14,6 @@ from nemo_aligner.commands.main import app
 from nemo_aligner.convert import peft_adapters
 from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.into_original import export_into_original
-from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from tests.tiers import slow_except
@@ -112,7 +111,7 @@ def test_adapters_of_earlier_versions_find_the_wrapper_in_their_base_model(train
 @only_ministral
 def test_a_plain_export_mentions_the_complete_one(trained, tmp_path, log_lines):
     name, folder, logits = trained
-    export(folder / "model.nemo", tmp_path / "text")
+    assert CliRunner().invoke(app, ["convert", str(folder / "model.nemo"), str(tmp_path / "text")]).exit_code == 0
     assert any("--original" in line for line in log_lines)
     arguments = ["convert", folder / "adapters.nemo", tmp_path / "out", "--original", folder / "hf"]
     assert CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False).exit_code == 0

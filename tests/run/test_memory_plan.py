@@ -85,7 +85,7 @@ def test_doctor_and_the_commands_agree(machine, name):
                     words = plan_in_words(planned(name, **flags))
             except ConfigError as error:
                 assert verdicts[kind] == f"does not fit: {error}" and share > 0.4, (count, size, kind)
-                assert re.search(r"--lora|use \d+ such GPUs", str(error))
+                assert re.search(r"--lora|use \d+ such GPUs|--devices", str(error))
             else:
                 assert verdicts[kind].startswith("fits") and words in verdicts[kind] and share < 1, (count, size, kind)
 
@@ -117,6 +117,29 @@ def test_given_settings_are_kept_and_the_advice_works(machine):
         planned("Llama-3.3-70B", lora=True)
     machine(int(re.search(r"use (\d)", str(refusal.value))[1]), 80)
     planned("Llama-3.3-70B", lora=True)
+
+
+def test_advice_for_an_odd_number_of_gpus_or_a_small_host(machine, monkeypatch):
+    machine(3, 80)
+    with pytest.raises(ConfigError, match=r"--devices 2$"):
+        planned("Llama-3.3-70B", lora=True)
+    planned("Llama-3.3-70B", lora=True, devices=2)
+    with pytest.raises(ConfigError, match=r"--devices 2$"):
+        layout.parallel_sizes(stored_config(folder_of("Llama-3.3-70B")), Resources(), 256)
+    machine(1, 80)
+    monkeypatch.setattr(memory, "host_memory", lambda: 64 * GIB)
+    with pytest.raises(ConfigError, match="90 GiB of host memory per node"):
+        planned("Llama-3.1-8B")
+
+
+def test_the_longest_sequence_that_doctor_names_fits(machine, log_lines):
+    machine(1, 24)
+    line = doctor.report_on_model(folder_of("Qwen2.5-7B"))[-1]
+    length = int(re.search(r"up to ([\d,]+) tokens", line)[1].replace(",", ""))
+    planned("Qwen2.5-7B", lora=True, max_length=length // 2)
+    assert not any("may take" in line for line in log_lines)
+    planned("Qwen2.5-7B", lora=True, max_length=length - 1)
+    assert any("may take" in line for line in log_lines)
 
 
 def test_sampling_uses_stages_where_the_heads_cannot_be_split(machine):

@@ -119,7 +119,7 @@ def test_what_cannot_fit_is_refused_with_what_helps(machine):
     adapters.model.peft.peft_scheme = "lora"
     assert machine(gpu=80) == [] and check_room(adapters) is None
     machine(gpu=10)
-    with pytest.raises(ConfigError, match=r"takes 18 GiB .*use 2 such GPUs"):
+    with pytest.raises(ConfigError, match=r"takes 18 GiB .*use 4 such GPUs"):
         check_room(adapters)
 
 

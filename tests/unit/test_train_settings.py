@@ -81,10 +81,10 @@ def test_passes_over_the_answers_come_before_the_steps_of_a_run(chosen):
 @pytest.mark.parametrize(
     ("settings", "rate"),
     [
-        (["model.rs.num_rollout_samples=16"], 5e-5),
-        (["model.rs.num_rollout_samples=4"], 3e-5),  # half of it, in a digit
-        (["model.rs.num_rollout_samples=16", "model.rs.top_n_rollouts=2"], 5e-5),  # of as many prompts
-        (["model.rs.num_rollout_samples=4", "model.optim.lr=1e-5"], 1e-5),
+        (["model.rs.num_rollout_samples=16"], 2e-5),
+        (["model.rs.num_rollout_samples=4"], 1e-5),  # half of it
+        (["model.rs.num_rollout_samples=16", "model.rs.top_n_rollouts=2"], 2e-5),  # of as many prompts
+        (["model.rs.num_rollout_samples=4", "model.optim.lr=3e-5"], 3e-5),
     ],
 )
 def test_the_learning_rate_follows_the_number_of_prompts(chosen, settings, rate):
@@ -96,7 +96,8 @@ def test_a_resumed_run_keeps_its_rate_for_as_many_prompts():
         {
             "trainer": {"accelerator": "cpu", "devices": 1, "num_nodes": 1},
             "model": {
-                "optim": {"lr": 1e-5}, "global_batch_size": 8, "rs": {"top_n_rollouts": 1},
+                "optim": {"lr": 1e-5}, "global_batch_size": 8,
+                "rs": {"top_n_rollouts": 1, "max_rollouts_per_prompt": None},
                 "tensor_model_parallel_size": 1, "pipeline_model_parallel_size": 1,
             },
         }

@@ -37,7 +37,9 @@ def check_peft(cfg: DictConfig) -> None:
         (LORA, True, "model.sequence_parallel=False", not is_split),
         (LORA, True, "model.perform_initialization=True", model.get("perform_initialization") is not False),
     )
-    check_multiple({f"{SECTION}.adapter_dim": lora.adapter_dim}, {"model.tensor_model_parallel_size": tensor_size})
+    heads = {"model.num_attention_heads": model.get("num_attention_heads") or 0}  # no rank can make up for these
+    for size in (heads, {f"{SECTION}.adapter_dim": lora.adapter_dim}):
+        check_multiple(size, {"model.tensor_model_parallel_size": tensor_size})
     _check_stages(lora, model)
     if peft.restore_from_path is not None:
         _check_same(stored_lora_config(peft.restore_from_path), model, f"{PEFT_KEY}: {peft.restore_from_path}")
