@@ -1,4 +1,4 @@
-"""Compares training methods at equal numbers of sampled tokens, in about 30 minutes on two cores.
+"""Compares training methods at equal numbers of sampled tokens, in about 45 minutes on two cores.
 
     python -m benchmarks.proxy > benchmarks/results/proxy-2cpu-DATE.txt
 
