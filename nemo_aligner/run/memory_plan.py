@@ -210,7 +210,8 @@ def _smallest_change(model: Mapping, cfg: DictConfig) -> str:
             ways.insert(0, f"train adapters with --lora ({SCHEME}=lora)")
         elif on_gpu and (way := other_hardware(lora)):
             ways.insert(0, f"{way} with --lora")
-    return ", or ".join(filter(None, ways)) or "use a smaller model, or a machine with more memory"
+    larger = "GPUs" if on_gpu else "a machine"
+    return ", or ".join(filter(None, ways)) or f"use a smaller model, or {larger} with more memory"
 
 
 def _job(num_gpus: int) -> Settings:

@@ -85,7 +85,9 @@ def test_doctor_and_the_commands_agree(machine, name):
                     words = plan_in_words(planned(name, **flags))
             except ConfigError as error:
                 assert verdicts[kind] == f"does not fit: {error}" and share > 0.4, (count, size, kind)
-                assert re.search(r"--lora|use \d+ such GPUs|--devices", str(error))
+                is_hopeless = (name, size) == ("Qwen3-235B-A22B", 24)  # 4 KV heads and 2 x 47 layers allow 8 shards
+                advice = "smaller model" if is_hopeless else r"--lora|use \d+ such GPUs|--devices"
+                assert re.search(advice, str(error))
             else:
                 assert verdicts[kind].startswith("fits") and words in verdicts[kind] and share < 1, (count, size, kind)
 
