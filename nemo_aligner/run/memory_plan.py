@@ -4,6 +4,7 @@
 """
 
 import contextlib
+import functools
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
@@ -70,9 +71,14 @@ def plan_training(
     """
     closest: tuple[int, Settings] | None = None
     model, there, trial = _plain(model), memory_there(cfg), _sizing_part(cfg)
+    too_large = set()  # layouts and targets whose weights alone do not fit, which spares trying the other settings
     for settings in _candidates(model, cfg, is_given):
+        if (kind := repr([settings.get(key) for key in (TP, PP, EP, TARGETS, _OPTIMIZER)])) in too_large:
+            continue
         with _temporarily(trial, settings):
             needed, streams = memory_of_run(model, trial), trial.model.rs.training.stream_adam_states
+            if needed.held > there:
+                too_large.add(kind)
             if needed.at_least(streams) > there or on_host(needed, trial) > (host_bytes or memory.host_memory()):
                 continue
             peak = needed.in_training(tokens_at_a_time(trial), streams)
@@ -103,11 +109,12 @@ def _candidates(model: Mapping, cfg: DictConfig, is_given: Callable[[str], bool]
     can_resize = rs.training.get("packing") and rs.get("loss_normalization") == "global_batch"
     if can_resize and pack < tokens_at_a_time(cfg):
         recomputed.append({**recomputed[-1], _PACK: pack})
+    now = functools.cache(functools.partial(_value, cfg))
     for parts in itertools.product(_splits(model, cfg, has_lora), targets, recomputed, states):
         wanted = {key: value for part in parts for key, value in part.items()}
-        changed = {key: value for key, value in wanted.items() if _value(cfg, key) != value}
+        changed = {key: value for key, value in wanted.items() if now(key) != value}
         is_untested = EP in wanted and wanted.get(_STREAM)
-        is_invalid = (_PACK in wanted or rs.training.max_tokens_per_pack) and wanted.get(PP, _value(cfg, PP)) > 1
+        is_invalid = wanted.get(_PACK, now(_PACK)) and wanted.get(PP, now(PP)) > 1
         if not (is_untested or is_invalid or any(map(is_given, changed))):
             yield changed
 
@@ -130,7 +137,7 @@ def _splits(model: Mapping, cfg: DictConfig, has_lora: bool) -> Iterator[Setting
 
 def _value(cfg: DictConfig, key: str) -> Any:
     value = OmegaConf.select(cfg, key)
-    return value or 1 if key in (TP, PP, EP) else value
+    return value or 1 if key in (TP, PP, EP) else _plain(value)
 
 
 def _plain(value: Any) -> Any:
