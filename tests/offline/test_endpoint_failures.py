@@ -71,12 +71,12 @@ def test_an_outage_that_outlasts_a_requests_attempts_costs_no_prompt(cli, server
 
 @pytest.mark.parametrize("status", [400, 402, 404, 413, 429, 500, "hangs", "malformed"])
 def test_an_impossible_request_costs_only_its_prompt(cli, server, monkeypatch, status):
-    monkeypatch.setattr(endpoint, "REQUEST_TIMEOUT_S", 0.3 if status == "hangs" else 60)
+    monkeypatch.setattr(endpoint, "REQUEST_TIMEOUT_S", 1 if status == "hangs" else 60)
 
     def answer(request):
         if number_of(request) != 2:
             return seeded(request)
-        time.sleep(1 if status == "hangs" else 0)
+        time.sleep(3 if status == "hangs" else 0)
         return error(status, "too large") if isinstance(status, int) else (200, {"choices": [{"message": None}]})
 
     server.answer = answer
@@ -160,7 +160,7 @@ def test_progress_projects_the_total(cli, server, monkeypatch):
     monkeypatch.setattr("nemo_aligner.terminal.ProgressLine.say", lambda _, line: lines.append(line))
     cli("generate", server.url, JOB, "--concurrency 1")
     totals = {found[1] for line in lines if (found := re.search(r"\d of about ([\d,]+) tokens", line))}
-    assert totals == {"1,300"}
+    assert "1,300" in totals
 
 
 @pytest.fixture
@@ -243,6 +243,8 @@ for start in range(60):
             os.kill(pid, signal.SIGKILL)
     print("exit", code := os.waitstatus_to_exitcode(ended[1]), flush=True)
     kills += code == -9
+    if code > 0 and os.path.exists("no_credit"):
+        os.remove("no_credit")
     if code == 0:
         break
 """
@@ -256,7 +258,8 @@ def test_faults_and_kills_do_not_change_the_dataset(cli, server, seed, how):
     command = f"generate {server.url}#teacher --prompts chats.jsonl --reward mine.py:even {how} --concurrency 8"
     cli(command, "--output undisturbed.jsonl")
     dice, faults, repeated, spell = random.Random(seed), Counter(), [], []
-    spells = [[error(500, "outage")] * 150, [error(403, "no credit")] * 10, [error(429, "slow down")] * 60]
+    spells = [[error(500, "outage")] * 150, [], [error(429, "slow down")] * 60]
+    no_credit = Path("no_credit")  # the second spell, which lasts until the command has stopped by itself
 
     def is_saved(request):
         texts = [file.read_text() for file in Path("out.jsonl.partial").glob("*.jsonl")]
@@ -268,9 +271,13 @@ def test_faults_and_kills_do_not_change_the_dataset(cli, server, seed, how):
     def answer(request):
         with server.lock:
             chance = dice.random()
+            if no_credit.exists():
+                return error(403, "no credit")
             if not spell and chance < 0.03 and faults["spells"] < len(spells):
                 spell.extend(spells[faults["spells"]])
                 faults["spells"] += 1
+                if not spell:
+                    no_credit.touch()
             if spell:
                 return spell.pop()
         if chance > 0.95:

@@ -409,7 +409,11 @@ LORA = "peft.lora_tuning"
         ({f"{LORA}.position_embedding_strategy": "add"}, r".*position_embedding_strategy='add' must be null"),
         ({f"{LORA}.variant": "canonical"}, r".*variant='canonical' must be 'nemo'"),
         ({f"{LORA}.adapter_dims": 8}, r".*adapter_dims is not a known key; did you mean .*adapter_dim\?"),
-        ({"tensor_model_parallel_size": 3}, r".*adapter_dim=8 must be a multiple of .*tensor_model_parallel_size=3"),
+        ({"tensor_model_parallel_size": 3}, r".*heads=4 must be a multiple of .*tensor_model_parallel_size=3"),
+        (
+            {"tensor_model_parallel_size": 2, f"{LORA}.adapter_dim": 7},
+            r".*adapter_dim=7 must be a multiple of .*tensor_model_parallel_size=2",
+        ),
         ({"tensor_model_parallel_size": 2, "sequence_parallel": True}, r".*lora needs model\.sequence_parallel=False"),
         (
             {"pipeline_model_parallel_size": 2, f"{LORA}.layer_selection": [3, 4]},
