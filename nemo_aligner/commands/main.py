@@ -3,7 +3,7 @@
 import subprocess
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 from urllib.parse import urlsplit
 
 import typer
@@ -161,6 +161,13 @@ def train(
     flags, settings = _given_flags(context), _settings(context)
     if "=" in model and not Path(model).exists() and context.default_map:  # the model is in the config file
         model, settings = context.default_map["model"], [model, *settings]
+    _check_and_train(model, flags, settings, run, output, dry_run)
+
+
+def _check_and_train(
+    model: str, flags: dict[str, Any], settings: list[str], run: Path, output: Path | None, dry_run: bool
+) -> None:
+    """The cheapest checks come first, and each slow import only when it is needed."""
     from nemo_aligner.commands.output import check_output, make_parent
     from nemo_aligner.commands.train_request import run_folder, train_request
     from nemo_aligner.run.command_line import exit_on_config_error

@@ -50,12 +50,12 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
             raise ConfigError(f"{path}: every response is null; map another column with --columns '{{response: NAME}}'")
         journal = _journal(path, running, form, file)
         _migrate(journal, file, running)
-        _score_remaining(file, running, journal)
+        num_failed = _score_remaining(file, running, journal)
     replace_file(survey.updates(journal))
     names = ["reward", *(f"{PART_PREFIX}{name}" for name in running.functions if len(running.functions) > 1)]
     skipped = f"; skipped {survey.num_null} rows whose response is null" if survey.num_null else ""
     console.print(f"{len(file) - survey.num_null} responses: {survey.means(journal, names)}{skipped}")
-    if num_failed := sum(map(_has_failed, _saved_scores(journal))):
+    if num_failed:
         _carry_over(journal, _journal(path, running, form, ResponseFile(str(path), form, default_reward=1.0)))
     else:
         journal.path.unlink()
@@ -124,12 +124,9 @@ def _saved_scores(journal: Journal) -> Iterator[dict[str, Any]]:
     return (retried.get(number, scores) for number, scores in enumerate(first))
 
 
-def _has_failed(scores: dict[str, Any]) -> bool:
-    return SCORING_FAILED in scores.get("details", ())
-
-
-def _score_remaining(file: ResponseFile, rewards: RunningRewards, journal: Journal) -> None:
-    has_failed = bytes(map(_has_failed, _saved_scores(journal)))
+def _score_remaining(file: ResponseFile, rewards: RunningRewards, journal: Journal) -> int:
+    """Score the rows that have no saved scores or have failed before. Returns how many have failed now."""
+    has_failed = bytes(SCORING_FAILED in scores.get("details", ()) for scores in _saved_scores(journal))
     if has_failed:
         console.print(f"{has_failed.count(0)} of {len(file)} responses have been scored before")
     rows = (
@@ -137,9 +134,12 @@ def _score_remaining(file: ResponseFile, rewards: RunningRewards, journal: Journ
         for place, row in enumerate(file.rows("scoring"))
         if place >= len(has_failed) or has_failed[place]
     )
+    num_failed = 0
     with contextlib.closing(journal):
         for rollouts in scored(rows, rewards, file.records.place):
             journal.add_rewards(rollouts)
+            num_failed += sum(SCORING_FAILED in rollout.details for rollout in rollouts)
+    return num_failed
 
 
 def _migrate(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> None:

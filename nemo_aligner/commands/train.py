@@ -1,14 +1,12 @@
 """Trains with settings that suit the machine, the model and the prompts, unless they are given."""
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
-from collections.abc import Sequence
-
 import torch
 from omegaconf import DictConfig, OmegaConf
 

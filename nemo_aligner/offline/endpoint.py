@@ -130,7 +130,7 @@ class Endpoint:
             completion = Completion.failed(SAMPLING_FAILED + completion.reason)
         else:
             self._has_responses = True
-            del self._failures.get(prompt.index, [])[1:]
+            del self._failures.get(prompt.index, [])[1:]  # its streak ends, but it still counts as failed
         rollout.set_text(replace(completion, num_tokens=usage["completion_tokens"] or None, usage=dict(usage)))
         return rollout
 
