@@ -6,6 +6,7 @@ A sequence's length and reward follow from its random numbers, so they do not de
 import contextlib
 import heapq
 import itertools
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -15,7 +16,7 @@ from unittest import mock
 
 import torch
 
-from nemo_aligner.generation import lane as lane_module
+from nemo_aligner.generation import engine
 from nemo_aligner.generation.need import Need
 from nemo_aligner.rollout import Prompt, Rollout
 
@@ -42,32 +43,41 @@ class Device:
 @contextlib.contextmanager
 def simulated_gpu(device: Device, end_id: int, text_ids: Sequence[int], speculates: bool = True) -> Iterator[None]:
     """Context manager in which new engines are paced as on a GPU. Responses repeat `text_ids`."""
-    begin, text_T = lane_module.Lane.begin, torch.tensor(text_ids)
+    runner = getattr(engine, "MicroBatch", None) or engine.Lane  # the latter in version 0.4.0
+    module, begin, text_T = sys.modules[runner.__module__], runner.begin, torch.tensor(text_ids)
 
-    def step(lane: Any, num_rows: int, chunk: int) -> None:
-        start, batch = time.thread_time(), getattr(lane, "_batch", None) or lane._device_rows
+    def step(micro_batch: Any, num_rows: int, chunk: int) -> None:
+        start, batch = time.thread_time(), getattr(micro_batch, "_batch", None) or micro_batch._device_rows
         # log-normal, with a mean of 325 tokens after truncation
         length_B = (305 * (0.5 * torch.special.ndtri(batch.uniform_RL[:num_rows, 0])).exp()).clamp(min=2)
         generated_B = batch.num_generated(num_rows)
         token_B = text_T[(generated_B + (batch.uniform_RL[:num_rows, 1] * 2**20).long()) % len(text_T)]
-        lane_module.advance_(torch.where(generated_B + 1 >= length_B, end_id, token_B), batch)
+        module.advance_(torch.where(generated_B + 1 >= length_B, end_id, token_B), batch)
         device.clock_s += device.step_s + device.token_s * len(
-            lane.running if hasattr(lane, "running") else lane.in_flight
+            micro_batch.running if hasattr(micro_batch, "running") else micro_batch.in_flight
         )
         device.real_s += time.thread_time() - start
 
-    def prefill(lane: Any, action: Any, *_: object) -> None:
+    def prefill(micro_batch: Any, action: Any, *_: object) -> None:
         device.clock_s += device.step_s + device.token_s * action.num_tokens / 10
 
-    def paced_begin(lane: Any, *arguments: object) -> None:
-        if hasattr(lane, "pacing"):
-            lane.pacing = replace(lane_module.pacing_for(True, WEIGHT_BYTES), speculates=speculates)
-            lane._weight_bytes, lane._sequence_bytes = WEIGHT_BYTES, lambda length: length * BYTES_PER_POSITION
+    def paced_begin(micro_batch: Any, *arguments: object) -> None:
+        if hasattr(micro_batch, "pacing"):
+            micro_batch.pacing = replace(module.pacing_for(True, WEIGHT_BYTES), speculates=speculates)
+            micro_batch._weight_bytes, micro_batch._sequence_bytes = (
+                WEIGHT_BYTES,
+                lambda length: length * BYTES_PER_POSITION,
+            )
         else:  # version 0.4.0
-            lane._page_size, lane._prefill_step, lane._steps_a_turn, lane._snapshots_behind = 64, 256, 2, 1
-        begin(lane, *arguments)
+            (
+                micro_batch._page_size,
+                micro_batch._prefill_step,
+                micro_batch._steps_a_turn,
+                micro_batch._snapshots_behind,
+            ) = 64, 256, 2, 1
+        begin(micro_batch, *arguments)
 
-    with mock.patch.multiple(lane_module.Lane, begin=paced_begin, _step=step, _prefill=prefill):
+    with mock.patch.multiple(runner, begin=paced_begin, _step=step, _prefill=prefill):
         yield
 
 

@@ -25,11 +25,10 @@ from nemo_aligner import load_policy
 from nemo_aligner.algorithms.judging import Wanted
 from nemo_aligner.algorithms.rollout_log import RolloutLog
 from nemo_aligner.algorithms.rollout_phase import RolloutPhase
-from nemo_aligner.algorithms.rollout_store import StepStore
 from nemo_aligner.algorithms.selection import Acceptance, Selection
 from nemo_aligner.algorithms.settings import SelectionSettings
 from nemo_aligner.algorithms.step_clock import StepClock
-from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
+from nemo_aligner.algorithms.step_store import StepStore, UnscoredRollouts
 from nemo_aligner.models.nlp.gpt.direct_use import tokenized_prompts
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.names import GRADERS

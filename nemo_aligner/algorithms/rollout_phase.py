@@ -183,7 +183,7 @@ class RolloutPhase:
         judge a single one since the run was started: a setting is wrong then. Collective over the job.
         """
         without = [each for each in scored if not each.is_judged and "unjudged" in each.details]
-        unjudged = [(each, each.details["unjudged"]) for each in without]
+        unjudged = [(each, str(each.details["unjudged"])) for each in without]
         num_lost, num_unjudged, total = (over_ranks("SUM", len(each)) for each in (lost, unjudged, scored))
         self._has_judged |= num_unjudged < max(1, total)
         is_failing = num_lost > max(1, MOST_LOST * total)

@@ -39,14 +39,13 @@ from nemo_aligner.algorithms.rollout_metrics import (
     selection_metrics,
 )
 from nemo_aligner.algorithms.rollout_phase import RolloutPhase, read_prompts
-from nemo_aligner.algorithms.rollout_store import ENDS_OF_A_RUN, StepStore
 from nemo_aligner.algorithms.selection import Acceptance, Selection
 from nemo_aligner.algorithms.settings import RSSettings, SelectionSettings
 from nemo_aligner.algorithms.step_clock import StepClock, timed
 from nemo_aligner.algorithms.step_profile import StepProfile, traced
 from nemo_aligner.algorithms.step_report import StepReport, table_of
+from nemo_aligner.algorithms.step_store import ENDS_OF_A_RUN, StepStore, UnscoredRollouts
 from nemo_aligner.algorithms.summaries import detectable_change, example, held_out, taught, trained
-from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
 from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saves_in_background, saving_in_background
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.collectives import common_width

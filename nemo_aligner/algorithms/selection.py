@@ -83,8 +83,19 @@ class Selection:
     def accept_first(self, rollouts: Sequence[Rollout]) -> list[Rollout]:
         """From rollouts of one prompt that were sampled by need: the first that pass, in the order of their numbers."""
         assert self.acceptance is not None
-        right = [rollout for rollout in rollouts if self.acceptance.passes(rollout) and rollout.is_fit]
-        return (without_repetitions(right) if self.settings.distinct else right)[: self.num_select]
+        content = _tokens_of if self.settings.distinct else id
+        return first_matching(rollouts, self.acceptance.passes, content, self.num_select)
+
+
+def first_matching(
+    rollouts: Sequence[Rollout],
+    matches: Callable[[Rollout], bool],
+    content: Callable[[Rollout], Hashable],
+    limit: int | None,
+) -> list[Rollout]:
+    """The first `limit` scored and trainable rollouts that match, each with a different `content`."""
+    matching = [rollout for rollout in rollouts if matches(rollout) and rollout.is_judged and rollout.is_fit]
+    return _first_distinct(matching, content)[:limit]
 
 
 def without_solved_prompts(rollouts: Sequence[Rollout], acceptance: Acceptance) -> list[Rollout]:
@@ -104,10 +115,14 @@ def without_repetitions(rollouts: Sequence[Rollout]) -> list[Rollout]:
     For `num_select` > 1: otherwise a model that is sure of a response is trained on copies of it, and gets surer still.
     Source: distinct reasoning paths in rejection sampling fine-tuning (arXiv 2308.01825).
     """
-    return first_distinct(rollouts, lambda rollout: (rollout.prompt.index, rollout.response.numpy().tobytes()))
+    return _first_distinct(rollouts, _tokens_of)
 
 
-def first_distinct(rollouts: Sequence[Rollout], content: Callable[[Rollout], Hashable]) -> list[Rollout]:
+def _tokens_of(rollout: Rollout) -> Hashable:
+    return rollout.prompt.index, rollout.response.numpy().tobytes()
+
+
+def _first_distinct(rollouts: Sequence[Rollout], content: Callable[[Rollout], Hashable]) -> list[Rollout]:
     """The first rollout with each content."""
     first: dict[Hashable, Rollout] = {}
     for rollout in rollouts:

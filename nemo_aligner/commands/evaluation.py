@@ -11,14 +11,14 @@ from urllib.parse import urlsplit
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
+from nemo_aligner.algorithms.rollout_lines import as_line
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.files.sources import is_data_file
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.dataset import Tally
-from nemo_aligner.offline.failures import report_failures
+from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job import Job, say
-from nemo_aligner.offline.lines import as_line
 from nemo_aligner.offline.ranks import from_first_process, work_alone, world_size
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
@@ -82,6 +82,8 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
     print(f"report     {page}")
     retry = f"the same command with --output {folder} retries only these"
     report_failures(worst.outcomes["failed"], worst.num_prompts, "prompts", retry)
+    for responses in kept.values():
+        responses.report_failures()
 
 
 def _sample(job: Job, model: str, path: Path) -> Tally:
@@ -124,6 +126,7 @@ class _KeptResponses:
         self._rows = {
             content: row for row, content in reversed([*enumerate(self._contents)])
         }  # the first of equal ones
+        self._path, self._failed = path, set[int]()  # the prompts with a response on which the reward failed
         check, counts, num_null = FileCheck(path, settings.rewards.is_vote), Counter[int](), 0
         for row, prompt in self._matches("matching"):
             check.add(row)
@@ -131,6 +134,7 @@ class _KeptResponses:
             counts.update([prompt.index] if row.response["response"] is not None else [])
         if not counts:
             raise ConfigError(f"{path} has no response to any of the prompts; give those that it answers as --prompts")
+        self._num_answered = len(counts)
         others = len(self._file) - counts.total() - num_null
         notes = f"; its {others} responses to others are left out" if others else ""
         notes += f"; skipped {num_null} rows whose response is null" if num_null else ""
@@ -148,6 +152,7 @@ class _KeptResponses:
             try:
                 for rollouts in scored(self._rollouts(), self._rewards, self._file.records.place):
                     num_written += len(rollouts)
+                    self._failed.update(each.prompt.index for each in rollouts if SCORING_FAILED in each.details)
                     for rollout in rollouts:
                         write(as_line(rollout))
             except RewardError as error:
@@ -156,6 +161,11 @@ class _KeptResponses:
                     write(as_line(rollout))
         if failure is not None:
             raise failure
+
+    def report_failures(self) -> None:
+        """After `score`, warn of prompts that it could not score, or raise RewardError if there are too many."""
+        retry = "the reward function left responses unscored; evaluate the file again once that is fixed"
+        report_failures(len(self._failed), self._num_answered, f"prompts of {self._path}", retry)
 
     def _rollouts(self) -> Iterator[tuple[Row, Rollout]]:
         numbers = Counter[int]()

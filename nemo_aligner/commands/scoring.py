@@ -12,11 +12,11 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 import pandas as pd
 
+from nemo_aligner.algorithms.journal import Journal, digest
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
-from nemo_aligner.offline.journal import Journal, digest
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.scorer import RunningRewards, running_rewards

@@ -1,7 +1,7 @@
 """Generation engine with continuous batching, on the weights of a live GPT model.
 
 `step` returns the sequences that have ended. Whatever else has to happen while sequences run, its caller does between
-two steps. A lane does the following in its turns:
+two steps. A micro-batch does the following in its turns:
 
 1. Finished sequences leave, and the last running ones take their slots, so a step costs only what runs.
 2. Running sequences get pages of the KV cache for their next tokens. If there are too few, the youngest are preempted.
@@ -14,23 +14,23 @@ cache meanwhile, and others are decoded.
 
 `scheduler.py` decides on 1 to 3.
 
-With pipeline parallelism the rows are split over as many lanes as there are stages. In each tick a stage runs one
-lane's turn, one tick after the previous stage:
+With pipeline parallelism the sequences are split over as many micro-batches as there are stages. In each tick a stage
+runs one micro-batch's turn, one tick after the previous stage:
 
     tick      0   1   2   3   4   5
-    stage 0   0   1   2   0   1   2         lanes
+    stage 0   0   1   2   0   1   2         micro-batches
     stage 1       0   1   2   0   1
     stage 2           0   1   2   0
 
-With virtual stages a turn goes through the pipeline once for each chunk of layers: here, lanes 0 to 2 have their second
-chunks in ticks 3 to 5, and new tokens from tick 6 on. What a stage puts out in one tick is the input of the next stage,
-or after the last stage of the first one's next chunk, in the next tick.
+With virtual stages a turn goes through the pipeline once for each chunk of layers: here, micro-batches 0 to 2 have
+their second chunks in ticks 3 to 5, and new tokens from tick 6 on. What a stage puts out in one tick is the input of
+the next stage, or after the last stage of the first one's next chunk, in the next tick.
 
 All stages plan the same turns in the same order. At the start of a tick each sends the outputs of its previous tick, in
-one batch of sends and receives; at the end the last stage broadcasts the tokens it sampled. The rows that have ended
-are then those that finished in the turn that the last stage has just ended: the same rows in the same tick on all
-ranks, with no rank waiting for another, so that a collective over all of them may follow. A step is as many ticks as
-give each lane a turn.
+one batch of sends and receives; at the end the last stage broadcasts the tokens it sampled. The sequences that have
+ended are then those that finished in the turn that the last stage has just ended: the same sequences in the same tick
+on all ranks, with no rank waiting for another, so that a collective over all of them may follow. A step is as many
+ticks as give each micro-batch a turn.
 """
 
 from collections import deque
@@ -42,7 +42,7 @@ import torch
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import USABLE_SHARE
-from nemo_aligner.generation.lane import Lane
+from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, any_waiting, shared_prompts
 from nemo_aligner.generation.speculation import Speculation
@@ -68,7 +68,9 @@ class Engine:
         num_stages, self._num_chunks = self._pipeline.num_stages, len(chunks)
         self._hidden_size = chunks[0].config.hidden_size
         self._dtype = next(chunks[0].parameters()).dtype
-        self.lanes = [Lane(chunks, max_rows and -(-max_rows // num_stages), num_stages) for _ in range(num_stages)]
+        self.micro_batches = [
+            MicroBatch(chunks, max_rows and -(-max_rows // num_stages), num_stages) for _ in range(num_stages)
+        ]
         self._speculation, self._may_speculate = Speculation(), may_speculate
         self.is_done = True
 
@@ -81,30 +83,31 @@ class Engine:
         longest: int | None = None,
         num_later: int = 0,
     ) -> None:
-        """Take up the rows of all `prompts`, in order; what was under way before is dropped.
+        """Take up the sequences of all `prompts`, in order; what was under way before is dropped.
 
         Args:
-            longest: tokens of the longest prompt; to be given if rows may go on, whose answers count, too, or join.
-            num_later: how many rows that are still to be added may run at a time.
+            longest: tokens of the longest prompt, with its earlier turns; required if sequences are resumed or added.
+            num_later: how many sequences that are still to be added may run at a time.
 
         Raises:
-            torch.OutOfMemoryError: on all ranks, when there is no memory for the keys and values of a single row.
+            torch.OutOfMemoryError: on all ranks, when there is no memory for the keys and values of a single sequence.
         """
         self._waiting, self._end_strings = deque(prompts), end_strings
         self._needs = [prompt.need for prompt in prompts if prompt.need is not None]
         self._is_open = num_later > 0
-        num_stages, num_rows = len(self.lanes), sum(prompt.max_sequences for prompt in prompts) + num_later
-        for number, lane in enumerate(self.lanes):
-            share = 1 / (num_stages - USABLE_SHARE * number)  # of what earlier lanes left free: equal for all lanes
-            lane.begin(-(-num_rows // num_stages), self._waiting, decoding, share, longest)
-        speculates = self._may_speculate and self.lanes[0].pacing.speculates
+        num_stages, num_rows = len(self.micro_batches), sum(prompt.max_sequences for prompt in prompts) + num_later
+        for number, micro_batch in enumerate(self.micro_batches):
+            share = 1 / (num_stages - USABLE_SHARE * number)  # of what earlier ones left free: equal for all
+            micro_batch.begin(-(-num_rows // num_stages), self._waiting, decoding, share, longest)
+        speculates = self._may_speculate and self.micro_batches[0].pacing.speculates
         adaptive = [need for need in self._needs if need.is_adaptive and speculates]
         mean_length = sum(len(prompt.tokens) for prompt in prompts) // max(1, len(prompts))
-        self._speculation.begin(adaptive, num_stages * self.lanes[0].break_even_batch(mean_length) if adaptive else 0)
+        break_even = num_stages * self.micro_batches[0].break_even_batch(mean_length) if adaptive else 0
+        self._speculation.begin(adaptive, break_even)
         self._tick, self._last_tick = 0, -1
         self._outputs: list[torch.Tensor] = []
         self._events: deque[tuple[int, Callable[[], object]]] = deque()
-        self._num_idle = self._num_ended_idle = 0  # turns in a row without anything to do: planned, and ended
+        self._num_idle = self._num_ended_idle = 0  # consecutive turns without anything to do: planned, and ended
         self._error: InvalidLogitsError | None = None
         self.is_done = False
 
@@ -113,10 +116,10 @@ class Engine:
         """Decode the next token of each running sequence, on a GPU several; returns those that ended or are not needed.
 
         Raises:
-            InvalidLogitsError: on all ranks, when the logits of a row in flight are NaN or infinite.
+            InvalidLogitsError: on all ranks, when the logits of a running sequence are NaN or infinite.
         """
         finished = []
-        for _ in range(len(self.lanes) * self._num_chunks):
+        for _ in range(len(self.micro_batches) * self._num_chunks):
             if not self.is_done:
                 finished += self._run_tick()
         if self.is_done and self._error is not None:
@@ -126,13 +129,13 @@ class Engine:
     def generate(
         self, prompts: Collection[SharedPrompt], decoding: Decoding, end_strings: EndStrings
     ) -> Iterator[Sequence]:
-        """Decode all rows of `prompts`, none of which may get more; yields each row as it ends."""
+        """Decode all sequences of `prompts`, none of which may get more; yields each sequence as it ends."""
         self.begin(prompts, decoding, end_strings)
         while not self.is_done:
             yield from self.step()
 
     def judge(self, need: Need, judged: Collection[int], accepted: list[int]) -> None:
-        """See `Need.judge`, for rows that have ended."""
+        """See `Need.judge`, for sequences that have ended."""
 
         def apply() -> None:
             self._speculation.observe(need, judged, accepted)
@@ -172,7 +175,7 @@ class Engine:
         self.drop(sequence.continuation.need)
 
     def drop(self, need: Need) -> None:
-        """Tell that none of its rows is needed any more."""
+        """Tell that none of its sequences is needed any more."""
         self._tell(need.end)
 
     def _tell(self, event: Callable[[], object]) -> None:
@@ -182,33 +185,35 @@ class Engine:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether nothing can be decoded until more is known of the rows that have ended."""
-        return self._num_ended_idle >= len(self.lanes) and not self.is_done
+        """Whether nothing can be decoded until more is known of the sequences that have ended."""
+        return self._num_ended_idle >= len(self.micro_batches) and not self.is_done
 
     @property
     def tokens_per_step(self) -> int:
         """How many tokens a step samples for the running sequences."""
-        return sum(lane.tokens_per_turn for lane in self.lanes)
+        return sum(micro_batch.tokens_per_turn for micro_batch in self.micro_batches)
 
     @property
     def has_few_left(self) -> bool:
-        """Whether no row waits, and at most half of the slots are occupied and a tenth of the prompts may get more."""
-        if any_waiting(self._waiting) or not all(lane.is_at_most_half_full for lane in self.lanes):
+        """Whether none waits, at most half of the slots are in use, and at most a tenth of the prompts may grow."""
+        if any_waiting(self._waiting) or not all(
+            micro_batch.is_at_most_half_full for micro_batch in self.micro_batches
+        ):
             return False
         return 10 * sum(need.may_grow for need in self._needs) <= len(self._needs)
 
     def release(self) -> None:
         """Free the memory of the KV caches."""
-        for lane in self.lanes:
-            lane.release()
+        for micro_batch in self.micro_batches:
+            micro_batch.release()
 
     def _run_tick(self) -> list[Sequence]:
-        turn, num_stages = self._tick - self._pipeline.stage, len(self.lanes)
-        lane, chunk = self._turn(turn)
-        if lane is not None and chunk == 0:
-            self._plan(lane, turn)
-        received = self._exchange(lane, chunk) if num_stages > 1 else []
-        self._outputs = [] if lane is None else lane.run(chunk, received)
+        turn, num_stages = self._tick - self._pipeline.stage, len(self.micro_batches)
+        micro_batch, chunk = self._turn(turn)
+        if micro_batch is not None and chunk == 0:
+            self._plan(micro_batch, turn)
+        received = self._exchange(micro_batch, chunk) if num_stages > 1 else []
+        self._outputs = [] if micro_batch is None else micro_batch.run(chunk, received)
         ended, chunk = self._turn(self._tick - (num_stages - 1))
         finished = []
         if ended is not None and chunk == self._num_chunks - 1:
@@ -221,39 +226,43 @@ class Engine:
         self._tick += 1
         return finished
 
-    def _plan(self, lane: Lane, turn: int) -> None:
+    def _plan(self, micro_batch: MicroBatch, turn: int) -> None:
         while self._events and self._events[0][0] <= turn:
             self._events.popleft()[1]()
-            for each in self.lanes:
+            for each in self.micro_batches:
                 each.has_events = True
         try:
-            lane.plan(self._waiting, self._end_strings)
+            micro_batch.plan(self._waiting, self._end_strings)
         except InvalidLogitsError as error:  # the other stages must reach the same turn
             self._error = self._error or error
             self._waiting.clear()
-            for each in self.lanes:
+            for each in self.micro_batches:
                 each.give_up()
-        kept = [each.continuation for each in lane.turn.finished if each.continuation is not None and each.is_needed]
+        kept = [
+            each.continuation for each in micro_batch.turn.finished if each.continuation is not None and each.is_needed
+        ]
         if kept:
             needs = [*self._needs, *(prompt.need for prompt in kept)]
             self._needs = [need for need in needs if need is not None and need.may_grow]
-        is_idle = lane.turn.is_idle and not lane.running
+        is_idle = micro_batch.turn.is_idle and not micro_batch.running
         is_over = is_idle and (self._error is not None or not (self._is_open or self._may_grow))
         self._num_idle = self._num_idle + 1 if is_over else 0
-        if self._num_idle == len(self.lanes):
-            self._last_tick = turn + len(self.lanes) * self._num_chunks - 1  # when the last stage ends this turn
+        if self._num_idle == len(self.micro_batches):
+            # when the last stage ends this turn
+            self._last_tick = turn + len(self.micro_batches) * self._num_chunks - 1
 
     @property
     def _may_grow(self) -> bool:
         return any(need.may_grow for need in self._needs)
 
-    def _turn(self, number: int) -> tuple[Lane | None, int]:
-        """Lane and chunk of a stage's turn, counted from its first; no lane before that."""
-        num_stages = len(self.lanes)
-        return (self.lanes[number % num_stages] if number >= 0 else None), number // num_stages % self._num_chunks
+    def _turn(self, number: int) -> tuple[MicroBatch | None, int]:
+        """Micro-batch and chunk of a stage's turn, counted from its first; no micro-batch before that."""
+        num_stages = len(self.micro_batches)
+        micro_batch = self.micro_batches[number % num_stages] if number >= 0 else None
+        return micro_batch, number // num_stages % self._num_chunks
 
-    def _exchange(self, lane: Lane | None, chunk: int) -> list[torch.Tensor]:
+    def _exchange(self, micro_batch: MicroBatch | None, chunk: int) -> list[torch.Tensor]:
         """Send the outputs of the previous tick, and receive the inputs of this tick's turn."""
         begins_with_tokens = self._pipeline.stage == 0 and chunk == 0
-        sizes = [] if lane is None or begins_with_tokens else lane.turn.sizes_of_messages()
+        sizes = [] if micro_batch is None or begins_with_tokens else micro_batch.turn.sizes_of_messages()
         return self._pipeline.exchange(self._outputs, [(size, self._hidden_size) for size in sizes], self._dtype)

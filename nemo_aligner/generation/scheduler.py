@@ -85,7 +85,7 @@ class Scheduler:
         num_pages, page_size: of the cache; a sequence of the greatest length fits in it, with a page to spare.
         pages_per_row: of a sequence of the greatest length.
         max_stored: prompts that may be in the cache while their sequences wait.
-        num_lanes: lanes that the waiting sequences are shared between.
+        num_micro_batches: micro-batches that the waiting sequences are shared between.
         prefill_step: prefills are padded to a multiple of so many tokens.
         window: earlier positions that are attended to; None for all.
         state_slots: for the recurrent states of at least `max_stored` prompts; None for a model without such states.
@@ -100,14 +100,14 @@ class Scheduler:
         pages_per_row: int,
         decoding: Decoding,
         max_stored: int = MAX_PROMPTS_PER_PREFILL,
-        num_lanes: int = 1,
+        num_micro_batches: int = 1,
         prefill_step: int = 1,
         window: int | None = None,
         state_slots: range | None = None,
     ):
         self.num_slots, self.page_size, self._decoding = num_slots, page_size, decoding
         self._has_whole_rows, self._window = pages_per_row == 1, window
-        self._max_stored, self._num_lanes, self._prefill_step = max_stored, num_lanes, prefill_step
+        self._max_stored, self._num_micro_batches, self._prefill_step = max_stored, num_micro_batches, prefill_step
         self._has_states, self._free_states = state_slots is not None, list(state_slots or ())
         self.running, self.blocks = RunningSequences(num_slots, decoding), BlockManager(num_pages)
         self._stored: deque[SharedPrompt] = deque()
@@ -292,10 +292,10 @@ class Scheduler:
     def _store_next(self, waiting: deque[SharedPrompt]) -> list[SharedPrompt]:
         """Give pages to as many waiting prompts as one prefill takes; several cost little more than one.
 
-        Of waiting sequences, only this lane's share is taken, unless it has free slots for more.
+        Of waiting sequences, only this micro-batch's share is taken, unless it has free slots for more.
         """
         num_waiting = sum(len(prompt.sequences) for prompt in waiting)
-        num_left, num_tokens = max(self.num_slots - len(self.running), num_waiting // self._num_lanes), 0
+        num_left, num_tokens = max(self.num_slots - len(self.running), num_waiting // self._num_micro_batches), 0
         prompts: list[SharedPrompt] = []
         while num_left > 0 and (first := next(_with_sequences(waiting), None)) is not None:
             num_new = len(first.tokens) - 1

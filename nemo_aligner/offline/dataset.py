@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
 
+from nemo_aligner.algorithms.rollout_lines import as_line
 from nemo_aligner.offline.failures import failure_of, plain_reason
-from nemo_aligner.offline.lines import as_line
 from nemo_aligner.offline.selecting import examples, identity
 from nemo_aligner.offline.settings import Selection
 from nemo_aligner.offline.writing import Seen, writing

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
-from nemo_aligner.algorithms.selection import Acceptance, first_distinct, select_rollouts
+from nemo_aligner.algorithms.selection import Acceptance, first_matching, select_rollouts
 from nemo_aligner.offline.settings import Selection
 from nemo_aligner.rollout import Rollout
 
@@ -57,10 +57,12 @@ def _first_of_each_kind(rollouts: Sequence[Rollout], selection: Selection) -> tu
         target = rollout.parsed.target(rollout.prompt.record, selection.with_reasoning)
         return identity({"opening": rollout.parsed.opening, "completion": target})
 
-    acceptance, usable = _acceptance(selection), _usable(rollouts)
-    accepted = [each for each in usable if acceptance is None or acceptance.passes(each)]
-    rejected = [each for each in usable if acceptance is not None and not acceptance.passes(each)]
-    return first_distinct(accepted, content)[: selection.keep], first_distinct(rejected, content)[: selection.keep]
+    def passes(rollout: Rollout) -> bool:
+        return acceptance is None or acceptance.passes(rollout)
+
+    acceptance = _acceptance(selection)
+    accepted = first_matching(rollouts, passes, content, selection.keep)
+    return accepted, first_matching(rollouts, lambda rollout: not passes(rollout), content, selection.keep)
 
 
 def _best_and_worst(rollouts: Sequence[Rollout], selection: Selection) -> tuple[list[Rollout], list[Rollout]]:

@@ -8,9 +8,7 @@ of ranks, and memory depends on the chunk size alone.
     000000.<digest>      marks the chunk as complete, without failed prompts, for one reward and one selection
 """
 
-import base64
 import contextlib
-import io
 import json
 import os
 import shutil
@@ -19,19 +17,13 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import torch
-
-from nemo_aligner.chat.completion import Completion
+from nemo_aligner.algorithms.journal import Journal, digest
+from nemo_aligner.algorithms.saved_rollout import text_line
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
-from nemo_aligner.offline.journal import Journal, digest
-from nemo_aligner.offline.lines import as_line, from_line, set_scores
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.stored_environments import can_be_restored, environment_as_plain, environment_from_plain
-from nemo_aligner.rollout import NO_TOKENS, Episode, Prompt, Rollout
-
-_ENVIRONMENT = "environment"  # what rewards get of an episode's environment; not written to the output
+from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 
 
 class WorkFolder:
@@ -84,8 +76,8 @@ class WorkFolder:
         """The saved rollouts of each of the chunk's prompts that has any, in order, without their environments."""
         prompts = {index: Prompt(NO_TOKENS, index, record) for index, record in records.items()}
         groups = defaultdict(list)
-        for (index, number), (line, scores) in sorted(_saved(self.journal(chunk)).items()):
-            groups[index].append(_restored(line, scores, prompts[index], number))
+        for (index, _), saved in sorted(self.journal(chunk).saved().items()):
+            groups[index].append(saved.rollout(prompts[index]))
         return iter(groups.values())
 
     def usage(self) -> Counter[str]:
@@ -126,21 +118,16 @@ class ChunkStore:
 
     def load(self, prompts: Sequence[Prompt], max_rollouts: int) -> list[Rollout]:
         by_index, rollouts = {prompt.index: prompt for prompt in prompts}, []
-        saved = share_from_source(lambda: _saved(self._journal)) if prompts else {}
-        for (index, number), (line, scores) in saved.items():
+        in_journal = share_from_source(self._journal.saved) if prompts else {}
+        for (index, number), saved in in_journal.items():
             if index not in by_index or number >= max_rollouts:
                 continue
-            rollout = _restored(line, scores, by_index[index], number)
-            if sampling_failed(rollout):
-                continue
+            rollout = saved.restore(by_index[index], self._work.environment)
             if SCORING_FAILED in rollout.details:
                 rollout.reward, rollout.details = None, {}
-            if _ENVIRONMENT in line:
-                plain = torch.load(io.BytesIO(base64.b64decode(line[_ENVIRONMENT])), weights_only=True)
-                if rollout.reward is None and not can_be_restored(plain, self._work.environment):
-                    continue
-                rollout.episode = Episode(NO_TOKENS, environment=environment_from_plain(plain, self._work.environment))
-            rollouts.append(rollout)
+            is_lost = rollout.reward is None and not saved.can_be_scored(self._work.environment)
+            if not (is_lost or sampling_failed(rollout)):
+                rollouts.append(rollout)
         self._scored.update(each for each in rollouts if each.reward is not None)
         return rollouts
 
@@ -148,9 +135,9 @@ class ChunkStore:
         self.save(list(filter(self._parse, rollouts)))
 
     def save(self, rollouts: Collection[Rollout]) -> None:
-        """Save rollouts that have their completions. Their records are left out: the prompt files have them."""
+        """Save rollouts that have their completions."""
         if is_replica_source():
-            self._journal.add_lines([{**as_line(each), "record": None, **_environment(each)} for each in rollouts])
+            self._journal.add_lines([text_line(each) for each in rollouts])
 
     def add_rewards(self, rollouts: Collection[Rollout], are_lost: bool = False) -> None:
         self._scored.update(rollouts)
@@ -168,28 +155,3 @@ class ChunkStore:
             self.add_rewards([each for each in unsaved if "unjudged" in each.details], are_lost=True)
         if not self._is_empty and is_replica_source() and failure_of(needed()) is None:
             self._work.done_file(self._chunk).touch()
-
-
-def _saved(journal: Journal) -> dict[tuple[int, int], tuple[dict[str, Any], dict[str, Any] | None]]:
-    """The newest line of each rollout, and its scores if it has any, by prompt index and number."""
-    saved: dict[tuple[int, int], tuple[dict[str, Any], dict[str, Any] | None]] = {}
-    for key, line, scores, judged_reasoning in journal.read():
-        line = line or saved[key][0]
-        is_stale = judged_reasoning and Completion.from_fields(line).answer.block
-        saved[key] = line, None if is_stale else scores
-    return saved
-
-
-def _restored(line: Mapping[str, Any], scores: Mapping[str, Any] | None, prompt: Prompt, number: int) -> Rollout:
-    rollout = from_line(line, prompt, number)
-    if scores is not None:
-        set_scores(rollout, scores)
-    return rollout
-
-
-def _environment(rollout: Rollout) -> dict[str, str]:
-    if rollout.episode is None:
-        return {}
-    content = io.BytesIO()
-    torch.save(environment_as_plain(rollout.episode.environment), content)
-    return {_ENVIRONMENT: base64.b64encode(content.getvalue()).decode()}

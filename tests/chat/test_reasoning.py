@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from nemo_aligner.algorithms.rollout_lines import as_line
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.chat.template import template_of
@@ -20,7 +21,6 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.need import Need
-from nemo_aligner.offline.lines import as_line
 from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Prompt, Rollout
 from tests.chat.templates import END, HARMONY, TEMPLATES, ByteTokenizer, template

@@ -1,4 +1,4 @@
-"""Pipeline stages decode lanes of rows in turn, over gloo, and draw the same tokens as one process.
+"""Pipeline stages decode micro-batches of rows in turn, over gloo, and draw the same tokens as one process.
 
 Each launch of processes runs several layouts in turn, because importing NeMo takes longer than running a tiny model.
 """
@@ -16,7 +16,7 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
-from nemo_aligner.generation import engine, kv_cache, lane
+from nemo_aligner.generation import engine, kv_cache, micro_batch
 from nemo_aligner.generation.device_batch import DeviceBatch
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.need import Need
@@ -162,7 +162,7 @@ def rollouts_of(actor) -> dict[str, object]:
     return found
 
 
-class WatchedLane(lane.Lane):
+class WatchedMicroBatch(micro_batch.MicroBatch):
     most_in_flight = 0
 
     def plan(self, *args):
@@ -170,47 +170,55 @@ class WatchedLane(lane.Lane):
         self.most_in_flight = max(self.most_in_flight, len(self.running))
 
 
-class LaneAhead(WatchedLane):
-    """A lane that is paced as on a GPU."""
+class MicroBatchAhead(WatchedMicroBatch):
+    """A micro-batch that is paced as on a GPU."""
 
     def __init__(self, *args):
         super().__init__(*args)
-        self.pacing = replace(LIKE_A_GPU, steps_per_turn=1) if self._num_lanes > 1 else LIKE_A_GPU
+        self.pacing = replace(LIKE_A_GPU, steps_per_turn=1) if self._num_micro_batches > 1 else LIKE_A_GPU
 
 
 def rollouts_with_slots_for(actor, max_rows: int) -> dict:
     """Rollouts where rows wait for slots, few prompts are prefilled at once, and the host lags behind."""
-    with mock.patch.object(lane, "MAX_PROMPTS_PER_PREFILL", 2), mock.patch.object(engine, "Lane", LaneAhead):
+    with (
+        mock.patch.object(micro_batch, "MAX_PROMPTS_PER_PREFILL", 2),
+        mock.patch.object(engine, "MicroBatch", MicroBatchAhead),
+    ):
         return rollouts_of(generating(actor, max_rows=max_rows))
 
 
-def rows_in_lanes(actor, num_prompts: int, num_rollouts: int) -> list[int]:
-    """Most rows in flight in each lane for a batch of this size that follows a larger one."""
+def rows_in_micro_batches(actor, num_prompts: int, num_rollouts: int) -> list[int]:
+    """Most rows in flight in each micro-batch for a batch of this size that follows a larger one."""
     rows = ragged_rows(num_prompts, actor.tokenizer.eos_id)
-    with mock.patch.object(engine, "Lane", WatchedLane):
+    with mock.patch.object(engine, "MicroBatch", WatchedMicroBatch):
         generating(actor).infer(batch_of(actor, [[7, 8]] * 20))
-        lanes = actor._rollout_generator._engine.lanes
-        for each in lanes:
+        micro_batches = actor._rollout_generator._engine.micro_batches
+        for each in micro_batches:
             each.most_in_flight = 0
         actor.infer(batch_of(actor, [row for row in rows for _ in range(num_rollouts)]))
-    return [each.most_in_flight for each in lanes]
+    return [each.most_in_flight for each in micro_batches]
 
 
-def slots_in_lanes(actor) -> tuple[list[int], float]:
-    """Slots in each lane when memory limits them, and the share of the memory that they use."""
-    memory, lanes = 2**20, []
+def slots_in_micro_batches(actor) -> tuple[list[int], float]:
+    """Slots in each micro-batch when memory limits them, and the share of the memory that they use."""
+    memory, micro_batches = 2**20, []
 
     def usable_memory(device) -> float:
-        used = sum(each._cache.num_bytes for each in lanes if each._cache is not None)
+        used = sum(each._cache.num_bytes for each in micro_batches if each._cache is not None)
         return kv_cache.USABLE_SHARE * (memory - used)
 
-    def noted_lane(*args):
-        lanes.append(lane.Lane(*args))
-        return lanes[-1]
+    def noted_micro_batch(*args):
+        micro_batches.append(micro_batch.MicroBatch(*args))
+        return micro_batches[-1]
 
-    with mock.patch.object(lane, "usable_memory", usable_memory), mock.patch.object(engine, "Lane", noted_lane):
+    with (
+        mock.patch.object(micro_batch, "usable_memory", usable_memory),
+        mock.patch.object(engine, "MicroBatch", noted_micro_batch),
+    ):
         generating(actor).infer(batch_of(actor, [[7, 8]] * 200))
-    return [each._scheduler.num_slots for each in lanes], 1 - usable_memory(None) / kv_cache.USABLE_SHARE / memory
+    return [each._scheduler.num_slots for each in micro_batches], 1 - usable_memory(
+        None
+    ) / kv_cache.USABLE_SHARE / memory
 
 
 def error_of(actor) -> str:
@@ -275,8 +283,8 @@ def run_layouts(rank: int, archive: str, world_size: int, layouts: dict[str, Lay
                 few = rollouts_with_slots_for(actor, 10)  # some join between two prefills of a turn
             outcomes[name] |= {
                 "rollouts": rollouts, "few": few, "exchanges": exchanges, "error": error_of(actor),
-                "rows in lanes": [rows_in_lanes(actor, *shape) for shape in ((8, 1), (2, 4), (1, 8))],
-                "episodes": episodes_of(actor), "slots in lanes": slots_in_lanes(actor),
+                "rows in micro-batches": [rows_in_micro_batches(actor, *shape) for shape in ((8, 1), (2, 4), (1, 8))],
+                "episodes": episodes_of(actor), "slots in micro-batches": slots_in_micro_batches(actor),
                 "steps": steps_of(actor, is_asked=rank == 1),
             }  # fmt: skip
             assert actor._rollout_generator._engine is not None
@@ -336,9 +344,9 @@ def check(layout: Layout, outcomes: list[dict], of_one: dict) -> None:
         assert outcome["rollouts"] == rollouts == outcome["few"]
         assert outcome["error"] == of_one["error"]
         assert outcome["episodes"] == of_one["episodes"] and len(outcome["episodes"]) == 5
-        slots, share = outcome["slots in lanes"]
+        slots, share = outcome["slots in micro-batches"]
         assert 1 < max(slots) <= min(slots) + 1 < 200 // layout.pp and 0.75 < share <= 0.85
-        assert outcome["rows in lanes"] == [[8 // layout.pp] * layout.pp] * 3
+        assert outcome["rows in micro-batches"] == [[8 // layout.pp] * layout.pp] * 3
         assert outcome["steps"] == outcomes[0]["steps"]
     num_undisturbed, num_disturbed = outcomes[0]["steps"]
     assert num_disturbed == NUM_STEPS_BEFORE_SIGNAL + 1 < num_undisturbed

@@ -76,7 +76,7 @@ def test_what_is_unscored_at_the_deadline_is_scored_first_by_the_next_start(work
     kill_after_first_step(server, process, workplace / "deadline")
     _, errors = process.communicate(timeout=900)
     assert process.returncode == 1 and "Traceback" not in errors
-    (kept,) = (workplace / "deadline/rollouts").glob("unscored_train_step*_rank0.pt")
+    (kept,) = (workplace / "deadline/rollouts").glob("unscored_train_step*_rank0.journal")
     assert re.fullmatch(
         rf"error: the server of 'reward_model' at http://localhost:{server.port} gave no usable answer to a request "
         r"\(tokens int64 \[3, 128\], sequence_lengths int64 \[3, 1\]\) in \d s; last: ConnectionRefusedError: .* "

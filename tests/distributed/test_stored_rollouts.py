@@ -20,7 +20,7 @@ def fail_and_start_again(rank: int, folder: str, split: str) -> dict:
     with pytest.raises(RewardError):
         first.fit()
     if rank == 1:
-        (Path(folder) / f"unscored_{split}_step{first.step}_rank1.pt").unlink()
+        (Path(folder) / f"unscored_{split}_step{first.step}_rank1.journal").unlink()
     second = make_trainer(rm=SecondTokenReward(), **settings)
     if first.ckpt_callback.saved:
         saved, _ = first.ckpt_callback.saved[-1]

@@ -62,7 +62,7 @@ def test_replicas_meet_as_often_as_each_likes_while_they_generate(ranks):
 def test_all_ranks_stop_at_the_same_meeting_and_keep_what_is_complete(ranks, asked):
     for rank, found in enumerate(ranks):
         assert found[asked]["step"] == 0
-        assert f"unscored_train_step0_rank{rank}.pt" in found[asked]["stopped"]
+        assert f"unscored_train_step0_rank{rank}.journal" in found[asked]["stopped"]
     # rank 0 has finished all its batches when rank 1 is in its first
     generated = [found[asked]["generated"] for found in ranks]
     assert generated == ([2, 0] if asked == 0 else [4, 2])

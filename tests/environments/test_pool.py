@@ -7,7 +7,7 @@ import time
 import pytest
 import torch
 
-from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
+from nemo_aligner.algorithms.step_store import UnscoredRollouts
 from nemo_aligner.chat.messages import Call
 from nemo_aligner.environments.pool import with_tools
 from nemo_aligner.errors import ConfigError, RewardError

@@ -8,9 +8,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.simulated_gpu import Device, accepted, simulate_phase, simulated_gpu
 from nemo_aligner import tensors
-from nemo_aligner.generation import lane, scheduler
+from nemo_aligner.generation import micro_batch, scheduler
 from nemo_aligner.generation.engine import Engine
-from nemo_aligner.generation.lane import Lane
+from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.pacing import concurrent_sequences
 from nemo_aligner.generation.rollouts import RolloutGenerator
@@ -56,7 +56,7 @@ def test_tokens_equal_those_of_the_plain_path(actor, monkeypatch, max_rows, num_
     preempted, preempt = [], Scheduler.preempt
     pace(monkeypatch, steps_per_turn=steps)
     monkeypatch.setattr(Scheduler, "preempt", lambda *args, **more: preempted.append(preempt(*args, **more)))
-    monkeypatch.setattr(lane, "usable_memory", lambda device: (num_pages + 1) * PAGE_BYTES)
+    monkeypatch.setattr(micro_batch, "usable_memory", lambda device: (num_pages + 1) * PAGE_BYTES)
     monkeypatch.setattr(scheduler, "MAX_TOKENS_PER_PREFILL", 23)
     monkeypatch.setattr(tensors, "_COPIED_BYTES", PAGE_BYTES)
     found, found_logprobs = sampled(actor, max_rows)
@@ -102,8 +102,10 @@ def most_operations_per_turn(actor, num_at_once):
 
 def test_device_operations_per_turn_do_not_grow_with_the_sequences_that_start_or_end(actor, monkeypatch):
     pace(monkeypatch)
-    monkeypatch.setattr(Lane, "_step", lambda self, rows, chunk: lane.advance_(torch.ones(rows).long(), self._batch))
-    monkeypatch.setattr(Lane, "_prefill", lambda *args: None)
+    monkeypatch.setattr(
+        MicroBatch, "_step", lambda self, rows, chunk: micro_batch.advance_(torch.ones(rows).long(), self._batch)
+    )
+    monkeypatch.setattr(MicroBatch, "_prefill", lambda *args: None)
     assert most_operations_per_turn(actor, 8) == most_operations_per_turn(actor, 256)
 
 

@@ -7,10 +7,10 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from nemo_aligner.device import current_device
-from nemo_aligner.generation import lane as lane_module
+from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation.cuda_graph import StepGraphs, pools_in_use
 from nemo_aligner.generation.kv_cache import usable_memory
-from nemo_aligner.generation.lane import Lane
+from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.run.setup import init_peft
 from tests.distributed.test_lora import LORA
@@ -122,19 +122,19 @@ def test_a_cache_that_memory_limits_may_change_its_size_between_phases(actor, ti
     page = bytes_per_page(actor)
     for num_pages in (20, 20, 19, 18, 22):
         actor._rollout_generator.release()
-        monkeypatch.setattr(lane_module, "usable_memory", lambda device, size=num_pages * page: size)
+        monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device, size=num_pages * page: size)
         assert responses_of(actor.infer(batch)) == expected
 
 
 def test_prefills_have_few_sizes(actor, monkeypatch):
-    sizes, forward = [], lane_module.forward
+    sizes, forward = [], micro_batch_module.forward
 
     def recording(weights, tokens_M, positions_M, attend, *rest):
-        if isinstance(attend, lane_module.PrefillAttention):
+        if isinstance(attend, micro_batch_module.PrefillAttention):
             sizes.append(len(tokens_M))
         return forward(weights, tokens_M, positions_M, attend, *rest)
 
-    monkeypatch.setattr(lane_module, "forward", recording)
+    monkeypatch.setattr(micro_batch_module, "forward", recording)
     for number in (3, 5, 8):
         actor.infer(batch_of(actor, [[5] * 100] * 2 + ragged_prompts(number)))
     assert sizes == [256] * 3
@@ -188,13 +188,13 @@ def forget_earlier_tests():
 def test_graphs_are_captured_anew_only_if_other_memory_comes_back(actor, monkeypatch, memory):
     forget_earlier_tests()
     # torch allocates tensors above 10 MiB separately; smaller ones reuse what other tensors have left
-    monkeypatch.setattr(lane_module, "CAPACITY_STEP", 2**14)
+    monkeypatch.setattr(micro_batch_module, "CAPACITY_STEP", 2**14)
     captured, capture = [], StepGraphs._capture
     monkeypatch.setattr(StepGraphs, "_capture", lambda self, size: captured.append(size) or capture(self, size))
     batch = batch_of(actor, ragged_prompts(8))
     expected = responses_of(actor.infer(batch))
     actor.infer(batch)  # what ran for the first time is captured now
-    num_bytes = actor._rollout_generator._engine.lanes[0]._cache.keys_LPGSD.nbytes
+    num_bytes = actor._rollout_generator._engine.micro_batches[0]._cache.keys_LPGSD.nbytes
     assert num_bytes > 10 * 2**20
     actor.finish_inference()
     if memory == "other":
@@ -224,7 +224,7 @@ def test_memory_that_captured_graphs_hold_is_not_usable(actor, monkeypatch):
     pools, usable = pools_in_use(), usable_memory(device)
     held = held_bytes(pools)
     assert len(pools) == 1 and held > 0
-    actor._rollout_generator._engine.lanes[0]._graphs = None
+    actor._rollout_generator._engine.micro_batches[0]._graphs = None
     # the pool still exists, but torch could free it; the graphs' random state, two numbers, went with the graphs
     assert pools_in_use() == set() and usable_memory(device) == pytest.approx(usable + 0.85 * held, abs=2048)
     torch.cuda.empty_cache()
@@ -253,7 +253,7 @@ def test_log_probabilities_while_decoding_are_those_of_the_training_forward(acto
     actor.model.to(dtype)
     # This random model's logits reach 20, where bf16 is exact only to a sixteenth, so they are scaled to a few units.
     actor.model.decoder.final_layernorm.weight.data.mul_(0.25)
-    seen, next_logits = {}, Lane._logits
+    seen, next_logits = {}, MicroBatch._logits
 
     def recording(self, hidden_BH):
         logits_BV = next_logits(self, hidden_BH)
@@ -261,7 +261,7 @@ def test_log_probabilities_while_decoding_are_those_of_the_training_forward(acto
             seen.setdefault(id(row), (row, []))[1].append(logits_V)
         return logits_BV
 
-    monkeypatch.setattr(Lane, "_logits", recording)
+    monkeypatch.setattr(MicroBatch, "_logits", recording)
     # a graph would not call the recording function
     monkeypatch.setattr(StepGraphs, "run", lambda self, num_rows, chunk: self._step(num_rows, chunk))
     with_engine(actor, 5).infer(batch_of(actor, ragged_prompts(12)))

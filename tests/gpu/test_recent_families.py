@@ -30,12 +30,12 @@ def errors_of_rollouts(actor, reference) -> list[float]:
     """Per token, of the log-probabilities of responses that share prompts and end at different times."""
     actor._sampling_params |= {"use_greedy": False, "end_strings": list("abcd")}
     actor._length_params["max_length"] = 4 if INTERPRETED else 12
-    lane = actor._rollout_generator._started_engine().lanes[0]
-    lane.pacing, lane._max_rows = pacing_for(True, 0), 4  # in the interpreter, too
+    micro_batch = actor._rollout_generator._started_engine().micro_batches[0]
+    micro_batch.pacing, micro_batch._max_rows = pacing_for(True, 0), 4  # in the interpreter, too
     actor.prepare_for_inference()
     prompts = prompts_of([list(range(1, 1 + length)) for length in (PAGE_SIZE + 9, PAGE_SIZE - 2)])
     rollouts = [rollout for batch in actor.roll_out([prompts], 3) for rollout in batch]
-    assert INTERPRETED or (lane._graphs._graphs and not lane._graphs._is_refused)
+    assert INTERPRETED or (micro_batch._graphs._graphs and not micro_batch._graphs._is_refused)
     actor.finish_inference()
     expected = (on_cpu.logprobs_of(reference, each.tokens)[-len(each.response) :].sum() for each in rollouts)
     return [abs(each.logprob - x.item()) / len(each.response) for each, x in zip(rollouts, expected, strict=True)]

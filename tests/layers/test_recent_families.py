@@ -15,7 +15,7 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.generation import lane, scheduler
+from nemo_aligner.generation import micro_batch, scheduler
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import pack_batch
@@ -99,11 +99,11 @@ def test_the_modules_decode_the_same_and_so_does_an_engine_with_little_memory(co
     actor, batch, found = converted[2], prompt_batch(ragged_prompts(6), 0, 12), []
     actor.prepare_for_inference()
     for backend, memory in (("engine", 2**30), ("nemo", 2**30), ("engine", 200_000)):
-        monkeypatch.setattr(lane, "usable_memory", lambda device, memory=memory: memory)
+        monkeypatch.setattr(micro_batch, "usable_memory", lambda device, memory=memory: memory)
         monkeypatch.setattr(actor, "_rollout_generator", RolloutGenerator(actor, GenerationSettings(backend)))
         found.append(responses_of(actor.infer(batch)))
     assert found[0] == found[1] == found[2]
-    cache = actor._rollout_generator._engine.lanes[0]._cache
+    cache = actor._rollout_generator._engine.micro_batches[0]._cache
     assert cache.num_bytes + (cache.states.num_bytes if cache.states else 0) <= 200_000
     actor.finish_inference()
 

@@ -222,3 +222,14 @@ def test_weights_and_a_threshold_on_a_named_reward(cli, server):
 @pytest.mark.parametrize("command", ["generate --output out.jsonl", "train"])
 def test_wrong_reward_flags(cli, tiny_hf, command, flags, error):
     assert error in cli(command, tiny_hf, "--prompts chats.jsonl", flags, code=2)
+
+
+def test_evaluate_fails_if_the_reward_crashes_on_responses_of_a_file(cli):
+    Path("crash.py").write_text(
+        "import os\n\ndef reward(responses):\n    return [os._exit(3) if each == '1' else 1.0 for each in responses]\n"
+    )
+    rows = [{**row, "response": str(number)} for number, row in enumerate(read("chats.jsonl"))]
+    write("r.jsonl", rows)
+    said = cli("evaluate r.jsonl --prompts chats.jsonl --reward crash.py:reward --output ev", code=1)
+    assert f"1 of {len(rows)} prompts of r.jsonl failed" in said
+    assert [row["reward"] for row in read("ev/r.jsonl")] == [1.0, None, *[1.0] * (len(rows) - 2)]

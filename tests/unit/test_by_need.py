@@ -8,12 +8,13 @@ from transformers import LlamaForCausalLM
 
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import RewardError
-from nemo_aligner.generation import lane as lane_module
-from nemo_aligner.generation.lane import Lane
+from nemo_aligner.generation import micro_batch as micro_batch_module
+from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.generation.scheduler import Scheduler
 from tests.by_need import MAX_ROLLOUTS, SlowReward, accepted, all_rollouts, by_need, phase_of
 from tests.pacing import pace
+from tests.saved_rollouts import saved_rollouts
 from tests.tiny import load_actor, prompts_of
 
 SAMPLING = {"use_greedy": False, "temperature": 3.0, "end_strings": list(string.ascii_lowercase)}
@@ -66,25 +67,25 @@ def test_and_with_hardly_any_memory_and_a_host_that_lags_behind(actor, prompts, 
         Scheduler, "preempt", lambda self, *args, **more: waited.append(1) or preempt(self, *args, **more)
     )
     pace(monkeypatch, prefill_step=1)
-    monkeypatch.setattr(lane_module, "CAPACITY_STEP", 4)
+    monkeypatch.setattr(micro_batch_module, "CAPACITY_STEP", 4)
     page = 4 * 2 * 4 * 2 * 16 * 4  # tokens, keys and values, layers, groups, channels, bytes
-    monkeypatch.setattr(lane_module, "usable_memory", lambda device: (num_pages + 1) * page)
+    monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device: (num_pages + 1) * page)
     rollouts = by_need(phase_of(with_rows(actor, 8), SlowReward()), prompts)
     assert accepted(rollouts) == accepted(everything) and waited
-    schedule = actor._rollout_generator._engine.lanes[0]._scheduler
+    schedule = actor._rollout_generator._engine.micro_batches[0]._scheduler
     assert schedule.blocks.num_free == num_pages
 
 
 def test_prompts_take_turns_even_if_few_rows_fit_in_memory(actor, prompts, everything, monkeypatch):
     row = 64 * 2 * 4 * 2 * 16 * 4  # tokens, keys and values, layers, groups, channels, bytes
-    monkeypatch.setattr(lane_module, "usable_memory", lambda device: 9 * row)
-    most, plan = [], Lane.plan
+    monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device: 9 * row)
+    most, plan = [], MicroBatch.plan
 
     def watched_plan(self, *args):
         plan(self, *args)
         most.append(len({row.index for row in self.running}))
 
-    monkeypatch.setattr(Lane, "plan", watched_plan)
+    monkeypatch.setattr(MicroBatch, "plan", watched_plan)
     assert accepted(by_need(phase_of(with_rows(actor, 256), SlowReward()), prompts)) == accepted(everything)
     assert max(most) == 4  # of eight places, half are for prompts
 
@@ -109,9 +110,9 @@ def test_a_run_that_was_stopped_goes_on_with_what_it_has(actor, prompts, everyth
             raise StopRequested
         return is_done
 
-    with pytest.raises(StopRequested, match=r"the rollouts are in .*unscored_train_step0_rank0\.pt"):
+    with pytest.raises(StopRequested, match=r"the rollouts are in .*unscored_train_step0_rank0\.journal"):
         by_need(phase_of(with_rows(actor, 4), SlowReward(), tmp_path, sync), prompts)
-    (stored,) = torch.load(tmp_path / "unscored_train_step0_rank0.pt", weights_only=True)["responses"]
+    stored = saved_rollouts(tmp_path)
     assert len(stored) > 10 and any(each["reward"] is not None for each in stored)
     phase = phase_of(with_rows(actor, 4), reward := SlowReward(), tmp_path)
     rollouts = by_need(phase, prompts)
@@ -137,7 +138,7 @@ class BrokenReward(SlowReward):
 def test_without_rewards_the_run_ends_and_keeps_its_rollouts(actor, prompts, tmp_path):
     with pytest.raises(RewardError, match=r"no rewards today; the rollouts are in"):
         by_need(phase_of(with_rows(actor, 256), BrokenReward(), tmp_path), prompts)
-    (stored,) = torch.load(tmp_path / "unscored_train_step0_rank0.pt", weights_only=True)["responses"]
+    stored = saved_rollouts(tmp_path)
     assert len(stored) > 20
 
 

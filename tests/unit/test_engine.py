@@ -14,13 +14,13 @@ import pytest
 import torch
 from transformers import LlamaForCausalLM
 
-from nemo_aligner.generation import lane as lane_module
+from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation import scheduler
 from nemo_aligner.generation.device_batch import DeviceBatch, advance_
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
-from nemo_aligner.generation.lane import Lane
+from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.pacing import Pacing
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
@@ -126,21 +126,21 @@ def test_greedy_tokens_equal_the_schedules_and_transformers_with_rows_ending_and
 
 @pytest.mark.parametrize("step", [1, 64])
 def test_padding_behind_the_prompts_changes_no_token(actor, hf_responses, monkeypatch, step):
-    sizes, forward = [], lane_module.forward
+    sizes, forward = [], micro_batch_module.forward
 
     def recording(weights, tokens_M, positions_M, attend, *rest):
-        if isinstance(attend, lane_module.PrefillAttention):
+        if isinstance(attend, micro_batch_module.PrefillAttention):
             sizes.append(len(tokens_M))
         return forward(weights, tokens_M, positions_M, attend, *rest)
 
-    monkeypatch.setattr(lane_module, "forward", recording)
+    monkeypatch.setattr(micro_batch_module, "forward", recording)
     ids, num_tokens = actor.tokenizer.eos_id, actor.tokenizer.vocab_size
     decoding = Decoding(SamplingParams(use_greedy=True), NUM_NEW_TOKENS, 0, (ids,), num_tokens)
     rows = [Sequence(prompt, torch.zeros(NUM_NEW_TOKENS, dtype=torch.float64)) for prompt in ragged_prompts()]
-    monkeypatch.setattr(lane_module, "MAX_PROMPTS_PER_PREFILL", 10)
+    monkeypatch.setattr(micro_batch_module, "MAX_PROMPTS_PER_PREFILL", 10)
     engine = Engine([actor.model], max_rows=10)
-    assert engine.lanes[0].pacing.prefill_step == 1  # on a CPU
-    engine.lanes[0].pacing = Pacing(prefill_step=step)
+    assert engine.micro_batches[0].pacing.prefill_step == 1  # on a CPU
+    engine.micro_batches[0].pacing = Pacing(prefill_step=step)
     list(engine.generate(shared_prompts(rows), decoding, EndStrings([], actor.tokenizer)))
     assert [row.generated for row in rows] == [until_one_of(row, {ids}) for row in hf_responses]
     assert len(set(sizes)) > 1 and all(size % step == 0 for size in sizes)
@@ -168,7 +168,7 @@ def test_log_probabilities_while_decoding_are_those_of_the_training_forward(gene
     actor = generating(max_rows=5)
     prompts, eos_id = ragged_prompts(12), actor.tokenizer.eos_id
     seen = {}
-    next_logits = Lane._logits
+    next_logits = MicroBatch._logits
 
     def recording(self, hidden_BH):
         logits_BV = next_logits(self, hidden_BH)
@@ -176,7 +176,7 @@ def test_log_probabilities_while_decoding_are_those_of_the_training_forward(gene
             seen.setdefault(id(row), (row, []))[1].append(logits_V)
         return logits_BV
 
-    monkeypatch.setattr(Lane, "_logits", recording)
+    monkeypatch.setattr(MicroBatch, "_logits", recording)
     rollouts = actor.infer(batch_of(actor, prompts))
     assert len(seen) == len(prompts)
     assert {tuple(row.generated) for row, _ in seen.values()} == {tuple(row) for row in responses_of(rollouts)}
@@ -240,18 +240,18 @@ def test_draws_with_a_repetition_penalty_count_the_rows_own_tokens_and_no_others
 def test_a_prompt_is_prefilled_once_for_all_its_rollouts_even_if_they_join_late(generating, monkeypatch):
     actor = generating(max_rows=3)
     prefilled = []
-    attention = lane_module.PrefillAttention
+    attention = micro_batch_module.PrefillAttention
 
     def recording(weights, rotary, cache, prefill):
         prefilled.extend(map(len, prefill.tokens))
         return attention(weights, rotary, cache, prefill)
 
-    monkeypatch.setattr(lane_module, "PrefillAttention", recording)
-    monkeypatch.setattr(lane_module, "MAX_PROMPTS_PER_PREFILL", 2)
+    monkeypatch.setattr(micro_batch_module, "PrefillAttention", recording)
+    monkeypatch.setattr(micro_batch_module, "MAX_PROMPTS_PER_PREFILL", 2)
     prompts = [[5, 6, 7]] * 5 + [[8]] * 4 + [[9, 10]] * 5 + [[5, 6, 7]]
     rollouts = actor.infer(batch_of(actor, prompts))
     assert prefilled == [2, 1, 2]  # all but the last token, which is left to the rows' decoding
-    monkeypatch.setattr(lane_module, "PrefillAttention", attention)
+    monkeypatch.setattr(micro_batch_module, "PrefillAttention", attention)
     alone = [responses_of(actor.infer(batch_of(actor, [prompt])))[0] for prompt in ([5, 6, 7], [8], [9, 10])]
     assert responses_of(rollouts) == [alone[0]] * 5 + [alone[1]] * 4 + [alone[2]] * 5 + [alone[0]]
 
@@ -262,13 +262,13 @@ def test_rows_of_later_batches_take_the_places_of_ended_ones_and_batches_come_wh
     monkeypatch.setitem(actor._sampling_params, "use_greedy", False)
     prompts = ragged_prompts(24)
     batches = [prompts_of(prompts[start : start + 8], start) for start in (0, 8, 16)]
-    num_rows, step = [], Lane._step
+    num_rows, step = [], MicroBatch._step
 
     def counted(self, rows, chunk):
         num_rows.append(rows)
         return step(self, rows, chunk)
 
-    monkeypatch.setattr(Lane, "_step", counted)
+    monkeypatch.setattr(MicroBatch, "_step", counted)
     actor.seed_sampling(2)
     apart = [responses_of(next(actor.roll_out([batch], 1))) for batch in batches]
     steps_apart = len(num_rows)
@@ -289,14 +289,14 @@ def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, 
     actor, prompts = generating(max_rows=5), ragged_prompts(13)
     expected = responses_of(actor.infer(batch_of(actor, prompts)))
     engine = actor._rollout_generator._engine
-    engine.lanes[0].pacing = Pacing(steps_per_turn=2, turns_ahead=1)
-    num_rows, step = [], Lane._step
+    engine.micro_batches[0].pacing = Pacing(steps_per_turn=2, turns_ahead=1)
+    num_rows, step = [], MicroBatch._step
 
     def counted(self, rows, chunk):
         num_rows.append(rows)
         return step(self, rows, chunk)
 
-    monkeypatch.setattr(Lane, "_step", counted)
+    monkeypatch.setattr(MicroBatch, "_step", counted)
     assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
     assert {len(row) for row in expected} == {NUM_NEW_TOKENS}
     assert num_rows == [5] * (2 * NUM_NEW_TOKENS) + [3] * NUM_NEW_TOKENS
@@ -308,7 +308,7 @@ def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, 
 
 
 def bytes_per_page(actor) -> int:
-    cache = actor._rollout_generator._engine.lanes[0]._cache
+    cache = actor._rollout_generator._engine.micro_batches[0]._cache
     return cache.num_bytes // (cache.num_pages + 1)
 
 
@@ -325,17 +325,17 @@ def test_no_token_depends_on_who_shares_the_pages_or_has_to_wait(generating, mon
     monkeypatch.setattr(weights, "attention_options", lambda *args: AttentionOptions(window=window))
     actor.seed_sampling(5)
     expected = responses_of(actor.infer(batch_of(actor, prompts, rollout_id=ids)))
-    page = bytes_per_page(actor) * 4 // actor._rollout_generator._engine.lanes[0]._cache.page_size
+    page = bytes_per_page(actor) * 4 // actor._rollout_generator._engine.micro_batches[0]._cache.page_size
     waited, preempt = [], Scheduler.preempt
 
     monkeypatch.setattr(Scheduler, "preempt", lambda self, waiting: waited.append(1) or preempt(self, waiting))
     pace(monkeypatch, LIKE_A_GPU if is_ahead else Pacing(page_size=4))
-    monkeypatch.setattr(lane_module, "usable_memory", lambda device: (num_pages + 1) * page)
+    monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device: (num_pages + 1) * page)
     actor = generating(max_rows=9)
     actor.seed_sampling(5)
     assert responses_of(actor.infer(batch_of(actor, prompts, rollout_id=ids))) == expected
-    lane = actor._rollout_generator._engine.lanes[0]
-    assert lane._scheduler.blocks.num_free == lane._cache.num_pages
+    micro_batch = actor._rollout_generator._engine.micro_batches[0]
+    assert micro_batch._scheduler.blocks.num_free == micro_batch._cache.num_pages
     if window is None:  # otherwise pages are given back in time
         assert bool(waited) == (num_pages < 100)
 
@@ -346,7 +346,7 @@ def test_what_was_broken_off_leaves_nothing_behind(generating):
     stream = actor.begin_rollouts([prompts], {prompt: Need(1, 1) for prompt in prompts})
     for _ in range(32):
         assert stream.step() == []
-    rows = actor._rollout_generator._engine.lanes[0]._batch
+    rows = actor._rollout_generator._engine.micro_batches[0]._batch
     assert (rows.position_R > 0).all() and not rows.is_done_R.any()
     slots = []
     put_ = DeviceBatch.put_
@@ -358,7 +358,7 @@ def test_what_was_broken_off_leaves_nothing_behind(generating):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(DeviceBatch, "put_", noting)
         actor.infer(batch_of(actor, ragged_prompts(9)))
-    assert actor._rollout_generator._engine.lanes[0]._batch is rows and slots[0] == ([0] * 9, True)
+    assert actor._rollout_generator._engine.micro_batches[0]._batch is rows and slots[0] == ([0] * 9, True)
 
 
 class AfterAnyToken:
@@ -383,7 +383,7 @@ def test_few_rows_are_left_when_half_of_the_slots_are_free(generating):
     assert not engine.has_few_left
     while not engine.is_done:
         if engine.step():
-            in_flight.append((len(engine.lanes[0].running), engine.has_few_left))
+            in_flight.append((len(engine.micro_batches[0].running), engine.has_few_left))
     assert in_flight == [(4, False), (3, False), (2, True), (1, True), (0, True)]
 
 
@@ -396,10 +396,10 @@ def test_optimizer_states_come_back_beside_rollouts_if_there_is_room(generating,
     monkeypatch.setattr(actor, "distributed_adam_offload_manager", offload)
     monkeypatch.setattr(megatron_gpt_rs_actor, "usable_memory", lambda device: room)
     actor.prefetch_adam_states(beside_rollouts=True)
-    assert calls == ["onload"] * comes and actor._rollout_generator._engine.lanes[0]._cache is not None
+    assert calls == ["onload"] * comes and actor._rollout_generator._engine.micro_batches[0]._cache is not None
     calls.clear()
     actor.prefetch_adam_states()
-    assert calls == ["onload"] and actor._rollout_generator._engine.lanes[0]._cache is None
+    assert calls == ["onload"] and actor._rollout_generator._engine.micro_batches[0]._cache is None
 
 
 class EndsAtOddLengths(AfterAnyToken):
@@ -426,16 +426,16 @@ def test_a_row_goes_on_behind_an_answer_as_if_it_had_begun_there(generating, mon
             prompt = row.tokens + answer
         expected.append(prompt)
 
-    num_prefilled, prefill = [], Lane._prefill
+    num_prefilled, prefill = [], MicroBatch._prefill
 
     def counting(self, action, *args):
         num_prefilled.append(action.num_tokens)
         return prefill(self, action, *args)
 
     pace(monkeypatch, Pacing(page_size))
-    monkeypatch.setattr(Lane, "_prefill", counting)
+    monkeypatch.setattr(MicroBatch, "_prefill", counting)
     bytes_of_page = 4 * 2 * 4 * 2 * 16 * 4  # tokens, keys and values, layers, groups, channels, bytes
-    monkeypatch.setattr(lane_module, "usable_memory", lambda device: (num_pages + 1) * bytes_of_page)
+    monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device: (num_pages + 1) * bytes_of_page)
 
     def new_row(index, turn):
         return lambda tokens: Sequence(
@@ -459,8 +459,8 @@ def test_a_row_goes_on_behind_an_answer_as_if_it_had_begun_there(generating, mon
         if engine.is_done:
             break
     assert [found[index] for index in range(14)] == expected
-    schedule = engine.lanes[0]._scheduler
-    assert schedule.blocks.num_free == engine.lanes[0]._cache.num_pages
+    schedule = engine.micro_batches[0]._scheduler
+    assert schedule.blocks.num_free == engine.micro_batches[0]._cache.num_pages
     num_new = sum(len(prompt) - 1 for prompt in prompts) + sum(
         len(answer) for of_prompt, number in zip(answers, num_turns, strict=True) for answer in of_prompt[: number - 1]
     )
@@ -475,7 +475,7 @@ def test_a_row_without_finite_logits_ends_the_run_with_its_prompt_and_token(gene
     actor = generating(max_rows=3)
     monkeypatch.setitem(actor._sampling_params, "use_greedy", use_greedy)
     prompts = [*ragged_prompts(6), actor.tokenizer.text_to_ids("one two three")]
-    next_logits = Lane._logits
+    next_logits = MicroBatch._logits
 
     def spoiling(self, hidden_BH):
         logits_BV = next_logits(self, hidden_BH)
@@ -485,10 +485,10 @@ def test_a_row_without_finite_logits_ends_the_run_with_its_prompt_and_token(gene
         return logits_BV
 
     with monkeypatch.context() as patch:
-        patch.setattr(Lane, "_logits", spoiling)
+        patch.setattr(MicroBatch, "_logits", spoiling)
         with pytest.raises(FloatingPointError, match=r"token 5 of a response to 'one two three' are NaN .*optim.lr"):
             actor.infer(batch_of(actor, prompts))
-    assert actor._rollout_generator._engine.lanes[0]._cache is None  # its keys and values may be NaN
+    assert actor._rollout_generator._engine.micro_batches[0]._cache is None  # its keys and values may be NaN
     assert len(responses_of(actor.infer(batch_of(actor, prompts)))[-1]) > 4
 
 
@@ -602,5 +602,5 @@ def test_what_the_engine_does_not_know_goes_through_the_schedule_with_one_line(t
     with caplog.at_level(logging.WARNING, "nemo_logger"):
         for _ in range(2):
             assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
-    assert actor._rollout_generator._engine.lanes[0]._cache is None
+    assert actor._rollout_generator._engine.micro_batches[0]._cache is None
     assert sum("decoder.layers.2.post_norm.weight" in message for message in caplog.messages) == 1

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from nemo_aligner.generation import kv_cache
-from nemo_aligner.generation import lane as lane_module
+from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation.cuda_graph import StepGraphs
 from tests.tiny import load_actor
 from tests.unit import test_engine
@@ -24,13 +24,13 @@ def test_too_little_memory_lowers_the_rows_in_flight_and_says_so_once(generating
     page = bytes_per_page(actor)  # holds a row, a prompt, or what idle rows write
     for memory, num_rows in ((0, 1), (4 * page, 2)):
         actor._rollout_generator.release()
-        monkeypatch.setattr(lane_module, "usable_memory", lambda device, memory=memory: memory)
+        monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device, memory=memory: memory)
         caplog.clear()
         with caplog.at_level(logging.WARNING, "nemo_logger"):
             assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
             assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
         engine = actor._rollout_generator._engine
-        assert engine.lanes[0]._scheduler.num_slots == num_rows
+        assert engine.micro_batches[0]._scheduler.num_slots == num_rows
         assert sum(f"{num_rows} rows in flight instead of 9" in message for message in caplog.messages) == 1
 
 
@@ -68,13 +68,13 @@ def test_rows_that_memory_limits_stay_as_many_from_one_phase_to_the_next(generat
     for num_fitting in (20, 22, 20, 19, 21, 24, 40):
 
         def measured(device, num_fitting=num_fitting):
-            found.append([engine.lanes[0]._graphs is not None])
+            found.append([engine.micro_batches[0]._graphs is not None])
             return (num_fitting + 1) * page
 
         actor._rollout_generator.release()
-        monkeypatch.setattr(lane_module, "usable_memory", measured)
+        monkeypatch.setattr(micro_batch_module, "usable_memory", measured)
         actor.infer(batch_of(actor, prompts))
-        found[-1].append(engine.lanes[0]._cache.num_pages)
+        found[-1].append(engine.micro_batches[0]._cache.num_pages)
     assert found == [[True, number] for number in (20, 20, 20, 19, 19, 24, 40)]
     actor._rollout_generator.release()
     actor.infer(batch_of(actor, prompts[:3]))
@@ -93,9 +93,9 @@ def test_graphs_are_not_kept_for_a_cache_of_another_size_at_the_same_address(gen
     page, graphs = bytes_per_page(actor), []
     for num_pages in (10, 10, 9):
         actor._rollout_generator.release()
-        monkeypatch.setattr(lane_module, "usable_memory", lambda device, size=num_pages * page: size)
+        monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device, size=num_pages * page: size)
         actor.infer(batch_of(actor, prompts))
-        graphs.append(actor._rollout_generator._engine.lanes[0]._graphs)
+        graphs.append(actor._rollout_generator._engine.micro_batches[0]._graphs)
     assert graphs[0] is graphs[1] is not graphs[2]
 
 
@@ -104,7 +104,7 @@ class FakeMemory:
 
     def __init__(self, num_pages: int):
         self.num_pages, self.asked = num_pages, []
-        self.make = lane_module.KVCache
+        self.make = micro_batch_module.KVCache
 
     def __call__(self, *, num_pages, **more):
         self.asked.append(num_pages)
@@ -117,7 +117,7 @@ def test_rows_in_flight_are_halved_until_there_is_memory_for_them_and_one_line_s
     prompts = ragged_prompts(9)
     expected = responses_of(generating().infer(batch_of(generating(), prompts)))
     actor, memory = generating(), FakeMemory(num_pages=4)
-    monkeypatch.setattr(lane_module, "KVCache", memory)
+    monkeypatch.setattr(micro_batch_module, "KVCache", memory)
     with caplog.at_level(logging.WARNING, "nemo_logger"):
         assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
         assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
@@ -130,16 +130,21 @@ def test_rows_in_flight_are_halved_until_there_is_memory_for_them_and_one_line_s
 @pytest.mark.slow
 def test_too_little_memory_on_one_rank_lowers_the_rows_of_all(generating, monkeypatch):
     actor, memory = generating(), FakeMemory(num_pages=99)
-    monkeypatch.setattr(lane_module, "KVCache", memory)
+    monkeypatch.setattr(micro_batch_module, "KVCache", memory)
     of_the_other_rank = iter([13, 0, 0, 1])  # its estimate of pages, then whether each allocation succeeded
-    monkeypatch.setattr(lane_module, "min_over_ranks", lambda number: min(number, next(of_the_other_rank, number)))
+    monkeypatch.setattr(
+        micro_batch_module, "min_over_ranks", lambda number: min(number, next(of_the_other_rank, number))
+    )
     actor.infer(batch_of(actor, ragged_prompts(9)))
-    assert actor._rollout_generator._engine.lanes[0]._cache.num_pages == 3 and next(of_the_other_rank, None) is None
+    assert (
+        actor._rollout_generator._engine.micro_batches[0]._cache.num_pages == 3
+        and next(of_the_other_rank, None) is None
+    )
 
 
 def test_memory_for_not_even_one_row_is_a_clear_error(generating, monkeypatch):
     actor = generating()
-    monkeypatch.setattr(lane_module, "KVCache", FakeMemory(num_pages=0))
+    monkeypatch.setattr(micro_batch_module, "KVCache", FakeMemory(num_pages=0))
     # 128 positions for the row and 64 for its prompt, 2 * 4 layers * 2 groups * 16 channels * 4 bytes each
     message = r"keys and values of a single row of 128 tokens and its prompt, 0 MiB; lower model\.rs\.length_params"
     with pytest.raises(torch.OutOfMemoryError, match=message):
@@ -152,11 +157,11 @@ def test_memory_cut_for_few_long_rows_is_cut_anew_for_more_shorter_ones(generati
     long_page = bytes_per_page(actor)
     expected = responses_of(actor.infer(batch_of(actor, prompts)))
     actor._rollout_generator.release()
-    monkeypatch.setattr(lane_module, "usable_memory", lambda device: 6 * long_page)
+    monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device: 6 * long_page)
     found, caches = [], []
     for batch in ([long_prompt] * 6, prompts, prompts[:3], prompts):
         found.append(responses_of(actor.infer(batch_of(actor, batch))))
-        caches.append(actor._rollout_generator._engine.lanes[0]._cache)
+        caches.append(actor._rollout_generator._engine.micro_batches[0]._cache)
     assert [(cache.num_pages, cache.capacity) for cache in caches[:2]] == [(5, 256), (11, 128)]
     assert caches[1] is caches[2] is caches[3]
     assert found[1] == found[3] == expected and found[2] == expected[:3]
@@ -167,6 +172,6 @@ def test_keys_and_values_are_given_back_behind_inference(tiny_nemo):
     actor.prepare_for_inference()
     actor.infer(batch_of(actor, [[5, 6]]))
     engine = actor._rollout_generator._engine
-    assert engine.lanes[0]._cache.num_bytes > 0
+    assert engine.micro_batches[0]._cache.num_bytes > 0
     actor.finish_inference()
-    assert engine.lanes[0]._cache is None
+    assert engine.micro_batches[0]._cache is None

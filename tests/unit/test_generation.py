@@ -10,7 +10,7 @@ from nemo.collections.nlp.modules.common.text_generation_utils import get_defaul
 
 from nemo_aligner.generation import device_batch, module_decoder, rollouts
 from nemo_aligner.generation.engine import Engine
-from nemo_aligner.generation.lane import Lane
+from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.utils.text_generation_utils import TrackLengthGPTModelTextGenerationStrategy
@@ -79,7 +79,7 @@ def scripted(configured, monkeypatch):
 
         all_rows, engine_generate = [], Engine.generate
         monkeypatch.setattr(module_decoder.ModuleDecoder, "_next_logits", of_modules)
-        monkeypatch.setattr(Lane, "_logits", of_engine)
+        monkeypatch.setattr(MicroBatch, "_logits", of_engine)
         monkeypatch.setattr(Engine, "generate", generate)
         return actor.infer(prompt_batch(prompts, actor.tokenizer.eos_id, actor._length_params["max_length"]))
 
@@ -328,13 +328,13 @@ def test_nemos_way_stops_when_all_rows_are_done(scripted, tiny, monkeypatch):
 @pytest.mark.parametrize("backend", ["engine"], indirect=True)
 def test_in_the_engine_rows_leave_when_they_are_done(scripted, tiny, monkeypatch):
     eos = tiny.tokenizer.eos_id
-    num_rows, step = [], Lane._step
+    num_rows, step = [], MicroBatch._step
 
     def counted(self, rows, chunk):
         num_rows.append(rows)
         return step(self, rows, chunk)
 
-    monkeypatch.setattr(Lane, "_step", counted)
+    monkeypatch.setattr(MicroBatch, "_step", counted)
     rollouts = scripted([[5], [6, 6, 6], [7]], [[eos], [30, 31, eos], [40, eos]], max_length=50)
     assert num_rows == [3, 2, 1]
     assert responses_of(rollouts) == [[eos], [30, 31, eos], [40, eos]]

@@ -18,6 +18,7 @@ from nemo_aligner.rewards.scoring import scores_of
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from nemo_aligner.workers import retry
 from tests.fake_trainer import EOS, Tokenizer, make_trainer, noting
+from tests.saved_rollouts import saved_rollouts
 
 REWARDS = """
 import asyncio
@@ -361,5 +362,5 @@ def test_a_run_stops_when_much_cannot_be_judged_and_scores_it_later(start, one_p
     with pytest.raises(RewardError, match=r"^100% of the responses could not be scored; for the first, the .*3\."):
         trainer.fit()
     rm.close()
-    kept = torch.load(tmp_path / "unscored_train_step0_rank0.pt", weights_only=True)["responses"]
-    assert all(each["reward"] is None for rollouts in kept for each in rollouts)
+    kept = saved_rollouts(tmp_path)
+    assert kept and all(each["reward"] is None for each in kept)

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+import os
 import resource
 import signal
 import types
@@ -12,7 +13,7 @@ import torch
 
 from nemo_aligner.algorithms.rollout_log import RolloutLog
 from nemo_aligner.algorithms.rollout_phase import read_prompts
-from nemo_aligner.algorithms.unscored_rollouts import UnscoredRollouts
+from nemo_aligner.algorithms.step_store import UnscoredRollouts
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import ConfigError, PromptError
 from nemo_aligner.log import log
@@ -33,6 +34,7 @@ from tests.fake_trainer import (
     make_trainer,
     noting,
 )
+from tests.saved_rollouts import saved_rollouts
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
@@ -132,12 +134,7 @@ def test_a_failing_reward_stops_before_training_and_keeps_the_rollouts(function,
     rm.close()
     assert trainer.logger.finalized == 1
     assert trainer.model.batches == [] and trainer.step == 0 and trainer.ckpt_callback.saved == []
-    assert [each["response"].tolist() for each in kept_for_later(tmp_path, "train", 0)] == [[50, EOS]] * 4
-
-
-def kept_for_later(folder, split, step):
-    (rollouts,) = torch.load(folder / f"unscored_{split}_step{step}_rank0.pt", weights_only=True)["responses"]
-    return rollouts
+    assert [each["response"] for each in saved_rollouts(tmp_path, "train", 0)] == [[50, EOS]] * 4
 
 
 class FlakyReward(SecondTokenReward):
@@ -164,7 +161,7 @@ def run_until_scored(folder, failing, **cfg):
     """Run until the requests with these numbers fail, and prepare the second start; returns both trainers."""
     cfg = {"k": 2, "val_check_interval": 1, "save_interval": 2, **cfg}
     first = make_trainer(rm=FlakyReward(failing), rollout_dir=folder, answers=ANSWERS, **cfg)
-    with pytest.raises(RewardError, match=r"the server is away; the rollouts are in .*unscored_\w+_rank0\.pt"):
+    with pytest.raises(RewardError, match=r"the server is away; the rollouts are in .*unscored_\w+_rank0\.journal"):
         first.fit()
     second = make_trainer(rm=SecondTokenReward(), rollout_dir=folder, model=first.model, **cfg)
     if first.ckpt_callback.saved:
@@ -188,7 +185,7 @@ def test_rollouts_that_could_not_be_scored_are_scored_first_by_the_next_start(tm
     first, second = run_until_scored(tmp_path / "broken", failing={4})
     assert first.step == 1 and len(first.model.requests) == 5
     assert [int(saved["step"]) for saved, _ in first.ckpt_callback.saved] == [1]  # outside the save interval of 2
-    kept = kept_for_later(tmp_path / "broken", "train", 1)
+    kept = saved_rollouts(tmp_path / "broken", "train", 1)
     assert [each["reward"] is None for each in kept] == [False] * 2 + [True] * 2
     assert len(logged_rollouts(tmp_path / "broken")) == 4, "those of a step are logged when all have a reward"
 
@@ -217,7 +214,7 @@ def test_a_reward_that_has_never_judged_anything_stops_the_run(tmp_path):
     most_judged = 0
     with pytest.raises(RewardError, match=r"^100% of the responses .* raised NoRating: .* the rollouts are in"):
         make_trainer(rm=Unusable(), rollout_dir=tmp_path).fit()
-    assert all(each["reward"] is None for each in kept_for_later(tmp_path, "train", 0))
+    assert all(each["reward"] is None for each in saved_rollouts(tmp_path, "train", 0))
     most_judged = 1
     trainer = make_trainer(rm=Unusable(), rollout_dir=tmp_path)
     trainer.fit()
@@ -226,7 +223,7 @@ def test_a_reward_that_has_never_judged_anything_stops_the_run(tmp_path):
 
 def test_stored_rollouts_that_were_not_reached_before_sigterm_are_kept(tmp_path, monkeypatch):
     first, second = run_until_scored(tmp_path, failing={1})
-    before = kept_for_later(tmp_path, "train", 0)
+    before = saved_rollouts(tmp_path, "train", 0)
 
     def asked_to_stop(is_done=True):
         raise StopRequested
@@ -235,9 +232,9 @@ def test_stored_rollouts_that_were_not_reached_before_sigterm_are_kept(tmp_path,
         patch.setattr(second.termination, "sync", asked_to_stop)
         with pytest.raises(StopRequested):
             second.fit()
-    kept = kept_for_later(tmp_path, "train", 0)
+    kept = saved_rollouts(tmp_path, "train", 0)
     assert len(kept) == 4
-    assert [each["response"].tolist() for each in kept] == [each["response"].tolist() for each in before]
+    assert [each["response"] for each in kept] == [each["response"] for each in before]
     generated = len(first.model.requests)
     third = make_trainer(rm=SecondTokenReward(), rollout_dir=tmp_path, model=first.model, k=2, val_check_interval=1,
                          save_interval=2)  # fmt: skip
@@ -258,10 +255,10 @@ def test_signals_are_answered_in_the_middle_of_a_microbatch(tmp_path, signum, co
 
     before = signal.getsignal(signum)
     trainer = make_trainer(model=Model(), rollout_dir=tmp_path, g=4, mbs=1)
-    with pytest.raises(StopRequested, match=r"the rollouts are in .*unscored_train_step0_rank0\.pt") as stop:
+    with pytest.raises(StopRequested, match=r"the rollouts are in .*unscored_train_step0_rank0\.journal") as stop:
         trainer.fit()
     assert stop.value.code == code and signal.getsignal(signum) is before
-    assert len(kept_for_later(tmp_path, "train", 0)) == 2 and len(trainer.model.requests) == 1
+    assert len(saved_rollouts(tmp_path, "train", 0)) == 2 and len(trainer.model.requests) == 1
 
 
 def test_ctrl_c_while_training_ends_the_run_behind_that_step(tmp_path, monkeypatch):
@@ -375,7 +372,7 @@ def test_rewards_of_another_function_are_not_mixed_with_those_of_this_one(tmp_pa
         rm.close()
         found.append(trainer)
         if len(found) == 1:
-            assert [each["reward"] is None for each in kept_for_later(tmp_path, "train", 0)] == [False] * 2 + [True] * 2
+            assert [each["reward"] is None for each in saved_rollouts(tmp_path, "train", 0)] == [False] * 2 + [True] * 2
     assert found[1].model.requests == [], "the rollouts are those of the first start"
     ((_, metrics),) = found[1].logger.of("train_rollouts/")
     assert metrics["global_rewards"] == 0.5
@@ -435,13 +432,13 @@ def test_rollouts_survive_midnight_where_the_chat_template_writes_the_date(tmp_p
 def test_a_disk_that_does_not_keep_the_unscored_leaves_the_checkpoint_to_be_written(tmp_path, monkeypatch):
     warnings = []
     monkeypatch.setattr(log, "warning", noting(warnings))
-    monkeypatch.setattr(torch, "save", lambda *_: (_ for _ in ()).throw(RuntimeError("PytorchStreamWriter failed")))
+    monkeypatch.setattr(os, "fsync", lambda _: (_ for _ in ()).throw(OSError("No space left on device")))
     trainer = make_trainer(rm=FlakyReward({4}), rollout_dir=tmp_path, answers=ANSWERS, k=2, val_check_interval=1,
                            save_interval=2)  # fmt: skip
     with pytest.raises(RewardError, match=r"^the server is away$"):
         trainer.fit()
     assert [int(saved["step"]) for saved, _ in trainer.ckpt_callback.saved] == [1]
-    assert "step1_rank0.pt could not be written, its rollouts are lost: PytorchStreamWriter failed" in warnings[-1]
+    assert "step1_rank0.journal could not be written, its rollouts are lost: No space left on device" in warnings[-1]
     assert not list(tmp_path.glob("unscored_*"))
 
 

@@ -1,6 +1,7 @@
-"""An append-only file of responses and rewards, from which `generate`, `evaluate` and `score` resume.
+"""An append-only file of responses and rewards, from which every command resumes.
 
 Each line is an event: {"response": line}, or {"rewards": [[prompt, number, fields], ...], "by": digest of the reward}.
+The journal of a training step begins with {"settings": ...}.
 Rewards also have "format": 2, except those of version 0.4.0, which judged a response together with its reasoning.
 """
 
@@ -12,7 +13,11 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from nemo_aligner.algorithms.saved_rollout import SavedRollout
+from nemo_aligner.chat.completion import Completion
 from nemo_aligner.rollout import Rollout
+
+Key = tuple[int, int]  # a rollout's prompt index and number
 
 _BLOCK = 1 << 16
 
@@ -22,9 +27,9 @@ def digest(value: object) -> str:
 
 
 class Entry(NamedTuple):
-    """Either the line or the scores of the rollout whose prompt index and number are `key`."""
+    """Either the line or the scores of a rollout."""
 
-    key: tuple[int, int]
+    key: Key
     line: dict[str, Any] | None = None
     scores: dict[str, Any] | None = None
     judged_reasoning: bool = False
@@ -49,9 +54,26 @@ class Journal:
             for event in (json.loads(text) for text in file if text.endswith(b"\n")):  # a kill may tear the last one
                 if (line := event.get("response")) is not None:
                     yield Entry((line["prompt_index"], line["number"]), line)
-                elif event["by"] == self._reward:
+                elif event.get("by") == self._reward:
                     for prompt, number, fields in event["rewards"]:
                         yield Entry((prompt, number), None, fields, "format" not in event)
+
+    def saved(self) -> dict[Key, SavedRollout]:
+        """The newest line of each rollout, with its scores if it has any."""
+        saved: dict[Key, SavedRollout] = {}
+        for key, new_line, scores, judged_reasoning in self.read():
+            line = new_line or saved[key].line
+            is_stale = judged_reasoning and Completion.from_fields(line).answer.block
+            saved[key] = SavedRollout(line, None if is_stale else scores)
+        return saved
+
+    def settings(self) -> dict[str, Any]:
+        """What `add_settings` wrote at the start of the file."""
+        with open(self.path, "rb") as file:
+            return json.loads(file.readline())["settings"]
+
+    def add_settings(self, settings: dict[str, Any]) -> None:
+        self._append([{"settings": settings}])
 
     def add_lines(self, lines: Sequence[dict[str, Any]]) -> None:
         self._append([{"response": line} for line in lines])

@@ -1,9 +1,9 @@
 """A pipeline micro-batch: sequences that are decoded together, in one KV cache, by this stage's part of the model.
 
-The engine calls a lane once per turn. The turn is first planned on the host, by the `Scheduler`: finished sequences
-leave and waiting ones are admitted, after a prefill of their prompts if needed. It then runs on the device, with a
-number of operations that does not depend on how many sequences start or end. With several stages, each has as many
-lanes as there are stages, and all stages plan the same turns.
+The engine calls a micro-batch once per turn. The turn is first planned on the host, by the `Scheduler`: finished
+sequences leave and waiting ones are admitted, after a prefill of their prompts if needed. It then runs on the device,
+with a number of operations that does not depend on how many sequences start or end. With several stages, each has as
+many micro-batches as there are stages, and all stages plan the same turns.
 
 The host runs ahead of the device: it reads tokens only after queueing the steps that follow them. A sequence may
 therefore be decoded a few tokens past its end; these are dropped.
@@ -45,10 +45,10 @@ CAPACITY_STEP = 64
 
 @dataclass
 class Turn:
-    """What a stage runs in a lane's turn, in order, and the rows that finished before it.
+    """What a stage runs in a micro-batch's turn, in order, and the sequences that finished before it.
 
     Attributes:
-        num_rows: rows decoded after the actions, on a GPU possibly padded with idle ones; 0 for no decode step.
+        num_rows: the batch size of the decode steps after the actions, on a GPU with padding; 0 for no decode step.
     """
 
     finished: list[Sequence] = field(default_factory=list)
@@ -65,19 +65,19 @@ class Turn:
         return prefills + [self.num_rows] * (self.num_rows > 0)
 
 
-class Lane:
-    """Runs rows through a stage's part of the model, turn by turn; call `begin` first.
+class MicroBatch:
+    """Runs sequences through a stage's part of the model, turn by turn; call `begin` first.
 
     Args:
         chunks: the stage's `GPTModel`, or several with virtual stages.
         max_rows: maximum number of running sequences; lowered if memory is short. None chooses it from the memory.
-        num_lanes: lanes of this stage, as many as there are stages. A single lane has the whole model, so it samples
-            and advances in one step.
+        num_micro_batches: as many as there are stages. A single one has the whole model, so it samples and advances in
+            one step.
     """
 
-    def __init__(self, chunks: list[torch.nn.Module], max_rows: int | None, num_lanes: int):
-        self._chunks, self._max_rows, self._num_lanes = chunks, max_rows, num_lanes
-        self._is_alone = num_lanes == 1
+    def __init__(self, chunks: list[torch.nn.Module], max_rows: int | None, num_micro_batches: int):
+        self._chunks, self._max_rows, self._num_micro_batches = chunks, max_rows, num_micro_batches
+        self._is_alone = num_micro_batches == 1
         parameter = next(chunks[0].parameters())
         self._device, self._has_graphs = parameter.device, has_kernels(parameter)
         self._weight_bytes = sum(each.nbytes for chunk in chunks for each in chunk.parameters())
@@ -130,18 +130,18 @@ class Lane:
         share: float,
         longest: int | None = None,
     ) -> None:
-        """Allocate the KV cache and the state that goes with the rows in flight.
+        """Allocate the KV cache and the state that goes with the running sequences.
 
         Args:
-            num_rows: maximum number of rows in flight in this lane.
-            share: fraction of the free memory that this lane may use.
+            num_rows: maximum number of running sequences in this micro-batch.
+            share: fraction of the free memory that this micro-batch may use.
             longest: see `Engine.begin`.
         """
         self._weights, self._decoding = find_weights_of_chunks(self._chunks), decoding
         self._snapshots: deque[Snapshot] = deque()
         longest_prompt = longest or max(len(prompt.tokens) for prompt in prompts)
         num_slots = min(num_rows, self._max_rows or self._rows_for_memory(longest_prompt, share))
-        # prompts stay while their rows are in flight
+        # prompts stay while their sequences are in flight
         may_grow = longest is not None or any(prompt.may_grow for prompt in prompts)
         num_prompts = len(prompts) if longest is None else max(num_rows, len(prompts))
         num_stored = min(num_prompts, MAX_PROMPTS_PER_PREFILL + num_slots * may_grow)
@@ -150,7 +150,7 @@ class Lane:
         state_slots = None if cache.states is None else cache.states.prompt_slots
         if state_slots is not None:
             num_slots, num_stored = min(num_slots, len(cache.table_RN)), min(num_stored, len(state_slots))
-        num_spare = cache.num_pages - num_slots  # rows come first
+        num_spare = cache.num_pages - num_slots  # sequences come first
         if may_grow:  # but only those of prompts in the cache join
             num_spare = max(num_spare, cache.num_pages // 2)
         num_stored = min(num_stored, max(1, num_spare))
@@ -161,7 +161,7 @@ class Lane:
             pages_per_row=cache.table_RN.size(1),
             decoding=decoding,
             max_stored=num_stored,
-            num_lanes=self._num_lanes,
+            num_micro_batches=self._num_micro_batches,
             prefill_step=self.pacing.prefill_step,
             window=self._weights[0].window,
             state_slots=state_slots,
@@ -195,9 +195,9 @@ class Lane:
         if length not in self._chosen_rows:
             memory = int(usable_memory(self._device) * share) + (0 if self._cache is None else self._cache.num_bytes)
             number = concurrent_sequences(
-                memory * self._num_lanes, self._sequence_bytes(length), self._decoding.num_tokens
+                memory * self._num_micro_batches, self._sequence_bytes(length), self._decoding.num_tokens
             )
-            self._chosen_rows[length] = min_over_ranks(-(-number // self._num_lanes))
+            self._chosen_rows[length] = min_over_ranks(-(-number // self._num_micro_batches))
         return self._chosen_rows[length]
 
     def _sequence_bytes(self, length: int) -> int:
@@ -217,10 +217,9 @@ class Lane:
         return sum(len(each.with_cache(StateSpec)) for each in self._weights)
 
     def _make_cache(self, num_slots: int, num_stored: int, longest: int, share: float) -> KVCache:
-        """For rows in flight and prompts whose rows wait, of up to `longest` tokens; as before if that fits."""
-        longest = round_up(
-            longest, self.pacing.prefill_step
-        )  # each change of the capacity captures all CUDA graphs again
+        """For running sequences and prompts whose sequences wait, of up to `longest` tokens; as before if that fits."""
+        # each change of the capacity captures all CUDA graphs again
+        longest = round_up(longest, self.pacing.prefill_step)
         decoding, capacity = self._decoding, round_up(longest + self._decoding.max_length, CAPACITY_STEP)
         page_size = self.pacing.page_size or capacity
         pages_per_row = capacity // page_size
@@ -242,11 +241,11 @@ class Lane:
             num_slots, num_stored = fit_states(num_slots, num_stored, min_over_ranks(for_states // bytes_per_state))
             wanted = num_slots * pages_per_row + num_stored * pages_per_prompt
             memory -= (num_slots + num_stored) * bytes_per_state
-        fitting = min_over_ranks(memory // bytes_per_page) - 1  # and one for idle rows
+        fitting = min_over_ranks(memory // bytes_per_page) - 1  # and one for padding
         num_pages = min(wanted, fitting)
         if is_again and num_pages < wanted and last_num_pages <= num_pages <= last_num_pages * 9 // 8:
             num_pages = last_num_pages  # the graphs were captured for a cache of that size
-        num_pages = max(num_pages, pages_per_row + 1)  # a row, and the last page of its prompt
+        num_pages = max(num_pages, pages_per_row + 1)  # a sequence, and the last page of its prompt
 
         if self._table_RN is None or self._table_RN.shape != (num_slots, pages_per_row):
             self._table_RN = torch.empty(num_slots, pages_per_row, dtype=torch.int32, device=self._device)
@@ -297,10 +296,10 @@ class Lane:
         return self._scheduler.is_at_most_half_full
 
     def plan(self, waiting: deque[SharedPrompt], end_strings: EndStrings) -> None:
-        """Process the snapshots that are due, let rows leave and join, and set the next `turn`.
+        """Process the snapshots that are due, let sequences leave and join, and set the next `turn`.
 
         Raises:
-            InvalidLogitsError: when the logits of a row in flight are NaN or infinite; the turn is then idle.
+            InvalidLogitsError: when the logits of a running sequence are NaN or infinite; the turn is then idle.
         """
         self.turn, turn, scheduler = Turn(), Turn(), self._scheduler
         num_before = len(self.running)
@@ -347,7 +346,7 @@ class Lane:
         return self.pacing.steps_per_turn * (len(self._snapshots) + 1)
 
     def _are_needed(self) -> bool:
-        """Whether any row may need another decode step."""
+        """Whether any sequence may need another decode step."""
         return self.running.may_go_on_after(self.pacing.steps_per_turn * len(self._snapshots))
 
     def _process_snapshot(self, end_strings: EndStrings) -> list[Sequence]:
@@ -391,7 +390,7 @@ class Lane:
         return self._sampled_R[: self.turn.num_rows]
 
     def advance(self) -> None:
-        """Advance the rows by the tokens sampled in a turn."""
+        """Advance the sequences by the tokens sampled in a turn."""
         advance_(self.sampled, self._batch)
         self._take_snapshot()
 
@@ -406,7 +405,7 @@ class Lane:
         return forward(weights, tokens_M, attention.position_M, attention, hidden_MH)
 
     def _step(self, num_rows: int, chunk: int) -> None:
-        """One decode step for the first `num_rows` rows; all its inputs are on the device."""
+        """One decode step for the first `num_rows` sequences; all its inputs are on the device."""
         weights = self._weights[chunk]
         tokens_B, positions_B = self._batch.newest_tokens(num_rows)
         is_done_B = self._batch.is_done_R[:num_rows]
@@ -423,7 +422,7 @@ class Lane:
             self._sampled_R[:num_rows] = sampled_B
 
     def _logits(self, hidden_BH: torch.Tensor) -> torch.Tensor:
-        """Next-token logits of the first rows, [B, V]."""
+        """Next-token logits of the first sequences, [B, V]."""
         return vocabulary_logits(self._weights[-1], hidden_BH)
 
 
