@@ -89,6 +89,7 @@ def test_reasons_to_continue(solved, num_seen, expected):
     ("flags", "budget", "num_prompts"),
     [([], 4, 32), (["--keep", 2], 8, 16), (["--keep", 1, "-n", 32], 32, 16), (["-n", 8], None, 16)],
 )
+@pytest.mark.slow
 def test_a_small_budget_gets_more_prompts_at_the_same_rate(dry_run, tiny_nemo, flags, budget, num_prompts):  # noqa: F811
     Path("many.jsonl").write_text("".join(json.dumps({"text": f"fox {n}", "answer": n}) + "\n" for n in range(768)))
     model = dry_run(tiny_nemo, "--prompts", "many.jsonl", "--reward", "math", *flags)[0].model

@@ -42,6 +42,7 @@ def test_an_edit_has_the_effect_of_the_flag(edited, dry_run, tiny_nemo, edit):  
     assert edited([tiny_nemo, *DATA], [change]) == dry_run(tiny_nemo, *DATA, *flags.split())[0]
 
 
+@pytest.mark.slow
 def test_epochs_suffice_for_the_steps(edited, dry_run, tiny_nemo):  # noqa: F811
     """16 prompts are for training, so an epoch has one step of 9."""
     assert dry_run(tiny_nemo, *DATA, "--batch-size", 9, "--max-steps", 7)[0].trainer.rs.max_epochs == 7

@@ -1,5 +1,6 @@
 """Kept rollouts are dealt out to two replicas: each optimizer step has its own, and both replicas as much to do."""
 
+import pytest
 import torch
 
 from nemo_aligner.algorithms.optimizer_batches import optimizer_batches
@@ -14,6 +15,7 @@ LENGTHS = ([20, 19, 18, 17, 3, 3, 3, 3], [2, 3, 4, 5, 30, 3, 0, 30])
 ORDER = [length for pair in zip(*LENGTHS, strict=True) for length in pair]
 
 
+@pytest.mark.slow
 def test_two_replicas():
     packed, padded, num_steps, accepted = zip(*run_ranks(rank_main, 2), strict=True)
     for ranks in (packed, padded):

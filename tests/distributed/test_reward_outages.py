@@ -47,6 +47,7 @@ def expected(number: int) -> list[list[float]]:
     return [[number % 7], [(number + 1) % 7]]
 
 
+@pytest.mark.slow
 def test_a_server_that_is_killed_and_restarted_costs_no_rollout(connect, tmp_path):
     with HurtableServer(tmp_path / "log", seconds_per_request=0.7) as server:
         client = connect(server.port, retry_deadline_s=120)
@@ -95,6 +96,7 @@ def test_bad_answers_end_the_run_after_a_few_attempts(connect, tmp_path, monkeyp
     assert len(retries) == 2 and answer in retries[0] and "attempt 1 failed, next one in" in retries[0]
 
 
+@pytest.mark.slow
 def test_a_server_that_hangs_is_given_up_at_the_deadline(connect, tmp_path):
     with HurtableServer(tmp_path / "log", "slow") as server:
         client = connect(server.port, request_timeout_s=1, retry_deadline_s=5)

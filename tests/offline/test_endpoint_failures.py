@@ -203,6 +203,7 @@ def test_raising_the_judges_budget_keeps_its_ratings(cli, server, judged):
 
 
 @pytest.mark.parametrize("command", ["generate", "score"])
+@pytest.mark.slow
 def test_only_what_the_judge_failed_on_is_rated_again(cli, server, judged, command):
     arguments = ["generate", server.url, JOB, judged]
     if command == "score":

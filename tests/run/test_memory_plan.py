@@ -68,7 +68,7 @@ def test_every_family_is_listed_with_its_published_size(machine):
     assert found == pytest.approx({name: billions for name, (billions, _) in PUBLISHED.items()}, rel=0.01)
 
 
-@pytest.mark.parametrize("name", slow_except(list(PUBLISHED), "Qwen3.5-35B-A3B"))
+@pytest.mark.parametrize("name", slow_except(list(PUBLISHED), "Llama-3.1-8B"))
 def test_doctor_and_the_commands_agree(machine, name):
     billions, stored = PUBLISHED[name][0], stored_config(folder_of(name))
     for count, size in ((count, size) for count in (1, 8) for size in GPUS):
@@ -155,6 +155,7 @@ def test_sampling_uses_stages_where_the_heads_cannot_be_split(machine):
 
 
 @pytest.mark.parametrize("command", ["train", "generate --output out.jsonl", "evaluate"])
+@pytest.mark.slow
 def test_a_model_that_cannot_fit_is_not_downloaded(machine, monkeypatch, command):
     def fetched(name, revision, needs_weights):
         assert not needs_weights

@@ -72,6 +72,7 @@ def test_questions_go_through_the_chat_template(policy, monkeypatch):
     assert texts == ["[one]", "[one]", "one"]
 
 
+@pytest.mark.slow
 def test_a_model_of_another_format(policy, tiny_hf, tmp_path):
     prompts = ["the dog", "a good answer"]
     expected = policy.respond(prompts, max_length=8, use_greedy=True)
@@ -128,6 +129,7 @@ def test_learning_without_packing(tiny_nemo):
         policy.respond("one")
 
 
+@pytest.mark.slow
 def test_a_run_continues_none_of_another_kind_and_overwrites_nothing(run, tiny_nemo):
     Path("a.jsonl").write_text('{"text": "one", "response": " two"}\n')
     Path("b.jsonl").write_text('{"text": "two", "response": " three"}\n')

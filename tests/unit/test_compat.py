@@ -374,22 +374,26 @@ def bare():
         ("weight decay", "NameError"),
     ],
 )  # fmt: skip
+@pytest.mark.slow
 def test_nemo_still_needs_apex(bare, what, found):
     assert bare[what] == found
 
 
 @without_te
 @pytest.mark.parametrize("what, found", [("bert models", "NameError"), ("layer spec", "ModuleNotFoundError")])
+@pytest.mark.slow
 def test_nemo_still_needs_transformer_engine(bare, what, found):
     assert bare[what] == found
 
 
+@pytest.mark.slow
 def test_with_transformer_engine_nemo_chooses_the_spec(bare):
     assert bare["with"] == "get_gpt_layer_with_transformer_engine_spec"
     assert bare["off"] == "get_gpt_layer_local_spec"  # model.transformer_engine: False, although it is installed
     assert bare["on a CPU"] == "ours"
 
 
+@pytest.mark.slow
 def test_virtual_stages_without_O2_still_need_their_stand_ins(bare):
     assert bare["virtual stages"] and bare["DDP"]
 
@@ -430,10 +434,12 @@ def test_batched_messages_between_two_stages_are_still_confused(monkeypatch, exc
     assert all(is_right) == (exchange is p2p_communication._p2p_ops)
 
 
+@pytest.mark.slow
 def test_nemo_still_needs_the_version_of_a_container(bare):
     assert bare["container version"] == "TypeError"
 
 
+@pytest.mark.slow
 def test_megatron_still_calls_the_writer_of_an_older_torch(bare):
     assert bare["writer"]
     assert "_write_item(stream, " in inspect.getsource(filesystem_async)
@@ -469,6 +475,7 @@ def test_megatron_and_nemo_still_leave_it_to_torch_what_pickles_may_do():
 @pytest.mark.parametrize(
     "what", ["cuda in schedules", "cuda of ModelPT", "seeds need a GPU", "random states are CUDA's"]
 )
+@pytest.mark.slow
 def test_the_libraries_still_name_cuda_outright(bare, what):
     assert bare[what]
 
@@ -555,11 +562,13 @@ def test_lightning_still_opens_a_port_for_one_process():
     assert 'os.environ["MASTER_PORT"] = str(cluster_environment.main_port)' in inspect.getsource(_init_dist_connection)
 
 
+@pytest.mark.slow
 def test_nemo_still_looks_up_the_ids_of_tokens(bare):
     """If this fails, NeMo asks for ids; delete compat/nemo/token_ids.py."""
     assert bare["looks tokens up"]
 
 
+@pytest.mark.slow
 def test_nemo_still_asks_for_special_tokens_with_every_token(bare):
     """If this fails, delete `_ids_to_text` of compat/nemo/token_ids.py."""
     assert bare["asks for special tokens"]

@@ -143,6 +143,7 @@ def test_rewards_must_come_from_somewhere(files):
     assert message.startswith("neither model.rs.reward.target (a Python function) nor remote_rm (a server) is set")
 
 
+@pytest.mark.slow
 def test_a_server_that_is_not_there_is_noticed_before_a_model_is_loaded(files, warnings):
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))

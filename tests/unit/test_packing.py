@@ -313,6 +313,7 @@ class LargestTensor(TorchDispatchMode):
         return result
 
 
+@pytest.mark.slow
 def test_log_probabilities_of_a_large_vocabulary_in_bounded_memory(llama, monkeypatch):
     generator = torch.Generator().manual_seed(3)
     num_entries, width, num_positions = 128_256, 8, 512

@@ -126,6 +126,7 @@ def test_texts_are_shortened_until_the_page_is_small(run, monkeypatch):
     assert len(shown_prompts(pd.DataFrame(), validations(read_rollouts(run, "val")))[0]) == 20
 
 
+@pytest.mark.slow
 def test_a_page_is_written_beside_the_run(run, caplog):
     page = BackgroundPage(run)
     page.refresh()

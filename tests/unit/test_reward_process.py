@@ -313,6 +313,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
+@pytest.mark.slow
 def test_it_ends_however_the_trainer_ends(start):
     root = str(Path(__file__).parents[2])
     trainer = subprocess.run(

@@ -71,7 +71,6 @@ def add_lora_(model, cfg: DictConfig, linears: Mapping[str, str]) -> None:
         module.add_adapter(
             name=name,
             cfg=replace(adapter_cfg, out_features=shape[0], in_features=shape[1]),
-            base_model_cfg=model.cfg,
             model_parallel_config=model.model_parallel_config,
         )
 
