@@ -1,5 +1,6 @@
 """Run the suite on the CPU, one thread of work at a time; tests in tests/gpu skip themselves without a GPU."""
 
+import gc
 import importlib.util
 import logging
 import os
@@ -13,6 +14,7 @@ import torch
 
 from nemo_aligner.compat import cpu
 from nemo_aligner.log import log, warn_once
+from nemo_aligner.run.fast_imports import long_lived_objects
 
 _MODEL_CACHE = tempfile.TemporaryDirectory(prefix="model_cache_")  # the tests must not evict the user's models
 os.environ["HF_ASSETS_CACHE"] = huggingface_hub.constants.HF_ASSETS_CACHE = _MODEL_CACHE.name
@@ -30,6 +32,21 @@ if importlib.util.find_spec("fla") is not None and "fla" not in sys.modules:
 
 def pytest_addoption(parser):
     parser.addoption("--slow-docs", action="store_true", help="also run the commands in docs/ that take minutes")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Collecting the tests imports NeMo and transformers."""
+    with long_lived_objects():
+        return (yield)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frozen_heap():
+    """Scanning the libraries' objects takes the garbage collector a second each time, a sixth of the suite in all."""
+    if gc.get_freeze_count():  # a trainer unfreezes them when it ends
+        gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -51,6 +51,7 @@ def test_epochs_suffice_for_the_steps(edited, dry_run, tiny_nemo):  # noqa: F811
     assert edited([tiny_nemo, "--rollouts", "prompts.jsonl"], ["trainer.rs.max_steps=9"]).trainer.rs.max_epochs == 5
 
 
+@pytest.mark.slow
 def test_a_value_stays_if_its_automatic_entry_is_deleted(edited, dry_run, tiny_nemo):  # noqa: F811
     first, _ = dry_run(tiny_nemo, *DATA)
     cfg = edited(

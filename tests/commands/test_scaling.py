@@ -20,7 +20,7 @@ COMMANDS = {
     "sft": ["train {model} --rollouts {file} --dry-run"],
 }
 CASES = [
-    pytest.param(command, kind, marks=() if kind == "jsonl" else pytest.mark.slow)
+    pytest.param(command, kind, marks=() if (command, kind) == ("score", "jsonl") else pytest.mark.slow)
     for command in COMMANDS
     for kind in ("jsonl", "csv", "parquet")
     if (command, kind) != ("score", "csv")

@@ -109,6 +109,7 @@ def test_adapters_of_earlier_versions_find_the_wrapper_in_their_base_model(train
 
 
 @only_ministral
+@pytest.mark.slow
 def test_a_plain_export_mentions_the_complete_one(trained, tmp_path, log_lines):
     name, folder, logits = trained
     assert CliRunner().invoke(app, ["convert", str(folder / "model.nemo"), str(tmp_path / "text")]).exit_code == 0

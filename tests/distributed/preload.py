@@ -8,5 +8,7 @@ import torch.utils.tensorboard  # noqa: F401  the script imports it late
 
 from tests.distributed.launch import SCRIPT
 
+gc.disable()  # imports leave little garbage
 runpy.run_path(str(SCRIPT), run_name="imports_only")
 gc.freeze()  # a fork's garbage collections then don't touch, and so don't copy, the memory that all forks share
+gc.enable()

@@ -162,6 +162,7 @@ def check_lora(folder, output):
     return actor
 
 
+@pytest.mark.slow
 def test_lora(converted, tmp_path):
     folder, reference, _ = converted
     check_lora(folder, tmp_path)

@@ -43,6 +43,7 @@ def test_lines_without_a_reward_are_not_examples(cli):
     assert [row["completion"] for row in read("out.jsonl")] == ["d"]
 
 
+@pytest.mark.slow
 def test_parquet_rollouts_can_be_scored_and_selected(cli, server):
     write("chats.jsonl", [{"question": f"q{n}", "answer": n, "note": [{"a": 1}, "b"][n % 2]} for n in range(6)])
     for name in ("out.jsonl", "out.parquet"):

@@ -53,7 +53,10 @@ def losses(folder: Path) -> dict[int, float]:
     return {step: loss for part in parts for step, loss in scalars(part).get("train_optim/loss", [])}
 
 
-@pytest.mark.parametrize("case", ["in_the_middle", "adapters", "several_rewards", "validation_pending"])
+@pytest.mark.parametrize(
+    "case",
+    slow_except(["in_the_middle", "adapters", "several_rewards", "validation_pending"], "in_the_middle", "adapters"),
+)
 def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, case):
     shutil.copytree(stored / case, stored / "before" / case)
     log = go_on(zygote, stored, case)
@@ -72,7 +75,7 @@ def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, case):
     assert before <= after, before - after
 
 
-@pytest.mark.parametrize("case", ["command", "command_lora"])
+@pytest.mark.parametrize("case", slow_except(["command", "command_lora"], "command"))
 def test_a_run_of_the_train_command_resumes_with_the_same_results(stored, zygote, case):
     if not (stored / "commands.json").exists():
         pytest.skip("no run of the command was stored with this release")

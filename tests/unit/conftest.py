@@ -1,6 +1,5 @@
 """Fixtures of several files: a run's files, for tests that check configurations, and process groups."""
 
-import gc
 import io
 import json
 import tarfile
@@ -30,9 +29,7 @@ def one_process():
     from nemo_aligner.testing.utils import Utils
 
     Utils.initialize_model_parallel()
-    gc.freeze()  # the trainer collects garbage every step, and NeMo's import leaves many objects to scan
     yield
-    gc.unfreeze()
     Utils.destroy_model_parallel()
 
 

@@ -44,6 +44,7 @@ def test_humaneval():
     assert rewards([SQUARE, "def square(x): return 4"], check, entry_point="square") == [1, 0]
 
 
+@pytest.mark.slow
 def test_programs():
     tests = {"inputs": ["2\n", "3\n"], "outputs": ["4\n", "9"]}
     programs = ["print(int(input()) ** 2)", "print(4)", "print(int(input()) ** 2); 1 / 0", "while True: print(4)"]

@@ -65,6 +65,7 @@ def test_the_archive_carries_the_right_tokenizer(actor):
     assert actor.tokenizer.vocab_size == 49152
 
 
+@pytest.mark.slow
 def test_the_file_says_that_no_begin_token_is_added():
     assert open_source(GGUF).tokenizer()("user").input_ids == [4093]  # transformers alone would add <|im_start|>
 

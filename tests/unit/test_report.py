@@ -88,6 +88,7 @@ def test_what_became_of_a_rollout():
     assert what_became(rollouts.assign(step=0)).tolist() == rollouts.became.tolist()
 
 
+@pytest.mark.slow
 def test_which_prompts_are_shown(tmp_path):
     """A long run: all of 30 prompts in every step. Nobody ever solves number 7; in one step, number 29 is the best."""
     rollouts = [

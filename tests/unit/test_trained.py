@@ -72,6 +72,7 @@ def test_a_run_stands_for_its_best_model_and_each_checkpoint_for_its_own(runs, n
         weights_of(Path("finished"))
 
 
+@pytest.mark.slow
 def test_adapters_are_merged_into_the_model_that_they_were_trained_for(runs, notes):
     """The reference adds up the products in double precision, from the checkpoint that torch itself reads."""
     (checkpoint,) = Path("adapters/checkpoints").glob("*=*")
