@@ -49,6 +49,7 @@ def test_the_printed_command_continues_the_run(invoke, tiny_nemo):  # noqa: F811
         (["trainer.devices=10"], "math", 2500),
     ],
 )
+@pytest.mark.slow
 def test_validation_takes_a_tenth_of_the_sampling_up_to_an_error_of_one_point(tmp_path, settings, reward, expected):
     file = tmp_path / "prompts.jsonl"
     file.write_text("".join(json.dumps({"text": f"fox {n}", "answer": n}) + "\n" for n in range(15_000)))

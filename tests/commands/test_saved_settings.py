@@ -61,6 +61,7 @@ def test_a_value_stays_if_its_automatic_entry_is_deleted(edited, dry_run, tiny_n
     assert (cfg.model.optim.lr, cfg.model.global_batch_size) == (first.model.optim.lr, first.model.global_batch_size)
 
 
+@pytest.mark.slow
 def test_the_wandb_name_follows_the_folder(dry_run, tiny_nemo, monkeypatch):  # noqa: F811
     monkeypatch.setattr(combinations, "has_package", lambda name: name == "wandb")
     Path("saved.yaml").write_text(dry_run(tiny_nemo, *DATA, "--wandb", "project", "--run", "first")[1])

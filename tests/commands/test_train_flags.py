@@ -110,6 +110,7 @@ def test_derived_values_follow_flags_when_a_dry_run_is_reused(dry_run, tiny_nemo
 
 
 @pytest.mark.parametrize("others", [[], ["--reward", "math"]])
+@pytest.mark.slow
 def test_reward_workers_apply_to_each_reward(dry_run, tiny_nemo, others):
     Path("run.yaml").write_text(dry_run(tiny_nemo, *DATA, *others, "--reward-workers", 2)[1])
     assert "num_workers: 2" in Path("run.yaml").read_text()
@@ -137,6 +138,7 @@ def test_a_run_with_several_rewards_resumes_with_other_limits_but_not_with_other
         _check_earlier_run(Path("run"), earlier, other)
 
 
+@pytest.mark.slow
 def test_an_optional_section_that_is_null_has_its_defaults(dry_run, tiny_nemo):
     Path("null.yaml").write_text(
         "model: {peft: null, rs: {reward: null, environment: null, rewards: {m: {target: math, weight: 1}}}}"

@@ -55,6 +55,7 @@ def rank_main(rank: int) -> None:
     check_smaller_world(rank)
 
 
+@pytest.mark.slow
 def test_collectives():
     run_ranks(rank_main, 4)
 

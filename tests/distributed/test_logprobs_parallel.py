@@ -159,6 +159,7 @@ def ranks(request):
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.slow
 def test_values_and_gradients_equal_those_of_one_process(ranks, name):
     case = CASES[name]
     log_probs, gradient = reference(case)

@@ -81,6 +81,7 @@ def test_answers_that_get_lost_are_asked_for_again(connect, tmp_path):
         ("no rewards", "ValueError: the reply has no rewards, but ['values']"),
     ],
 )
+@pytest.mark.slow
 def test_bad_answers_end_the_run_after_a_few_attempts(connect, tmp_path, monkeypatch, illness, answer):
     monkeypatch.setattr(http_communicator, "MAX_BAD_ANSWERS", 3)
     retries = []
@@ -106,6 +107,7 @@ def test_a_server_that_hangs_is_given_up_at_the_deadline(connect, tmp_path):
         assert 5 <= time.monotonic() - started < 10
 
 
+@pytest.mark.slow
 def test_a_server_that_goes_away_for_good_is_given_up_at_the_deadline(connect, tmp_path):
     with HurtableServer(tmp_path / "log") as server:
         client = connect(server.port, retry_deadline_s=4)

@@ -289,6 +289,7 @@ def test_an_answer_that_nobody_has_looked_at_is_not_late(pool):
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.slow
 def test_tools_may_compute_with_torch_while_they_are_imported(tmp_path, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     (tmp_path / "embed.py").write_text(

@@ -112,6 +112,7 @@ def test_every_prompt_is_counted_and_a_few_failures_are_tolerated(cli, server):
     assert Counter(map(number_of, server.requests))[0] <= 2 * 4, "a bad prompt does not use up its 16 samples"
 
 
+@pytest.mark.slow
 def test_a_job_whose_every_request_is_rejected_stops_early_and_can_be_changed(cli, server):
     prompts(1000)
     server.answer = lambda request: error(400, "no tools here")
@@ -196,6 +197,7 @@ def test_a_judge_without_credit_stops_the_job(cli, server, judged):
     assert sum(request["model"] != "judge" for request in server.requests) == 150
 
 
+@pytest.mark.slow
 def test_raising_the_judges_budget_keeps_its_ratings(cli, server, judged):
     for budget, code in ((50, 1), (5000, 0)):
         cli("generate", server.url, JOB, f'{judged[:-1]},"token_budget":{budget}}}', code=code)

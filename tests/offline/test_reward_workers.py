@@ -35,6 +35,7 @@ def test_score_keeps_the_order_of_the_file(cli):
     assert [line["reward"] for line in read("responses.jsonl")] == list(range(100))
 
 
+@pytest.mark.slow
 def test_generate_scores_concurrently(cli, server):
     Path("together.py").write_text(TOGETHER)
     cli("generate", server.url, "--prompts chats.jsonl -n 22 --output out.jsonl", FLAGS)

@@ -128,6 +128,7 @@ def test_only_what_is_wanted_is_extracted(files, box):
         assert not files_in(checkpoint.folder) and checkpoint.names >= set(files)
 
 
+@pytest.mark.slow
 def test_a_large_member_is_streamed(files, box):
     size = 300 * 2**20
     path = box / "large.nemo"

@@ -143,6 +143,7 @@ def test_the_best_checkpoint_may_hold_the_model_alone(run, tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("best_can_resume", [True, False])
+@pytest.mark.slow
 def test_the_final_archive_holds_the_last_model_or_the_best(run, tmp_path, monkeypatch, best_can_resume):
     monkeypatch.setattr(run.callback, "background_save", BackgroundSave(run.trainer, best_can_resume))
     monkeypatch.setattr(run.callback, "save_best_model", True)
@@ -294,6 +295,7 @@ def test_a_disk_that_fills_up_under_torch_is_known_for_what_it_is(run):
 
 
 @pytest.mark.parametrize("where", ["_write_item", "common.pt", ".metadata", "links", "metadata.json"])
+@pytest.mark.slow
 def test_a_full_disk_leaves_the_checkpoints_and_the_books_as_they_were(run, tmp_path, monkeypatch, complaints, where):
     run.save(val_global_rewards=0.0)
     books = {name: copy.copy(getattr(run.callback, name)) for name in CALLBACK_STATE}

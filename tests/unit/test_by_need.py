@@ -152,6 +152,7 @@ def test_a_replaced_prompt_gets_no_more_than_metrics_need(actor, prompts):
     assert len([rollout for rollout in rollouts if rollout.prompt is prompts[3]]) == 2 < MAX_ROLLOUTS
 
 
+@pytest.mark.slow
 def test_rollouts_know_how_likely_they_were(actor, prompts, everything, tiny_hf):
     """As transformers computes it, although they were sampled at another temperature."""
     llama = LlamaForCausalLM.from_pretrained(tiny_hf).eval()

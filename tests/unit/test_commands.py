@@ -328,6 +328,7 @@ def test_training_chooses_what_is_not_given(tiny_nemo, tmp_path, monkeypatch):
         (["train", __file__, "--rollouts", "one.jsonl"], 2, 'one.jsonl, line 1: no text under "response"'),
     ],
 )
+@pytest.mark.slow
 def test_help_and_mistakes_need_no_torch(tmp_path, arguments, code, output):
     (tmp_path / "torch.py").write_text("raise SystemExit('torch is imported')")
     (tmp_path / "cut.jsonl").write_text('{"text": "one"}\n{"text": ')

@@ -374,6 +374,7 @@ SCRIPTS = {
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.slow
 def test_the_scripts_refuse_an_unknown_key_before_they_import_anything_large(script, tmp_path):
     (tmp_path / "torch.py").write_text("raise SystemExit('torch is imported')")
     override, meant = SCRIPTS[script]

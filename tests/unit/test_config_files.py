@@ -116,6 +116,7 @@ def test_reward_functions(files):
     check_all(config("model.rs.reward.kwargs={weight: 2}"))
 
 
+@pytest.mark.slow
 def test_prompts_that_a_reward_function_cannot_score(files, warnings):
     Path("reward.py").write_text("def reward(completions, answer, level=1, **kwargs):\n    return [0.0]\n")
     lines = ['{"text": "a", "answer": "b"}'] * 8
@@ -190,6 +191,7 @@ def test_neither_runs_nor_servers_need_pytriton():
     assert finished.stdout.splitlines()[-1] == "set()"
 
 
+@pytest.mark.slow
 def test_settings_of_several_rewards(files, warnings, monkeypatch):
     asked = []
     monkeypatch.setattr(HTTPCommunicator, "is_ready", lambda *server: asked.append(server) or True)

@@ -125,6 +125,7 @@ def test_greedy_tokens_equal_the_schedules_and_transformers_with_rows_ending_and
 
 
 @pytest.mark.parametrize("step", [1, 64])
+@pytest.mark.slow
 def test_padding_behind_the_prompts_changes_no_token(actor, hf_responses, monkeypatch, step):
     sizes, forward = [], micro_batch_module.forward
 
@@ -237,6 +238,7 @@ def test_draws_with_a_repetition_penalty_count_the_rows_own_tokens_and_no_others
 # What rows share, and who waits
 
 
+@pytest.mark.slow
 def test_a_prompt_is_prefilled_once_for_all_its_rollouts_even_if_they_join_late(generating, monkeypatch):
     actor = generating(max_rows=3)
     prefilled = []

@@ -81,6 +81,7 @@ def test_rows_that_memory_limits_stay_as_many_from_one_phase_to_the_next(generat
     assert found[-1] == [False]
 
 
+@pytest.mark.slow
 def test_graphs_are_not_kept_for_a_cache_of_another_size_at_the_same_address(generating, monkeypatch):
     actor, prompts, memory, zeros = generating(), ragged_prompts(12), torch.zeros(2**22), torch.zeros
 
@@ -151,6 +152,7 @@ def test_memory_for_not_even_one_row_is_a_clear_error(generating, monkeypatch):
         actor.infer(batch_of(actor, ragged_prompts(9)))
 
 
+@pytest.mark.slow
 def test_memory_cut_for_few_long_rows_is_cut_anew_for_more_shorter_ones(generating, monkeypatch):
     actor, prompts, long_prompt = generating(), ragged_prompts(9), [5] * 150
     actor.infer(batch_of(actor, [long_prompt]))

@@ -191,6 +191,7 @@ def save_from_four_ranks(rank, folders):
         actor.save_to(str(folder / "trained.nemo"))
 
 
+@pytest.mark.slow
 def test_the_layout_of_the_training_does_not_matter(tmp_path):
     folders = {tied: tmp_path / f"tied_{tied}" for tied in (True, False)}
     for tied, folder in folders.items():

@@ -386,7 +386,7 @@ def test_longer_sequences_than_the_angles_are_for_are_refused():
         check_longest(config, 4097, longest=4096)
 
 
-@pytest.mark.parametrize("length", [8192, 32768, 131072])
+@pytest.mark.parametrize("length", slow_except([8192, 32768, 131072], 8192))
 @pytest.mark.parametrize(
     ("scaling", "sizes"),
     [

@@ -199,6 +199,7 @@ def test_constraints():
         ),
     ],
 )
+@pytest.mark.slow
 def test_wrong_settings_are_refused_before_a_run(grader, settings, message):
     with pytest.raises(ConfigError, match=message):
         start_reward_function(f"nemo_aligner.rewards.graders.{grader}", settings)

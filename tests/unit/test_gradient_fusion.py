@@ -110,6 +110,7 @@ def test_embeddings_add_their_rows_to_the_buffer(convention, dtype):
 
 @pytest.mark.parametrize("optimizer", ["mcore_distributed_optim", "adamw"])
 @pytest.mark.parametrize("model", ["llama", "gpt2"])
+@pytest.mark.slow
 def test_a_model_in_bf16(tiny_hf, tiny_nemo, tmp_path, optimizer, model):
     """Tied and separate output layers, with both of the wrappers that keep gradients in float32."""
     from nemo_aligner.run.setup import init_using_ptl

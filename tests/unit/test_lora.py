@@ -170,6 +170,7 @@ def test_peft_finds_the_same_adapters_in_an_exported_folder(tiny_hf, tiny_nemo, 
     assert_only_rounding(ours, theirs, TINY_FORWARD)
 
 
+@pytest.mark.slow
 def test_adapters_name_the_hub_model_unless_its_weights_were_trained_since(tiny_hf, tmp_path):
     snapshot = shutil.copytree(tiny_hf, tmp_path / "models--some-lab--Tiny-1.5" / "snapshots" / "0123abc")
     convert(snapshot, tmp_path / "base.nemo")
@@ -221,6 +222,7 @@ def test_selected_layers_alone_are_adapted(tiny_nemo):
 
 
 @pytest.mark.parametrize("position", ["pre", "post"])
+@pytest.mark.slow
 def test_dropout_is_for_training_only(tiny_nemo, position):
     actor = adapted(tiny_nemo, adapter_dropout=0.5, dropout_position=position)
     randomize_(actor)

@@ -219,6 +219,7 @@ def test_only_the_response_over_which_it_is_lost_is_not_judged(start, monkeypatc
     assert rewards_of(process, RESPONSES[:2]) == (LENGTHS[:2], {})
 
 
+@pytest.mark.slow
 def test_a_batch_has_a_time_limit_of_its_own(start):
     process = start("hang", TimeLimits(20, 0.2, 3))
     rewards_of(process, ["a"])
@@ -227,6 +228,7 @@ def test_a_batch_has_a_time_limit_of_its_own(start):
     assert lost[0].startswith("took longer than ") and lost[19] == "was not called, as no time was left"
 
 
+@pytest.mark.slow
 def test_a_judge_that_is_away_while_its_process_starts_again_is_waited_for(start, monkeypatch):
     process, neighbour = start("light"), Path("neighbour.py")
     process._pool.stop(process._worker)
@@ -272,6 +274,7 @@ def test_a_service_that_fails_over_one_response_alone_is_not_asked_for_ever(star
     assert rewards == [1.0, 4.0, None, 6.0] and lost == {2: "raised ServerError: out of memory"}
 
 
+@pytest.mark.slow
 def test_a_hang_right_after_the_start_is_noticed_soon(start):
     process = start("hang", TimeLimits(50, 1, 50))
     rewards_of(process, ["a"])
