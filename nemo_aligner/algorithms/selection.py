@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import groupby, islice
 
 import numpy as np
@@ -83,8 +84,12 @@ class Selection:
     def accept_first(self, rollouts: Sequence[Rollout]) -> list[Rollout]:
         """From rollouts of one prompt that were sampled by need: the first that pass, in the order of their numbers."""
         assert self.acceptance is not None
-        content = _tokens_of if self.settings.distinct else id
-        return first_matching(rollouts, self.acceptance.passes, content, self.num_select)
+        return first_matching(rollouts, self.acceptance.passes, self._content, self.num_select)
+
+    @cached_property
+    def _content(self) -> Callable[[Rollout], Hashable]:
+        """Cached, as reading the config takes longer than the rest of `accept_first`, which runs for every reward."""
+        return _tokens_of if self.settings.distinct else id
 
 
 def first_matching(
