@@ -1,7 +1,7 @@
 """The host's share of sampling, and the time of adaptive sampling, without a GPU; see `simulated_gpu.py`.
 
     python -m benchmarks.scheduling host        # host time per token, with 2,048 sequences
-    python -m benchmarks.scheduling adaptive    # simulated time, relative to sampling all 32 responses
+    python -m benchmarks.scheduling adaptive    # simulated time, relative to sampling all responses
 
 To measure version 0.4.0, copy both files into its checkout.
 """
@@ -26,6 +26,7 @@ from nemo_aligner.rollout import Prompt
 from tests.tiny import convert_on_cpu, load_actor, save_tiny_llama
 
 NUM_PROMPTS, MOST, NUM_PHASES = 64, 32, 6
+STEPS = ((128, 4), (NUM_PROMPTS, MOST))  # prompts and budget: the defaults of `train` now, and in version 0.4.0
 COSTS = {"as measured": (1.5e-3, 7e-6), "at the bandwidth limit": (1.5e-3, 3e-6)}  # seconds per step and per token
 
 
@@ -71,28 +72,28 @@ def host_time(actor: Any) -> None:
     )
 
 
-def seconds_of_phases(actor: Any, device: Device, rates: dict[Prompt, float], wanted: int) -> list[float]:
+def seconds_of_phases(actor: Any, device: Device, rates: dict[Prompt, float], wanted: int, most: int) -> list[float]:
     """Each phase's simulated time."""
     actor._rollout_generator._engine, times = None, []
     with simulated_gpu(device, actor.tokenizer.eos_id, text_ids(actor)):
         for phase in range(NUM_PHASES):
             actor.seed_sampling(phase)
             device.clock_s = 0.0
-            simulate_phase(actor, device, rates, wanted, MOST)
+            simulate_phase(actor, device, rates, wanted, most)
             times.append(device.clock_s)
     return times
 
 
-def adaptive_time(actor: Any) -> None:
-    dice, batch = random.Random(0), prompts(NUM_PROMPTS)
+def adaptive_time(actor: Any, num_prompts: int, most: int) -> None:
+    dice, batch = random.Random(0), prompts(num_prompts)
     workloads = {f"{rate:.0%}": dict.fromkeys(batch, rate) for rate in (0.03, 0.1, 0.3, 0.5, 0.9)}
     for rate in (0.1, 0.5):  # real prompts differ
         workloads[f"{rate:.0%}, uneven"] = {prompt: dice.betavariate(rate, 1 - rate) for prompt in batch}
     for name, costs in COSTS.items():
-        print(f"{name}: {1e3 * costs[0]:g} ms per step and {1e6 * costs[1]:g} µs per token")
-        everything = seconds_of_phases(actor, Device(*costs), dict.fromkeys(batch, 0.0), MOST)
+        print(f"{num_prompts} x {most}, {name}: {1e3 * costs[0]:g} ms per step and {1e6 * costs[1]:g} µs per token")
+        everything = seconds_of_phases(actor, Device(*costs), dict.fromkeys(batch, 0.0), most, most)
         for label, rates in workloads.items():
-            times = seconds_of_phases(actor, Device(*costs), rates, 1)
+            times = seconds_of_phases(actor, Device(*costs), rates, 1, most)
             first, later = times[0] / everything[0], sum(times[1:]) / sum(everything[1:])
             print(f"  pass rate {label:12} {later:.2f} of {everything[-1]:.1f} s; first step {first:.2f}", flush=True)
 
@@ -105,7 +106,12 @@ def main() -> None:
     cpu.enable()
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder, torch.no_grad():
-        (host_time if args.what == "host" else adaptive_time)(tiny_actor(Path(folder), args.end))
+        actor = tiny_actor(Path(folder), args.end)
+        if args.what == "host":
+            host_time(actor)
+        else:
+            for num_prompts, most in STEPS:
+                adaptive_time(actor, num_prompts, most)
 
 
 if __name__ == "__main__":

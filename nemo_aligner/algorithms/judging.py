@@ -162,8 +162,13 @@ class Judging:
 
     @property
     def is_open(self) -> bool:
-        """Whether there are rollouts that have ended and will get a reward."""
-        return bool(self._requests) or any(map(self.is_needed, self._waiting))
+        """Whether the phase has to wait for the reward of a rollout that has ended."""
+        requested = (rollout for rollouts, _ in self._requests for rollout in rollouts)
+        return any(map(self._is_awaited, requested)) or any(map(self.is_needed, self._waiting))
+
+    def _is_awaited(self, requested: Rollout) -> bool:
+        """A surplus rollout is not, unless its reward will be saved, or may still read an episode's environment."""
+        return self.is_needed(requested) or self._wanted.scores_each_once or requested.episode is not None
 
     def is_needed(self, rollout: Rollout) -> bool:
         """Whether it may be trained on, as far as is known."""

@@ -13,7 +13,7 @@ from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.log import warn_once
 from nemo_aligner.tensors import round_up
 
-_ROOM_TO_CAPTURE = 2 * 2**30  # bytes: a few copies of the logits of 512 rows
+_ROOM_TO_CAPTURE, _ROOM_PER_ROW = 2 * 2**30, 8 * 2**20  # bytes; top-p sampling makes several copies of the logits
 _all: weakref.WeakSet["StepGraphs"] = weakref.WeakSet()
 
 
@@ -60,7 +60,11 @@ class StepGraphs:
             self._warm.add(size)
 
     def _capture(self, size: tuple[int, int]) -> None:
-        if free_gpu_memory(torch.cuda.current_device()) < _ROOM_TO_CAPTURE:
+        num_rows, _ = size
+        if all(captured < num_rows for captured, _ in self._graphs):
+            # A pool's blocks serve smaller steps only, so a growing batch would add a set of them for each size.
+            self._graphs, self._pool = {}, None
+        if free_gpu_memory(torch.cuda.current_device()) < max(_ROOM_TO_CAPTURE, num_rows * _ROOM_PER_ROW):
             torch.cuda.empty_cache()  # a capture can neither use nor free what prefills have left
         self._stream = self._stream or torch.cuda.Stream()  # a pool's memory is reused only on the same stream
         graph, stream = torch.cuda.CUDAGraph(), self._stream

@@ -170,7 +170,7 @@ class EngineStream(RolloutStream):
         explaining: context manager that says what the engine's errors mean.
     """
 
-    steps_between_syncs = 32  # 64 tokens on a GPU: well below the half minute that schedulers wait after SIGTERM
+    steps_between_syncs = 32  # up to 128 tokens on a GPU: well within the 30 s that schedulers wait after SIGTERM
 
     def __init__(
         self,

@@ -26,7 +26,7 @@ class Speculation:
         self._open = dict.fromkeys(need for need in needs if need.is_adaptive)
         if self._open:
             self._num_judged, self._num_accepted = _HISTORY * self._num_judged, _HISTORY * self._num_accepted
-            self._batch, self._level = _BATCHES * break_even_batch, 0
+            self._break_even, self._level = break_even_batch, 0
             self._raise_level()
 
     def observe(self, need: Need, judged: Collection[int], accepted: Sequence[int]) -> None:
@@ -45,9 +45,20 @@ class Speculation:
             return
         expected = (self._num_judged + 2) / (self._num_accepted + 1)
         first = next(iter(self._open))
-        share = self._batch / (len(self._open) * first.num_wanted)
+        share = _BATCHES * self._break_even / (len(self._open) * first.num_wanted)
         level = min(first.max_rollouts, math.floor(max(_SAMPLES_PER_EXPECTED * expected, share)))
+        if self._is_another_round_dearer(first, level, pass_rate=1 / expected):
+            level = first.max_rollouts
         if level > self._level:
             self._level = level
             for need in self._open:
                 need.run_ahead(level)
+
+    def _is_another_round_dearer(self, need: Need, level: int, pass_rate: float) -> bool:
+        """Whether holding back the samples above `level` saves less than waiting for them is expected to cost.
+
+        A round costs as much as a break-even batch of samples, however few of them it has.
+        """
+        num_missing, failure = len(self._open) * need.num_wanted, (1 - pass_rate) ** level
+        num_saved = num_missing * (1 - failure) * (need.max_rollouts / need.num_wanted - level)
+        return num_saved < self._break_even * (1 - (1 - failure) ** num_missing)

@@ -110,19 +110,23 @@ def test_device_operations_per_turn_do_not_grow_with_the_sequences_that_start_or
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("pass_rate", "bound"), [(0.03, 1.05), (0.5, 0.5)])
-def test_adaptive_sampling_takes_less_simulated_time_than_sampling_everything(tmp_path, pass_rate, bound):
-    from benchmarks.scheduling import MOST, prompts, tiny_actor
+@pytest.mark.parametrize(
+    ("num_prompts", "most", "pass_rate", "bound"), [(64, 32, 0.03, 1.05), (64, 32, 0.5, 0.5), (128, 4, 0.3, 1.05)]
+)
+def test_adaptive_sampling_takes_less_simulated_time_than_sampling_everything(
+    tmp_path, num_prompts, most, pass_rate, bound
+):
+    from benchmarks.scheduling import prompts, tiny_actor
 
-    actor, rates, seconds, numbers = tiny_actor(tmp_path, []), dict.fromkeys(prompts(64), pass_rate), {}, {}
-    for num_wanted in (1, MOST):
+    actor, rates, seconds, numbers = tiny_actor(tmp_path, []), dict.fromkeys(prompts(num_prompts), pass_rate), {}, {}
+    for num_wanted in (1, most):
         with simulated_gpu(device := Device(), actor.tokenizer.eos_id, [5]):
             for phase in range(3):
                 actor.seed_sampling(phase)
-                scored = simulate_phase(actor, device, rates, num_wanted, MOST)
+                scored = simulate_phase(actor, device, rates, num_wanted, most)
         seconds[num_wanted] = device.clock_s
         numbers[num_wanted] = [[each.number for each in accepted(scored[prompt], 1)] for prompt in rates]
-    assert numbers[1] == numbers[MOST] and seconds[1] <= bound * seconds[MOST]
+    assert numbers[1] == numbers[most] and seconds[1] <= bound * seconds[most]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Sampling by need through the engine: the accepted rollouts are those that one chooses from all of them."""
 
 import string
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,7 +13,7 @@ from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.generation.scheduler import Scheduler
-from tests.by_need import MAX_ROLLOUTS, SlowReward, accepted, all_rollouts, by_need, phase_of
+from tests.by_need import MAX_ROLLOUTS, SlowReward, accepted, all_rollouts, by_need, phase_of, selection
 from tests.pacing import pace
 from tests.saved_rollouts import saved_rollouts
 from tests.tiny import load_actor, prompts_of
@@ -101,6 +102,30 @@ def test_any_rule_of_acceptance_gives_what_it_gives_to_all(actor, prompts, every
     expected = accepted(everything, accept)
     assert expected != accepted(everything)
     assert accepted(by_need(phase_of(with_rows(actor, 6), SlowReward()), prompts, accept), accept) == expected
+
+
+class StuckReward(SlowReward):
+    """Every response passes, but only requests with a prompt's first response are ever answered."""
+
+    num_workers, num_polls = 64, 0
+
+    def infer_rm(self, batch):
+        is_stuck = all(rollout.number > 0 for rollout in batch.rollouts)
+        self.num_scored += is_stuck
+
+        def wait(timeout_s):
+            self.num_polls += 1
+            assert self.num_polls < 2000, "the phase waits for a surplus reward"
+            return not is_stuck
+
+        return SimpleNamespace(wait=wait, result=lambda: torch.ones(len(batch.rollouts), 1))
+
+
+def test_a_phase_does_not_wait_for_the_rewards_of_surplus_responses(actor, prompts):
+    phase = phase_of(with_rows(actor, 256), reward := StuckReward())
+    rollouts = by_need(phase, prompts[:4], num_wanted=1)
+    assert reward.num_scored > 0
+    assert set(accepted(rollouts, selection(1).accept_first)) == {(prompt.index, 0) for prompt in prompts[:4]}
 
 
 def test_a_run_that_was_stopped_goes_on_with_what_it_has(actor, prompts, everything, tmp_path):

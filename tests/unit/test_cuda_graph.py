@@ -45,16 +45,24 @@ def events(monkeypatch):
 
 def test_a_size_is_run_once_then_captured_then_replayed(events):
     graphs = StepGraphs(lambda num_rows, chunk: events.append(f"step of {num_rows}"), reads=(1, 2), warm=set())
-    for num_rows in (4, 4, 8, 4, 8):
+    for num_rows in (8, 8, 4, 8, 4):
         graphs.run(num_rows, 0)
     assert events == [
-        "step of 4",
-        "graph 1, pool (), begins", "step of 4", "graph 1 ends", "graph 1 replayed",
         "step of 8",
+        "graph 1, pool (), begins", "step of 8", "graph 1 ends", "graph 1 replayed",
+        "step of 4",
         "graph 1 replayed",
-        "graph 2, pool (7,), begins", "step of 8", "graph 2 ends", "graph 2 replayed",
+        "graph 2, pool (7,), begins", "step of 4", "graph 2 ends", "graph 2 replayed",
     ]  # fmt: skip
     assert graphs.are_valid_for((1, 2)) and not graphs.are_valid_for((1, 3))
+
+
+def test_a_larger_batch_starts_a_new_pool_that_smaller_ones_share(events):
+    graphs = StepGraphs(lambda num_rows, chunk: None, reads=(), warm={(4, 0), (8, 0), (8, 1)})
+    for size in ((4, 0), (8, 0), (8, 1), (4, 0), (8, 0), (4, 0)):
+        graphs.run(*size)
+    pools = [event.split(", ")[1] for event in events if event.endswith("begins")]
+    assert pools == ["pool ()", "pool ()", "pool (7,)", "pool (7,)"]
 
 
 def test_what_cannot_be_captured_is_run_one_kernel_at_a_time_and_said_once(events, caplog):
