@@ -17,7 +17,10 @@ def as_line(rollout: Rollout) -> dict[str, Any]:
 
 def from_line(line: Mapping[str, Any], prompt: Prompt, number: int) -> Rollout:
     """The inverse of `as_line`. A missing reward leaves the rollout unscored."""
-    rollout = Rollout.of_text(prompt, Completion.from_fields(line), number)
+    # Our lines from a chat endpoint have the user's message as their prompt; other tools store the rendered chat.
+    last = prompt.record["messages"][-1].get("content") if prompt.record.get("messages") else None
+    is_message = line.get("prompt_index") is not None and line.get("prompt") == last
+    rollout = Rollout.of_text(prompt, Completion.from_fields(line, continues_prompt=not is_message), number)
     if line.get("reward") is not None:
         set_scores(rollout, line)
     return rollout

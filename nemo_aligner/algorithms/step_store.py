@@ -85,9 +85,6 @@ class UnscoredRollouts:
         for (index, number), saved in (self._load(split, step) or {}).items():
             if number >= max_rollouts:
                 continue
-            if not saved.can_be_scored(self._environment):  # even if it has a reward: micro-batches are scored whole
-                warn_once("the environments of some saved episodes cannot be restored; sampling those episodes again")
-                continue
             if not (answered := list(filter(saved.answers, by_index[index]))):
                 log.warning(f"unscored rollouts of step {step} answer other prompts; generating new rollouts")
                 return []
@@ -150,22 +147,26 @@ class UnscoredRollouts:
             return None
         try:
             made_with, saved = read_legacy(path) if is_legacy else (journal.settings(), journal.saved())
+            # even episodes that have a reward, because micro-batches are scored as a whole
+            usable = {key: each for key, each in saved.items() if each.can_be_scored(self._environment)}
         except Exception as error:
             raise RewardError(
                 f"{path} could not be read ({type(error).__name__}); move it away to generate its rollouts again"
-            ) from error
+            ) from None
         earlier = _as_json_values(made_with)
         changed = [name for name, value in self.made_with.items() if earlier.get(name) != value]
         if step > 0:  # the weights are those of a checkpoint
             changed = [name for name in changed if not name.endswith("restore_from_path")]
-        if changed == ["reward"]:
-            log.warning(f"{path}: the reward has changed since; all of its rollouts are scored again")
-            return {key: replace(each, scores=None) for key, each in saved.items()}
-        if changed:
+        if changed and changed != ["reward"]:
             log.warning(f"{path} was made with another {' and '.join(changed)}; generating new rollouts")
             return {}
-        log.info(f"resuming with {len(saved)} rollouts from {path}")
-        return saved
+        if len(usable) < len(saved):
+            warn_once("the environments of some saved episodes cannot be restored; sampling those episodes again")
+        if changed:
+            log.warning(f"{path}: the reward has changed since; all of its rollouts are scored again")
+            return {key: replace(each, scores=None) for key, each in usable.items()}
+        log.info(f"resuming with {len(usable)} rollouts from {path}")
+        return usable
 
 
 @dataclass(frozen=True)

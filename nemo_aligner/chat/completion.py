@@ -69,14 +69,22 @@ class Completion:
         return cls("", Message(""), "error", error=error)
 
     @classmethod
-    def from_fields(cls, line: Mapping[str, Any]) -> "Completion":
-        """The inverse of `as_fields`, for a line of a rollouts file or a run's log."""
+    def from_fields(cls, line: Mapping[str, Any], continues_prompt: bool = False) -> "Completion":
+        """The inverse of `as_fields`, for a line of a rollouts file or a run's log.
+
+        Args:
+            continues_prompt: the response directly follows the text of `prompt`, so reasoning that this opens and the
+                response never closes leaves no answer.
+        """
         usage = line.get("usage")
         if line.get("response") is None:
             return replace(cls.failed(line.get("skipped") or NULL_RESPONSE), usage=usage)
         prompt, raw, tokens = line.get("prompt") or "", line.get("raw_response"), line.get("response_tokens")
         message = {"role": "assistant", "content": line["response"], "reasoning_content": line.get("reasoning_content")}
         answer = Message.parse(message, prompt, is_exact=tokens is not None)
+        if continues_prompt and not answer.has_reasoning and line.get("messages") is None:
+            unclosed = Message.parse(message, prompt, is_exact=True)
+            answer = unclosed if unclosed.has_reasoning else answer
         if raw and not answer.has_reasoning:  # version 0.4.0 kept tags that are special tokens only there
             of_raw = Message.parse({"role": "assistant", "content": raw}, is_exact=True)
             answer = of_raw if of_raw.has_reasoning else answer

@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import itertools
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -42,7 +43,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
     """
     replace_file = replacer(path)
     file = ResponseFile(str(path), form, default_reward=1.0)
-    survey = _Survey(file, FileCheck(path, rewards.is_vote))
+    survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
     given = OF_A_RUN if "step" in file.records.columns else ()
     with running_rewards(rewards, survey.records(), given) as running:
         survey.check.check_columns(running)
@@ -50,7 +51,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
             raise ConfigError(f"{path}: every response is null; map another column with --columns '{{response: NAME}}'")
         journal = _journal(path, running, form, file)
         _migrate(journal, file, running)
-        num_failed = _score_remaining(file, running, journal)
+        num_failed = _score_remaining(file, running, journal, survey.to_retry(journal))
     replace_file(survey.updates(journal))
     names = ["reward", *(f"{PART_PREFIX}{name}" for name in running.functions if len(running.functions) > 1)]
     skipped = f"; skipped {survey.num_null} rows whose response is null" if survey.num_null else ""
@@ -80,10 +81,10 @@ def _carry_over(old: Journal, new: Journal) -> None:
 class _Survey:
     """What the first pass over the file has found."""
 
-    def __init__(self, file: ResponseFile, check: FileCheck):
-        self._file, self.check, self.num_null = file, check, 0
+    def __init__(self, file: ResponseFile, check: FileCheck, is_vote: bool):
+        self._file, self.check, self._is_vote, self.num_null = file, check, is_vote, 0
         self._prompts: list[int | None] = []  # a hash for each row that has a response
-        self._is_sampled, self._has_details = True, False
+        self._is_sampled, self._has_details, self._has_our_details = True, False, False
 
     def records(self) -> Iterator[tuple[str, dict]]:
         """Make the pass; yields each row's place and record."""
@@ -94,7 +95,18 @@ class _Survey:
             self._prompts.append(None if is_null else int.from_bytes(text_digest(content_of(row.record))[:6], "big"))
             self._is_sampled &= isinstance(row.fields.get("record"), dict)
             self._has_details |= "details" in row.fields
+            details = row.fields.get("details")
+            self._has_our_details |= isinstance(details, dict) and bool(details.get(SCORING_FAILED))
             yield self._file.records.place(row.number), row.record
+
+    def to_retry(self, journal: Journal) -> bytes:
+        """For each row with saved scores, whether the reward has failed on it, or on another row of its vote."""
+        has_failed = bytes(SCORING_FAILED in scores.get("details", ()) for scores in _saved_scores(journal))
+        if not self._is_vote:
+            return has_failed
+        prompts = self._prompts[: len(has_failed)]
+        reopened = set(itertools.compress(prompts, has_failed))
+        return bytes(prompt in reopened for prompt in prompts)
 
     def updates(self, journal: Journal) -> Iterator[tuple[dict, list[str], dict]]:
         """Each row as it is, the keys to remove from it, and the fields to add.
@@ -102,7 +114,8 @@ class _Survey:
         Rows that this library has sampled keep the user's columns under `record`, so all their reward fields are
         replaced. In other files, `details` and `reward_model` may be the user's, and are kept.
         """
-        details = "details" if self._is_sampled or not self._has_details else "reward_details"
+        are_users = self._has_details and not (self._is_sampled or self._has_our_details)
+        details = "reward_details" if are_users else "details"
         for fields, scores in zip(self._file.records, _saved_scores(journal), strict=True):
             outdated = [key for key in fields if key == details or (self._is_sampled and key.startswith(PART_PREFIX))]
             yield fields, outdated, {details if key == "details" else key: value for key, value in scores.items()}
@@ -124,15 +137,14 @@ def _saved_scores(journal: Journal) -> Iterator[dict[str, Any]]:
     return (retried.get(number, scores) for number, scores in enumerate(first))
 
 
-def _score_remaining(file: ResponseFile, rewards: RunningRewards, journal: Journal) -> int:
-    """Score the rows that have no saved scores or have failed before. Returns how many have failed now."""
-    has_failed = bytes(SCORING_FAILED in scores.get("details", ()) for scores in _saved_scores(journal))
-    if has_failed:
-        console.print(f"{has_failed.count(0)} of {len(file)} responses have been scored before")
+def _score_remaining(file: ResponseFile, rewards: RunningRewards, journal: Journal, to_retry: bytes) -> int:
+    """Score the rows that have no saved scores or are `to_retry`. Returns how many have failed now."""
+    if to_retry:
+        console.print(f"{to_retry.count(0)} of {len(file)} responses have been scored before")
     rows = (
-        (row, row.rollout(number=_RETRY if place < len(has_failed) else 0))
+        (row, row.rollout(number=_RETRY if place < len(to_retry) else 0))
         for place, row in enumerate(file.rows("scoring"))
-        if place >= len(has_failed) or has_failed[place]
+        if place >= len(to_retry) or to_retry[place]
     )
     num_failed = 0
     with contextlib.closing(journal):

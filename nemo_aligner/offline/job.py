@@ -140,7 +140,9 @@ class Job(contextlib.ExitStack):
         reward = [*self.rewards.identity]
         if settings.rewards.is_vote:
             reward.append(settings.selection.num_samples)
-        work = WorkFolder(folder, reward, settings.selection, self.tools.environment if self.tools else None)
+        work = WorkFolder(
+            folder, reward, settings.selection, tools.environment if tools else None, settings.rewards.is_vote
+        )
         return Sampler(work, self.prompts, settings.selection, self.rewards.scorer, sampled_with)
 
     def sample(self, model: str, sampler: Sampler) -> None:

@@ -43,7 +43,8 @@ class Row:
     def rollout(self, prompt: Prompt | None = None, number: int = 0) -> Rollout:
         """By default, the only rollout of a prompt whose index is the row's number."""
         parts = {key: value for key, value in self.fields.items() if key.startswith(PART_PREFIX) and _is_reward(value)}
-        line = {**self.response, **parts, "prompt": self.prompt, "raw_response": self.fields.get("raw_response")}
+        own = {key: self.fields.get(key) for key in ("raw_response", "prompt_index")}
+        line = {**self.response, **parts, **own, "prompt": self.prompt}
         return from_line(line, prompt or Prompt(NO_TOKENS, self.number, self.record), number)
 
 

@@ -32,10 +32,13 @@ class WorkFolder:
         reward: identifies the reward. Responses that another one has scored are scored again.
         selection: identifies how many responses a prompt needs. With another one, chunks are reopened.
         environment: the job's environment class, of which saved episodes become instances.
+        is_vote: the reward compares the responses to a prompt, so they are only ever scored together.
     """
 
-    def __init__(self, path: Path, reward: object, selection: object, environment: Source | None = None):
-        self.environment = environment
+    def __init__(
+        self, path: Path, reward: object, selection: object, environment: Source | None = None, is_vote: bool = False
+    ):
+        self.environment, self.is_vote = environment, is_vote
         self.path, self.reward, self._done = path, digest(reward), digest((reward, selection))
 
     def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
@@ -117,7 +120,7 @@ class ChunkStore:
         self._scored: set[Rollout] = set()
 
     def load(self, prompts: Sequence[Prompt], max_rollouts: int) -> list[Rollout]:
-        by_index, rollouts = {prompt.index: prompt for prompt in prompts}, []
+        by_index, restored = {prompt.index: prompt for prompt in prompts}, {}
         in_journal = share_from_source(self._journal.saved) if prompts else {}
         for (index, number), saved in in_journal.items():
             if index not in by_index or number >= max_rollouts:
@@ -125,9 +128,14 @@ class ChunkStore:
             rollout = saved.restore(by_index[index], self._work.environment)
             if SCORING_FAILED in rollout.details:
                 rollout.reward, rollout.details = None, {}
-            is_lost = rollout.reward is None and not saved.can_be_scored(self._work.environment)
-            if not (is_lost or sampling_failed(rollout)):
-                rollouts.append(rollout)
+            if not sampling_failed(rollout):
+                restored[rollout] = saved
+        if self._work.is_vote:
+            _reopen_incomplete_votes(restored, max_rollouts)
+        environment = self._work.environment
+        rollouts = [
+            each for each, saved in restored.items() if each.reward is not None or saved.can_be_scored(environment)
+        ]
         self._scored.update(each for each in rollouts if each.reward is not None)
         return rollouts
 
@@ -155,3 +163,11 @@ class ChunkStore:
             self.add_rewards([each for each in unsaved if "unjudged" in each.details], are_lost=True)
         if not self._is_empty and is_replica_source() and failure_of(needed()) is None:
             self._work.done_file(self._chunk).touch()
+
+
+def _reopen_incomplete_votes(rollouts: Collection[Rollout], num_samples: int) -> None:
+    """Drop the rewards of the prompts that still lack a response or a reward."""
+    num_scored = Counter(each.prompt for each in rollouts if each.reward is not None)
+    for rollout in rollouts:
+        if num_scored[rollout.prompt] < num_samples and not rollout.parsed.error:
+            rollout.reward, rollout.parts, rollout.details = None, {}, {}

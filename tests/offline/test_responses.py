@@ -9,7 +9,7 @@ import pytest
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.offline.work_folder import WorkFolder
-from tests.offline.conftest import read, reply, write
+from tests.offline.conftest import error, read, reply, write
 
 PARTS = [{"type": "thinking", "thinking": [{"type": "text", "text": "Guess 41."}]}, {"type": "text", "text": "42"}]
 MESSAGE = {"role": "assistant", "content": "42", "reasoning": "Guess 41."}
@@ -233,3 +233,44 @@ def test_evaluate_fails_if_the_reward_crashes_on_responses_of_a_file(cli):
     said = cli("evaluate r.jsonl --prompts chats.jsonl --reward crash.py:reward --output ev", code=1)
     assert f"1 of {len(rows)} prompts of r.jsonl failed" in said
     assert [row["reward"] for row in read("ev/r.jsonl")] == [1.0, None, *[1.0] * (len(rows) - 2)]
+
+
+def test_reasoning_that_the_prompt_of_a_file_opens_and_nothing_closes_is_no_answer(cli):
+    opened = {"input": "user\nq0\nassistant\n<think>\n", "answer": 0}
+    write("r.jsonl", [{**opened, "output": "2"}, {**opened, "output": "3?\n</think>\n\n4"}])
+    cli("score r.jsonl --reward mine.py:even")
+    assert [row["reward"] for row in read("r.jsonl")] == [0, 1]
+
+
+def test_a_tag_in_the_users_message_to_an_endpoint_opens_no_reasoning(cli, server):
+    server.answer = lambda request: reply("2")
+    write("one.jsonl", [{"question": "Do without <think>", "answer": 0}])
+    cli("generate", server.url, "--prompts one.jsonl --reward mine.py:even --keep 1 --output sft.jsonl")
+    assert example()["content"] == "2"
+    assert "reward 1.000" in cli("score sft.rollouts.jsonl --reward mine.py:even")
+
+
+def test_a_retried_request_votes_with_the_other_responses(cli, server):
+    command = (
+        "generate",
+        server.url,
+        "--prompts chats.jsonl --reward majority_vote -n 3 --format rollouts --output o.jsonl",
+    )
+    server.answer = lambda request: error(400, "bad") if request["seed"] == server.requests[0]["seed"] else reply("5")
+    cli(*command, code=1)
+    server.answer = lambda request: reply("5")
+    cli(*command)
+    assert [row["reward"] for row in read("o.jsonl")] == [1] * 18
+
+
+def test_a_row_that_is_scored_again_votes_with_the_other_rows(cli):
+    Path("flaky.py").write_text(
+        "import os\n\ndef flaky(responses):\n"
+        "    return [os._exit(3) if each == 'So 5' and os.path.exists('broken') else 0.0 for each in responses]\n"
+    )
+    write("r.jsonl", [{"question": "q", "response": each} for each in ("5", "So 5", "5")])
+    Path("broken").touch()
+    cli("score r.jsonl --reward majority_vote --reward flaky.py:flaky", code=1)
+    Path("broken").unlink()
+    cli("score r.jsonl --reward majority_vote --reward flaky.py:flaky")
+    assert [(row["reward"], row.get("details")) for row in read("r.jsonl")] == [(1, None)] * 3

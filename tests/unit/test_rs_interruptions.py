@@ -611,3 +611,11 @@ def test_an_error_of_a_loader_worker_is_one_line():
     loader = torch.utils.data.DataLoader(Unreadable(), num_workers=1)
     with pytest.raises(PromptError, match=r"^train.jsonl, line 7: not valid JSON$"):
         read_prompts(iter(loader), 1, loader.dataset)
+
+
+def test_a_damaged_journal_is_named(tmp_path):
+    _, second = run_until_scored(tmp_path, failing={1})
+    (path,) = tmp_path.glob("unscored_*")
+    path.write_text(path.read_text().replace('"tokens": {', '"environment": "AAAA", "tokens": {'))
+    with pytest.raises(RewardError, match=f"{path.name} could not be read .*; move it away"):
+        second.fit()

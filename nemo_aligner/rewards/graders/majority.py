@@ -23,7 +23,14 @@ from nemo_aligner.rewards.graders.values import formulas, has_words
 _SHORT_WORDS = 3  # an unmarked response of at most this many words is its own answer
 _MAX_VALUES = 12  # that are tried for one response, from its end
 _LABEL = re.compile("[A-Z]")
-_NUMBERED_NAME = re.compile(r"(?!About|Answer|Approx|Around|Exactly|Just|Only|Total)[A-Z][a-z]+ \d+")  # Apollo 11
+_NUMBERED_NAME = re.compile(r"[A-Z][a-z]+ \d+")  # Apollo 11
+# Words before an unmarked answer that are no part of it.
+_LEAD_IN = re.compile(
+    r"(?:(?:so|thus|therefore|hence|then|well|ok|okay|(?:it|that|this|he|she)(?:['\u2019]s| is| was)|equals|result"
+    r"|answer|total|about|approx\w*\.?|around|roughly|exactly|just|only|simply|clearly|obviously|certainly|definitely"
+    r"|surely|finally|actually)[,:]? +)+",
+    re.IGNORECASE,
+)
 _LEADING_LABEL = re.compile(r"(?:[Oo]ption |[Cc]hoice )?\(?([A-J])(?:[).:,](?!\w)| because)")
 
 
@@ -91,8 +98,9 @@ def _answer_of(reply: Reply) -> str:
 def _candidates(reply: Reply) -> Iterator[str]:
     """Labels of choices, then the marked answer, then values from the end of the response."""
     stated = [" ".join(plain(each).split()).strip(" .!") for each in stated_answers(reply.said)]
-    is_short = not stated and len(reply.said.split()) <= _SHORT_WORDS
-    whole = plain(reply.said).strip(" .!") if is_short else ", ".join(dict.fromkeys(stated))
+    bare = _without_lead_in(plain(reply.said).strip(" .!"))
+    is_short = not stated and len(bare.split()) <= _SHORT_WORDS
+    whole = bare if is_short else ", ".join(dict.fromkeys(stated))
     leading = _LEADING_LABEL.match(whole or reply.said.strip())
     yield from (stated_label(whole) or "", leading[1] if leading else "")
     yield from filter(_LABEL.fullmatch, offered_options(reply.record, reply.question))
@@ -107,6 +115,10 @@ def _candidates(reply: Reply) -> Iterator[str]:
     yield from [*dict.fromkeys(reversed(values))][:_MAX_VALUES]
     if len(set(stated)) <= 1 and not is_hedged:
         yield whole
+
+
+def _without_lead_in(text: str) -> str:
+    return text[found.end() :] if (found := _LEAD_IN.match(text)) else text
 
 
 def _gives(reply: Reply, answer: str) -> bool:
