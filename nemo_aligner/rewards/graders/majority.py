@@ -98,7 +98,8 @@ def _answer_of(reply: Reply) -> str:
 def _candidates(reply: Reply) -> Iterator[str]:
     """Labels of choices, then the marked answer, then values from the end of the response."""
     stated = [" ".join(plain(each).split()).strip(" .!") for each in stated_answers(reply.said)]
-    bare = _without_lead_in(plain(reply.said).strip(" .!"))
+    unmarked = plain(reply.said).strip(" .!")
+    bare = _without_lead_in(unmarked)
     is_short = not stated and len(bare.split()) <= _SHORT_WORDS
     whole = bare if is_short else ", ".join(dict.fromkeys(stated))
     leading = _LEADING_LABEL.match(whole or reply.said.strip())
@@ -114,7 +115,7 @@ def _candidates(reply: Reply) -> Iterator[str]:
     ]
     yield from [*dict.fromkeys(reversed(values))][:_MAX_VALUES]
     if len(set(stated)) <= 1 and not is_hedged:
-        yield whole
+        yield from (whole, unmarked if is_short else "")  # a title such as Total Recall has no lead-in
 
 
 def _without_lead_in(text: str) -> str:

@@ -17,6 +17,7 @@ from nemo_aligner.rewards.graders.majority import MajorityVote
         (["So 5.", "Therefore 5.", "Thus, 5", "It is 5.", "7", "7"], [1, 1, 1, 1, 0, 0]),
         (["Paris", "It is Paris.", "It's Paris.", "Definitely Paris.", "Lyon", "Lyon"], [1, 1, 1, 1, 0, 0]),
         (["So it is New York.", "It's New York!", "York", "Sofia"], [1, 1, 0, 0]),
+        (["Total Recall", "Total Recall.", "Alien"], [1, 1, 0]),
         (["So B.", "It is (B).", "B", "C", "C"], [1, 1, 1, 0, 0]),
         (["Apollo 11", "Gemini 11", "Soyuz 11"], [0, 0, 0]),
         (["5", "5 km", "5 cm", "5 kg", "7", "7", "7"], [0, 0, 0, 0, 1, 1, 1]),
