@@ -24,11 +24,11 @@ _SHORT_WORDS = 3  # an unmarked response of at most this many words is its own a
 _MAX_VALUES = 12  # that are tried for one response, from its end
 _LABEL = re.compile("[A-Z]")
 _NUMBERED_NAME = re.compile(r"[A-Z][a-z]+ \d+")  # Apollo 11
-# Words before an unmarked answer that are no part of it.
+# Words before an unmarked answer that are no part of it. Those of the last line count only before a number.
 _LEAD_IN = re.compile(
-    r"(?:(?:so|thus|therefore|hence|then|well|ok|okay|(?:it|that|this|he|she)(?:['\u2019]s| is| was)|equals|result"
-    r"|answer|total|about|approx\w*\.?|around|roughly|exactly|just|only|simply|clearly|obviously|certainly|definitely"
-    r"|surely|finally|actually)[,:]? +)+",
+    r"(?:(?:so|thus|therefore|hence|then|(?:it|that|this|he|she)(?:['\u2019]s| is| was)"
+    r"|clearly|obviously|certainly|definitely|surely|finally|actually)[,:]? +"
+    r"|(?:equals|result|answer|total|about|approx\w*|around|roughly|exactly|just|only|simply) +(?=\d))+",
     re.IGNORECASE,
 )
 _LEADING_LABEL = re.compile(r"(?:[Oo]ption |[Cc]hoice )?\(?([A-J])(?:[).:,](?!\w)| because)")
@@ -115,7 +115,7 @@ def _candidates(reply: Reply) -> Iterator[str]:
     ]
     yield from [*dict.fromkeys(reversed(values))][:_MAX_VALUES]
     if len(set(stated)) <= 1 and not is_hedged:
-        yield from (whole, unmarked if is_short else "")  # a title such as Total Recall has no lead-in
+        yield from (whole, unmarked if is_short else "")  # in a title such as So Far Away, it is no lead-in
 
 
 def _without_lead_in(text: str) -> str:
