@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import warnings
 
 import pytest
 import torch
@@ -78,10 +79,14 @@ def trained(request, tmp_path_factory):
 def test_adapters_change_the_published_model_as_in_training(trained, tmp_path):
     name, folder, logits = trained
     export_adapters(folder / "adapters.nemo", tmp_path / "peft")
-    assert_equal_logits(PeftModel.from_pretrained(loaded(folder / "hf", name), tmp_path / "peft"), logits)
+    models = [loaded(folder / "hf", name)]
     if name.startswith("qwen3_5"):
-        text_only = AutoModelForCausalLM.from_pretrained(folder / "hf")
-        assert_equal_logits(PeftModel.from_pretrained(text_only, tmp_path / "peft"), logits)
+        models.append(AutoModelForCausalLM.from_pretrained(folder / "hf"))
+    for model in models:
+        with warnings.catch_warnings():
+            if name.startswith("qwen3_5") and name in WITH_VISION:  # the export has the names of both model classes
+                warnings.filterwarnings("ignore", "Found unexpected adapter keys")
+            assert_equal_logits(PeftModel.from_pretrained(model, tmp_path / "peft"), logits)
 
 
 def test_the_original_comes_back_with_the_trained_weights(trained, tmp_path):

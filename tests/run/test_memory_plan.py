@@ -1,5 +1,7 @@
 """The plans for popular models on usual machines are valid, fit, and are the same in every command."""
 
+import copy
+import functools
 import json
 import re
 from pathlib import Path
@@ -18,7 +20,7 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline import layout
 from nemo_aligner.offline.settings import Resources
-from nemo_aligner.run import memory
+from nemo_aligner.run import command_line, memory
 from nemo_aligner.run.config import resolve_config
 from nemo_aligner.run.memory import GIB
 from nemo_aligner.run.memory_plan import check_room, plan_in_words
@@ -28,11 +30,17 @@ from tests.run.published import PUBLISHED
 from tests.tiers import slow_except
 
 GPUS = {24: 23.6, 80: 79.2, 141: 139.8}  # GB on the box, and GiB that torch reports
+composed_once = functools.cache(command_line._composed)  # Hydra would take half the time of these tests
 
 
 @pytest.fixture
 def machine(monkeypatch, tmp_path):
     """Sets the number and size of the GPUs, each with 200 GiB of host memory."""
+
+    def composed(folder, name, overrides):
+        return copy.deepcopy(composed_once(folder, name, tuple(overrides)))
+
+    monkeypatch.setattr(command_line, "_composed", composed)
     monkeypatch.chdir(tmp_path)
     Path("prompts.jsonl").write_text("".join(json.dumps({"text": f"{n} +", "answer": n}) + "\n" for n in range(200)))
 

@@ -103,7 +103,6 @@ def test_learning_is_a_step_of_adamw_towards_the_responses(tiny_nemo, tiny_hf):
         assert policy.learn(texts, responses, lr=1e-2, max_norm=0.5) == pytest.approx(loss.item(), rel=1e-4)
 
 
-@pytest.mark.slow
 def test_a_run_learns_from_responses_in_a_file(run, tiny_nemo):
     prompts, rewards = ["the quick", "one two", "a good"], {" fox": 0.5, " answer": 1.0, " dog": None}
     lines = [{"prompt": prompt, "response": text, "reward": rewards[text]} for prompt in prompts for text in rewards]
