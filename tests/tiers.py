@@ -2,7 +2,7 @@
 
 import pytest
 
-NEWEST_RELEASE = "09b351f"  # its folder in tests/released
+NEWEST_RELEASE = "8518ac0"  # its folder in tests/released
 
 
 def slow_except(cases, *quick):
