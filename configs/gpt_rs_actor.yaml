@@ -189,6 +189,9 @@ model: # keys that are not listed here come from the checkpoint's own config
       timeout_s: 600
       first_timeout_s: 1200 # timeout in seconds for importing the function, and for its first call
       total_timeout_s: 3600 # time limit in seconds for one batch, including all retries
+      # answer: responses without their reasoning; full: with it, in tags; auto: as in the resumed run, otherwise full
+      # if the function's code mentions a reasoning tag; auto_0.5: comments count too
+      sees: auto
       num_workers: 1 # reward worker processes per replica
       # text: completions and prompts are strings that can also be indexed like a chat; messages: they are plain lists
       # of messages, as in TRL
@@ -201,7 +204,10 @@ model: # keys that are not listed here come from the checkpoint's own config
       tools: null
       max_turns: 8 # maximum assistant turns per episode, including tool calls
       max_tokens: null # maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length
-      reward_weight: 1.0 # weight of get_reward in the sum of rewards; not added if a reward function calls it itself
+      reward_weight: 1.0 # weight of get_reward in the sum of rewards; 0 leaves it out
+      # whether get_reward is added to the reward functions; null: yes if reward_weight is given, otherwise as in the
+      # resumed run, otherwise unless a reward function calls it
+      add_reward: null
       timeout_s: 60.0 # timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward
       first_timeout_s: 1200.0 # timeout in seconds for importing the code and creating the first instance
       num_at_once: 256 # maximum concurrent episodes per replica; each has an environment instance in its own process

@@ -4,6 +4,20 @@
 class ConfigError(ValueError):
     """A mistake in the configuration or in a file it names. One line: the key or file, its value and the fix."""
 
+    exit_code = 2
+
+
+class CommandFailed(ConfigError):
+    """A problem that the user can fix, found after the command has begun to change files."""
+
+    exit_code = 1
+
+
+class OutputDisplaced(ConfigError):
+    """The work is finished, but its output is at another path, because the one asked for was taken."""
+
+    exit_code = 3
+
 
 class PromptError(ConfigError):
     """Prompts could not be read in the middle of a run. Raised on every rank, though messages may differ."""

@@ -22,8 +22,9 @@ Key = tuple[int, int]  # a rollout's prompt index and number
 _BLOCK = 1 << 16
 
 
-def digest(value: object) -> str:
-    return hashlib.sha256(repr(value).encode(errors="backslashreplace")).hexdigest()[:12]
+def digest(value: object, without: str = "") -> str:
+    """Of the value's `repr`, with the text `without` removed."""
+    return hashlib.sha256(repr(value).replace(without, "").encode(errors="backslashreplace")).hexdigest()[:12]
 
 
 class Entry(NamedTuple):
@@ -40,10 +41,11 @@ class Journal:
 
     Args:
         reward: identifies the reward; the scores of any other are ignored.
+        reward_in_0_4: identified the same reward in version 0.4.0, if it still sees what it saw there.
     """
 
-    def __init__(self, path: Path, reward: str):
-        self.path, self._reward = path, reward
+    def __init__(self, path: Path, reward: str, reward_in_0_4: str | None = None):
+        self.path, self._reward, self._reward_in_0_4 = path, reward, reward_in_0_4
         self._file: io.BufferedWriter | None = None
 
     def read(self) -> Iterator[Entry]:
@@ -54,6 +56,8 @@ class Journal:
             for event in (json.loads(text) for text in file if text.endswith(b"\n")):  # a kill may tear the last one
                 if (line := event.get("response")) is not None:
                     yield Entry((line["prompt_index"], line["number"]), line)
+                elif "rewards" in event and "format" not in event and event["by"] == self._reward_in_0_4:
+                    yield from (Entry((prompt, number), None, fields) for prompt, number, fields in event["rewards"])
                 elif event.get("by") == self._reward:
                     for prompt, number, fields in event["rewards"]:
                         yield Entry((prompt, number), None, fields, "format" not in event)

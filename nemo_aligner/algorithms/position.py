@@ -29,7 +29,7 @@ class Position:
         self.num_sft_steps = num_sft_steps
         self.step = self.rs_optimization_step = self.consumed_samples = 0
         self._num_steps_before = 0  # prompts consumed, in steps of the present size, minus `step`
-        self._is_time_up = self.is_limited_by_time = False
+        self._is_time_up = self._is_warm_up_cut_short = self.is_limited_by_time = False
         self.num_prompts_per_step = train_dataloader.batch_sampler.global_batch_size
         self.num_steps_per_epoch = compute_num_steps_per_epoch(train_dataloader.batch_sampler)
         self.set_max_steps()
@@ -56,11 +56,21 @@ class Position:
         self.set_max_steps()
         num_left = min(self.max_steps - self.step, max(0.0, seconds_left) * num_steps / seconds)
         last_step = self.step + int(over_ranks("MIN", int(num_left)))
-        self.is_limited_by_time, self.max_steps = last_step < self.max_steps, last_step
+        # A run does not finish before its first step of rejection sampling; it pauses.
+        finished_at = max(last_step, min(self.max_steps, self.num_sft_steps + 1))
+        self._is_warm_up_cut_short = self.step == last_step < finished_at
+        self.is_limited_by_time, self.max_steps = finished_at < self.max_steps, finished_at
+
+    @property
+    def _reason_to_pause(self) -> str:
+        if not self._is_warm_up_cut_short:
+            return "the time of exp_manager.max_time_per_run is up"
+        done = f"{self.step} of {self.num_sft_steps} steps of the SFT warm-up"
+        return f"paused: the time budget (--max-minutes) is used up after {done}, before any rejection sampling"
 
     def _what_is_due(self) -> tuple[bool, bool, bool]:
         """After a step: whether to validate, whether to save, and whether training is over."""
-        self._is_time_up = self.run_timer.is_finished()
+        self._is_time_up = self.run_timer.is_finished() or self._is_warm_up_cut_short
         validates, saves, is_train_end = check_progress(
             self.step, self.max_steps, self._loop.val_check_interval, self._loop.save_interval, 1.0, self._is_time_up
         )

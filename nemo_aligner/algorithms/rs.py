@@ -147,7 +147,7 @@ class RSTrainer(Position):
         end_strings = model.sampling_params["end_strings"]
         rollout_log = RolloutLog(folder, model.tokenizer, end_strings, rank, getattr(rm, "record_keys", ()))
         environment = getattr(getattr(model, "environments", None), "environment", None)
-        return rollout_log, UnscoredRollouts(folder, rank, made_with, environment)
+        return rollout_log, UnscoredRollouts(folder, rank, made_with, environment, getattr(rm, "sees_reasoning", True))
 
     def _check_sizes(self) -> None:
         check_sizes(
@@ -496,7 +496,7 @@ class RSTrainer(Position):
                 self.run_timer.start_time()
                 yield
                 if self.step < self.max_steps:
-                    self._end_early("the time of exp_manager.max_time_per_run is up")
+                    self._end_early(self._reason_to_pause)
             except ENDS_OF_A_RUN as end:
                 self.model.finish_inference()
                 if isinstance(end, StopRequested):

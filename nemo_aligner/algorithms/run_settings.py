@@ -15,6 +15,7 @@ from nemo_aligner.models.settings import (
     LoraSettings,
     OptimizerSettings,
 )
+from nemo_aligner.rewards.reasoning_view import UNDECIDED
 from nemo_aligner.settings import leaves, sections
 
 # Keys of `trainer`, and keys and sections of `model`.
@@ -33,6 +34,7 @@ NOT_STORED_BEFORE = {*(f"trainer.{key}" for key in TRACKED_TRAINER_KEYS), *(f"mo
 SYSTEM_COLUMN = "model.data.system_column"
 _ENVIRONMENT = "model.rs.environment"
 _REWARD_WEIGHT = f"{_ENVIRONMENT}.reward_weight"
+ADD_REWARD = f"{_ENVIRONMENT}.add_reward"
 _DEFAULTS = {
     f"{path}.{name}": field.default
     for root, kind in (
@@ -102,6 +104,36 @@ def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
     return all(stored.get(key) == own.get(key) for key in {**stored, **own} if key.startswith(keys))
 
 
+def is_rule(key: str) -> bool:
+    """Whether a dotted key is one of the reward's settings that a run decides itself, unless they are given."""
+    return key == ADD_REWARD or (key.startswith("model.rs.reward") and key.endswith(".sees") and ".kwargs." not in key)
+
+
+def changed_settings(stored: dict, own: dict) -> list[str]:
+    """The keys that differ between a checkpoint's settings and this run's, both from `tracked_settings`."""
+    # Version 0.1.0 had fewer settings, and stored none that was null.
+    as_it_was, as_it_is = {**_DEFAULTS, **with_implicit_settings(stored)}, {**_DEFAULTS, **own}
+    not_compared = UNTRACKED_KEYS | ({*NOT_STORED_BEFORE, SYSTEM_COLUMN} - stored.keys())
+    not_compared |= {
+        key for key in filter(is_rule, {**stored, **own}) if stored.get(key) in UNDECIDED or own.get(key) in UNDECIDED
+    }
+    return [key for key in {**stored, **own} if key not in not_compared and as_it_was.get(key) != as_it_is.get(key)]
+
+
+def changes_in_words(keys: list[str], stored: dict, own: dict) -> str:
+    return ", ".join(f"{key}={own.get(key)} (was {stored.get(key)})" for key in keys)
+
+
+def check_immutable(stored: dict, own: dict, ckpt_path: str | Path) -> None:
+    """Raise ConfigError if a checkpoint with the `stored` settings cannot be continued with this run's."""
+    for key in (key for key in changed_settings(stored, own) if key in IMMUTABLE_KEYS):
+        raise ConfigError(
+            f"{key}={own.get(key)}: the checkpoint to resume from was made with {stored.get(key)} and cannot be "
+            f"continued with another; set it back, or start anew in another folder (--run, or "
+            f"exp_manager.explicit_log_dir) ({ckpt_path})"
+        )
+
+
 def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
     """Warn once of all settings that changed since the checkpoint was written, if it stores its settings.
 
@@ -115,19 +147,9 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
     stored = state.get("settings")
     if stored is None:
         return
-    # Version 0.1.0 had fewer settings, and stored none that was null.
-    as_it_was = {**_DEFAULTS, **with_implicit_settings(stored)}
-    not_compared = UNTRACKED_KEYS | ({*NOT_STORED_BEFORE, SYSTEM_COLUMN} - stored.keys())
-    changed = [key for key in {**stored, **own} if key not in not_compared and as_it_was.get(key) != own.get(key)]
-    for key in changed:
-        if key in IMMUTABLE_KEYS:
-            raise ConfigError(
-                f"{key}={own.get(key)}: the checkpoint to resume from was made with {stored.get(key)} and cannot be "
-                f"continued with another; set it back, or start anew in another exp_manager.explicit_log_dir "
-                f"({ckpt_path})"
-            )
-    if changed:
-        differences = ", ".join(f"{key}={own.get(key)} (was {stored.get(key)})" for key in changed)
+    check_immutable(stored, own, ckpt_path)
+    if changed := changed_settings(stored, own):
+        differences = changes_in_words(changed, stored, own)
         log.warning(f"resuming {ckpt_path} with changed settings, which apply to the steps from here on: {differences}")
 
 

@@ -21,6 +21,7 @@ from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import PromptError, RewardError, one_line
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import Prompt, Rollout
 
 # What ends a run, on all ranks at the same point.
@@ -37,9 +38,18 @@ class UnscoredRollouts:
         made_with: settings that the rollouts and, under "reward", their rewards depend on, as plain values. Rollouts
             made with other settings are not used. The weights are identified by the step alone, see `drop_later`.
         environment: the run's environment class, of which saved episodes become instances.
+        sees_reasoning: the reward does, as all did in the versions that wrote `.pt` files.
     """
 
-    def __init__(self, folder: str | Path | None, rank: int, made_with: dict, environment: Source | None = None):
+    def __init__(
+        self,
+        folder: str | Path | None,
+        rank: int,
+        made_with: dict,
+        environment: Source | None = None,
+        sees_reasoning: bool = True,
+    ):
+        self._sees_reasoning = sees_reasoning
         self.folder = None if folder is None else Path(folder)
         self.rank = rank
         self.made_with, self._environment = _as_json_values(made_with), environment
@@ -155,6 +165,10 @@ class UnscoredRollouts:
             ) from None
         earlier = _as_json_values(made_with)
         changed = [name for name, value in self.made_with.items() if earlier.get(name) != value]
+        if is_legacy:
+            is_same = digest(earlier.get("reward")) == digest(self.made_with.get("reward"), identity_suffix("full"))
+            changed = [name for name in changed if name != "reward"]
+            changed += [] if is_same and self._sees_reasoning else ["reward"]
         if step > 0:  # the weights are those of a checkpoint
             changed = [name for name in changed if not name.endswith("restore_from_path")]
         if changed and changed != ["reward"]:

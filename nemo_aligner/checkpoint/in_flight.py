@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import shutil
 import types
 from collections.abc import Iterator
 from typing import Any
@@ -37,6 +38,22 @@ def saving_in_background(callback: Any, known_to_all_ranks: tuple[type[BaseExcep
         save.is_in_background = False
 
 
+@contextlib.contextmanager
+def failing_on_all_ranks() -> Iterator[None]:
+    """Context manager that raises an OSError of any rank on every rank. Collective over all ranks."""
+    failure: OSError | None = None
+    try:
+        yield
+    except shutil.Error as error:  # it lists the files that could not be copied, but has no errno
+        failure = OSError(errno.ENOSPC, str(error))
+    except OSError as error:
+        failure = error
+    of_ranks: list = [None] * torch.distributed.get_world_size()
+    torch.distributed.all_gather_object(of_ranks, failure)
+    for first in filter(None, (failure, *of_ranks)):
+        raise first
+
+
 def saves_in_background(callback: Any) -> bool:
     """Whether this is within `saving_in_background`."""
     return hasattr(callback, "background_save") and callback.background_save.is_in_background
@@ -45,6 +62,7 @@ def saves_in_background(callback: Any) -> bool:
 def advance_save(callback: Any, wait: bool = False) -> None:
     """Advance the save in flight, if any, as far as possible without blocking, or to completion if `wait`.
 
+    Once it is complete, rank 0 calls the callback's `on_saved`, if it has one.
     With no save in flight, start allocating host memory for the next one. Collective over all ranks; a no-op for a
     callback that has no `background_save`.
 
@@ -63,6 +81,8 @@ def advance_save(callback: Any, wait: bool = False) -> None:
         if not save.is_pending and torch.distributed.get_rank() == 0:
             for logger in save.trainer.loggers:
                 logger.after_save_checkpoint(proxy(callback))
+            if (on_saved := getattr(callback, "on_saved", None)) is not None:
+                on_saved()
 
 
 @contextlib.contextmanager

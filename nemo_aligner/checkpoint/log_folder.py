@@ -1,9 +1,10 @@
 """What earlier starts have left in the log folder: a resumed run continues it, a new run begins anew.
 
-At every start NeMo moves the files in the log folder, but no subfolders, to `run_0`, `run_1` and so on.
+At every start the logs of the previous one move to `run_0`, `run_1` and so on. All other files stay.
 """
 
 import contextlib
+import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,7 +20,11 @@ from nemo_aligner.log import log
 
 # Tags that every start logs.
 HYPERPARAMETERS = ("hp_metric", "_hparams_/")
-# The subfolder that holds the metrics during a start. NeMo leaves it alone, so the next start finds them after a kill.
+_LOGS = (
+    "nemo_log_globalrank-*.txt", "nemo_error_log.txt", "lightning_logs.txt", "cmd-args.log", "git-info.log",
+    "hparams.yaml", "report.html",
+)  # fmt: skip
+# The subfolder that holds the metrics during a start, so that the next start finds them after a kill.
 HELD_METRICS = ".metrics"
 
 
@@ -48,10 +53,12 @@ def starting_in(
         check_can_resume(resume_from)
     is_resumed = resume_from is not None and Path(resume_from).resolve().parent == checkpoints.resolve()
     counters = read_counters(resume_from) if is_resumed else None
-    moved = log_dir / f"run_{sum(path.is_dir() for path in log_dir.glob('run_*'))}"
+    moved = next(path for number in itertools.count() if not (path := log_dir / f"run_{number}").exists())
     if is_global_rank_zero():
         _move([*log_dir.glob("*.tfevents.*"), *log_dir.glob(WANDB_ID)], log_dir / HELD_METRICS)
     yield resume_if_exists, resume_from
+    if is_global_rank_zero():
+        _move([path for pattern in _LOGS for path in log_dir.glob(pattern)], moved)
     if is_global_rank_zero() and counters is None:
         set_aside(log_dir, checkpoints, moved)
     elif is_global_rank_zero():

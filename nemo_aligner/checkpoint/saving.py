@@ -8,7 +8,7 @@ checkpoints are written and when.
 import contextlib
 import copy
 import math
-import shutil
+import secrets
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,10 +17,13 @@ import torch
 from nemo.utils.callbacks import NeMoModelCheckpoint
 from nemo.utils.get_rank import is_global_rank_zero
 from nemo.utils.model_utils import ckpt_to_dir
+from omegaconf import OmegaConf
+from pytorch_lightning import Trainer
 
 from nemo_aligner.checkpoint.background_save import LAST_FILE, BackgroundSave
 from nemo_aligner.checkpoint.in_flight import COUNTERS, DISK_IS_FULL, advance_save, surviving_a_full_disk
-from nemo_aligner.checkpoint.to_archive import step_of_archive, write_archive
+from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
+from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_archive
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
@@ -80,27 +83,35 @@ def custom_save_ckpt_func(
         # Keep the hook from saving once more, with metrics of Lightning's loop, which does not run here.
         self._last_checkpoint_saved = self._last_checkpoint_saved or self.last_model_path or "none"
         val_check_interval, trainer.val_check_interval = trainer.val_check_interval, 0
-        with _explaining_a_full_disk(self):
+        step = pl_module.rs_trainer_state.get("step")
+        with _explaining_a_full_disk(self, trainer if save.has_failed or not self.save_last else None):
             if self.save_best_model and self.save_nemo_on_train_end:
-                _write_archive(self, pl_module)
+                _write_archive(self, pl_module, step)
             else:
+                _note_step(pl_module, step)
                 self.on_train_end(trainer, pl_module)
         trainer.val_check_interval = val_check_interval
 
 
-def _write_archive(callback: NeMoModelCheckpoint, pl_module) -> None:
+def _note_step(pl_module, step: int | None) -> None:
+    if "rs" in pl_module.cfg:
+        OmegaConf.update(pl_module.cfg, RUN_STEP, step, force_add=True)
+
+
+def _write_archive(callback: NeMoModelCheckpoint, pl_module, step: int | None) -> None:
     """Write the final `.nemo`: of the last model or, with `save_best_model`, of the best that was kept.
 
     NeMo would load the best into the model for that, with the optimizer's state. Collective over all ranks.
     """
     path, best = callback._format_nemo_checkpoint_name(), callback.best_model_path
     if not (callback.save_best_model and best):
+        _note_step(pl_module, step)
         pl_module.save_to(path)
         return
     failure = None
     if is_global_rank_zero():
         try:
-            write_archive(ckpt_to_dir(best), Path(path), like=pl_module.restored_from)
+            write_archive(ckpt_to_dir(best), Path(path), like=pl_module.restored_from, run_step=step)
         except Exception as error:
             failure = error
     raise_on_all_ranks(failure)
@@ -122,9 +133,15 @@ def is_current(archive: Path, holds_best: bool) -> bool:
     if not archive.exists() or archive.stat().st_mtime < last_saved:
         return False
     try:
-        return (step_of_archive(archive) is not None) == holds_best
+        is_of_last_step = step_of_archive(archive, RUN_STEP) in (None, _last_step(archive))  # a copy has other times
+        return is_of_last_step and (step_of_archive(archive) is not None) == holds_best
     except ConfigError:  # it is damaged
         return False
+
+
+def _last_step(archive: Path) -> int | None:
+    last = newest_complete_checkpoint(archive.parent, settles=False)
+    return None if last is None else read_counters(last)["step"]
 
 
 def write_missing_archive(self, pl_module) -> None:
@@ -146,7 +163,7 @@ def write_missing_archive(self, pl_module) -> None:
     torch.distributed.broadcast_object_list(is_missing, src=0)
     if is_missing[0]:
         with _explaining_a_full_disk(self):
-            _write_archive(self, pl_module)
+            _write_archive(self, pl_module, _last_step(path))
 
 
 @contextlib.contextmanager
@@ -174,16 +191,35 @@ def _recording(callback: NeMoModelCheckpoint) -> Iterator[tuple[list[Path], list
 
 
 @contextlib.contextmanager
-def _explaining_a_full_disk(callback: NeMoModelCheckpoint) -> Iterator[None]:
-    """Turn a full disk while writing the final `.nemo` into a `ConfigError`: no later save can make up for it."""
+def _explaining_a_full_disk(callback: NeMoModelCheckpoint, unsaved: Trainer | None = None) -> Iterator[None]:
+    """Turn a full disk while writing the final `.nemo` into a `ConfigError`: no later save can make up for it.
+
+    Args:
+        unsaved: the trainer, if no checkpoint has its last weights. They are then written wherever there is room.
+    """
     try:
         yield
     except OSError as error:
-        # shutil.Error lists the files that could not be copied to the temporary folder, but has no errno
-        if error.errno not in DISK_IS_FULL and not isinstance(error, shutil.Error):
+        if error.errno not in DISK_IS_FULL:
             raise
+        path = Path(callback._format_nemo_checkpoint_name())
+        problem = f"{path} could not be written ({error.strerror or error})"
+        if unsaved is not None and (rescued := _rescue(unsaved, path.name)) is not None:
+            raise ConfigError(f"{problem}; the last model is in {rescued} instead: move it to a safe place") from error
         raise ConfigError(
-            f"{callback._format_nemo_checkpoint_name()} could not be written ({error.strerror or error}); make room "
-            f"there and in {tempfile.gettempdir()}, and start the same command again, which resumes from its last "
-            f"checkpoint, {callback.last_model_path or 'none'}"
+            f"{problem}; make room there and in {tempfile.gettempdir()}, and start the same command again, which "
+            f"resumes from its last checkpoint, {callback.last_model_path or 'none'}"
         ) from error
+
+
+def _rescue(trainer: Trainer, name: str) -> Path | None:
+    """Write the model as an archive in the first of a few folders that has room. Collective over all ranks."""
+    places = [Path.cwd(), Path.home()]
+    places += [Path(tempfile.gettempdir())] if trainer.num_nodes == 1 else []  # all ranks write their shards there
+    paths = [[place / f"rescued-{secrets.token_hex(4)}-{name}" for place in places]]
+    torch.distributed.broadcast_object_list(paths, src=0)
+    for path in paths[0]:
+        with contextlib.suppress(OSError):
+            trainer.lightning_module.save_to(str(path))
+            return path
+    return None

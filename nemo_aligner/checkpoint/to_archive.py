@@ -24,23 +24,25 @@ from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.errors import ConfigError
 
 _STEP = "rs.of_step"  # in the config of an archive that was made of a checkpoint
+RUN_STEP = "rs.run_step"  # in the config of a run's final archive: the steps that the run had done
 _ARTIFACT = "nemo:"  # begins a setting that names a file in the archive
 _TENSORS = "__0_0.distcp"
 
 
-def step_of_archive(archive: Path) -> int | None:
-    """Which checkpoint `write_archive` has made it of; None for any other archive."""
+def step_of_archive(archive: Path, key: str = _STEP) -> int | None:
+    """Which checkpoint `write_archive` has made it of, or its `RUN_STEP`; None for an archive without that."""
     with opened(archive, only={CONFIG_FILE}) as found:
-        return OmegaConf.select(found.config(), _STEP)
+        return OmegaConf.select(found.config(), key)
 
 
-def write_archive(checkpoint: Path, archive: Path, like: str | Path) -> None:
+def write_archive(checkpoint: Path, archive: Path, like: str | Path, run_step: int | None = None) -> None:
     """Write the model of a checkpoint or, if it trains adapters, these, as a run does at its end.
 
     After a failure there is what was there before.
 
     Args:
         like: an archive with the same tokenizer, such as the one that the run began with.
+        run_step: see `RUN_STEP`.
 
     Raises:
         ConfigError: naming what is missing or damaged.
@@ -49,6 +51,7 @@ def write_archive(checkpoint: Path, archive: Path, like: str | Path) -> None:
     config = _config_of(checkpoint)
     check_files(checkpoint)
     OmegaConf.update(config, _STEP, read_counters(checkpoint)["step"], force_add=True)
+    OmegaConf.update(config, RUN_STEP, run_step, force_add=True)
     names = _take_artifacts(config, like)
     with opened(like, only=names) as other, tempfile.TemporaryDirectory(dir=archive.parent, prefix=".") as folder:
         partial = Path(folder, archive.name)

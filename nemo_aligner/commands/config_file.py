@@ -3,14 +3,14 @@
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.names import stored_target
-from nemo_aligner.run.command_line import configuration, read_config_file, settings_file
+from nemo_aligner.run.command_line import configuration, read_config_file
 from nemo_aligner.settings import misspelt
 
 _AUTOMATIC = "automatic"
@@ -69,6 +69,7 @@ def _outdated_keys(content: dict, flags: Mapping[str, Any]) -> Iterator[str]:
         yield from (*_SPLIT, *_VALIDATION_SIZES)
     if "reward" in flags and _targets(content) not in (set(), set(map(stored_target, flags["reward"]))):
         yield from ("model.rs.accept", _BUDGET, "model.rs.reward.num_workers", "model.rs.num_val_rollouts_per_prompt")
+        yield "model.rs.reward.sees"
     if flags.keys() & {"lora", "lora_rank"} and select(content, "model.peft.peft_scheme") not in (None, "lora"):
         yield from ("model.peft.lora_tuning.target_modules", "model.optim.lr", "model.optim.name")
     if flags.get("temperature") == 0:
@@ -79,12 +80,6 @@ def _targets(content: dict) -> set[str]:
     several = select(content, "model.rs.rewards")
     rewards = [select(content, "model.rs.reward"), *(several.values() if isinstance(several, dict) else ())]
     return {stored_target(target) for reward in rewards if (target := select(reward, "target"))}
-
-
-def earlier_settings(folder: Path) -> DictConfig | None:
-    """The saved settings of the run that a start in `folder` continues, if there is one."""
-    file = settings_file(folder)
-    return cast(DictConfig, OmegaConf.load(file)) if (folder / "checkpoints").exists() and file.exists() else None
 
 
 def as_yaml(cfg: DictConfig, automatic: Iterable[str]) -> str:
@@ -113,6 +108,10 @@ def _remove_automatic(content: dict, path: Path) -> None:
 def read_file(path: Path, defaults: DictConfig) -> dict:
     """The settings that the user has chosen. Raises ConfigError if the sections are not those of `defaults`."""
     content = read_config_file(path)
+    environment = select(content, "model.rs.environment")
+    # A file that a run has saved since 0.5.0 has a weight even if the user gave none.
+    if isinstance(environment, dict) and "reward_weight" in environment and _AUTOMATIC not in content:
+        environment.setdefault("add_reward", True)
     _remove_automatic(content, path)
     for key, meant in misspelt(content, map(str, defaults)):
         if key == "defaults":

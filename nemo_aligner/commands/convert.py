@@ -5,12 +5,18 @@ from pathlib import Path
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
+from omegaconf import OmegaConf
+
+from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
+from nemo_aligner.convert.hf_source import HFFolder, open_source
 from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
+from nemo_aligner.run.claim import explaining_a_full_disk, report_displaced
 from nemo_aligner.run.command_line import exit_on_config_error
+from nemo_aligner.run.outputs import Outputs
 from nemo_aligner.run.pretrained import as_archive
 from nemo_aligner.run.pretrained_config import stored_config
 from nemo_aligner.run.quiet_terminal import show_only_notes
@@ -36,22 +42,50 @@ def convert(
     precisions = nemo_to_hf.PRECISIONS if is_export else hf_to_nemo.PRECISIONS
     if precision not in precisions:
         raise ConfigError(f"--precision={precision} must be one of {', '.join(precisions)}")
-    if is_export:
-        with as_archive(source) as archive:
-            are_adapters = lora is None and holds_adapters(archive)
-            if original is not None and are_adapters:
-                with as_archive(original) as base:
-                    export_into_original(base, target, original, archive)
-            elif original is not None:
-                export_into_original(archive, target, original, lora)
-            elif are_adapters:
-                export_adapters(archive, target, precision)
-            else:
-                nemo_to_hf.export(archive, target, precision, lora and str(lora), tokenizer)
-                nemo_to_hf.mention_omitted(stored_config(_start_of(source) or archive))
-    else:
-        try:
-            hf_to_nemo.convert(str(source), str(target), precision, tokenizer_path=tokenizer and str(tokenizer))
-        except ValueError as error:
-            raise ConfigError(str(error)) from error
-    console.print(f"written    {target}")
+    outputs = Outputs(None)
+    if not is_export and _is_conversion_of(source, target):
+        outputs.adopt(target)
+    outputs.claim(target, "target")
+    if not is_export and target.is_dir():
+        raise ConfigError(f"{target}: the output is a folder; give a file name ending in .nemo")
+    with explaining_a_full_disk("repeat the command"), outputs.writing(target) as staged:
+        if is_export:
+            _export(source, staged, precision, tokenizer, lora, original)
+        else:
+            try:
+                hf_to_nemo.convert(str(source), str(staged), precision, tokenizer_path=tokenizer and str(tokenizer))
+            except ValueError as error:
+                raise ConfigError(str(error)) from error
+    console.print(f"written    {outputs.place_of(target)}", soft_wrap=True)
+    report_displaced(outputs)
+
+
+def _export(
+    source: Path, target: Path, precision: str, tokenizer: Path | None, lora: Path | None, original: Path | None
+) -> None:
+    with as_archive(source) as archive:
+        are_adapters = lora is None and holds_adapters(archive)
+        if original is not None and are_adapters:
+            with as_archive(original) as base:
+                export_into_original(base, target, original, archive)
+        elif original is not None:
+            export_into_original(archive, target, original, lora)
+        elif are_adapters:
+            export_adapters(archive, target, precision)
+        else:
+            nemo_to_hf.export(archive, target, precision, lora and str(lora), tokenizer)
+            nemo_to_hf.mention_omitted(stored_config(_start_of(source) or archive))
+
+
+def _is_conversion_of(source: Path, archive: Path) -> bool:
+    """Whether the same command has written the archive before. A trained model has the section `rs`."""
+    if not (archive.is_file() and source.is_dir()):
+        return False
+    try:
+        with opened(archive, only={CONFIG_FILE}) as found:
+            cfg = found.config()
+        model = open_source(source, warns=False)
+    except ValueError:  # one of them is no model
+        return False
+    name = OmegaConf.select(cfg, "hf_base_model.name")
+    return "rs" not in cfg and isinstance(model, HFFolder) and name == model.origin()["name"]

@@ -47,6 +47,8 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
     for line in [*_derived(cfg), *_prompt(request, resolved, model, user_code.tools(resolved)), *_memory(resolved)]:
         print(f"# {line}".rstrip())
     check_user_code(resolved, user_code, str(model))
+    for line in user_code.reward_in_words(user_code.reward_sources(resolved), user_code.tools(resolved)):
+        print(f"# {line}")
     check_responses(request, resolved, model)
     check_room(resolved)
 

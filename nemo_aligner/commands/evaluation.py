@@ -1,7 +1,8 @@
 """`megatron-rs evaluate`: models compared by the rewards of their responses to the same prompts."""
 
+import contextlib
 import itertools
-import shutil
+import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -17,23 +18,25 @@ from nemo_aligner.data.files.sources import is_data_file
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.dataset import Tally
+from nemo_aligner.offline.evaluation_folder import WORK, EvaluationFolder
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job import Job, say
+from nemo_aligner.offline.job_folder import JobFolder
+from nemo_aligner.offline.job_rules import JobRules, version_of_jobs
 from nemo_aligner.offline.ranks import from_first_process, work_alone, world_size
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
-from nemo_aligner.offline.work_folder import remove_folder
 from nemo_aligner.offline.writing import writing
-from nemo_aligner.report.evaluation import print_evaluation, read_notes, responses_file, write_notes
+from nemo_aligner.report.evaluation import print_evaluation, read_notes, responses_file
 from nemo_aligner.report.page import write_page
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
+from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.run_lock import hold_log_dir
+from nemo_aligner.run.outputs import Outputs
 from nemo_aligner.terminal import counting
 
 _FOLDER = Path("runs/evaluation")
-_WORK = "partial"  # in the folder, until all models are done
 _OF_READING = ("columns", "system_prompt", "encoding", "delimiter")
 _OF_SAMPLING = ("max_length", "end_strings", "temperature", "use_greedy", "top_p")  # which may change the rewards
 
@@ -53,51 +56,57 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
     local = {name: given for name, given in sampled.items() if not is_endpoint(given)}
     if not (local or is_first_process()):
         return
-    if output is not None and output.exists() and not (output / _WORK).exists():
-        raise ConfigError(f"{output} exists; give another --output, or remove it")
-    tallies: list[Tally] = []
-    with Job(settings, list(sampled.values())) as job:
-        kept = {
-            name: _KeptResponses(Path(given), job, bool(sampled))
-            for name, given in named.items()
-            if name not in sampled
-        }
-        with job.all_ranks():
-            folder: Path = from_first_process(lambda: _start_folder(output, named, settings, bool(sampled)))
-            job.callback(_remove_if_empty, folder)
-            for name, model in local.items():
-                tallies.append(_sample(job, model, responses_file(folder, name)))
-        if not is_first_process():
-            return
-        for name in (name for name in named if name not in local):
-            if name in kept:
-                kept[name].score(responses_file(folder, name))
-            else:
-                tallies.append(_sample(job, named[name], responses_file(folder, name)))
-    worst = max(tallies, key=lambda tally: tally.outcomes["failed"], default=Tally())
-    if not worst.outcomes["failed"]:
-        remove_folder(folder / _WORK)
-    page = write_page(folder)
-    print_evaluation(folder)
-    print(f"report     {page}")
+    numbered = (_FOLDER.with_name(f"{_FOLDER.name}_{number}") for number in itertools.count(2))
+    folder = output or next(path for path in itertools.chain([_FOLDER], numbered) if not os.path.lexists(path))
+    with JobFolder(folder / WORK) as owner:
+        rules = JobRules()
+        if output is not None:  # otherwise it is new, and only rank 0 knows its name yet
+            rules = JobRules.read(owner.folder, version_of_jobs(owner.folder.glob("*/")))
+        results = EvaluationFolder(folder, owner, named, _notes(settings, bool(sampled)))
+        with Job(settings, list(sampled.values()), rules) as job, contextlib.ExitStack() as stack:
+            files = {name: Path(given) for name, given in named.items() if name not in sampled}
+            kept = {name: _KeptResponses(path, job, bool(sampled)) for name, path in files.items()}
+            with job.all_ranks():
+                results.folder = from_first_process(lambda: results.checked(job, sampled))
+                stack.enter_context(owner.working(rules, job.rewards.settings))
+                tallies = [_sample(job, name, results) for name in local]
+            if not is_first_process():
+                return
+            for name in (name for name in named if name not in local):
+                if name in kept:
+                    kept[name].score(results.file(name), owner.outputs)
+                else:
+                    tallies.append(_sample(job, name, results))
+            worst = max(tallies, key=lambda tally: tally.outcomes["failed"], default=Tally())
+            if not owner.outputs.displaced:  # or the report would be of someone else's file
+                page = write_page(folder)
+                print_evaluation(folder)
+                print(f"report     {page}")
+            if not worst.outcomes["failed"]:
+                results.remove_work(sampled)
     retry = f"the same command with --output {folder} retries only these"
     report_failures(worst.outcomes["failed"], worst.num_prompts, "prompts", retry)
     for responses in kept.values():
         responses.report_failures()
+    report_displaced(owner.outputs)
 
 
-def _sample(job: Job, model: str, path: Path) -> Tally:
-    sampler = job.sampler(model, path.parent / _WORK / path.stem)
+def _sample(job: Job, name: str, results: EvaluationFolder) -> Tally:
+    model, outputs = results.models[name], results.owner.outputs
+    sampler = job.sampler(model, results.work_of(name))
     try:
         job.sample(model, sampler)
     except RewardError:
-        if is_first_process() and job.write(sampler, path).num_responses:
-            say(f"responses  {path} (so far; to continue, repeat the command with --output {path.parent})")
+        if is_first_process() and sampler.work.has_responses:
+            path = results.file(name)
+            if job.write(sampler, outputs, path).num_responses:
+                go_on = f"to continue, repeat the command with --output {path.parent}"
+                say(f"responses  {outputs.place_of(path)} (so far; {go_on})")
         raise
-    tally: Tally = from_first_process(lambda: job.write(sampler, path))
+    tally: Tally = from_first_process(lambda: job.write(sampler, outputs, results.file(name)))
     if tally.num_responses == 0:
         raise ConfigError(f"no prompt got a response from {model}, for the reasons above")
-    say(f"responses  {path}")
+    say(f"responses  {outputs.place_of(responses_file(results.folder, name))}")
     return tally
 
 
@@ -142,13 +151,12 @@ class _KeptResponses:
         if others_are_sampled:
             _tell_other_sampling(path, {"max_length": settings.sampling.max_length, **settings.sampling.params})
 
-    def score(self, path: Path) -> None:
+    def score(self, path: Path, outputs: Outputs) -> None:
         """Write the responses with their new rewards. If a reward fails, the remaining ones are written unscored."""
-        say(f"responses  {path}")
         if world_size() > 1:  # the other ranks have left
             work_alone()
         num_written, failure = 0, None
-        with writing(path) as write:
+        with outputs.writing(path) as staged, writing(staged) as write:
             try:
                 for rollouts in scored(self._rollouts(), self._rewards, self._file.records.place):
                     num_written += len(rollouts)
@@ -159,6 +167,7 @@ class _KeptResponses:
                 failure = error
                 for _, rollout in itertools.islice(self._rollouts(), num_written, None):
                     write(as_line(rollout))
+        say(f"responses  {outputs.place_of(path)}")
         if failure is not None:
             raise failure
 
@@ -192,24 +201,18 @@ def _tell_other_sampling(path: Path, sampling: Mapping[str, object]) -> None:
         say(f"{path} was sampled with {before}, but the models now use {now}; that affects the comparison")
 
 
-def _start_folder(given: Path | None, named: Mapping[str, str], settings: OfflineSettings, samples: bool) -> Path:
-    """Create and lock the folder, and note in it how the responses are made."""
-    numbered = (_FOLDER.with_name(f"{_FOLDER.name}_{number}") for number in itertools.count(2))
-    folder = given or next(path for path in itertools.chain([_FOLDER], numbered) if not path.exists())
-    hold_log_dir(folder / _WORK, "--output")
+def _notes(settings: OfflineSettings, samples: bool) -> dict[str, object]:
+    """How the responses are made."""
     form = {**asdict(settings.form), "columns": dict(settings.form.columns)}
-    notes = {"prompts": [*settings.prompts], **{key: form[key] for key in _OF_READING if form[key]}}
+    notes: dict[str, object] = {"prompts": [*settings.prompts], **{key: form[key] for key in _OF_READING if form[key]}}
     notes["reward"] = [*settings.rewards.targets]
     notes |= {"weights": [*settings.rewards.weights]} if settings.rewards.weights else {}
+    notes |= {"reward_sees": [*settings.rewards.sees]} if settings.rewards.sees else {}
+    if settings.rewards.environment_weight is not None:
+        notes["environment_weight"] = settings.rewards.environment_weight
     if samples:
         sampling, tools = settings.sampling, settings.tools
         notes |= {"n": settings.selection.num_samples, "max_length": sampling.max_length, "seed": sampling.seed}
         notes |= {"extra_body": sampling.extra_body} if sampling.extra_body else {}
         notes |= {**sampling.params, **(asdict(tools) if tools.environment or tools.tools else {})}
-    write_notes(folder, named, notes)
-    return folder
-
-
-def _remove_if_empty(folder: Path) -> None:
-    if is_first_process() and not any(folder.rglob("*.jsonl")):
-        shutil.rmtree(folder)
+    return notes

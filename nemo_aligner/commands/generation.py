@@ -1,5 +1,8 @@
 """`megatron-rs generate`: responses, SFT data or preference pairs."""
 
+import contextlib
+import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
@@ -10,11 +13,16 @@ from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
+from nemo_aligner.offline.job_folder import JobFolder
+from nemo_aligner.offline.job_rules import JobRules, version_of_jobs
+from nemo_aligner.offline.ranks import from_first_process
+from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.settings import OfflineSettings, Selection, is_endpoint
 from nemo_aligner.rollout import PART_PREFIX
+from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.run_lock import hold_log_dir
+from nemo_aligner.run.outputs import Outputs, checksums
 
 
 @ending_in_one_line()
@@ -25,34 +33,70 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
     rollouts = sibling(output, "rollouts") if is_dataset else output
     if is_endpoint(model) and not is_first_process():
         return
-    if not folder.exists():
-        _check_new(output, rollouts, sibling(output, "failed"))
-    with Job(settings, [model]) as job:
-        hold_log_dir(folder, "--output")
-        with job.all_ranks():
-            sampler = job.sampler(model, folder)
-            try:
-                job.sample(model, sampler)
-            except RewardError:
-                if sampler.work.has_responses:
-                    say(f"saved      {folder} has the work so far; once the cause is fixed, the same command continues")
-                raise
-        if not is_first_process():
-            return
-        tally = job.write(sampler, rollouts, output if is_dataset else None)
+    with JobFolder(folder) as owner:
+        rules = JobRules.read(folder, version_of_jobs([folder]))
+        paths = {"rollouts": rollouts, "dataset": output if is_dataset else None, "failed": sibling(output, "failed")}
+        is_released_job = rules.version is not None and not owner.has_record
+        for path in () if is_released_job else filter(None, paths.values()):
+            owner.claim_output(path)
+        with Job(settings, [model], rules) as job, contextlib.ExitStack() as stack:
+            with job.all_ranks():
+                from_first_process(lambda: job.check(model, folder))
+                if is_released_job:
+                    sampler = job.sampler(model, folder)
+                    from_first_process(lambda: _claim_released_outputs(owner, sampler, selection, paths))
+                stack.enter_context(owner.working(rules, job.rewards.settings))
+                sampler = job.sampler(model, folder)
+                _sample(job, model, sampler)
+            if is_first_process():
+                tally = job.write(sampler, owner.outputs, rollouts, paths["dataset"])
+                _finish(tally, settings, owner, rollouts, output)
+
+
+def _sample(job: Job, model: str, sampler: Sampler) -> None:
+    try:
+        job.sample(model, sampler)
+    except RewardError:
+        if sampler.work.has_responses:
+            go_on = "once the cause is fixed, the same command continues"
+            say(f"saved      {sampler.work.path} has the work so far; {go_on}")
+        raise
+
+
+def _claim_released_outputs(
+    owner: JobFolder, sampler: Sampler, selection: Selection, paths: Mapping[str, Path | None]
+) -> None:
+    """Versions before 0.6.0 kept no record, so a file is the job's own if its saved work gives the same file."""
+    existing = {kind: path for kind, path in paths.items() if path is not None and path.is_file()}
+    with tempfile.TemporaryDirectory(dir=owner.folder) as scratch:
+        again = {kind: Path(scratch, path.name) for kind, path in existing.items()}
+        if again:
+            write_dataset(sampler.groups(), selection, again.get("rollouts"), again.get("dataset"), again.get("failed"))
+        for kind in (kind for kind in again if again[kind].exists()):
+            owner.outputs.adopt(existing[kind], checksums(again[kind]))
+    for path in filter(None, paths.values()):
+        owner.claim_output(path, is_resumed=True)
+
+
+def _finish(tally: Tally, settings: OfflineSettings, owner: JobFolder, rollouts: Path, output: Path) -> None:
+    """Say what was written, and remove the work folder unless the same command has more to do."""
+    outputs, num_failed = owner.outputs, tally.outcomes["failed"]
     say(f"summary    {tally.outcomes_in_words}")
-    if tally.num_responses == 0 and not tally.outcomes["failed"]:
-        sampler.work.remove()
-        sibling(output, "failed").unlink()
+    if tally.num_responses == 0 and not num_failed:
+        outputs.withdraw(outputs.place_of(sibling(output, "failed")))
+        outputs.has_written = False
+        owner.remove()
         raise ConfigError("no prompt got a response, for the reasons above")
     if tally.num_responses:
-        say(f"rollouts   {rollouts}: {_responses_in_words(tally, settings)}")
-    if is_dataset and (tally.num_examples or not tally.outcomes["failed"]):
-        _report_examples(tally, selection, output, "raise -n: the same command then reuses the saved responses")
-    if not tally.outcomes["failed"]:
-        sampler.work.remove()
-    retry = f"the same command retries only these, as long as {folder} is kept"
-    report_failures(tally.outcomes["failed"], tally.num_prompts, "prompts", retry)
+        say(f"rollouts   {outputs.place_of(rollouts)}: {_responses_in_words(tally, settings)}")
+    if output != rollouts and (tally.num_examples or not num_failed):
+        remedy = "raise -n: the same command then reuses the saved responses"
+        _report_examples(tally, settings.selection, outputs.place_of(output), remedy)
+    if not num_failed:
+        owner.remove()
+    retry = f"the same command retries only these, as long as {owner.folder} is kept"
+    report_failures(num_failed, tally.num_prompts, "prompts", retry)
+    report_displaced(outputs)
 
 
 @ending_in_one_line()
@@ -60,26 +104,20 @@ def select(path: str, settings: OfflineSettings, output: Path) -> None:
     """Build a dataset from a file of scored responses."""
     if not is_first_process():
         return
-    _check_new(output)
-    try:
-        output.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(f"{output.parent} cannot be made ({error.strerror}); give another --output") from None
+    outputs = Outputs(None)
+    outputs.claim(output)
     file, name = ResponseFile(path, settings.form), settings.selection.threshold_on
     if name is not None and f"{PART_PREFIX}{name}" not in file.records.columns:
         raise ConfigError(f"--min-reward {name}=...: {path} has no column {PART_PREFIX}{name}; correct the name")
-    tally = write_dataset(file.groups(), settings.selection, None, output)
+    with outputs.writing(output) as staged:
+        tally = write_dataset(file.groups(), settings.selection, None, staged)
     for line in tally.skipped_in_words():
         say(line)
     if tally.num_unscored == tally.num_responses:
         raise ConfigError(f"{path}: no response has a reward; add them with `megatron-rs score`")
     say(f"rollouts   {path}: {_responses_in_words(tally, settings)}")
-    _report_examples(tally, settings.selection, output, "sample more responses")
-
-
-def _check_new(*paths: Path) -> None:
-    for path in filter(Path.exists, paths):
-        raise ConfigError(f"{path} exists; give another --output, or remove it")
+    _report_examples(tally, settings.selection, outputs.place_of(output), "sample more responses")
+    report_displaced(outputs)
 
 
 def _responses_in_words(tally: Tally, settings: OfflineSettings) -> str:

@@ -1,12 +1,11 @@
-"""How `generate` and `evaluate` end early."""
+"""How `generate`, `evaluate` and `score` end early."""
 
 import contextlib
-import errno
 from collections.abc import Iterator
 
 from nemo_aligner.distributed.termination import StopRequested, exiting_at_once
-from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.job import say
+from nemo_aligner.run.claim import explaining_a_full_disk
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.reward_errors import exit_on_reward_error
 
@@ -14,14 +13,10 @@ from nemo_aligner.run.reward_errors import exit_on_reward_error
 @contextlib.contextmanager
 def ending_in_one_line() -> Iterator[None]:
     """Context manager that turns a signal, or an error that the user can fix, into one line and an exit code."""
-    with exit_on_config_error(), exit_on_reward_error():
+    with exit_on_config_error(), exit_on_reward_error(), explaining_a_full_disk("the same command continues"):
         try:
             yield
         except StopRequested as stop:
             say(f"stopped by {stop.sender}; the responses so far are saved")
             with exiting_at_once():  # without waiting for a reward call
                 raise
-        except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                raise
-            raise ConfigError("the disk is full; make room, and the same command continues") from None

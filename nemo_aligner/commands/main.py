@@ -1,5 +1,6 @@
 """The commands of `megatron-rs`. Each imports what it needs when it runs, so help and mistakes answer at once."""
 
+import contextlib
 import subprocess
 from functools import partial
 from pathlib import Path
@@ -102,6 +103,8 @@ def train(
     reward: options.OptionalReward = None,
     kwargs: options.Kwargs = None,
     weight: options.Weight = None,
+    reward_sees: options.RewardSees = None,
+    environment_weight: options.EnvironmentWeight = None,
     timeout: options.Timeout = None,
     reward_workers: options.RewardWorkers = None,
     min_reward: options.MinReward = None,
@@ -168,29 +171,29 @@ def _check_and_train(
     model: str, flags: dict[str, Any], settings: list[str], run: Path, output: Path | None, dry_run: bool
 ) -> None:
     """The cheapest checks come first, and each slow import only when it is needed."""
-    from nemo_aligner.commands.output import check_output, make_parent
     from nemo_aligner.commands.train_request import run_folder, train_request
+    from nemo_aligner.run.claim import explaining_a_full_disk
     from nemo_aligner.run.command_line import exit_on_config_error
     from nemo_aligner.run.fast_imports import long_lived_objects
     from nemo_aligner.run.first_checks import check_files_and_rewards
     from nemo_aligner.run.pretrained import before_long_preparation, check_model_for_run, preparing_for_run
+    from nemo_aligner.run.run_folder import RunFolder
     from nemo_aligner.run.user_code import UserCode
     from nemo_aligner.terminal import waiting
 
-    with exit_on_config_error(), UserCode() as user_code:
-        check_model_for_run(model, run_folder(flags, run))
+    with exit_on_config_error(), explaining_a_full_disk("repeat the command"), contextlib.ExitStack() as stack:
+        run = run_folder(flags, run)
+        check_model_for_run(model, run)
+        folder = None if dry_run else stack.enter_context(RunFolder(run, output))
+        user_code = stack.enter_context(UserCode())
         request = train_request(model, flags, settings, run)
         data = request.data
         with waiting("checking the data and the reward"):
             check_files_and_rewards(request.cfg, user_code, data.trained, data.validation, data.sft_epochs > 0)
-        if dry_run:
+        if folder is None:
             from nemo_aligner.commands.dry_run import dry_run as show
 
             return show(request, user_code)
-        make_parent(request.folder)
-        if output is not None:
-            make_parent(output)
-            check_output(output, request.folder)
         if (config := before_long_preparation(model, request.folder)) is not None:
             with waiting("checking that the model fits"), long_lived_objects():
                 from nemo_aligner.commands.train import check_fits
@@ -199,7 +202,7 @@ def _check_and_train(
         with preparing_for_run(model, request.folder), waiting("loading"), long_lived_objects():
             from nemo_aligner.commands.train import train
 
-        train(request, user_code, output)
+        train(request, user_code, folder)
 
 
 def _check_source(context: typer.Context, given: str) -> str:
@@ -247,6 +250,8 @@ def generate(
     reward: options.OptionalReward = None,
     kwargs: options.Kwargs = None,
     weight: options.Weight = None,
+    reward_sees: options.RewardSees = None,
+    environment_weight: options.EnvironmentWeight = None,
     timeout: options.Timeout = None,
     reward_workers: options.RewardWorkers = None,
     min_reward: options.MinReward = None,
@@ -302,6 +307,8 @@ def evaluate(
     reward: options.Reward,
     kwargs: options.Kwargs = None,
     weight: options.Weight = None,
+    reward_sees: options.RewardSees = None,
+    environment_weight: options.EnvironmentWeight = None,
     timeout: options.Timeout = None,
     reward_workers: options.RewardWorkers = None,
     columns: options.Columns = None,
@@ -354,13 +361,25 @@ def score(
     reward: options.Reward,
     kwargs: options.Kwargs = None,
     weight: options.Weight = None,
+    reward_sees: options.RewardSees = None,
+    environment_weight: Annotated[
+        float | None,
+        options.REWARD(help="Add the environment's saved reward, the column reward_environment, with this weight"),
+    ] = None,
     timeout: options.Timeout = None,
     reward_workers: options.RewardWorkers = None,
     columns: options.Columns = None,
     encoding: options.Encoding = None,
     delimiter: options.Delimiter = None,
+    output: Annotated[
+        Path | None,
+        OUTPUT(
+            dir_okay=False,
+            help="New file to write: JSON Lines, or Parquet if it ends in .parquet (default: rewrite the input)",
+        ),
+    ] = None,
 ) -> None:
-    """Score a file of responses in place, adding or replacing their rewards."""
+    """Score a file of responses, adding or replacing their rewards."""
     from nemo_aligner.commands.offline_request import form_of, rewards_of
     from nemo_aligner.run.command_line import exit_on_config_error
 
@@ -368,7 +387,7 @@ def score(
         rewards, form = rewards_of(context.params), form_of(context.params)
     from nemo_aligner.commands.scoring import score_file
 
-    score_file(rollouts_file, rewards, form)
+    score_file(rollouts_file, rewards, form, output)
 
 
 @command(context_settings=_TAKES_SETTINGS)
@@ -384,6 +403,7 @@ def serve(
     address: Annotated[
         str, typer.Option(help="Address to listen on; 0.0.0.0 accepts connections from any machine")
     ] = "127.0.0.1",
+    reward_sees: Annotated[Literal["answer", "full"] | None, typer.Option(help=options.REWARD_SEES)] = None,
 ) -> None:
     """Serve a reward over HTTP to trainers on other machines.
 
@@ -396,11 +416,14 @@ def serve(
             if is_function
             else "--tokenizer is only for graders and functions, not reward models"
         )
+    if reward_sees and not is_function:
+        raise typer.BadParameter("--reward-sees is only for graders and functions; give it to the client instead")
     if is_function:
         tokenizer = str(_fetch(tokenizer, needs_weights=False))
     else:
         _fetch(reward)
     settings = [f"inference.port={port}", f"inference.address={address}", *_settings(context)]
+    settings += [f"reward.sees={reward_sees}"] if reward_sees else []
     from nemo_aligner.terminal import waiting
 
     with waiting("loading"):

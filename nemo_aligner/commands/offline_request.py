@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from nemo_aligner.commands.reward_flags import threshold_of, weights_of
+from nemo_aligner.commands.reward_flags import check_environment_weight, sees_of, threshold_of, weights_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.settings import Format, OfflineSettings, Resources, Rewards, Sampling, Selection, Tools
@@ -35,6 +35,8 @@ def rewards_of(flags: Mapping[str, Any]) -> Rewards:
         flags.get("timeout"),
         flags.get("reward_workers"),
         weights_of(flags),
+        sees_of(flags, len(targets)),
+        flags.get("environment_weight"),
     )
 
 
@@ -51,7 +53,7 @@ def generate_settings(flags: Mapping[str, Any], is_n_given: bool, is_file: bool)
     if is_file and rewards.targets:
         raise ConfigError("--reward does not apply to a file of responses; score it first with `megatron-rs score`")
     selects = flags["keep"] or flags["min_reward"] is not None or flags["output_format"] not in (None, "rollouts")
-    if selects and flags["environment"] and not rewards.targets:
+    if (selects or rewards.environment_weight is not None) and flags["environment"] and not rewards.targets:
         rewards = replace(rewards, targets=[ENVIRONMENT_REWARD])
     return _settings(flags, rewards, _selection(flags, rewards, is_n_given, is_file))
 
@@ -64,6 +66,7 @@ def evaluate_settings(flags: Mapping[str, Any], samples: bool) -> OfflineSetting
 
 
 def _settings(flags: Mapping[str, Any], rewards: Rewards, selection: Selection) -> OfflineSettings:
+    check_environment_weight(rewards.environment_weight, flags["environment"] is not None, rewards.targets)
     end_strings = list(map(with_escapes_read, flags["end"] or ()))
     extra_body = mapping("--extra-body", flags["extra_body"]) or None
     of_resources = ("devices", "tensor_parallel", "pipeline_parallel", "concurrency", "api_key_env", "token_budget")

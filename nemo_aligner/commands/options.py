@@ -75,6 +75,20 @@ RewardWorkers = Annotated[
     int | None, REWARD(min=1, help="Worker processes for each reward (default: 1, or up to 8 for a built-in grader)")
 ]
 Weight = Annotated[list[float] | None, REWARD(help="Weight of a reward in the sum (default: 1). One per --reward")]
+REWARD_SEES = (
+    "Whether a reward gets only the answer, or the full response with its reasoning "
+    "(default: full if the function's code mentions a reasoning tag)"
+)
+RewardSees = Annotated[
+    list[str] | None, REWARD(metavar="answer|full", help=f"{REWARD_SEES}. One for all rewards, or one per --reward")
+]
+EnvironmentWeight = Annotated[
+    float | None,
+    REWARD(
+        help="Weight of the environment's get_reward in the sum; 0 leaves it out "
+        "(default: 1, or 0 if a reward function calls it)"
+    ),
+]
 MinReward = Annotated[
     str | None,
     REWARD(

@@ -1,10 +1,12 @@
-"""The values of `--weight` and `--min-reward`, for all commands. Imports neither torch nor NeMo."""
+"""The values of the reward flags that all commands share. Imports neither torch nor NeMo."""
 
 import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.reasoning_view import Sees
 
 
 def weights_of(flags: Mapping[str, Any]) -> list[float]:
@@ -17,6 +19,37 @@ def weights_of(flags: Mapping[str, Any]) -> list[float]:
     if not all(map(math.isfinite, given or ())):
         raise ConfigError("--weight must be a finite number")
     return list(given or ())
+
+
+def sees_of(flags: Mapping[str, Any], num_rewards: int) -> list[Sees]:
+    """One value of `--reward-sees` per reward function, or none. Raises ConfigError for a wrong value or number."""
+    given = list(flags.get("reward_sees") or ())
+    for value in (value for value in given if value not in ("answer", "full")):
+        raise ConfigError(f"--reward-sees {value}: give answer, or full for the reasoning and the answer")
+    if given and num_rewards == 0:
+        raise ConfigError("--reward-sees needs --reward")
+    if len(given) not in (0, 1, num_rewards):
+        raise ConfigError(
+            f"got {len(given)} --reward-sees for {num_rewards} --reward; give one for all, or one for each"
+        )
+    return given * num_rewards if len(given) == 1 else given
+
+
+def check_environment_weight(weight: float | None, has_environment: bool, targets: Collection[str]) -> None:
+    """Raise ConfigError if `--environment-weight` cannot apply beside the rewards with these targets."""
+    if weight is None:
+        return
+    others = [target for target in targets if target != ENVIRONMENT_REWARD]
+    if not math.isfinite(weight):
+        raise ConfigError("--environment-weight must be a finite number")
+    if not has_environment:
+        raise ConfigError("--environment-weight needs --environment")
+    if others and len(others) < len(targets):
+        raise ConfigError(
+            "--environment-weight does not apply if --reward names the environment's reward; use --weight"
+        )
+    if weight == 0 and not others:
+        raise ConfigError("--environment-weight 0 leaves no reward; give --reward")
 
 
 def threshold_of(given: str | float, names: Collection[str] | None = None) -> tuple[str | None, float]:

@@ -4,6 +4,7 @@ import contextlib
 import hashlib
 import itertools
 import json
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,59 +15,86 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import pandas as pd
 
 from nemo_aligner.algorithms.journal import Journal, digest
+from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
+from nemo_aligner.offline.job_folder import JobFolder
+from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.rescoring import FileCheck, scored
+from nemo_aligner.offline.saved_environment import SavedEnvironmentReward
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.scorer import RunningRewards, running_rewards
 from nemo_aligner.offline.settings import Rewards
-from nemo_aligner.offline.writing import replacer, text_digest
+from nemo_aligner.offline.writing import rewriter, text_digest
 from nemo_aligner.report.scores import by_prompt, with_error
 from nemo_aligner.rewards.arguments import OF_A_RUN
+from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import PART_PREFIX
-from nemo_aligner.run.command_line import exit_on_config_error
-from nemo_aligner.run.reward_errors import exit_on_reward_error
+from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.terminal import console
 
 _RETRY = 1  # in the journal, the rollout number of a row that is scored again
 
 
-@exit_on_config_error()
-@exit_on_reward_error()
-def score_file(path: Path, rewards: Rewards, form: RecordForm) -> None:
-    """Write the rewards into a JSON Lines or Parquet file, which is replaced once all are known.
+@ending_in_one_line()
+def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | None = None) -> None:
+    """Write a file of responses with their rewards, once all are known: to `output`, or in place of the file.
 
     If a reward fails, the next call continues after the responses that were scored. If it fails on single
     responses, the file is written, and the next call scores only those.
     """
-    replace_file = replacer(path)
-    file = ResponseFile(str(path), form, default_reward=1.0)
-    survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
-    given = OF_A_RUN if "step" in file.records.columns else ()
-    with running_rewards(rewards, survey.records(), given) as running:
-        survey.check.check_columns(running)
-        if survey.num_null == len(file):
-            raise ConfigError(f"{path}: every response is null; map another column with --columns '{{response: NAME}}'")
-        journal = _journal(path, running, form, file)
-        _migrate(journal, file, running)
-        num_failed = _score_remaining(file, running, journal, survey.to_retry(journal))
-    replace_file(survey.updates(journal))
-    names = ["reward", *(f"{PART_PREFIX}{name}" for name in running.functions if len(running.functions) > 1)]
-    skipped = f"; skipped {survey.num_null} rows whose response is null" if survey.num_null else ""
-    console.print(f"{len(file) - survey.num_null} responses: {survey.means(journal, names)}{skipped}")
-    if num_failed:
-        _carry_over(journal, _journal(path, running, form, ResponseFile(str(path), form, default_reward=1.0)))
-    else:
-        journal.path.unlink()
+    output = None if output is None or output.resolve() == path.resolve() else output
+    target, write = output or path, rewriter(path, output)
+    saved = target.with_name(f".rewards-{target.name}")
+    with JobFolder(target.with_name(f".scoring-{target.name}"), saved) as owner:
+        owner.outputs.adopt(path) if output is None else owner.claim_output(output)
+        rules = JobRules.read(owner.folder, _version_of(saved))
+        rewards = rules.applied_to(rewards, has_environment=False)
+        file = ResponseFile(str(path), form, default_reward=1.0)
+        survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
+        given = OF_A_RUN if "step" in file.records.columns else ()
+        with running_rewards(rewards, survey.records(), given) as running:
+            survey.check.check_columns(running)
+            if survey.num_null == len(file):
+                raise ConfigError(
+                    f"{path}: every response is null; map another column with --columns '{{response: NAME}}'"
+                )
+            environment = SavedEnvironmentReward(file, running)
+            for line in environment.in_words():
+                console.print(line, soft_wrap=True)
+            with owner.working(rules, running.settings):
+                journal = Journal(saved, digest((environment.identity, file.records.fingerprint, form)))
+                _migrate(journal, file, running)
+                num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
+                with owner.outputs.writing(target) as staged:
+                    write(staged, survey.updates(journal))
+                    if output is None:
+                        shutil.copymode(path, staged)
+                skipped = f"; skipped {survey.num_null} rows whose response is null" if survey.num_null else ""
+                console.print(
+                    f"{len(file) - survey.num_null} responses: {survey.means(journal, environment.columns)}{skipped}"
+                )
+                if not num_failed:
+                    owner.remove()
+                elif output is None:
+                    rewritten = ResponseFile(str(path), form, default_reward=1.0).records.fingerprint
+                    _carry_over(journal, Journal(saved, digest((environment.identity, rewritten, form))))
+    if output is not None:
+        console.print(f"written    {owner.outputs.place_of(output)}", soft_wrap=True)
     if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
         console.print(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
     report_failures(num_failed, len(file), "responses", "their reward is null, and the same command retries only these")
+    report_displaced(owner.outputs)
 
 
-def _journal(path: Path, rewards: RunningRewards, form: RecordForm, file: ResponseFile) -> Journal:
-    return Journal(path.with_name(f".rewards-{path.name}"), digest((rewards.identity, file.records.fingerprint, form)))
+def _version_of(journal: Path) -> str | None:
+    """For `JobRules.read`. The first line of version 0.4.0 is a hash."""
+    if not journal.exists() or journal.stat().st_size == 0:
+        return None
+    with open(journal, "rb") as file:
+        return "0.5" if file.read(1) == b"{" else "0.4"
 
 
 def _carry_over(old: Journal, new: Journal) -> None:
@@ -137,7 +165,9 @@ def _saved_scores(journal: Journal) -> Iterator[dict[str, Any]]:
     return (retried.get(number, scores) for number, scores in enumerate(first))
 
 
-def _score_remaining(file: ResponseFile, rewards: RunningRewards, journal: Journal, to_retry: bytes) -> int:
+def _score_remaining(
+    file: ResponseFile, rewards: RunningRewards, environment: SavedEnvironmentReward, journal: Journal, to_retry: bytes
+) -> int:
     """Score the rows that have no saved scores or are `to_retry`. Returns how many have failed now."""
     if to_retry:
         console.print(f"{to_retry.count(0)} of {len(file)} responses have been scored before")
@@ -149,6 +179,7 @@ def _score_remaining(file: ResponseFile, rewards: RunningRewards, journal: Journ
     num_failed = 0
     with contextlib.closing(journal):
         for rollouts in scored(rows, rewards, file.records.place):
+            environment.add_to(rollouts)
             journal.add_rewards(rollouts)
             num_failed += sum(SCORING_FAILED in rollout.details for rollout in rollouts)
     return num_failed
@@ -163,10 +194,12 @@ def _migrate(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> N
         if first.startswith("{"):
             return
         scores = [json.loads(line) for line in saved if line.endswith("\n")]
-    call = hashlib.sha256(repr({name: of.signature.description for name, of in rewards.functions.items()}).encode())
+    descriptions = {name: of.signature.description for name, of in rewards.functions.items()}
+    call = hashlib.sha256(repr(descriptions).replace(identity_suffix("as_sent"), "").encode())
+    sees_the_same = all(of.signature.view == "as_sent" for of in rewards.functions.values())
     for row in file.rows("looking for saved scores of"):
         call.update(repr(_as_in_0_4(row, file)).encode(errors="backslashreplace"))
-        if row.number < len(scores) and row.rollout().parsed.answer.has_reasoning:
+        if not sees_the_same and row.number < len(scores) and row.rollout().parsed.answer.has_reasoning:
             del scores[row.number :]  # that version judged the reasoning too
     journal.path.unlink()
     if first.strip() == call.hexdigest():

@@ -1,7 +1,11 @@
 """Trains with settings that suit the machine, the model and the prompts, unless they are given."""
 
+import contextlib
 import copy
-from collections.abc import Mapping, Sequence
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
@@ -10,11 +14,11 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.algorithms.run_settings import PRETRAINED
+from nemo_aligner.algorithms.run_settings import ADD_REWARD
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
-from nemo_aligner.commands.config_file import as_yaml, earlier_settings
-from nemo_aligner.commands.output import hand_over, trained_model
+from nemo_aligner.commands.config_file import as_yaml
+from nemo_aligner.commands.stored_run import KIND_OF_RUN, StoredRun, check_same_model, inputs_of
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.commands.train_settings import (
     choices,
@@ -26,64 +30,132 @@ from nemo_aligner.commands.train_settings import (
     refitted_batches,
     take,
 )
+from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.distributed.termination import exiting_at_once
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import CommandFailed, ConfigError
 from nemo_aligner.generation.given_responses import GivenRollouts
+from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
-from nemo_aligner.report.run_files import PAGE
-from nemo_aligner.run.command_line import exit_on_config_error, settings_file
+from nemo_aligner.rewards.reasoning_view import UNDECIDED
+from nemo_aligner.rewards.sources import function_sections
+from nemo_aligner.run.claim import failing, report_displaced
+from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.continuing import continue_settings
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.memory_plan import SCHEME, TARGETS, training_problem
-from nemo_aligner.run.pretrained import archive_for_run, is_same_model
+from nemo_aligner.run.pretrained import archive_for_run
 from nemo_aligner.run.pretrained_config import stored_config
 from nemo_aligner.run.quiet_terminal import show_only_notes
-from nemo_aligner.run.training import run
+from nemo_aligner.run.run_folder import RunFolder, earlier_settings
+from nemo_aligner.run.training import Supervisor, run
 from nemo_aligner.run.user_code import UserCode
-from nemo_aligner.settings import leaves
 from nemo_aligner.terminal import console
 
-_KIND_OF_RUN = (
-    "model.data.data_impl", "model.data.data_prefix", "model.rs.reward.target", "model.rs.rewards",
-)  # fmt: skip
+PAUSED = 75  # the exit code of a run that has steps left: EX_TEMPFAIL of sysexits.h
 # Chosen from flags that have no key of their own, so a saved file needs them.
 _FROM_FLAGS = ("model.data.data_prefix", "model.data.validation_impl", "model.rs.sft_steps")
-_LIMITS = ("timeout_s", "first_timeout_s", "total_timeout_s", "num_workers")
+_LENGTH = ("trainer.rs.max_steps", "trainer.rs.max_epochs", "trainer.rs.max_minutes")
 
 
 @exit_on_config_error()
-def train(request: TrainRequest, user_code: UserCode, output: Path | None = None) -> None:
-    """Complete the settings, write them to `<folder>.yaml`, and train.
+def train(request: TrainRequest, user_code: UserCode, folder: RunFolder) -> None:
+    """Complete the settings, compare them with the run in the claimed `folder`, train what is left, and export.
 
-    Args:
-        output: where the trained model is written, too: a `.nemo` archive or a Hugging Face folder.
+    Exits with `PAUSED` if steps remain.
     """
     show_only_notes()
-    folder, is_first = request.folder, is_first_process()
-    archive = archive_for_run(request.model, folder)
+    if is_first_process():
+        check_same_model(request.model, folder.folder)  # before another one is converted
+    archive = archive_for_run(request.model, folder.folder)
     cfg, state, automatic = complete_settings(request, load_checkpoint_model_config(str(archive)))
-    if is_first:
+    for_run = OmegaConf.merge(cfg, {"pretrained_checkpoint": {"restore_from_path": str(archive)}})
+    stored = StoredRun(folder.folder, state, for_run)
+    start = _Start(folder, stored, cfg, automatic, inputs_of(request, for_run, user_code))
+    if is_first_process():
         check_responses(request, cfg, archive)
-        if (earlier := earlier_settings(folder)) is not None:
-            _check_earlier_run(folder, earlier, cfg)
-        file = settings_file(folder)
-        file.write_text(as_yaml(cfg, automatic), encoding="utf-8")
-        console.print(f"settings   {file} (reuse it with --config)", soft_wrap=True)
-    cfg.pretrained_checkpoint.restore_from_path = str(archive)
-    if _has_ended(cfg, state, folder):
-        if is_first and output is not None:
-            hand_over(folder, output, cfg)
+        stored.check(request.given, writes_output=lambda: not folder.is_exported())
+        for name in folder.changed_inputs(start.inputs):
+            log.warning(f"{name} has changed since the model was trained up to step {stored.step}")
+    if not stored.has_work_left and is_current(folder.archive, _wants_best(cfg)):
+        folder.accept()
+        folder.weights_saved(stored.step)
+        stored.tell_finished(folder.archive)
+        _export(folder, for_run)
         return
     torch.multiprocessing.set_start_method("spawn", force=True)
-    with exiting_at_once():
-        is_complete = run(cfg, user_code)
-        if is_first and output is not None:
-            if not is_complete:
-                raise ConfigError(f"the run has ended early: {output} is not written; the same command continues it")
-            hand_over(folder, output, cfg)
+    with exiting_at_once(), exit_on_config_error():
+        if run(for_run, user_code, start):
+            _export(folder, for_run)
+        elif is_first_process():
+            unwritten = "" if folder.output is None else f"; {folder.output} is written when the run has finished"
+            console.print(f"paused     steps remain{unwritten}", soft_wrap=True)
+            sys.exit(PAUSED)
+
+
+@dataclass
+class _Start(Supervisor):
+    """Keeps the folder's settings true to its weights. `cfg` names the model as the user did."""
+
+    folder: RunFolder
+    stored: StoredRun
+    cfg: DictConfig
+    automatic: list[str]
+    inputs: dict[str, object]
+
+    def lock(self, log_dir: Path) -> None:
+        """The folder is claimed already."""
+
+    @contextlib.contextmanager
+    def started(self, rules: dict[str, object]) -> Iterator[None]:
+        cfg, earlier = copy.deepcopy(self.cfg), earlier_settings(self.folder.folder)
+        automatic = [*self.automatic, *(key for key in rules if OmegaConf.select(cfg, key) in UNDECIDED)]
+        take(rules.items(), cfg)
+        if earlier is not None and not self.stored.has_work_left:  # only the archive is written again
+            take(((key, OmegaConf.select(earlier, key)) for key in _LENGTH), cfg)
+        with failing("repeat the command"):
+            self.folder.begin(as_yaml(cfg, set(automatic)), self.inputs, self.stored.step)
+            console.print(f"settings   {self.folder.settings_file} (reuse it with --config)", soft_wrap=True)
+            yield
+
+    def saved(self, step: int | None) -> None:
+        try:
+            self.folder.weights_saved(step)
+        except OSError as error:  # the next checkpoint or start tries again
+            log.warning(f"{self.folder.settings_file} could not be updated ({error.strerror})")
+
+    def finished(self, num_steps: int) -> None:
+        if num_steps == 0 and not self.stored.has_validation_left:  # it had stopped early, which shows only now
+            self.stored.check_unchanged()
+        self.saved(None)
+
+
+def _wants_best(cfg: DictConfig) -> bool:
+    return cfg.exp_manager.checkpoint_callback_params.save_best_model
+
+
+def _export(folder: RunFolder, cfg: DictConfig) -> None:
+    """Write `--output`, on global rank 0. Raises ConfigError, with its own exit code, if that fails or is taken."""
+    if not is_first_process():
+        return
+    safe = f"the trained model is in {folder.archive}"
+    try:
+        with failing("the same command or `megatron-rs convert` exports it"):
+            place = folder.export(partial(_write_folder, folder.archive, cfg))
+    except CommandFailed as error:
+        raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
+    if place is not None:
+        console.print(f"written    {place}", soft_wrap=True)
+    report_displaced(folder.outputs)
+
+
+def _write_folder(trained: Path, cfg: DictConfig, folder: Path) -> None:
+    has_adapters = cfg.model.peft.peft_scheme not in (None, "none")
+    whole, lora = (cfg.pretrained_checkpoint.restore_from_path, str(trained)) if has_adapters else (trained, None)
+    nemo_to_hf.export(str(whole), str(folder), "bf16" if "bf16" in str(cfg.trainer.precision) else "32", lora)
+    nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
 
 
 def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictConfig, Mapping, list[str]]:
@@ -110,7 +182,8 @@ def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictCo
     chosen = take(choices(stored, data, cfg, [*given, *kept]), cfg, [*given, *kept])
     if cfg.exp_manager.create_wandb_logger:
         chosen |= take([("exp_manager.wandb_logger_kwargs.name", folder.name)], cfg, given)
-    if continue_settings(cfg, [*given, *_KIND_OF_RUN]):
+    undecided = [key for key in _rule_keys(cfg) if OmegaConf.select(cfg, key) in UNDECIDED]
+    if continue_settings(cfg, [*given, *KIND_OF_RUN]):
         chosen |= take(refitted_batches(cfg), cfg, given)
     if earlier is None or not earlier.model.rs.offload_adam_states:  # a run that offloaded keeps doing so
         chosen |= take(for_spare_memory(stored, cfg), cfg, given)
@@ -123,7 +196,11 @@ def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictCo
         raise ConfigError(f"{folder} holds a run that started without --sft-epochs; give another --run")
     chosen |= take(for_epochs(cfg, state), cfg, given)
     automatic = [key for key, value in chosen.items() if key not in _FROM_FLAGS and OmegaConf.select(cfg, key) == value]
-    return cfg, state, automatic
+    return cfg, state, [*automatic, *(key for key in undecided if OmegaConf.select(cfg, key) not in UNDECIDED)]
+
+
+def _rule_keys(cfg: DictConfig) -> list[str]:
+    return [ADD_REWARD, *(f"{key}.sees" for key in function_sections(cfg.model.rs))]
 
 
 def _keep_adapters(cfg: DictConfig, earlier: DictConfig, given: Sequence[str]) -> list[str]:
@@ -151,44 +228,3 @@ def check_responses(request: TrainRequest, cfg: DictConfig, model: Path) -> None
         transcripts = [each for each in records if any("place" in given for given in each["rollouts"])]
         if transcripts:
             GivenRollouts(load_tokenizer(model), cfg.model.data.seq_length).check(transcripts)
-
-
-def _check_earlier_run(folder: Path, earlier: DictConfig, cfg: DictConfig) -> None:
-    """A run continues what is in its folder, so that has to be a run of the same kind."""
-    models = (each.pretrained_checkpoint.restore_from_path for each in (earlier, cfg))
-    changed = [] if is_same_model(*models, folder) else [PRETRAINED]
-    changed += [key for key in _KIND_OF_RUN if _without_limits(earlier, key) != _without_limits(cfg, key)]
-    if changed:
-        raise ConfigError(
-            f"{folder} holds a run with another {changed[0]}, {OmegaConf.select(earlier, changed[0])}, which this one "
-            "would continue; give another --run"
-        )
-
-
-def _without_limits(cfg: DictConfig, key: str) -> object:
-    """The value at `key`, without the rewards' timeouts and numbers of workers, which a resumed run may change."""
-    value = OmegaConf.select(cfg, key)
-    if key != "model.rs.rewards" or not isinstance(value, DictConfig):
-        return value
-    return {name: x for name, x in leaves(OmegaConf.to_container(value)) if name.split(".")[-1] not in _LIMITS}
-
-
-def _has_ended(cfg: DictConfig, state: Mapping, folder: Path) -> bool:
-    """Whether all steps are done and the trained model is there, which is then said, before anything is loaded.
-
-    Args:
-        state: of the last checkpoint, empty if there is none.
-    """
-    archive, loop = trained_model(folder), cfg.trainer.rs
-    if not state or not is_current(archive, cfg.exp_manager.checkpoint_callback_params.save_best_model):
-        return False
-    if 0 < loop.max_steps <= (num_steps := state["step"] - cfg.model.rs.sft_steps):
-        more = f"--max-steps {2 * num_steps}"  # from which the number of epochs follows
-    elif state["epoch"] >= loop.max_epochs:
-        more = f"--epochs {2 * state['epoch']}"
-    else:
-        return False
-    console.print(f"finished   all {state['step']} steps; the report is {folder / PAGE}", soft_wrap=True)
-    console.print(f"model      {archive}", soft_wrap=True)
-    console.print(f"next       {more} continues training; another --run starts over", soft_wrap=True)
-    return True

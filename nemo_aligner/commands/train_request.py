@@ -12,7 +12,6 @@ from huggingface_hub.utils import WeakFileLock
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from nemo_aligner.commands.config_file import (
-    earlier_settings,
     fill_null_sections,
     read_file,
     remove,
@@ -20,13 +19,14 @@ from nemo_aligner.commands.config_file import (
     select,
 )
 from nemo_aligner.commands.other_names import pointer
-from nemo_aligner.commands.reward_flags import threshold_of, weights_of
+from nemo_aligner.commands.reward_flags import check_environment_weight, sees_of, threshold_of, weights_of
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
 from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.run.command_line import configuration, mapping, read_config_file, reward_kwargs
+from nemo_aligner.run.run_folder import earlier_settings, generated_prompts
 from nemo_aligner.run.typed_text import with_escapes_read
 from nemo_aligner.settings import leaves
 
@@ -52,11 +52,13 @@ _KEYS = {
     "delimiter": "model.data.delimiter",
     "environment": "model.rs.environment.target",
     "tools": "model.rs.environment.tools",
+    "environment_weight": "model.rs.environment.reward_weight",
     "max_turns": "model.rs.environment.max_turns",
     "tools_timeout": "model.rs.environment.timeout_s",
     "devices": "trainer.devices",
     "tensor_parallel": "model.tensor_model_parallel_size",
 }
+_ADD_REWARD = "model.rs.environment.add_reward"
 _OF_EACH_REWARD = {"timeout": "timeout_s", "reward_workers": "num_workers"}
 
 
@@ -120,6 +122,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     of_file = read_file(flags["config"], cfg) if "config" in flags else {}
     data = _data(flags, of_file, cfg)
     folder = run_folder(flags, folder)
+    has_weight = "environment_weight" in flags or _KEYS["environment_weight"] in typed
     for key in [*typed, *replaced_keys(of_file, flags)]:
         remove(of_file, key)
     given = [*typed, *(key for key, _ in leaves(of_file) if key), *(key for _, key, _ in of_flags)]
@@ -134,18 +137,25 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
         if key not in given or (key not in typed and OmegaConf.select(cfg, key) is None):
             OmegaConf.update(cfg, key, value, merge=False, force_add=True)
             given.append(key)
+    if has_weight and _ADD_REWARD not in typed:
+        OmegaConf.update(cfg, _ADD_REWARD, True, force_add=True)
     _set_rewards(cfg, flags)
     request = TrainRequest(cfg, tuple(given), model, data, folder)
     if cfg.model.rs.environment.target and cfg.model.data.data_impl != "rollouts":
         request = _completed_by_environment(request)
     _check_inputs(request)
+    targets = [reward.target or "server" for reward in function_sections(cfg.model.rs).values()]
+    check_environment_weight(flags.get("environment_weight"), bool(cfg.model.rs.environment.target), targets)
     return request
 
 
 def run_folder(flags: Mapping[str, Any], default: Path) -> Path:
     """That of `--run`, or else of the config file."""
     of_file = read_config_file(flags["config"]) if "config" in flags else {}
-    return Path(flags.get("run") or select(of_file, "exp_manager.explicit_log_dir") or default)
+    folder = Path(flags.get("run") or select(of_file, "exp_manager.explicit_log_dir") or default)
+    if folder.name in ("", ".."):  # the files beside the folder are named after it
+        raise ConfigError(f"--run {folder} has no name of its own; give a folder such as runs/NAME")
+    return folder
 
 
 def _completed_by_environment(request: TrainRequest) -> TrainRequest:
@@ -156,7 +166,7 @@ def _completed_by_environment(request: TrainRequest) -> TrainRequest:
         request.cfg.model.data.allow_empty_prompts = True
     if request.data.trained:
         return request
-    path = request.folder.with_name(f"{request.folder.name}_prompts.jsonl")
+    path = generated_prompts(request.folder)
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         with WeakFileLock(f"{path}.lock"):  # other ranks do the same
@@ -239,6 +249,9 @@ def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
             rs.reward.merge_with(*entries.values())
         for reward in function_sections(rs).values():
             reward.merge_with({key: flags[flag] for flag, key in _OF_EACH_REWARD.items() if flag in flags})
+        functions = [reward for reward in function_sections(rs).values() if reward.target]
+        for reward, sees in zip(functions, sees_of(flags, len(functions)), strict=False):
+            reward.sees = sees
 
 
 def _data(flags: Mapping[str, Any], of_file: dict, cfg: DictConfig) -> Data:

@@ -31,7 +31,7 @@ ON_ALL_RANKS = (RewardError, SystemExit, KeyboardInterrupt)
 
 @contextlib.contextmanager
 def end_all_ranks_on_error():
-    """Context manager in which an error not in ON_ALL_RANKS ends all ranks: exit code 2 for a `ConfigError`, else 1.
+    """Context manager in which an error not in ON_ALL_RANKS ends all ranks: with a `ConfigError`'s exit code, or 1.
 
     Before the process group exists, if it has one rank, or once rank 0 is done, errors propagate normally.
     """
@@ -110,7 +110,8 @@ class _Watch(threading.Thread):
         """Print the error once the other ranks are silent, and end this process."""
         rank, reason = torch.distributed.get_rank(), " ".join(str(error).split())
         is_users_mistake = isinstance(error, ConfigError)
-        exit_code, message = 2 if is_users_mistake else 1, f"rank {rank}: {type(error).__name__}: {reason}"
+        exit_code = error.exit_code if isinstance(error, ConfigError) else 1
+        message = f"rank {rank}: {type(error).__name__}: {reason}"
         self._own_report = f"{exit_code} {message}"
         store = None
         with contextlib.suppress(KeyError, RuntimeError):  # without a store only this process ends here

@@ -105,15 +105,9 @@ class EnvironmentPool(Environments):
             raise self._source.error(f"{action} {result.reason}", "fix that code")
         return result
 
-    def needs_reward_added(self, functions: Mapping[str, RewardFunction]) -> bool:
-        """Whether there is a `get_reward` that none of these functions, given by name, already calls."""
-        for name, function in functions.items():
-            if function.environment_attributes & self._reward_methods:
-                warn_once(
-                    f"{name} calls the environment's get_reward, so that is not added to the reward a second time"
-                )
-                return False
-        return self.has_reward
+    def needs_reward_added(self, functions: Collection[RewardFunction]) -> bool:
+        """Whether there is a `get_reward` that none of these functions already calls."""
+        return self.has_reward and not any(each.environment_attributes & self._reward_methods for each in functions)
 
     def prepare_for(self, functions: Collection[RewardFunction]) -> None:
         """End episodes as these reward functions need: call `get_reward`, and keep the instance alive."""

@@ -28,8 +28,11 @@ class EnvironmentSettings(Section):
         None,
         description="maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length",
     )
-    reward_weight: float = Field(
-        1.0, description="weight of get_reward in the sum of rewards; not added if a reward function calls it itself"
+    reward_weight: float = Field(1.0, description="weight of get_reward in the sum of rewards; 0 leaves it out")
+    add_reward: bool | None = Field(
+        None,
+        description="whether get_reward is added to the reward functions; null: yes if reward_weight is given, "
+        "otherwise as in the resumed run, otherwise unless a reward function calls it",
     )
     timeout_s: float = Field(
         60.0, gt=0, description="timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward"

@@ -27,7 +27,8 @@ class Detokenizer:
         self._think = THINK if self._template is None else self._template.think
         tags = "".join(each.open + each.close for each in (self._think, THINK, MISTRAL_THINK))
         special = {id_: token.content for id_, token in added_tokens(tokenizer).items() if token.special}
-        self._tag_ids = {id_ for id_, name in special.items() if name in tags}
+        # Decoding drops only the special tokens that the tokenizer's config lists; those are inserted again.
+        self._tag_ids = {id_ for id_, name in special.items() if name in tags and name not in text_of([id_], tokenizer)}
         self._special_ids = {*getattr(getattr(tokenizer, "tokenizer", None), "all_special_ids", ()), *self._tag_ids}
 
     def attach(self, rollout: Rollout) -> Completion:

@@ -122,11 +122,9 @@ def write_dataset(
 
     Args:
         groups: the rollouts of each prompt.
-        failed: lists the prompts that failed or were left out; an earlier list is removed.
+        failed: lists the prompts that failed or were left out.
     """
     tally = Tally()
-    if failed is not None:
-        failed.unlink(missing_ok=True)
     with contextlib.ExitStack() as stack:
         seen = stack.enter_context(contextlib.closing(Seen()))
         write_example = stack.enter_context(writing(dataset)) if dataset else None

@@ -11,8 +11,9 @@ from dataclasses import replace
 from typing import Any
 
 from nemo_aligner.chat.completion import Completion
+from nemo_aligner.chat.messages import tools_of
+from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.errors import ConfigError, SamplingStopped
-from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.log import log
@@ -43,6 +44,7 @@ class Endpoint:
     Args:
         url: the base URL, followed by `#name` unless the server has a single model.
         first_record: tells whether prompts are chats or raw texts, which use different routes.
+        may_drop_options: the job was begun by version 0.4.0, which left out sampling options that a server rejected.
 
     Attributes:
         name: the model's name on the server.
@@ -53,16 +55,27 @@ class Endpoint:
     """
 
     def __init__(
-        self, url: str, sampling: Sampling, resources: Resources, tools: Environments | None, first_record: Mapping
+        self,
+        url: str,
+        sampling: Sampling,
+        resources: Resources,
+        tools: EnvironmentPool | None,
+        first_record: Mapping,
+        may_drop_options: bool = False,
     ):
         self._url, _, name = url.partition("#")
         self._sampling, self._concurrency, self._budget = sampling, resources.concurrency, resources.token_budget
         client = ChatClient(self._url, name, resources.api_key_env, REQUEST_TIMEOUT_S, "--api-key-env")
         try:
             options = _options(sampling)
+            for field in options.keys() & {"max_tokens", "temperature", "top_p"} if may_drop_options else ():
+                options[field] = replace(options[field], is_required=False, may_be_too_high=True)
             self.name = client.model = name or _only_model(client)
             self._service = ChatService(client, options, "messages" in first_record, self._budget is not None)
-            self._service.check(first_record.get("messages") or "")
+            names = ToolNames(tools_of(first_record) if tools is None else tools.tools)
+            example = first_record.get("messages") or first_record.get("text") or ""
+            sent = example if isinstance(example, str) else as_sent(example, (), names)
+            self._service.check(sent, {"tools": names.schemas} if names.schemas else {})
         except ValueError as error:
             raise ConfigError(str(error)) from None
         self._loop, self._stopped, self._reason_to_stop = asyncio.new_event_loop(), asyncio.Event(), ""

@@ -12,6 +12,7 @@ from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
+from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
@@ -24,6 +25,7 @@ from nemo_aligner.rewards.names import is_judge
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.run.launcher import is_first_process
+from nemo_aligner.run.outputs import Outputs
 from nemo_aligner.settings import check_needs
 from nemo_aligner.terminal import console, counting, waiting
 
@@ -41,13 +43,15 @@ class Job(contextlib.ExitStack):
 
     Args:
         models: all that will be sampled from. They, the prompts and the user's code are checked before any is loaded.
+        rules: of the job that is resumed.
 
     Raises:
         ConfigError: one line with the option or file and the fix.
     """
 
-    def __init__(self, settings: OfflineSettings, models: Sequence[str]):
+    def __init__(self, settings: OfflineSettings, models: Sequence[str], rules: JobRules):
         super().__init__()
+        self._may_drop_options = rules.version == "0.4"
         self.settings, self._local_models = settings, [model for model in models if not is_endpoint(model)]
         has_endpoint, needed = any(map(is_endpoint, models)), "an endpoint as the model"
         check_needs(
@@ -62,7 +66,8 @@ class Job(contextlib.ExitStack):
             self.tools = stack.enter_context(having_tools(**asdict(settings.tools)))
             given = () if self.tools is None else OF_TOOLS
             records = self.prompts.with_places()
-            rewards = running_rewards(settings.rewards, records, given, bool(self._local_models), self.tools)
+            ruled = rules.applied_to(settings.rewards, has_environment=self.tools is not None)
+            rewards = running_rewards(ruled, records, given, bool(self._local_models), self.tools)
             self.rewards = stack.enter_context(rewards)
             self._resolve_threshold()
             if models:
@@ -73,6 +78,8 @@ class Job(contextlib.ExitStack):
                 if is_endpoint(model) and is_first_process()
             }
             self.enter_context(stack.pop_all())
+        for line in self.rewards.in_words:
+            say(line)
 
     def _resolve_threshold(self) -> None:
         """Only now is it known whether the environment adds a reward."""
@@ -100,9 +107,8 @@ class Job(contextlib.ExitStack):
         for name, function in self.rewards.functions.items():
             if "response_tokens" in function.signature.named:
                 raise ConfigError(f"--reward {name} takes token ids, which an endpoint does not return")
-        return Endpoint(
-            url, self.settings.sampling, self.settings.resources, self.tools, self.prompts.read(range(1))[0]
-        )
+        settings, first = self.settings, self.prompts.read(range(1))[0]
+        return Endpoint(url, settings.sampling, settings.resources, self.tools, first, self._may_drop_options)
 
     @contextlib.contextmanager
     def all_ranks(self) -> Iterator[None]:
@@ -126,24 +132,31 @@ class Job(contextlib.ExitStack):
                 stored = stored_config(config_and_tokenizer(model))
                 parallel_sizes(stored, self.settings.resources, self.settings.sampling.max_length)
 
+    def check(self, model: str, folder: Path) -> None:
+        """Raise ConfigError if the work folder has responses of another job. For the first process only."""
+        self._work(folder).check(self._sampled_with(model))
+
     def sampler(self, model: str, folder: Path) -> Sampler:
         """The job of one model in a work folder. For a local model, collective within `all_ranks`."""
         if is_endpoint(model):
             work_alone()
+        work, selection = self._work(folder), self.settings.selection
+        return Sampler(work, self.prompts, selection, self.rewards.scorer, self._sampled_with(model))
+
+    def _sampled_with(self, model: str) -> dict[str, object]:
         settings, tools = self.settings, self.tools
-        sampled_with = {
+        return {
+            "prompt file": [file.fingerprint for file in self.prompts.files],
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
             **{name.replace("_", " "): value for name, value in asdict(settings.form).items()},
             **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
             "environment": tools and [tools.description, tools.max_turns],
         }
-        reward = [*self.rewards.identity]
-        if settings.rewards.is_vote:
-            reward.append(settings.selection.num_samples)
-        work = WorkFolder(
-            folder, reward, settings.selection, tools.environment if tools else None, settings.rewards.is_vote
-        )
-        return Sampler(work, self.prompts, settings.selection, self.rewards.scorer, sampled_with)
+
+    def _work(self, folder: Path) -> WorkFolder:
+        selection, is_vote = self.settings.selection, self.settings.rewards.is_vote
+        reward = [*self.rewards.identity, *([selection.num_samples] if is_vote else [])]
+        return WorkFolder(folder, reward, selection, self.tools.environment if self.tools else None, is_vote)
 
     def sample(self, model: str, sampler: Sampler) -> None:
         """Sample and score what the work folder lacks; the model is loaded only if there is anything."""
@@ -183,15 +196,17 @@ class Job(contextlib.ExitStack):
             loaded = local_model(archive, settings.sampling, settings.resources, self.tools, may_speculate)
             return stack.enter_context(loaded)
 
-    def write(self, sampler: Sampler, rollouts: Path, dataset: Path | None = None) -> Tally:
-        """Write what the work folder has, as `write_dataset` does, and list the prompts without a result."""
+    def write(self, sampler: Sampler, outputs: Outputs, rollouts: Path, dataset: Path | None = None) -> Tally:
+        """Publish what the work folder has, as `write_dataset` does, and list the prompts without a result."""
         groups = counting(sampler.groups(), "writing", len(self.prompts))
         failed = sibling(dataset or rollouts, "failed")
-        tally = write_dataset(groups, self.settings.selection, rollouts, dataset, failed)
+        with contextlib.ExitStack() as stack:
+            staged = [path and stack.enter_context(outputs.writing(path)) for path in (rollouts, dataset, failed)]
+            tally = write_dataset(groups, self.settings.selection, *staged)
         for line in tally.skipped_in_words():
             say(line)
-        if failed.exists():
-            say(f"failed     {failed} lists these prompts with the reasons")
+        if tally.skipped:
+            say(f"failed     {outputs.place_of(failed)} lists these prompts with the reasons")
         return tally
 
 

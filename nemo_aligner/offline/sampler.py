@@ -32,7 +32,7 @@ class Sampler:
     """Samples and scores what a work folder lacks. Creating it and `run` are collective over the job.
 
     Args:
-        sampled_with: what the responses depend on besides the prompts, by the names that messages use.
+        sampled_with: what the responses depend on, by the names that messages use.
 
     Attributes:
         pending: the chunks that are not complete.
@@ -55,8 +55,7 @@ class Sampler:
             self._per_prompt = min(self._per_prompt, _SAMPLES_PER_WANTED * num_wanted(selection))
         most, num_ranks = max(1, RESPONSES_PER_CHUNK // self._per_prompt), world_size()
         num_chunks = -(-len(prompts) // (most * num_ranks)) * num_ranks  # the same number for each rank
-        identity = {"prompt file": [file.fingerprint for file in prompts.files], **sampled_with}
-        self._chunk_size: int = from_first_process(lambda: work.open(identity, -(-len(prompts) // num_chunks)))
+        self._chunk_size: int = from_first_process(lambda: work.open(sampled_with, -(-len(prompts) // num_chunks)))
         self._chunks = range(-(-len(prompts) // self._chunk_size))
         self.pending = self._find_pending()
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.arguments import check_records
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits
 from nemo_aligner.rewards.function_workers import default_num_workers, start_processes
 from nemo_aligner.rewards.python_reward import PythonRewardModel
@@ -24,11 +25,15 @@ class RunningRewards:
         scorer: the weighted sum of the functions, for rollouts that have their completions; None without a reward.
         functions: the first process of each, by name.
         identity: changes when saved rewards are no longer valid.
+        settings: those that were given, with what each function sees and the environment's weight decided.
+        in_words: lines that tell the user what the reward is.
     """
 
     scorer: Scorer | None
     functions: Mapping[str, FunctionProcess]
     identity: list[object]
+    settings: Rewards
+    in_words: list[str]
 
 
 @contextlib.contextmanager
@@ -45,13 +50,17 @@ def running_rewards(
         records: the prompts, each with its place.
         given: see `RewardFunction.problem_with`.
         has_local_model: see `default_num_workers`.
-        tools: if their environment has a reward that none of the functions includes, it is added as "environment".
+        tools: their environment's reward may be added, under the name "environment".
 
     Raises:
         ConfigError: if a function cannot be loaded, or could not score the responses to one of the prompts.
     """
     with UserCode() as user_code:
-        sources = user_code.with_environment_reward(_sources(rewards), tools)
+        weight = rewards.environment_weight
+        is_added = None if weight is None else True
+        sources = user_code.with_environment_reward(
+            _sources(rewards), tools, 1.0 if weight is None else weight, is_added
+        )
         functions = {name: user_code.function(source) for name, source in sources.items()}
         scorers = {}
         for name, source in sources.items():
@@ -71,7 +80,13 @@ def running_rewards(
         is_weighted = any(weight != 1 for weight in weights)
         only = next((scorer for _, scorer in scorers.values()), None)
         scorer = WeightedSum(scorers) if len(scorers) > 1 or is_weighted else only
-        yield RunningRewards(scorer, functions, [*identity, weights] if is_weighted else identity)
+        if tools is not None and tools.has_reward and sources and ENVIRONMENT_REWARD not in rewards.targets:
+            weight = sources["environment"].weight if len(sources) > len(rewards.targets) else 0.0
+        decided = replace(
+            rewards, sees=[functions[x].signature.view for x in rewards.by_name], environment_weight=weight
+        )
+        identity += [weights] if is_weighted else []
+        yield RunningRewards(scorer, functions, identity, decided, user_code.reward_in_words(sources, tools))
 
 
 def _sources(rewards: Rewards) -> dict[str, RewardSource]:
@@ -83,7 +98,8 @@ def _sources(rewards: Rewards) -> dict[str, RewardSource]:
         reward_kwargs(rewards.kwargs, len(rewards.targets)),
         rewards.weights or [1.0] * len(rewards.targets),
     )
+    views = rewards.sees or [source.sees] * len(rewards.targets)
     return {
-        name: replace(source, name=name, target=target, kwargs=own, weight=weight)
-        for (name, target), own, weight in zip(rewards.by_name.items(), kwargs, weights, strict=True)
+        name: replace(source, name=name, target=target, kwargs=own, weight=weight, sees=sees)
+        for (name, target), own, weight, sees in zip(rewards.by_name.items(), kwargs, weights, views, strict=True)
     }

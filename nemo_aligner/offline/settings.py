@@ -7,6 +7,7 @@ from typing import Any, Literal
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import is_majority_vote, reward_names
+from nemo_aligner.rewards.reasoning_view import Sees
 
 Format = Literal["rollouts", "sft", "preference"]
 
@@ -53,13 +54,15 @@ class Selection:
 
 @dataclass(frozen=True)
 class Rewards:
-    """The values of `--reward`, `--kwargs` (YAML), `--timeout`, `--reward-workers` and `--weight`."""
+    """The values of `--reward` and the flags that go with it. `kwargs` are YAML; `sees` is empty or one per reward."""
 
     targets: Sequence[str] = ()
     kwargs: Sequence[str] = ()
     timeout_s: float | None = None
     num_workers: int | None = None
     weights: Sequence[float] = ()
+    sees: Sequence[Sees] = ()
+    environment_weight: float | None = None
 
     @property
     def by_name(self) -> dict[str, str]:

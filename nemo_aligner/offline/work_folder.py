@@ -10,8 +10,6 @@ of ranks, and memory depends on the chunk size alone.
 
 import contextlib
 import json
-import os
-import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -23,7 +21,11 @@ from nemo_aligner.distributed.agreement import is_replica_source, share_from_sou
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
 from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
+from nemo_aligner.run.outputs import write_atomically
+
+JOB, CHUNK_FILES = "job.json", "[0-9]" * 6 + ".*"
 
 
 class WorkFolder:
@@ -40,29 +42,33 @@ class WorkFolder:
     ):
         self.environment, self.is_vote = environment, is_vote
         self.path, self.reward, self._done = path, digest(reward), digest((reward, selection))
+        in_0_4 = digest(reward, without=identity_suffix("as_sent"))
+        self._reward_in_0_4 = None if in_0_4 == self.reward else in_0_4
+
+    def check(self, settings: Mapping[str, object]) -> None:
+        """Raise ConfigError if the folder has responses that were sampled with other `settings`."""
+        if not self.has_responses:
+            return
+        earlier, settings = json.loads((self.path / JOB).read_text()), json.loads(json.dumps(settings))
+        for name in (name for name in settings if earlier.get(name) != settings[name]):
+            raise ConfigError(
+                f"{self.path} has responses of an unfinished job with a different {name} ({earlier.get(name)}, now "
+                f"{settings[name]}); restore it, give another --output, or delete that folder to start over"
+            )
 
     def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
         """Start a job, or continue the one in the folder; returns its chunk size. For one process only.
 
         Raises:
-            ConfigError: if the folder has responses that were sampled with other `settings`.
+            ConfigError: as `check`.
         """
-        file, settings = self.path / "job.json", json.loads(json.dumps(settings))
+        self.check(settings)
         if self.has_responses:
-            earlier = json.loads(file.read_text())
-            for name in (name for name in settings if earlier.get(name) != settings[name]):
-                raise ConfigError(
-                    f"{self.path} has responses of an unfinished job with a different {name} ({earlier.get(name)}, now "
-                    f"{settings[name]}); restore it, give another --output, or delete that folder to start over"
-                )
-            return earlier["chunk_size"]
+            return json.loads((self.path / JOB).read_text())["chunk_size"]
         self.path.mkdir(parents=True, exist_ok=True)
-        for of_chunk in self.path.glob("[0-9]*"):  # they have only failures, perhaps because of other settings
+        for of_chunk in self.path.glob(CHUNK_FILES):  # they have only failures, perhaps because of other settings
             of_chunk.unlink()
-        with open(file, "w") as text:
-            json.dump({**settings, "chunk_size": chunk_size}, text, indent=1)
-            text.flush()
-            os.fsync(text.fileno())
+        write_atomically(self.path / JOB, json.dumps({**settings, "chunk_size": chunk_size}, indent=1))
         return chunk_size
 
     @property
@@ -70,7 +76,7 @@ class WorkFolder:
         return any("response" in line for line in self._lines())
 
     def journal(self, chunk: int) -> Journal:
-        return Journal(self.path / f"{chunk:06}.jsonl", self.reward)
+        return Journal(self.path / f"{chunk:06}.jsonl", self.reward, self._reward_in_0_4)
 
     def done_file(self, chunk: int) -> Path:
         return self.path / f"{chunk:06}.{self._done}"
@@ -91,19 +97,8 @@ class WorkFolder:
         return usage
 
     def _lines(self) -> Iterator[dict[str, Any]]:
-        journals = (Journal(file, self.reward) for file in self.path.glob("*.jsonl"))
+        journals = (Journal(file, self.reward) for file in self.path.glob(f"{CHUNK_FILES[:-1]}jsonl"))
         return (entry.line for journal in journals for entry in journal.read() if entry.line)
-
-    def remove(self) -> None:
-        remove_folder(self.path)
-
-
-def remove_folder(path: Path) -> None:
-    """Renames it first, so that a kill cannot leave a job with some of its files."""
-    doomed = path.with_name(f".deleted-{path.name}")
-    shutil.rmtree(doomed, ignore_errors=True)
-    path.rename(doomed)
-    shutil.rmtree(doomed, ignore_errors=True)
 
 
 class ChunkStore:

@@ -1,10 +1,9 @@
-"""Output files that appear complete or not at all. New files are written in constant memory."""
+"""Writes rows as JSON Lines or Parquet, for `Outputs` to publish. New files are written in constant memory."""
 
 import contextlib
 import gzip
 import hashlib
 import json
-import shutil
 import sqlite3
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -30,26 +29,20 @@ def writing(path: Path) -> Iterator[Callable[[Mapping], object]]:
 
     The file is written only if there are rows.
     """
-    lines, table = (path.with_name(f".{kind}-{path.name}") for kind in ("partial", "table"))
-    open_file: Callable = gzip.open if path.suffix == ".gz" else open
-    num_rows = 0
+    is_table, num_rows = path.suffix == ".parquet", 0
+    lines = path.with_name(f".lines-{path.name}") if is_table else path
 
     def write(row: Mapping) -> None:
         nonlocal num_rows
         num_rows += 1
-        file.write(as_json(row))
+        write_line(row)
 
-    try:
-        with open_file(lines, "wt", encoding="utf-8", errors="backslashreplace") as file:
-            yield write
-        if num_rows and path.suffix == ".parquet":
-            _as_parquet(lines, table)
-            table.replace(path)
-        elif num_rows:
-            lines.replace(path)
-    finally:
-        lines.unlink(missing_ok=True)
-        table.unlink(missing_ok=True)
+    with _writing_lines(gzip.open if path.suffix == ".gz" else open, lines) as write_line:
+        yield write
+    if num_rows and is_table:
+        _as_parquet(lines, path)
+    if is_table or not num_rows:
+        lines.unlink()
 
 
 def _as_parquet(source: Path, target: Path) -> None:
@@ -68,62 +61,59 @@ def _as_parquet(source: Path, target: Path) -> None:
             writer.write_table(pa.table({name: _column(rows, name, kind) for name, kind in types.items()}))
 
 
-def replacer(path: Path) -> Callable[[Iterable[Update]], None]:
-    """A function that replaces the file in its own format, given an update for each of its rows.
+def rewriter(source: Path, target: Path | None = None) -> Callable[[Path, Iterable[Update]], None]:
+    """A function that writes a file's rows to a new path, given an update for each of them.
+
+    Args:
+        target: whose name chooses the format, as in `writing`; None keeps the format of `source`.
 
     Raises:
-        ConfigError: if the file is neither JSON Lines, optionally gzipped, nor Parquet.
+        ConfigError: without a `target`, if the file is neither JSON Lines, optionally gzipped, nor Parquet.
     """
-    with open(path, "rb") as file:
+    with open(source, "rb") as file:
         magic = file.read(len(PARQUET))
-    if magic == PARQUET:
-        return partial(_replace_parquet_columns, path)
+    if magic == PARQUET and (target is None or target.suffix == ".parquet"):
+        return partial(_write_parquet_columns, source)
+    if target is not None:
+        return partial(_write_rows, writing)
     open_file: Callable = gzip.open if magic.startswith(b"\x1f\x8b") else open
     try:
-        with open_file(path, "rb") as file:
+        with open_file(source, "rb") as file:
             head = file.read(1000).replace(b"\0", b"")  # UTF-16 has one beside each ASCII character
         is_table = not head.lstrip(b"\xef\xbb\xbf\xff\xfe \t\r\n").startswith(b"{")
     except (OSError, EOFError):
         is_table = False  # reading the records reports the damage
     if is_table:
-        raise ConfigError(f"{path}: rewards can only be written into JSON Lines or Parquet; convert the file")
-    return partial(_replace_lines, path, open_file)
-
-
-def _replace_lines(path: Path, open_file: Callable, updates: Iterable[Update]) -> None:
-    with _replacing(path) as new, open_file(new, "wt", encoding="utf-8", errors="backslashreplace") as file:
-        for row, removed, fields in counting(updates, f"writing {path}"):
-            file.write(as_json({key: row[key] for key in row if key not in removed} | dict(fields)))
+        raise ConfigError(f"{source}: rewards can only be written into JSON Lines or Parquet; give --output NAME.jsonl")
+    return partial(_write_rows, partial(_writing_lines, open_file))
 
 
 @contextlib.contextmanager
-def _replacing(path: Path) -> Iterator[Path]:
-    """Yields a temporary path, which then replaces `path` and keeps its permissions."""
-    new = path.with_name(f".partial-{path.name}")
-    try:
-        yield new
-        if path.exists():
-            shutil.copymode(path, new)
-        new.replace(path)
-    finally:
-        new.unlink(missing_ok=True)
+def _writing_lines(open_file: Callable, path: Path) -> Iterator[Callable[[Mapping], object]]:
+    with open_file(path, "wt", encoding="utf-8", errors="backslashreplace") as file:
+        yield lambda row: file.write(as_json(row))
 
 
-def _replace_parquet_columns(path: Path, updates: Iterable[Update]) -> None:
+def _write_rows(open_rows: Callable, path: Path, updates: Iterable[Update]) -> None:
+    with open_rows(path) as write:
+        for row, removed, fields in counting(updates, f"writing {path.name}"):
+            write({key: row[key] for key in row if key not in removed} | dict(fields))
+
+
+def _write_parquet_columns(source: Path, path: Path, updates: Iterable[Update]) -> None:
     """The other columns keep their types."""
     rows, names = [], set[str]()
-    for _, removed, fields in counting(updates, f"writing {path}"):
+    for _, removed, fields in counting(updates, f"writing {path.name}"):
         rows.append(fields)
         names.update(removed, fields)
-    table = pq.read_table(path)
+    table = pq.read_table(source)
     table = table.drop_columns([name for name in table.column_names if name in names])
     for name in dict.fromkeys(name for row in rows for name in row if name in names):
         table = table.append_column(name, _column(rows, name, _exact_type([row.get(name) for row in rows])))
     if dtypes := table.schema.pandas_metadata:  # pandas would cast the new columns to the old types
         dtypes["columns"] = [column for column in dtypes["columns"] if column["name"] not in names]
         table = table.replace_schema_metadata(table.schema.metadata | {b"pandas": json.dumps(dtypes)})
-    with _replacing(path) as new:
-        pq.write_table(table, new)
+    pq.write_table(table, path)
 
 
 def _batches(path: Path) -> Iterator[list[dict]]:

@@ -17,9 +17,10 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.attribute_use import attributes_used
 from nemo_aligner.rewards.environment_state import environment_reward
-from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function, mentions
+from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function
 from nemo_aligner.rewards.graders.grader import Grader
-from nemo_aligner.rewards.texts import with_reasoning
+from nemo_aligner.rewards.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
+from nemo_aligner.rewards.texts import as_sent, with_reasoning
 
 ROLLOUT_COLUMNS = ("prompts", "responses", "response_tokens", "raw_responses", "records", "finished")
 
@@ -35,10 +36,10 @@ NO_KEYS = (*OF_A_RUN, *OF_TOOLS)
 SINGULAR = {"prompt": "prompts", "response": "responses", "completion": "responses"}
 PROMPT_KEYS = ("text", "prompt")
 REASONING = "reasoning"  # of the response, where the prompt has no key of that name
-_REASONING_TAG = re.compile(rb"</?think\b|\bthink\\?>|\bTHINK\\*\]")
+_NO_MENTIONS = TagMentions()
 
 
-def load_function(source: Source, constants: dict, completions: str = "text") -> "RewardFunction":
+def load_function(source: Source, constants: dict, completions: str = "text", sees: Sees = "auto") -> "RewardFunction":
     """Import the function that `source` names; `constants` are arguments that are the same in every call.
 
     Of a class, one instance is made with the constants, and then called.
@@ -50,14 +51,12 @@ def load_function(source: Source, constants: dict, completions: str = "text") ->
     limits = function.limits if inspect.isclass(function) and issubclass(function, Grader) else ()
     decisive = {name: value for name, value in constants.items() if name not in limits}
     description = f"{source.target} {decisive} {digest_of_files(source, function)}"
-    is_built_in = inspect.isclass(function) and function.__module__.startswith(Grader.__module__.rpartition(".")[0])
-    reads_tags = bool(_REASONING_TAG.search(ascii(constants).encode()))
-    reads_tags = reads_tags or (not is_built_in and mentions(_REASONING_TAG, source, function))
+    mentions = TagMentions.of(source, function, constants)
     if inspect.isclass(function):
         function, constants = _instance(source, function, constants), {}
     if completions != "text":
         description += f" {completions}"
-    return RewardFunction(source, function, constants, description, completions, reads_tags)
+    return RewardFunction(source, function, constants, description, completions, sees, mentions)
 
 
 def _instance(source: Source, kind: type, settings: dict) -> Callable:
@@ -107,16 +106,14 @@ class RewardFunction:
     Args:
         completions: how `completions` and `prompts` of chats are passed: "text" as strings that can also be indexed
             like a list of messages, "messages" as plain lists of messages.
-        reads_tags: the function looks for reasoning tags, so it gets the responses with them.
+        sees, mentions: decide `view`.
 
     Attributes:
         columns: the rollout columns that it cannot do without.
         named: those that its parameters name.
-        description: identifies the function, its constant arguments and the contents of its files.
         optional_keys: those of the prompts' keys that it takes, but does not need. A batch without one has None there.
         is_grader: it is one of this library's.
         reads_tokens: what it reads may depend on the model's tokenizer and chat template.
-        misses_reasoning: it is a user's, and gets only the answer of a response that has reasoning.
         is_environment_reward: it returns the result of the environments' own `get_reward`.
         reads_environments: it may query the episodes' environments, which must then stay alive until it has returned.
         environment_attributes: the names of the attributes and methods that it may use on them.
@@ -131,15 +128,17 @@ class RewardFunction:
         constants: dict,
         description: str,
         completions: str = "text",
-        reads_tags: bool = False,
+        sees: Sees = "auto",
+        mentions: TagMentions = _NO_MENTIONS,
     ):
         """
         Raises:
             ConfigError: if the function needs what it cannot be given, or does not take the responses.
         """
-        self.description, self.on_error, self.optional_keys = description, _raise, set()
+        self._description, self.on_error, self.optional_keys = description, _raise, set()
         self._function, self._constants, self._section = function, constants, source.key
-        self._passes_messages, self._reads_tags = completions == "messages", reads_tags
+        self._passes_messages, self._sees, self._mentions = completions == "messages", sees, mentions
+        self._has_reasoning_column = False
         self.is_grader = isinstance(function, Grader)
         # Raises a ValueError for a record to which the grader could not grade the responses.
         self._check_record = getattr(function, "check_record", None) if self.is_grader else None
@@ -164,6 +163,8 @@ class RewardFunction:
         keys = [p for p in free if p.name not in {*self._rollout_columns, *self._logs}]
         self._keys = [p.name for p in keys]
         self._needed_keys = [p.name for p in keys if p.default is p.empty and p.name != REASONING]
+        # A default of None only makes the parameter optional; any other is a value that its author means.
+        self._takes_reasoning = any(p.name == REASONING and (p.default is p.empty or p.default is None) for p in keys)
         self._check(source, [p.name for p in named])
         self.named = {*self._rollout_columns.values()}
         if self._takes_all:
@@ -172,10 +173,6 @@ class RewardFunction:
         names_tokens = bool(self.named & {"prompts", "response_tokens"})
         uses_all = self._takes_all and _uses(function, parameters[-1].name)
         self.reads_tokens = names_tokens or uses_all
-        sees_reasoning = reads_tags or REASONING in self._keys or self.named & {"raw_responses", "response_tokens"}
-        self.misses_reasoning = "responses" in self.named and not (
-            sees_reasoning or self.is_grader or self._passes_messages or function is environment_reward
-        )
         self.is_environment_reward = function is environment_reward
         self.reads_environments = (uses_all or "environments" in self._keys) and not self.is_environment_reward
         self.environment_attributes = attributes_used(function) if self.reads_environments else frozenset()
@@ -183,6 +180,42 @@ class RewardFunction:
             *self._rollout_columns.values(),
             *(["records"] if {*self._needed_keys} - {*NO_KEYS} else []),
         }
+
+    @property
+    def view(self) -> Sees:
+        """What `responses` are: "answer", "full" or "as_sent". Known once `note_optional_keys` has seen the prompts."""
+        return self._view(self._sees, self._has_reasoning_column)
+
+    @property
+    def description(self) -> str:
+        """Identifies the function, its constant arguments, the contents of its files and its `view`."""
+        is_as_released = self.view == self._view("auto_0.5", self._has_reasoning_column)
+        return self._description + ("" if is_as_released else identity_suffix(self.view))
+
+    @property
+    def code_digest(self) -> str:
+        """The part of `description` that identifies the contents of its files."""
+        return self._description.removesuffix(" messages").rpartition(" ")[2]
+
+    @property
+    def reasoning_arguments(self) -> list[str]:
+        """The arguments through which it gets the reasoning, whatever its `view`."""
+        takes_reasoning = self._takes_reasoning and not self._has_reasoning_column
+        return [*sorted(self.named & {"raw_responses", "response_tokens"}), *([REASONING] if takes_reasoning else [])]
+
+    @property
+    def misses_reasoning(self) -> bool:
+        """Whether it is a user's function that gets only the answer, although nobody has asked for that."""
+        is_unasked = self._sees in UNDECIDED and self.view == "answer" and not self.reasoning_arguments
+        return is_unasked and "responses" in self.named and not (self.is_grader or self._passes_messages)
+
+    def _view(self, sees: Sees, has_reasoning_column: bool) -> Sees:
+        if sees not in UNDECIDED:
+            return sees
+        is_apart = self._passes_messages and "completions" in self._rollout_columns
+        is_apart |= self._takes_reasoning and not has_reasoning_column
+        reads_tags = self._mentions.in_code if sees == "auto" else self._mentions.anywhere
+        return "full" if reads_tags and not is_apart else "answer"
 
     def __call__(self, prompts: list[str], responses: list[str], *, records: Sequence[dict] = (), **columns):
         """The function's value for B rollouts; beside `records`, `columns` may lack what is not in `self.columns`.
@@ -217,13 +250,12 @@ class RewardFunction:
         ]
         keys = dict.fromkeys(key for record in known for key in record if self._takes_all or key in self._keys)
         arguments = {key: [record.get(key) for record in known] for key in keys}
-        if REASONING in self._keys:
-            pairs = zip(records, rollouts["responses"], strict=True)
-            arguments[REASONING] = [record.get(REASONING) or getattr(text, "reasoning", "") for record, text in pairs]
-        takes_messages = self._passes_messages and "completions" in self._rollout_columns  # which have it apart
-        takes_reasoning = REASONING in self._keys and not any(REASONING in record for record in records)
-        if self._reads_tags and not (takes_messages or takes_reasoning):
-            rollouts = {**rollouts, "responses": list(map(with_reasoning, rollouts["responses"]))}
+        has_column = any(REASONING in record for record in records)
+        if self._takes_reasoning and not has_column:
+            arguments[REASONING] = [getattr(text, "reasoning", "") for text in rollouts["responses"]]
+        if (view := self._view(self._sees, has_column)) != "answer":
+            shown = with_reasoning if view == "full" else as_sent
+            rollouts = {**rollouts, "responses": list(map(shown, rollouts["responses"]))}
         arguments |= {name: rollouts[column] for name, column in self._rollout_columns.items()}
         if "completions" in arguments:
             arguments["completions"] = list(map(trl.completion, arguments["completions"]))
@@ -315,6 +347,7 @@ class RewardFunction:
 
     def note_optional_keys(self, record: dict) -> None:
         """Add the keys of a prompt to `optional_keys`, so that other prompts can come without them."""
+        self._has_reasoning_column |= REASONING in record
         taken = record.keys() if self._takes_all else record.keys() & {*self._keys}
         self.optional_keys |= taken - {*self._needed_keys, *PROMPT_KEYS, "messages"}
 

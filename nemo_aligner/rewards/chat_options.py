@@ -18,6 +18,8 @@ _SYSTEM_PROBE = {"role": "system", "content": "Answer with one word."}
 
 # Sends a request, and returns the error with which the server rejects it, or None if it is answered.
 Try = Callable[[ChatPrompt, Mapping[str, Any]], Awaitable[Exception | None]]
+# Whether the server accepts these options in a real request of the job.
+_SuitsJob = Callable[[Mapping[str, Any]], Awaitable[bool]]
 
 
 class Unsupported(ValueError):
@@ -31,11 +33,15 @@ class Option:
     Attributes:
         setting: what the user calls it.
         is_required: otherwise it is left out, with a warning, if the server rejects it.
+        is_extra: it is a provider's own, which may be valid only with certain prompts or with tools.
+        may_be_too_high: of a length limit that is not required: it is also left out if a lower one is accepted.
     """
 
     value: Any
     setting: str
     is_required: bool = True
+    is_extra: bool = False
+    may_be_too_high: bool = False
 
 
 def extra_options(fields: Mapping[str, Any], setting: str, own: Mapping[str, str]) -> dict[str, Option]:
@@ -56,7 +62,7 @@ def extra_options(fields: Mapping[str, Any], setting: str, own: Mapping[str, str
             json.dumps(value, allow_nan=False)
         except (TypeError, ValueError):
             raise ValueError(f"{setting} {name}={value} is not a JSON value; put it in quotes") from None
-    return {name: Option(value, f"{setting} {name}={value}") for name, value in fields.items()}
+    return {name: Option(value, f"{setting} {name}={value}", is_extra=True) for name, value in fields.items()}
 
 
 class RequestForm:
@@ -74,7 +80,8 @@ class RequestForm:
         self._url, self._options, self._is_chat = url, options, is_chat
         self._fields = {name: option.value for name, option in options.items()}
         self._accepts: dict[str, bool] = {}  # of the seed and the system role, once it is known
-        self.is_settled = False
+        self._not_in_probes: set[str] = set()  # options that the server takes only with the job's own requests
+        self.is_settled = self._has_answered = False
 
     def request(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> tuple[ChatPrompt, dict[str, Any]]:
         """The prompt and all fields to send, given those of this request alone."""
@@ -87,22 +94,34 @@ class RequestForm:
     def note_answered(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> None:
         """The arguments of `request`, after the server has answered it."""
         self._accepts = dict.fromkeys(_features(prompt, fields), True) | self._accepts
+        self._has_answered = True
 
-    async def probe(self, attempt: Try, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Exception | None:
+    async def probe(self, send: Try, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Exception | None:
         """Send a short prompt with the job's options, and adapt those that may be adapted.
 
         Args:
             prompt, fields: of one of the job's requests. Its seed and system role are tried too, if they are new.
+                It is sent itself only if the server rejects an extra option with the short prompt.
 
         Returns:
             The error with which the server rejects even the plainest request, or None.
 
         Raises:
-            Unsupported: if it rejects a required option. What `attempt` raises passes through.
+            Unsupported: if it rejects a required option. What `send` raises passes through.
         """
+
+        async def attempt(probe: ChatPrompt, options: Mapping[str, Any]) -> Exception | None:
+            return await send(probe, {name: x for name, x in options.items() if name not in self._not_in_probes})
+
+        async def suits_job(options: Mapping[str, Any]) -> bool:
+            if self._has_answered:
+                return True
+            own = {name: value for name, value in fields.items() if name != "seed"}
+            return await send(prompt or self._probe, {**options, **own}) is None
+
         error = await attempt(self._probe, self._fields)
         if error is not None and not self.is_settled:
-            error = await self._settle(attempt)
+            error = await self._settle(attempt, suits_job)
         if error is not None:
             return error
         self.is_settled = True
@@ -115,10 +134,10 @@ class RequestForm:
     def _probe(self) -> ChatPrompt:
         return [_PROBE] if self._is_chat else "1, 2,"
 
-    async def _settle(self, attempt: Try) -> Exception | None:
+    async def _settle(self, attempt: Try, suits_job: _SuitsJob) -> Exception | None:
         """An outage that ends in the meantime looks like a rejected option, so all options get a last try."""
         try:
-            fields = await self._negotiate(attempt)
+            fields = await self._negotiate(attempt, suits_job)
         except Unsupported:
             if await attempt(self._probe, self._fields) is None:
                 return None
@@ -131,7 +150,7 @@ class RequestForm:
             self._fields = fields
         return None
 
-    async def _negotiate(self, attempt: Try) -> dict[str, Any] | Exception:
+    async def _negotiate(self, attempt: Try, suits_job: _SuitsJob) -> dict[str, Any] | Exception:
         """The fields that are accepted when they are added one at a time, the required ones first."""
         fields = await self._limit(attempt)
         if isinstance(fields, Exception):
@@ -141,6 +160,9 @@ class RequestForm:
             error = await attempt(self._probe, {**fields, name: option.value})
             if error is None:
                 fields[name] = option.value
+            elif option.is_extra and await suits_job({**fields, name: option.value}):
+                fields[name] = option.value
+                self._not_in_probes.add(name)
             elif option.is_required:
                 raise _unsupported(option, error)
         return fields
@@ -151,7 +173,8 @@ class RequestForm:
         for name in _LIMITS:
             if (error := await attempt(self._probe, {name: option.value})) is None:
                 return {name: option.value}
-            if option.value > _SMALL_LIMIT and await attempt(self._probe, {name: _SMALL_LIMIT}) is None:
+            is_too_high = option.value > _SMALL_LIMIT and await attempt(self._probe, {name: _SMALL_LIMIT}) is None
+            if is_too_high and not option.may_be_too_high:
                 raise _unsupported(option, error)
             errors.append(error)
         if await attempt(self._probe, {}) is not None:

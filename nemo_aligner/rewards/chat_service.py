@@ -59,11 +59,11 @@ class ChatService:
         self._needs_usage, self._lacks_usage = needs_usage, False
         self._control: asyncio.Future[Failure | None] | None = None
 
-    def check(self, example: ChatPrompt) -> None:
+    def check(self, example: ChatPrompt, fields: Mapping[str, Any] | None = None) -> None:
         """Send the first control, so that a wrong setting is found at once. A busy server passes.
 
         Args:
-            example: a prompt of the job. It is not sent, but shows whether the system role is needed.
+            example, fields: a prompt of the job and its tools; see `RequestForm.probe`.
 
         Raises:
             ValueError: one line that begins with the setting to correct.
@@ -72,7 +72,7 @@ class ChatService:
         async def probe() -> Exception | None:
             client = self.client.with_timeout(CHECK_TIMEOUT_S)
             try:
-                return await self._form.probe(partial(_rejection, client), example, {})
+                return await self._form.probe(partial(_rejection, client), example, fields or {})
             except REQUEST_ERRORS as error:
                 return error
             finally:

@@ -94,25 +94,12 @@ def digest_of_files(source: Source, function: Callable) -> str | None:
     """SHA-256 of the function's file and of the user's modules that it imports; None for a built-in or an object."""
     if source.content is not None:
         return hashlib.sha256(source.content).hexdigest()
-    files = _files_of(source, function)
+    files = files_of(source, function)
     return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest() if files else None
 
 
-def mentions(pattern: re.Pattern[bytes], source: Source, function: Callable) -> bool:
-    """Whether the pattern occurs in the files of `digest_of_files`, or in those of the functions that it imports."""
-    if source.content is not None:
-        return pattern.search(source.content) is not None
-    inner = inspect.unwrap(function)
-    if isinstance(inner, functools.partial):
-        return pattern.search(repr(inner).encode()) is not None or mentions(pattern, source, inner.func)
-    nearby = getattr(inner, "__globals__", {}).values()
-    imported = [each for each in nearby if inspect.isfunction(each) and not each.__module__.startswith("nemo_aligner.")]
-    files = {*_files_of(source, inner if inspect.isroutine(inner) or inspect.isclass(inner) else type(inner))}
-    files |= {Path(each.__code__.co_filename) for each in imported}
-    return any(pattern.search(path.read_bytes()) for path in files if path.is_file())
-
-
-def _files_of(source: Source, function: Callable) -> list[Path]:
+def files_of(source: Source, function: Callable) -> list[Path]:
+    """The function's file and the user's modules that it imports."""
     try:
         file = inspect.getsourcefile(inspect.unwrap(function))
     except (TypeError, OSError):

@@ -10,6 +10,7 @@ from omegaconf import OmegaConf
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.rewards.worker import RewardService
 from nemo_aligner.workers.failure import Failure
 from nemo_aligner.workers.pool import WorkerPool
@@ -50,10 +51,11 @@ class FunctionProcess:
         limits: TimeLimits,
         is_one_of_several: bool = False,
         completions: str = "text",
+        sees: Sees = "auto",
     ):
         self._source, self.limits, self.is_one_of_several = source, limits, is_one_of_several
         self._first_limit_s = limits.first_call
-        self._pool = WorkerPool(RewardService(source, constants, completions))
+        self._pool = WorkerPool(RewardService(source, constants, completions, sees))
         try:
             self.signature = self._start()
         except BaseException:
@@ -112,15 +114,16 @@ def start_reward_function(
     limits: TimeLimits = _DEFAULT_LIMITS,
     is_one_of_several: bool = False,
     completions: str = "text",
+    sees: Sees = "auto",
 ) -> FunctionProcess:
     """As `load_reward_function` of `python_reward`, for calls in a worker process, which is started.
 
     Args:
         is_one_of_several: the function does not apply to prompts without the keys that it needs.
-        completions: see `RewardFunction`.
+        completions, sees: see `RewardFunction`.
     """
     source = Source(key, target)
-    return FunctionProcess(source, plain_dict(source, kwargs), limits, is_one_of_several, completions)
+    return FunctionProcess(source, plain_dict(source, kwargs), limits, is_one_of_several, completions, sees)
 
 
 def plain_dict(source: Source, kwargs: Mapping | None) -> dict:

@@ -21,7 +21,8 @@ what it gets, as in TRL:
     any other name   list             that key of the prompts' lines
     **kwargs                          everything else of the above
 
-A function whose files or kwargs mention a reasoning tag gets `responses` with their reasoning in tags.
+With `sees: full`, `responses` have their reasoning in tags. That is the default if the function's code or kwargs
+mention a reasoning tag.
 
 Every prompt must have the keys that the function names. Only parameters with a default value, and `**kwargs`, can do
 without; they get `None` for a prompt that lacks the key. If the first two names are none of these, as in
@@ -134,6 +135,9 @@ class PythonRewardModel(Scorer):
         self.num_workers = len(functions)
         self.description = getattr(self._workers.signature, "description", None)
         self.record_keys = getattr(self._workers.signature, "record_keys", frozenset())
+        signature = self._workers.signature
+        reads_text = isinstance(signature, RewardFunction) and not signature.is_environment_reward
+        self.sees_reasoning = not (reads_text and signature.view == "answer")
         self._detokenizer = Detokenizer(tokenizer, end_strings)
 
     def infer_rm(self, rollout_batch: Mapping) -> ScoresFuture:

@@ -132,7 +132,7 @@ def scores_of(
         if signature.misses_reasoning and any(isinstance(each, Answer) for each in responses):
             warn_once(
                 "reward functions get a response's answer without its reasoning; to judge the reasoning or its length, "
-                "take the argument reasoning or raw_responses"
+                "pass --reward-sees full, or take the argument reasoning or raw_responses"
             )
         for row, record in enumerate(records):
             is_in_run = step is not None and step[row] is not None

@@ -27,8 +27,15 @@ class FunctionSettings(Section):
         1200, gt=0, description="timeout in seconds for importing the function, and for its first call"
     )
     total_timeout_s: float = Field(3600, gt=0, description="time limit in seconds for one batch, including all retries")
+    sees: Literal["auto", "answer", "full", "auto_0.5"] = Field(
+        "auto",
+        description="answer: responses without their reasoning; full: with it, in tags; auto: as in the resumed run, "
+        "otherwise full if the function's code mentions a reasoning tag; auto_0.5: comments count too",
+    )
 
     def __post_init__(self):
+        if self.target is None and self.sees != "auto":
+            raise ValueError(f"sees={self.sees} needs target: it applies only to the function of its own section")
         if self.target is None and self.kwargs is not None:
             raise ValueError(f"kwargs={self.kwargs} needs target: package.module.function or path/to/file.py:function")
 
@@ -88,6 +95,8 @@ class WeightedReward(RewardFunction):
     def __post_init__(self):
         if (self.target is None) == (self.remote_rm is None):
             raise ValueError("target (a Python function) or remote_rm (a server) must be set, and not both")
+        if self.target is None and self.sees != "auto":
+            raise ValueError(f"sees={self.sees} needs target: a server gets tokens, and has this setting itself")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,6 +9,7 @@ from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, plain_dict, start_reward_function
 from nemo_aligner.rewards.names import full_target, implied_kwargs, reward_names
+from nemo_aligner.rewards.reasoning_view import Sees
 
 ONLY = "model.rs.reward"  # the section of a single reward
 
@@ -28,6 +29,7 @@ class RewardSource:
     timeout_s: float = TimeLimits.call
     total_timeout_s: float = TimeLimits.total
     completions: str = "text"
+    sees: Sees = "auto"
     name: str = ""  # tells equal rewards apart, each of which has its own processes
 
     def start(self) -> FunctionProcess:
@@ -36,7 +38,7 @@ class RewardSource:
         assert self.target is not None
         kwargs = {**implied_kwargs(self.target), **plain_dict(Source(self.key, self.target), self.kwargs)}
         target = full_target(self.target)
-        return start_reward_function(target, kwargs, self.key, limits, self.key != ONLY, self.completions)
+        return start_reward_function(target, kwargs, self.key, limits, self.key != ONLY, self.completions, self.sees)
 
 
 def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
@@ -53,8 +55,8 @@ def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
 
 def function_sections(rs: DictConfig) -> dict[str, DictConfig]:
     """The sections of `model.rs` that can configure a reward function, by their full keys. `rs` need not be valid."""
-    if not isinstance(rs.rewards, DictConfig):
-        return {ONLY: rs.reward}
+    if not isinstance(rs.get("rewards"), DictConfig):
+        return {ONLY: rs.reward} if "reward" in rs else {}
     entries = {f"model.rs.rewards.{name!s}": entry for name, entry in rs.rewards.items()}
     return {key: entry for key, entry in entries.items() if isinstance(entry, DictConfig) and entry.get("target")}
 

@@ -14,10 +14,12 @@ class Answer(ChatText):
     Attributes:
         reasoning: that of all turns.
         inline: the response with its reasoning in tags.
+        sent: the response with its reasoning only where the source had that within the text.
     """
 
     reasoning: str
     inline: str
+    sent: str
 
 
 def response_text(answer: Message, turns: Sequence[Message] | None = None) -> str:
@@ -29,12 +31,18 @@ def response_text(answer: Message, turns: Sequence[Message] | None = None) -> st
     text.reasoning = "\n\n".join(each.reasoning for each in messages if each.reasoning)
     inline = [each.as_dict(None) | {"content": each.inline} for each in messages]
     text.inline = answer.inline if turns is None else ChatText(answer.inline, inline)
+    text.sent = answer.text if turns is None else ChatText(answer.text, [each.as_given() for each in turns])
     return text
 
 
 def with_reasoning(response: str) -> str:
     """An entry of `responses` with its reasoning in tags."""
     return response.inline if isinstance(response, Answer) else response
+
+
+def as_sent(response: str) -> str:
+    """An entry of `responses` as its model, server or file gave it."""
+    return response.sent if isinstance(response, Answer) else response
 
 
 def text_columns(completions: Sequence[Completion]) -> dict[str, Any]:

@@ -24,6 +24,7 @@ class WeightedSum(Scorer):
         self._scorers = {name: (weight, Adapter(reward)) for name, (weight, reward) in rewards.items()}
         self.description = {name: [weight, each.description] for name, (weight, each) in self._scorers.items()}
         self.record_keys = frozenset(key for _, each in self._scorers.values() for key in each.record_keys)
+        self.sees_reasoning = all(getattr(each, "sees_reasoning", True) for _, each in rewards.values())
         self.num_workers = max((each.num_workers for _, each in self._scorers.values()), default=1)
 
     def infer_rm(self, rollout_batch: Mapping) -> ScoresFuture:

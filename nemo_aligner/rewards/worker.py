@@ -4,6 +4,7 @@ from nemo_aligner.errors import one_line
 from nemo_aligner.rewards.arguments import RewardFunction, as_list, load_function
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.live_environment import EnvironmentGone
+from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.rewards.refusals import verdict_on
 from nemo_aligner.workers.failure import Failure, describe, failed, location
 from nemo_aligner.workers.service import Service
@@ -12,12 +13,12 @@ from nemo_aligner.workers.service import Service
 class RewardService(Service):
     """Loads and calls one reward function; the arguments are those of `load_function`."""
 
-    def __init__(self, source: Source, constants: dict, completions: str):
-        self._source, self._constants, self._completions = source, constants, completions
+    def __init__(self, source: Source, constants: dict, completions: str, sees: Sees):
+        self._source, self._constants, self._completions, self._sees = source, constants, completions, sees
 
     def load(self) -> RewardFunction:
         """Import the function. The caller receives its signature, without the function itself."""
-        self._function = load_function(self._source, self._constants, self._completions)
+        self._function = load_function(self._source, self._constants, self._completions, self._sees)
         self._function.on_error = _failure_or_raise
         return self._function
 

@@ -25,12 +25,12 @@ CONFIGS = Path(__file__).resolve().parents[1] / "configs"
 
 @contextlib.contextmanager
 def exit_on_config_error():
-    """Turn a `ConfigError`, or the error of a key that cannot be read, into one line on stderr and exit code 2."""
+    """Turn a `ConfigError`, or the error of a key that cannot be read, into one line on stderr and its exit code."""
     try:
         yield
     except ConfigError as error:
         print(f"error: {error}", file=sys.stderr)
-        sys.exit(2)
+        sys.exit(error.exit_code)
     except yaml.YAMLError as error:  # it names the file, if it was read from one
         place, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None)
         where = f"{place.name}, line {place.line + 1}: {problem}" if place and problem else one_line(str(error))
@@ -154,11 +154,6 @@ def describe_unknown_key(key: str, settings: dict) -> str:
         return f"{key} is not in the configuration; did you mean {' or '.join(meant)}? A new key needs a + before it"
     example = ", such as one of the checkpoint's own config," if key.startswith("model.") else ""
     return f"{key} is not in the configuration; a new key{example} needs a + before it: +{key}=..."
-
-
-def settings_file(folder: Path) -> Path:
-    """Where `megatron-rs train` saves a run's settings: beside its folder, in which a new run would set them aside."""
-    return folder.with_name(f"{folder.name}.yaml")
 
 
 def mapping(option: str, text: str | None) -> dict:

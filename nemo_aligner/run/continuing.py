@@ -12,10 +12,18 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, PRETRAINED, UNTRACKED_KEYS, with_implicit_settings
+from nemo_aligner.algorithms.run_settings import (
+    ADD_REWARD,
+    NUM_PROMPTS,
+    PRETRAINED,
+    UNTRACKED_KEYS,
+    is_rule,
+    with_implicit_settings,
+)
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.log import log
 from nemo_aligner.run.command_line import CONFIGS
+from nemo_aligner.run.resumed_rules import resumed_rules
 from nemo_aligner.run.stored_code import check_stored_setting
 from nemo_aligner.settings import leaves
 
@@ -38,15 +46,25 @@ def continue_settings(cfg: DictConfig, given: Sequence[str] | None = None) -> li
     Returns:
         The keys that the checkpoint has set.
     """
+    if given is None and _is_weight_overridden() and OmegaConf.select(cfg, ADD_REWARD) is None:
+        _set(cfg, ADD_REWARD, True)
     given = _given_to_hydra() if given is None else given
-    checkpoint = None if given is None else _checkpoint_to_resume(cfg)
+    checkpoint = checkpoint_to_resume(cfg)
     if checkpoint is None:
         return []
+    changed = [] if given is None else _continue_unless_given(cfg, given, checkpoint)
+    for key, value in resumed_rules(cfg, checkpoint).items():
+        check_stored_setting(key, value, checkpoint)
+        _set(cfg, key, value)
+    return changed
+
+
+def _continue_unless_given(cfg: DictConfig, given: Sequence[str], checkpoint: Path) -> list[str]:
     stored = with_implicit_settings(read_run_state(checkpoint).get("settings") or {})
     if any(key.startswith(_REWARDS) for key in given):
         given = [*given, "model.rs.reward", "model.rs.rewards"]
     sections = tuple(f"{key}." for key in given)
-    wanted = {key: value for key, value in stored.items() if key not in _OF_EACH_START}
+    wanted = {key: value for key, value in stored.items() if key not in _OF_EACH_START and not is_rule(key)}
     as_it_was = copy.deepcopy(cfg)
     for key, value in wanted.items():
         if not _is_interpolation(cfg, key):
@@ -64,6 +82,12 @@ def continue_settings(cfg: DictConfig, given: Sequence[str] | None = None) -> li
         values = ", ".join(f"{key}={wanted[key]}" for key in changed)
         log.info(f"resuming {checkpoint} with its settings, as the command does not give them: {values}")
     return changed
+
+
+def _is_weight_overridden() -> bool:
+    """Whether a script's command line has the environment's weight; a copy of the default config has it, too."""
+    overrides = HydraConfig.get().overrides.task if HydraConfig.initialized() else ()
+    return any(override.lstrip("+").startswith("model.rs.environment.reward_weight=") for override in overrides)
 
 
 def _given_to_hydra() -> list[str] | None:
@@ -88,9 +112,9 @@ def _keys(content: dict) -> Iterable[str]:
     return (key for key, _ in leaves(content))
 
 
-def _checkpoint_to_resume(cfg: DictConfig) -> Path | None:
+def checkpoint_to_resume(cfg: DictConfig) -> Path | None:
     """As NeMo's exp_manager will choose it."""
-    manager, newest = cfg.exp_manager, None
+    manager, newest = cfg.get("exp_manager") or {}, None
     if manager.get("resume_if_exists"):
         folder = OmegaConf.select(manager, "checkpoint_callback_params.dirpath")
         newest = newest_complete_checkpoint(folder or _log_dir(manager) / "checkpoints", settles=False)

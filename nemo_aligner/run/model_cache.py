@@ -4,6 +4,7 @@ Callers get a hard link or a copy, so the cache can be deleted at any time.
 """
 
 import contextlib
+import functools
 import hashlib
 import json
 import shutil
@@ -16,12 +17,13 @@ from huggingface_hub.utils import WeakFileLock
 from nemo_aligner import convert
 from nemo_aligner.package_info import __version__
 from nemo_aligner.run.converting import convert_apart
+from nemo_aligner.run.outputs import checksum, write_atomically
 
 MAX_MODELS = 4
 # A conversion needs two copies at its peak, and float32 doubles the size of most published weights.
 _FREE_SPACE_PER_BYTE = 6
 _ABANDONED_AFTER_S = 24 * 3600
-_ARCHIVE, _WARNINGS = "model.nemo", "warnings.json"
+_ARCHIVE, _WARNINGS, _CHECKSUMS = "model.nemo", "warnings.json", "checksums"
 
 
 def convert_cached(source: Path, archive: Path, precision: str | None) -> list[str]:
@@ -41,7 +43,10 @@ def convert_cached(source: Path, archive: Path, precision: str | None) -> list[s
 
 
 def cache_entry(source: Path, precision: str | None) -> Path | None:
-    """The folder with the converted model, which is written if necessary; None if the cache is full or read-only.
+    """The folder with the converted model, which is written if it is missing or damaged.
+
+    Returns:
+        None if the cache is full or read-only.
 
     Raises:
         ConfigError: if the model cannot be converted.
@@ -56,15 +61,37 @@ def cache_entry(source: Path, precision: str | None) -> Path | None:
             stack.enter_context(WeakFileLock(entry / "lock"))
         except OSError:
             return None
-        if (entry / _WARNINGS).exists() and (entry / _ARCHIVE).exists():
+        if _is_intact(entry):
             return entry
+        for name in (_WARNINGS, _ARCHIVE):  # runs have links to the archive, so it is never written in place
+            (entry / name).unlink(missing_ok=True)
         for leftover in filter(Path.is_dir, entry.iterdir()):  # of a conversion that was killed
             shutil.rmtree(leftover, ignore_errors=True)
         if shutil.disk_usage(cache).free < _FREE_SPACE_PER_BYTE * sum(file.stat().st_size for file in files):
             return None
-        (entry / _WARNINGS).write_text(json.dumps(convert_apart(source, entry / _ARCHIVE, precision)))
+        warnings = convert_apart(source, entry / _ARCHIVE, precision)
+        write_atomically(entry / _WARNINGS, json.dumps(warnings))
+        write_atomically(entry / _CHECKSUMS, _checksums(entry))
     _evict(cache)
     return entry
+
+
+def _is_intact(entry: Path) -> bool:
+    try:
+        return (entry / _CHECKSUMS).read_bytes() == _checksums(entry).encode()
+    except FileNotFoundError:
+        return False
+
+
+def _checksums(entry: Path) -> str:
+    files = [(entry / name, (entry / name).stat()) for name in (_ARCHIVE, _WARNINGS)]
+    return " ".join(_checksum(path, (found.st_ino, found.st_size, found.st_ctime_ns)) for path, found in files)
+
+
+@functools.cache
+def _checksum(file: Path, version: tuple[int, ...]) -> str:
+    """A run asks for its entry twice, and reading a large model takes seconds."""
+    return checksum(file)
 
 
 def _key(files: list[Path], precision: str | None) -> str:

@@ -5,7 +5,7 @@ import shlex
 import shutil
 import sys
 import textwrap
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 
 import torch
@@ -22,22 +22,20 @@ from nemo_aligner.log import log, note
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
-from nemo_aligner.rewards.names import short_name
-from nemo_aligner.rewards.sources import RewardSource
-from nemo_aligner.run.command_line import settings_file
 from nemo_aligner.run.memory_plan import plan_in_words
+from nemo_aligner.run.run_folder import saved_settings
 from nemo_aligner.run.settings import RunSettings
 
 
 def tell_beginning(
     cfg: DictConfig,
     settings: RunSettings,
-    sources: Mapping[str, RewardSource],
+    reward: Iterable[str],
     model,
     trainer: RSTrainer,
     log_dir: Path,
 ) -> None:
-    """Print the banner. Collective over all ranks."""
+    """Print the banner, with these lines on the `reward`. Collective over all ranks."""
     rs, max_rollouts = settings.model.rs, trainer.max_rollouts_per_prompt
     size = _millions(model.parameters())
     name = Path(settings.pretrained_checkpoint.restore_from_path).stem
@@ -67,8 +65,8 @@ def tell_beginning(
     note(f"prompts    {_prompts_in_words(trainer)}")
     for understood in data_in_words(cfg.model.data):
         note(textwrap.fill(f"read as    {understood}", width=80, subsequent_indent=" " * 11, break_on_hyphens=False))
-    for source in sources.values():
-        note(f"reward     {_in_words(source)}")
+    for line in reward:
+        note(line)
     if trainer.num_sft_steps:
         note(f"SFT        the first {trainer.num_sft_steps} steps train on the reference answers")
     note(f"each step  {each_step}")
@@ -115,13 +113,16 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer) -> None:
     for line in [*changes_in_words(heldout), *compared]:
         note(line)
     if trainer.held_out.reason_to_stop() is None:
+        if trainer.is_limited_by_time:
+            note(f"budget     {settings.trainer.rs.max_minutes:g} minutes are used up; the same command trains further")
         num_prompts = trainer.num_steps_per_epoch * trainer.num_prompts_per_step
         if reasons := reasons_to_continue(heldout, trainer.consumed_samples, num_prompts):
             note(f"continue   {'; '.join(reasons)}")
             note(f"           {_how_to_continue(trainer, log_dir)}")
     if (log_dir / PAGE).exists():
         note(f"report     {log_dir / PAGE}")
-    archive = next((log_dir / "checkpoints").glob("*.nemo"), None)
+    own = log_dir / "checkpoints" / f"{settings.exp_manager.name}.nemo"
+    archive = own if own.exists() else next((log_dir / "checkpoints").glob("*.nemo"), None)
     if archive is None:
         return
     which = ""
@@ -143,8 +144,8 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer) -> None:
 
 def _how_to_continue(trainer: RSTrainer, log_dir: Path) -> str:
     """For as long again. A run of `megatron-rs train` has its settings in a file."""
-    file, num_steps = settings_file(log_dir), 2 * trainer.step - trainer.num_sft_steps
-    if not file.exists():
+    file, num_steps = saved_settings(log_dir), 2 * trainer.step - trainer.num_sft_steps
+    if file is None:
         limits = "" if trainer.is_limited_by_time else f", trainer.rs.max_steps={num_steps} and enough max_epochs"
         return f"run the training script with exp_manager.explicit_log_dir={log_dir}{limits}"
     command = f"{_command()} train --config {shlex.quote(str(file))}"
@@ -155,12 +156,3 @@ def _command() -> str:
     """As it can be typed here."""
     name = "megatron-rs"
     return name if shutil.which(name) else os.path.relpath(Path(sys.executable).with_name(name))
-
-
-def _in_words(source) -> str:
-    name = (
-        short_name(source.target)
-        if source.target
-        else "the server at {ip}:{port}".format(**source.remote_rm.reward_model)
-    )
-    return name if source.weight == 1 else f"{source.weight:g} x {name}"

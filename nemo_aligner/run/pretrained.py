@@ -9,7 +9,7 @@ from pathlib import Path
 
 from huggingface_hub.utils import WeakFileLock
 
-from nemo_aligner.checkpoint.archive import CONFIG_FILE
+from nemo_aligner.checkpoint.archive import CONFIG_FILE, check_archive
 from nemo_aligner.convert.hub import check_given, has_weights, local_model
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
@@ -71,6 +71,8 @@ def archive_for_run(model: str | Path, run: Path) -> Path:
     """
     kept = _kept_archive(model, run)
     if _is_final(kept, model, run):
+        if not _is_whole(kept):
+            raise ConfigError(f"{kept}, the run's copy of {model}, is damaged; delete it to convert that model again")
         return kept
     path = locate(model)
     if is_archive(path):
@@ -146,11 +148,19 @@ def _is_final(kept: Path, model: str | Path, run: Path) -> bool:
 
 
 def _is_current(kept: Path, model: str | Path, path: Path) -> bool:
-    """Whether it is newer than the model at `path`. A copied file may keep its mtime, but not its ctime."""
+    """Whether it is complete, and newer than the model at `path`. A copy may keep its mtime, but not its ctime."""
     sources = [path] if path.is_file() else [path, *path.iterdir()]
     if is_run(Path(model)):
         sources.append(path.parent)  # in which another may have become the best
-    return kept.exists() and kept.stat().st_mtime >= max(file.stat().st_ctime for file in sources)
+    return kept.exists() and kept.stat().st_mtime >= max(file.stat().st_ctime for file in sources) and _is_whole(kept)
+
+
+def _is_whole(archive: Path) -> bool:
+    try:
+        check_archive(archive)
+    except ConfigError:
+        return False
+    return True
 
 
 def _is_checkpoint(path: Path) -> bool:

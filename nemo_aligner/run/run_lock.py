@@ -1,5 +1,6 @@
-"""Lock that allows one run at a time per log folder: two would write the same checkpoints and rollout files."""
+"""Lock that allows one run or job at a time per folder: two would write the same checkpoints and rollout files."""
 
+import contextlib
 import fcntl
 import os
 import socket
@@ -9,43 +10,56 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.run.launcher import is_first_process
 
-# In a subfolder, because NeMo moves files directly in the log folder away at every start.
 LOCK = Path(".lock", "holder")
 
 
 def hold_log_dir(log_dir: str | Path, setting: str = "exp_manager.explicit_log_dir") -> None:
-    """Lock the folder against other runs until this process ends, in whatever way.
+    """On global rank 0, lock the folder as `lock_folder` does, until this process ends in whatever way."""
+    if is_first_process() and (descriptor := lock_folder(Path(log_dir), setting)) is not None:
+        name_holder(descriptor)
 
-    Only global rank 0 takes the lock. If the file system has no locks, only warn.
+
+def lock_folder(folder: Path, setting: str) -> int | None:
+    """Create and lock a folder. Returns the descriptor that holds the lock, or None, with a warning, without locks.
 
     Args:
         setting: the key or option that names the folder, for messages.
 
     Raises:
-        ConfigError: on global rank 0, if the folder cannot be created or another process holds the lock.
+        ConfigError: if the folder cannot be created or another process holds the lock.
     """
-    if not is_first_process():
-        return
-    path = Path(log_dir) / LOCK
-    try:
-        Path(log_dir).mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(f"the log folder {log_dir} cannot be made ({error.strerror}); correct {setting}") from error
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        # Never closed. Unlike a `flock` lock, a record lock is not inherited by children that outlive this process.
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
-        is_ours = _try_to_lock(descriptor)
-    except OSError as error:
-        log.warning(f"{path} cannot be locked ({error.strerror}); make sure that no other run uses this log folder")
-        return
-    if not is_ours:
-        raise ConfigError(
-            f"the log folder {log_dir} is in use by {path.read_text() or 'another run'}; wait until that has ended, or "
-            f"give this run another {setting} (if it has ended, delete {path})"
-        )
-    os.ftruncate(descriptor, 0)
-    os.write(descriptor, f"process {os.getpid()} on {socket.gethostname()}".encode())
+    path = folder / LOCK
+    while True:
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise ConfigError(f"the folder {folder} cannot be made ({error.strerror}); correct {setting}") from error
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            # Unlike a `flock` lock, a record lock is not inherited by children that outlive this process.
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
+            is_ours = _try_to_lock(descriptor)
+        except OSError as error:
+            log.warning(f"{path} cannot be locked ({error.strerror}); make sure that no other run uses this folder")
+            return None
+        if not is_ours:
+            holder = os.pread(descriptor, 200, 0).decode(errors="replace") or "another command"
+            os.close(descriptor)
+            raise ConfigError(
+                f"the folder {folder} is in use by {holder}; wait until that has ended, or give this run another "
+                f"{setting} (if it has ended, delete {path})"
+            )
+        with contextlib.suppress(FileNotFoundError):
+            if os.path.samestat(os.fstat(descriptor), path.stat()):
+                return descriptor
+        os.close(descriptor)  # its last holder has removed the file in the meantime
+
+
+def name_holder(descriptor: int) -> None:
+    """Write this process into the lock file, for the error of whoever finds it locked."""
+    with contextlib.suppress(OSError):  # the disk is full
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, f"process {os.getpid()} on {socket.gethostname()}".encode(), 0)
 
 
 def _try_to_lock(descriptor: int) -> bool:

@@ -37,7 +37,8 @@ def serve_function(cfg: DictConfig) -> None:
     check_port_is_free(settings.inference.address, settings.inference.port)
     reward = settings.reward
     limits = TimeLimits(reward.first_timeout_s, reward.timeout_s, reward.total_timeout_s)
-    function = start_reward_function(reward.target and full_target(reward.target), reward.kwargs, "reward", limits)
+    target = reward.target and full_target(reward.target)
+    function = start_reward_function(target, reward.kwargs, "reward", limits, sees=reward.sees)
     tokenizer = load_tokenizer(cfg.tokenizer)
     check_end_strings(cfg.end_strings, tokenizer, key="end_strings")
     PythonRewardServer(

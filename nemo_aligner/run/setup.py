@@ -132,7 +132,7 @@ def init_using_ptl(ptl_trainer: Trainer, ptl_model, train_dataloader, train_ds) 
     if not ptl_model.with_distributed_adam:
         drop_distributed_optimizer_keys(ptl_model.cfg.optim)
     settings = tracked_settings(ptl_model.cfg, ptl_model.restored_from, len(train_ds))
-    ptl_model.rs_settings = {**getattr(ptl_trainer, "tracked_settings", {}), **settings}
+    ptl_model.rs_settings = {**settings, **getattr(ptl_trainer, "tracked_settings", {})}
     if resumed_state is not None:
         check_resumed(resumed_state, ptl_model.rs_settings, ptl_trainer.ckpt_path)
     ptl_trainer.state.fn = TrainerFn.FITTING

@@ -1,6 +1,6 @@
 """A training run, from its configuration to its end."""
 
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from itertools import chain
 from pathlib import Path
 
@@ -12,8 +12,9 @@ from nemo.utils.get_rank import is_global_rank_zero
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.rs import RSTrainer
-from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, has_same_data
+from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, check_immutable, has_same_data, tracked_settings
 from nemo_aligner.checkpoint.archive import KEY, naming
+from nemo_aligner.checkpoint.resuming import check_can_resume, read_run_state
 from nemo_aligner.compat.offline_wandb import repeat_curves
 from nemo_aligner.data.nlp.builders import (
     build_dataloader,
@@ -33,6 +34,7 @@ from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.config import RunConfig, resolve_config
+from nemo_aligner.run.continuing import checkpoint_to_resume
 from nemo_aligner.run.memory_plan import check_room
 from nemo_aligner.run.overview import tell_beginning, tell_end
 from nemo_aligner.run.pretrained import archive_for_run
@@ -54,24 +56,58 @@ from nemo_aligner.run.used_prompts import used_prompts
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode, warn_of_hidden_keys
 
 
-def run(cfg: DictConfig, user_code: UserCode | None = None) -> bool:
+class Supervisor:
+    """What the caller of `run` does when a run starts, saves and ends. This one locks the folder, and nothing else."""
+
+    def lock(self, log_dir: Path) -> None:
+        hold_log_dir(log_dir)
+
+    def started(self, rules: dict[str, object]) -> AbstractContextManager:
+        """Context manager for all that changes the run's folder. `rules` are from `UserCode.reward_rules`."""
+        return nullcontext()
+
+    def saved(self, step: int) -> None:
+        """Called on rank 0 once the checkpoint of `step` is complete."""
+
+    def finished(self, num_steps: int) -> None:
+        """Called once all steps are done and the model is saved; `num_steps` are those of this start."""
+
+
+def run(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Supervisor | None = None) -> bool:
     """`train`, in which an error ends all ranks, and one that the user can fix is a single line."""
     with exit_on_config_error(), exit_on_reward_error(), end_all_ranks_on_error():
         show_only_notes()
-        return train(cfg, user_code)
+        return train(cfg, user_code, supervisor)
 
 
-def train(cfg: DictConfig, user_code: UserCode | None = None) -> bool:
+def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Supervisor | None = None) -> bool:
     """Train as configs/gpt_rs_actor.yaml describes. Returns whether all steps are done.
 
     Args:
         cfg: is not changed.
         user_code: processes that the caller has already started; they are ended here.
     """
-    config = resolve_config(_with_archive(cfg))
+    config, supervisor = resolve_config(_with_archive(cfg)), supervisor or Supervisor()
+    _check_checkpoint(config.values)
     with user_code or UserCode() as user_code:
         check_user_code(config.values, user_code)
-        return _train(config, user_code)
+        for_nemo, rules = config.for_nemo(), user_code.reward_rules(config.values)
+        trainer = create_trainer(for_nemo, "rs")
+        trainer.tracked_settings |= rules
+        check_room(config.values)
+        join_started_processes(trainer)
+        if (known_dir := config.settings.exp_manager.explicit_log_dir) is not None:
+            supervisor.lock(known_dir)  # must come before an earlier start's logs are moved
+        with supervisor.started(rules):
+            return _train(config, for_nemo, trainer, user_code, supervisor)
+
+
+def _check_checkpoint(cfg: DictConfig) -> None:
+    """Refuse a checkpoint that this run cannot continue, while nothing in its folder has changed."""
+    if (checkpoint := checkpoint_to_resume(cfg)) is not None:
+        check_can_resume(checkpoint)
+        if stored := read_run_state(checkpoint).get("settings"):
+            check_immutable(stored, tracked_settings(cfg.model, None, 0), checkpoint)
 
 
 def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = None) -> None:
@@ -94,18 +130,12 @@ def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = No
     warn_of_hidden_keys(functions, records)
 
 
-def _train(config: RunConfig, user_code: UserCode) -> bool:
-    settings, cfg, for_nemo = config.settings, config.values, config.for_nemo()
+def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode, supervisor: Supervisor) -> bool:
+    settings, cfg = config.settings, config.values
     rs, restore_path = settings.model.rs, settings.pretrained_checkpoint.restore_from_path
-    trainer = create_trainer(for_nemo, "rs")
-    check_room(cfg)
-    join_started_processes(trainer)
-    known_dir = settings.exp_manager.explicit_log_dir
-    if known_dir is not None:
-        hold_log_dir(known_dir)  # must come before NeMo moves an earlier run's files within it
     log_dir = exp_manager(trainer, for_nemo.exp_manager)
-    if known_dir is None:
-        hold_log_dir(log_dir)
+    if settings.exp_manager.explicit_log_dir is None:
+        supervisor.lock(log_dir)
     logger = CustomLoggerWrapper(trainer.loggers)
 
     model = load_from_nemo(MegatronGPTRSModel, for_nemo.model, trainer, strict=True, restore_path=restore_path)
@@ -118,11 +148,13 @@ def _train(config: RunConfig, user_code: UserCode) -> bool:
     del model._train_dl  # the dummy is no longer needed
     optimizer, scheduler = extract_optimizer_scheduler_from_ptl_model(model)
     ckpt_callback = add_custom_checkpoint_callback(trainer, model, settings.trainer.rs.best_can_resume)
+    ckpt_callback.on_saved = lambda: supervisor.saved(model.rs_trainer_state["step"])
     if resumed_state is not None and is_global_rank_zero():
         repeat_curves(trainer.loggers, log_dir)
     logger.log_hyperparams(OmegaConf.to_container(cfg))
 
     sources = user_code.reward_sources(cfg)
+    reward_lines = user_code.reward_in_words(sources, user_code.tools(cfg))
     rm = user_code.enter_context(closing(build_reward(cfg, model.tokenizer, sources, user_code.function)))
     model.environments = user_code.tools(cfg)
     if not is_replica_source():
@@ -144,10 +176,12 @@ def _train(config: RunConfig, user_code: UserCode) -> bool:
     )
     if resumed_state is not None:
         rs_trainer.load_state_dict(resumed_state)
-    tell_beginning(cfg, settings, sources, model, rs_trainer, log_dir)
+    tell_beginning(cfg, settings, reward_lines, model, rs_trainer, log_dir)
+    first_step = rs_trainer.step
     rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
+        supervisor.finished(rs_trainer.step - first_step)
         tell_end(settings, log_dir, rs_trainer)
     return is_complete
 

@@ -1,6 +1,8 @@
 """The processes that run a training run's reward functions and tools. Imports neither torch nor NeMo."""
 
 import contextlib
+from collections.abc import Mapping
+from dataclasses import replace
 from itertools import product
 
 from omegaconf import DictConfig
@@ -10,6 +12,7 @@ from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.formula import reward_in_words
 from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.sources import RewardSource, reward_sources, with_environment_reward
 from nemo_aligner.rewards.trial import Records, Tokenize, try_functions
@@ -32,10 +35,15 @@ class UserCode(contextlib.ExitStack):
 
     def function(self, source: RewardSource) -> FunctionProcess:
         """The process of a reward function. Raises ConfigError if the function cannot be loaded."""
-        process = next((process for known, process in self._functions if known == source), None)
-        if process is None:
-            process = self.enter_context(contextlib.closing(source.start()))
-            self._functions.append((source, process))
+        for known, process in self._functions:
+            if known == source or replace(known, sees=process.signature.view) == source:
+                return process
+        for known, process in self._functions:
+            if replace(known, sees=source.sees) == source:  # a checkpoint has changed `sees` since the trial
+                process.close()
+        process = self.enter_context(contextlib.closing(source.start()))
+        self._functions = [each for each in self._functions if replace(each[0], sees=source.sees) != source]
+        self._functions.append((source, process))
         return process
 
     def tools(self, cfg: DictConfig) -> EnvironmentPool | None:
@@ -47,23 +55,44 @@ class UserCode(contextlib.ExitStack):
         return self._tools[1]
 
     def reward_sources(self, cfg: DictConfig) -> dict[str, RewardSource]:
-        """The configured rewards, and the environment's own if none of them includes it."""
+        """The configured rewards, and the environment's own if that is added."""
+        settings = EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY)
         sources, tools = reward_sources(cfg), self.tools(cfg)
-        weight = EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY).reward_weight
-        return self.with_environment_reward(sources, tools, weight)
+        return self.with_environment_reward(sources, tools, settings.reward_weight, settings.add_reward)
 
     def with_environment_reward(
-        self, sources: dict[str, RewardSource], tools: EnvironmentPool | None, weight: float = 1.0
+        self, sources: dict[str, RewardSource], tools: EnvironmentPool | None, weight: float, is_added: bool | None
     ) -> dict[str, RewardSource]:
-        """Add the environment's own reward, unless a function includes it. Raises ConfigError if there is no reward."""
+        """The sources with the environment's own reward; `weight` and `is_added` are as in `EnvironmentSettings`.
+
+        Raises:
+            ConfigError: if there is no reward.
+        """
         if any(source.target == ENVIRONMENT_REWARD for source in sources.values()):
             if tools is None or not tools.has_reward:
                 raise ConfigError("there is no reward: give --reward, or an --environment with a get_reward method")
+            is_scaled = len(sources) == 1 and weight not in (0, 1)
+            return {"environment": replace(*sources.values(), weight=weight)} if is_scaled else sources
+        if tools is None or not tools.has_reward or not sources or weight == 0:
             return sources
-        if tools is None or not sources or weight == 0:
-            return sources
-        functions = {each.target: self.function(each).signature for each in sources.values() if each.target}
-        return with_environment_reward(sources, weight) if tools.needs_reward_added(functions) else sources
+        if is_added is None:
+            functions = [self.function(each).signature for each in sources.values() if each.target]
+            is_added = weight != 1 or tools.needs_reward_added(functions)
+        return with_environment_reward(sources, weight) if is_added else sources
+
+    def reward_rules(self, cfg: DictConfig) -> dict[str, object]:
+        """What the settings that may be left undecided have come to, by their keys."""
+        sources, tools = self.reward_sources(cfg), self.tools(cfg)
+        functions = [each for each in sources.values() if each.target not in (None, ENVIRONMENT_REWARD)]
+        rules: dict[str, object] = {f"{each.key}.sees": self.function(each).signature.view for each in functions}
+        if functions and tools is not None and tools.has_reward:
+            rules[f"{KEY}.add_reward"] = any(each.target == ENVIRONMENT_REWARD for each in sources.values())
+        return rules
+
+    def reward_in_words(self, sources: Mapping[str, RewardSource], tools: EnvironmentPool | None) -> list[str]:
+        """See `formula.reward_in_words`."""
+        functions = {name: self.function(each).signature for name, each in sources.items() if each.target}
+        return list(reward_in_words(sources, functions, tools is not None and tools.has_reward))
 
     def close_tools(self) -> None:
         """End the tools' processes; the pool's attributes stay readable."""

@@ -105,6 +105,7 @@ def test_a_small_budget_gets_more_prompts_at_the_same_rate(dry_run, tiny_nemo, f
 def test_a_resumed_run_keeps_its_samples_per_kept_response(tmp_path, keep, expected):
     (tmp_path / "prompts.jsonl").write_text('{"text": "fox", "answer": 1}\n')
     (tmp_path / "run/checkpoints").mkdir(parents=True)
-    (tmp_path / "run.yaml").write_text("model: {rs: {max_rollouts_per_prompt: 32, top_n_rollouts: 1}}")
+    (tmp_path / "run/checkpoints/run.nemo").touch()
+    (tmp_path / "run.yaml").write_text("{trainer: {}, model: {rs: {max_rollouts_per_prompt: 32, top_n_rollouts: 1}}}")
     flags = {"prompts": [str(tmp_path / "prompts.jsonl")], "reward": ["math"], "keep": keep}
     assert train_request("model", flags, [], tmp_path / "run").cfg.model.rs.max_rollouts_per_prompt == expected

@@ -1,13 +1,10 @@
 """A saved config stands for the command that wrote it: automatic values are chosen again, edited ones are kept."""
 
-import os
 from pathlib import Path
 
 import pytest
 from omegaconf import OmegaConf
 
-from nemo_aligner.commands.output import check_output, hand_over
-from nemo_aligner.errors import ConfigError
 from nemo_aligner.run import combinations
 from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
 from tests.tiers import slow_except
@@ -66,16 +63,3 @@ def test_the_wandb_name_follows_the_folder(dry_run, tiny_nemo, monkeypatch):  # 
     monkeypatch.setattr(combinations, "has_package", lambda name: name == "wandb")
     Path("saved.yaml").write_text(dry_run(tiny_nemo, *DATA, "--wandb", "project", "--run", "first")[1])
     assert dry_run("--config", "saved.yaml", "--run", "second")[0].exp_manager.wandb_logger_kwargs.name == "second"
-
-
-def test_an_output_is_recognized_after_later_starts(tmp_path):
-    run, output = tmp_path / "run", tmp_path / "model.nemo"
-    (run / "checkpoints").mkdir(parents=True)
-    (run / "checkpoints/run.nemo").write_text("weights")
-    hand_over(run, output, OmegaConf.create({"model": {"peft": {"peft_scheme": None}}}))
-    (run / "run_0").mkdir()
-    (run / "output.json").rename(run / "run_0/output.json")  # as NeMo does
-    check_output(output, run)
-    os.utime(output, (1, 1))
-    with pytest.raises(ConfigError, match="exists already"):
-        check_output(output, run)

@@ -13,7 +13,7 @@ from nemo_aligner import terminal
 from nemo_aligner.algorithms.run_settings import with_implicit_settings
 from nemo_aligner.commands import train_settings
 from nemo_aligner.commands.main import app
-from nemo_aligner.commands.train import _check_earlier_run
+from nemo_aligner.commands.stored_run import StoredRun
 from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.package_info import __version__
@@ -131,11 +131,18 @@ def test_each_built_in_grader_gets_several_workers_by_default(dry_run, tiny_nemo
 def test_a_run_with_several_rewards_resumes_with_other_limits_but_not_with_other_rewards(dry_run, tiny_nemo):
     earlier, changed, other = (
         dry_run(tiny_nemo, *DATA, "--reward", *flags)[0]
-        for flags in (["math"], ["math", "--timeout", 900, "--reward-workers", 2], ["exact_match"])
+        for flags in (
+            ["math"],
+            ["math", "--timeout", 900, "--reward-workers", 2, "--reward-sees", "full"],
+            ["exact_match"],
+        )
     )
-    _check_earlier_run(Path("run"), earlier, changed)
+    Path("run/checkpoints").mkdir(parents=True)
+    Path("run/checkpoints/run.nemo").touch()
+    OmegaConf.save(earlier, "run.yaml")
+    StoredRun(Path("run"), {}, changed).check([], bool)
     with pytest.raises(ConfigError, match=r"run holds a run with another model\.rs\.rewards"):
-        _check_earlier_run(Path("run"), earlier, other)
+        StoredRun(Path("run"), {}, other).check([], bool)
 
 
 @pytest.mark.slow

@@ -56,7 +56,8 @@ def test_a_server_that_takes_temperature_or_top_p(cli, server):
 )
 def test_a_rejected_option_is_an_error(cli, server, field, flags):
     rejecting(server, lambda request: field in request)
-    assert f"{flags.split()[0]} " in cli("generate", server.url, JOB, flags, code=2) and not server.requests
+    assert f"{flags.split()[0]} " in cli("generate", server.url, JOB, flags, code=2)
+    assert len(server.requests) == (field == "k")  # which may be valid with a real prompt
 
 
 def test_options_are_settled_later_if_the_server_is_busy_at_first(cli, server):

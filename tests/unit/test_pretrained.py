@@ -21,6 +21,7 @@ def converted(tmp_path, monkeypatch):
         return ["the vision encoder is left out"]
 
     monkeypatch.setattr(model_cache, "convert_apart", convert)
+    monkeypatch.setattr(pretrained, "check_archive", lambda archive: None)
     monkeypatch.setattr(model_cache.constants, "HF_ASSETS_CACHE", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
     for folder in ("a/Qwen2.5-0.5B", "b/Qwen2.5-0.5B"):

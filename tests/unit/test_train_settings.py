@@ -1,14 +1,12 @@
 """What `megatron-rs train` chooses where nothing is given, and where it leaves the trained model."""
 
 import json
-import os
 from pathlib import Path
 
 import pytest
 from omegaconf import OmegaConf
 
 from nemo_aligner.commands import train_settings
-from nemo_aligner.commands.output import check_output, hand_over
 from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate, for_epochs, refitted_batches, take
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.errors import ConfigError
@@ -106,24 +104,3 @@ def test_a_resumed_run_keeps_its_rate_for_as_many_prompts():
     assert cfg.model.optim.lr == 1e-5
     fit_learning_rate(cfg, {"model.global_batch_size": 2, "model.rs.top_n_rollouts": 1})
     assert cfg.model.optim.lr == 2e-5
-
-
-def test_the_output_is_written_again_by_its_run_alone(tmp_path):
-    run, output, cfg = (
-        tmp_path / "run",
-        tmp_path / "model.nemo",
-        OmegaConf.create({"model": {"peft": {"peft_scheme": None}}}),
-    )
-    trained = run / "checkpoints/run.nemo"
-    trained.parent.mkdir(parents=True)
-    trained.write_text("one")
-    hand_over(run, output, cfg)
-    check_output(output, run)
-    trained.write_text("two")  # the run has gone on
-    os.utime(trained, (output.stat().st_mtime + 1,) * 2)
-    hand_over(run, output, cfg)
-    assert output.read_text() == "two" and sorted(path.name for path in tmp_path.iterdir()) == ["model.nemo", "run"]
-    for changes in (lambda: os.utime(output, (1, 1)), lambda: (run / "output.json").unlink()):
-        changes()
-        with pytest.raises(ConfigError, match="exists already; give a new name"):
-            check_output(output, run)

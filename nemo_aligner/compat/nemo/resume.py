@@ -84,12 +84,13 @@ def start_runs_in(starting: Callable[..., AbstractContextManager[tuple[bool, str
 
     NeMo refuses to resume if its only last checkpoint is incomplete, or if there are two of them. The first results
     from a kill during the first save, the second from a kill between the end of a save and the removal of the previous
-    checkpoint. Removal: with the first NeMo that takes the newest complete one.
+    checkpoint. It also moves every file in the log folder away, including the user's. Removal: with the first NeMo
+    that takes the newest complete checkpoint and moves only its logs.
 
     Args:
         starting: called with the log folder, the folder of checkpoints, and NeMo's `resume_if_exists`,
             `resume_ignore_no_checkpoint` and `resume_from_checkpoint`; a context manager that gives the first and the
-            last of these to NeMo, which within it moves the files of the previous start.
+            last of these to NeMo, and moves the logs of the previous start.
     """
     from nemo.utils import exp_manager
 
@@ -104,8 +105,9 @@ def start_runs_in(starting: Callable[..., AbstractContextManager[tuple[bool, str
         folder = Path(dirpath or Path(log_dir, "checkpoints"))
         wish = (resume_if_exists, resume_ignore_no_checkpoint, resume_from_checkpoint)
         with starting(Path(log_dir), folder, *wish) as (resume_if_exists, start):
+            nowhere, checkpoints = Path(os.devnull, "logs"), str(dirpath or folder)
             check_resume(
-                trainer, log_dir, resume_if_exists, resume_past_end, resume_ignore_no_checkpoint, dirpath, start
+                trainer, nowhere, resume_if_exists, resume_past_end, resume_ignore_no_checkpoint, checkpoints, start
             )
 
     exp_manager.check_resume = check_resume_after_a_kill

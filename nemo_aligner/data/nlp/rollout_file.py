@@ -54,10 +54,12 @@ class RolloutFile:
 @functools.lru_cache(maxsize=4)  # a run opens each file several times
 def _records(file: RecordFile, form: RecordForm) -> list[dict]:
     by_prompt: dict[str, dict] = {}
-    num_null = 0
+    num_null, has_requests = 0, functools.cache(lambda: any(_has_response_column(each, form) for each in file))
     for row, fields in enumerate(file.scan()):
         try:
-            record, rollout = read_response(fields, form, may_be_answer=True)
+            record, rollout = read_response(dict(fields), form, may_be_answer=True)
+            if rollout["response"] is None and not has_requests():  # so a column `error` is the user's data
+                record, rollout = read_response(fields, form, may_be_answer=True, may_have_failed=False)
         except ValueError as error:
             raise ConfigError(f"{file.place(row)}: {error}") from None
         if rollout["response"] is None:
@@ -79,8 +81,17 @@ def _records(file: RecordFile, form: RecordForm) -> list[dict]:
     return list(by_prompt.values())
 
 
+def _has_response_column(fields: dict, form: RecordForm) -> bool:
+    others, of_response = _apart(dict(fields), form)
+    return any(key.lower() in RESPONSES for key in (*others, *of_response))
+
+
 def read_response(
-    fields: dict, form: RecordForm, may_be_answer: bool = False, default_reward: float | None = 1.0
+    fields: dict,
+    form: RecordForm,
+    may_be_answer: bool = False,
+    default_reward: float | None = 1.0,
+    may_have_failed: bool = True,
 ) -> tuple[dict, dict]:
     """The prompt's record of a line, and its response with the keys that `Completion.from_fields` takes.
 
@@ -89,6 +100,7 @@ def read_response(
     Args:
         may_be_answer: without a response, the right answer is taken for one.
         default_reward: for a line without a reward column.
+        may_have_failed: a line with an `error` and no response is a failed request.
 
     Raises:
         ValueError: with the fix, without the place.
@@ -121,6 +133,7 @@ def read_response(
             response = answer_text(next(each for each in reversed(transcript.turns) if each["role"] == "assistant"))
     record, reading = read(fields, form)
     has_failed = bool(columns.get("error")) and not _NUMBER.fullmatch(str(columns["error"]))  # else a tolerance
+    has_failed &= may_have_failed
     if response is None and not of_reply:
         response = None if reading.response is MISSING else reading.response
         if response is None and may_be_answer and not ({"response", "completion"} & of_response.keys() or has_failed):

@@ -70,7 +70,8 @@ class PassesTests(Grader):
     def __post_init__(self):
         if self.sandbox == "required" and (lack := sandbox.missing()) is not None:
             raise ValueError(
-                f"the sandbox is unavailable: {lack}; sandbox: none runs generated code with all your permissions"
+                f"sandbox=required, but the sandbox is unavailable: {lack}; sandbox: none runs "
+                "generated code with all your permissions"
             )
 
     @staticmethod

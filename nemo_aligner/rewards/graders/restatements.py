@@ -73,6 +73,13 @@ def all_agree(
     return any(stated_label(one) and _quantity(other)[0] is not None for one, other in (pair, pair[::-1]))
 
 
+def is_value_of(answer: str, label: str, options: Mapping[str, str]) -> bool:
+    """Whether the answer is the number of this choice and of no other, as 10 is of "$10.00" and of "10 m"."""
+    if _quantity(answer)[0] is None:
+        return False
+    return [each for each, option in options.items() if _is_same(answer, option)] == [label]
+
+
 def _labels_of(text: str, options: Mapping[str, str]) -> set[str]:
     return {label for label, option in options.items() if is_literal(_bare(text), _bare(option))}
 

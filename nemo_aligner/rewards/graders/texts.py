@@ -21,7 +21,7 @@ from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.graders.phrases import PhraseMatcher
 from nemo_aligner.rewards.graders.prose import asserts, concludes
-from nemo_aligner.rewards.graders.restatements import all_agree
+from nemo_aligner.rewards.graders.restatements import all_agree, is_value_of
 from nemo_aligner.rewards.graders.right_answers import (
     check_answer,
     check_choice,
@@ -99,7 +99,12 @@ def judge_choice(reply: Reply, answer) -> float:
     matcher = ChoiceMatcher(right, options)
     if stated := stated_answers(reply.said, matcher.has_candidate):
         options = offered_options(reply.record, reply.question)
-        return float(all_agree(stated, [right], options, lambda text: asserts(text, matcher, reply.question)))
+
+        def is_correct(text: str) -> bool:
+            is_label = text.strip(" .()") in options  # of choices that are numbered
+            return asserts(text, matcher, reply.question) or (not is_label and is_value_of(text, right, options))
+
+        return float(all_agree(stated, [right], options, is_correct))
     return float(reply.is_finished and concludes(reply.said, matcher, reply.question))
 
 

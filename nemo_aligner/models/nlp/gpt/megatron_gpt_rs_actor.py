@@ -25,6 +25,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from pytorch_lightning.trainer.trainer import Trainer
 
 from nemo_aligner import device
+from nemo_aligner.checkpoint.in_flight import failing_on_all_ranks
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.data.nlp.prompt_tokens import beginning_in_words, prompt_ids
 from nemo_aligner.device import current_device
@@ -60,6 +61,7 @@ from nemo_aligner.optim.gradients import (
 )
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.settings import kind_of
+from nemo_aligner.package_info import __version__
 from nemo_aligner.rollout import Prompt, RolloutBatch, sequence_weights
 
 
@@ -155,6 +157,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         super().on_save_checkpoint(checkpoint)
         checkpoint["rs_trainer"] = self.rs_trainer_state
         checkpoint["rs_settings"] = self.rs_settings
+        checkpoint["rs_version"] = __version__
 
     def sharded_state_dict(self, prefix: str = "") -> ShardedStateDict | None:
         """Content of a distributed checkpoint: with adapters, only those; None while an archive of them is written."""
@@ -172,26 +175,26 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         The write is atomic. Collective over the job.
 
         Raises:
-            OSError: the archive could not be written: on every rank for weights, on rank 0 for the archive itself.
+            OSError: the archive could not be written: on every rank.
         """
         final = Path(save_path)
         # NeMo writes weights next to the archive, where there must be no leftovers of a process that was killed
         folder = final.with_name(f".partial-{final.name}")
         is_first_rank = torch.distributed.get_rank() == 0
-        if is_first_rank:
-            shutil.rmtree(folder, ignore_errors=True)
-            folder.mkdir(parents=True)
-        torch.distributed.barrier()
-        self._is_saving_archive = True
         try:
-            super().save_to(str(folder / final.name))
+            with failing_on_all_ranks():
+                if is_first_rank:
+                    shutil.rmtree(folder, ignore_errors=True)
+                    folder.mkdir(parents=True)
+            self._is_saving_archive = True
+            with failing_on_all_ranks():
+                super().save_to(str(folder / final.name))
         except OSError:
             if is_first_rank:
                 shutil.rmtree(folder, ignore_errors=True)
             raise
         finally:
             self._is_saving_archive = False
-        torch.distributed.barrier()
         if is_first_rank:
             (folder / final.name).replace(final)
             shutil.rmtree(folder)

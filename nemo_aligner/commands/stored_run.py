@@ -1,0 +1,153 @@
+"""Compares a `megatron-rs train` command with the run in its folder, by one rule in every state.
+
+Another model, dataset or reward is another run. Other changes apply to the steps that remain, so they need some.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from nemo_aligner.algorithms.run_settings import (
+    NUM_PROMPTS,
+    PRETRAINED,
+    TRACKED_TRAINER_KEYS,
+    changed_settings,
+    changes_in_words,
+    tracked_settings,
+)
+from nemo_aligner.commands.train_request import TrainRequest
+from nemo_aligner.data.files.records import RecordFile
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
+from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
+from nemo_aligner.optim.learning_rate import lower_rate_to_hold
+from nemo_aligner.report.run_files import PAGE
+from nemo_aligner.run.interpolations import resolve_interpolations
+from nemo_aligner.run.pretrained import is_same_model
+from nemo_aligner.run.run_folder import earlier_settings
+from nemo_aligner.run.user_code import UserCode
+from nemo_aligner.settings import leaves
+from nemo_aligner.terminal import console
+
+KIND_OF_RUN = ("model.data.data_impl", "model.data.data_prefix", "model.rs.reward.target", "model.rs.rewards")
+_LIMITS = ("timeout_s", "first_timeout_s", "total_timeout_s", "num_workers", "num_at_once")  # they change no result
+# These follow from files, or a run adapts them when it builds its optimizer.
+_NOT_COMPARED = {
+    PRETRAINED, NUM_PROMPTS, "model.optim.sched.max_steps", "model.optim.sched.constant_steps",
+    *(f"model.optim.{key}" for key in DISTRIBUTED_OPTIMIZER_KEYS),
+}  # fmt: skip
+
+
+def check_same_model(model: str, folder: Path) -> None:
+    """Raise ConfigError if the folder holds a run that began with another model."""
+    earlier = earlier_settings(folder)
+    if earlier is not None and not is_same_model(OmegaConf.select(earlier, PRETRAINED), model, folder):
+        raise _another_run(folder, PRETRAINED, earlier)
+
+
+def inputs_of(request: TrainRequest, cfg: DictConfig, user_code: UserCode) -> dict[str, object]:
+    """What identifies the contents of a run's code and data files, by their names in messages."""
+    data, sources = cfg.model.data, user_code.reward_sources(cfg).values()
+    inputs: dict[str, object] = {
+        f"the file {path}": RecordFile(path, data.get("encoding"), data.get("delimiter")).fingerprint
+        for path in (*request.data.trained, *request.data.validation)
+    }
+    functions = {each.target: user_code.function(each).signature for each in sources if each.target}
+    inputs |= {f"the code of {target}": each.code_digest for target, each in functions.items() if not each.is_grader}
+    tools = user_code.tools(cfg)
+    return inputs | ({} if tools is None else {"the code of the tools": tools.description})
+
+
+class StoredRun:
+    """The run in a folder, as a command with the settings `cfg` finds it.
+
+    Args:
+        state: of its newest checkpoint; empty if there is none.
+
+    Attributes:
+        step: the steps that are done, including those of SFT.
+        has_validation_left: the validation after `step` was interrupted.
+        has_work_left: the command has steps or that validation to do, unless the run has stopped early.
+    """
+
+    def __init__(self, folder: Path, state: Mapping[str, Any], cfg: DictConfig):
+        self._folder, self._state, self._cfg = folder, state, cfg
+        self.step: int = state.get("step", 0)
+        self._num_rs_steps, loop = self.step - cfg.model.rs.sft_steps, cfg.trainer.rs
+        self._has_all_steps = 0 < loop.max_steps <= self._num_rs_steps
+        self.has_validation_left = any(folder.glob(f"rollouts/unscored_val_step{self.step}_*"))
+        has_ended = bool(state) and (self._has_all_steps or state["epoch"] >= loop.max_epochs)
+        self.has_work_left = self.has_validation_left or not has_ended
+
+    def check(self, given: Sequence[str], writes_output: Callable[[], bool]) -> None:
+        """Raise ConfigError if the command would continue another run, or misrepresent this one's model.
+
+        Args:
+            given: the keys that the user has set.
+            writes_output: whether the command would export the model; that takes time to find out.
+        """
+        earlier, loop = earlier_settings(self._folder), self._cfg.trainer.rs
+        for key in KIND_OF_RUN:
+            if earlier is not None and _identity(earlier, key) != _identity(self._cfg, key):
+                raise _another_run(self._folder, key, earlier)
+        if self.has_work_left:
+            return
+        self.check_unchanged()
+        has_more = "trainer.rs.max_steps" in given and 0 < loop.max_steps < self._num_rs_steps
+        has_more |= "trainer.rs.max_epochs" in given and loop.max_epochs < self._state["epoch"]
+        if has_more and writes_output():
+            raise ConfigError(
+                f"{self._folder} has a model of {self._num_rs_steps} steps, more than this command asks for; export it "
+                f"with --max-steps {self._num_rs_steps}, or give another --run"
+            )
+
+    def check_unchanged(self) -> None:
+        """For a run without steps left: raise ConfigError if the command has settings that its model never had."""
+        stored = self._state.get("settings")
+        if stored is None:
+            return
+        own = self._own_settings()
+        changed = [key for key in changed_settings(stored, own) if key not in _NOT_COMPARED and not _is_limit(key)]
+        if changed:
+            raise ConfigError(
+                f"{self._folder} holds a finished run, on which these settings would have no effect: "
+                f"{changes_in_words(changed, stored, own)}; give another --run, or more --max-steps to train further"
+            )
+
+    def tell_finished(self, archive: Path) -> None:
+        more = f"--max-steps {2 * self._num_rs_steps}"  # from which the number of epochs follows
+        more = more if self._has_all_steps else f"--epochs {2 * self._state['epoch']}"
+        console.print(f"finished   all {self.step} steps; the report is {self._folder / PAGE}", soft_wrap=True)
+        console.print(f"model      {archive}", soft_wrap=True)
+        console.print(f"next       {more} continues training; another --run starts over", soft_wrap=True)
+
+    def _own_settings(self) -> dict[str, Any]:
+        """As a checkpoint of this command would store them. Unlike `resolve_config`, this needs no reward server."""
+        cfg: Any = OmegaConf.merge(self._cfg)
+        cfg.model = override_model_config(load_checkpoint_model_config(OmegaConf.select(cfg, PRETRAINED)), cfg.model)
+        lower_rate_to_hold(cfg.model.optim)
+        resolve_interpolations(cfg)
+        of_trainer = {f"trainer.{key}": OmegaConf.select(cfg.trainer, key) for key in TRACKED_TRAINER_KEYS}
+        return of_trainer | tracked_settings(cfg.model, None, 0)
+
+
+def _another_run(folder: Path, key: str, earlier: DictConfig) -> ConfigError:
+    return ConfigError(
+        f"{folder} holds a run with another {key}, {OmegaConf.select(earlier, key)}, which this one would continue; "
+        "give another --run"
+    )
+
+
+def _identity(cfg: DictConfig, key: str) -> object:
+    """The value at `key`, without the settings of its rewards that a resumed run may change."""
+    value = OmegaConf.select(cfg, key)
+    if key != "model.rs.rewards" or not isinstance(value, DictConfig):
+        return value
+    found = leaves(OmegaConf.to_container(value))
+    return {name: x for name, x in found if not _is_limit(name) and name.partition(".")[2] != "sees"}
+
+
+def _is_limit(key: str) -> bool:
+    return key.rpartition(".")[2] in _LIMITS

@@ -1,0 +1,73 @@
+"""The folder of `megatron-rs evaluate`, whose notes describe the files of responses in it at all times."""
+
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.offline.dataset import sibling
+from nemo_aligner.offline.job import Job, say
+from nemo_aligner.offline.job_folder import JobFolder, remove_work
+from nemo_aligner.offline.work_folder import JOB
+from nemo_aligner.report.evaluation import read_notes, responses_file, write_notes
+from nemo_aligner.run.launcher import is_first_process
+
+WORK = "partial"  # in the folder, until all models are done
+
+
+class EvaluationFolder:
+    """
+    Args:
+        owner: of the folder's `WORK`, entered.
+        models: by name, what was given for each.
+        notes: how the responses are made.
+
+    Raises:
+        ConfigError: on global rank 0, if the folder is neither empty nor that of an unfinished evaluation.
+    """
+
+    def __init__(self, folder: Path, owner: JobFolder, models: Mapping[str, str], notes: Mapping[str, object]):
+        self.folder, self.owner, self.models, self._notes = folder, owner, models, notes
+        if not is_first_process():
+            return
+        if not owner.has_record:
+            if not owner.is_new and (earlier := read_notes(folder)):  # versions before 0.6.0 kept no record
+                for path in filter(Path.exists, self._files(earlier["models"])):
+                    owner.outputs.adopt(path)
+            elif [*folder.iterdir()] != [owner.folder]:
+                raise ConfigError(f"{folder} exists; give another --output, or remove it")
+        for path in self._files(models):
+            owner.claim_output(path)
+
+    def checked(self, job: Job, sampled: Collection[str]) -> Path:
+        """The folder. Raises ConfigError if it has responses of these models that were sampled with other settings."""
+        for name in sampled:
+            job.check(self.models[name], self.work_of(name))
+        return self.folder
+
+    def work_of(self, name: str) -> Path:
+        return self.folder / WORK / responses_file(self.folder, name).stem
+
+    def file(self, name: str) -> Path:
+        """Where a model's responses are about to be written. Files that the new notes do not describe are removed.
+
+        Those are written again from the saved work or from their sources.
+        """
+        if read_notes(self.folder) != {"models": {**self.models}, **self._notes}:
+            inputs = {Path(given).resolve() for given in self.models.values()}
+            for path in (path for path in self._files(self.models) if path.resolve() not in inputs):
+                self.owner.outputs.withdraw(path)
+            write_notes(self.folder, self.models, self._notes)
+        return responses_file(self.folder, name)
+
+    def remove_work(self, sampled: Collection[str]) -> None:
+        """Once these models are done. The work of others, which an earlier command named, stays."""
+        for name in sampled:
+            remove_work(self.work_of(name))
+        if others := sorted(file.parent.name for file in self.owner.folder.glob(f"*/{JOB}")):
+            say(f"kept       {self.owner.folder} still has the saved responses of {', '.join(others)}")
+        else:
+            self.owner.remove()
+
+    def _files(self, names: Collection[str]) -> list[Path]:
+        files = [responses_file(self.folder, name) for name in names]
+        return [*files, *(sibling(file, "failed") for file in files)]

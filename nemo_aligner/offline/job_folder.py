@@ -1,0 +1,90 @@
+"""The one owner of the work folder and the outputs of `generate`, `evaluate` and `score`."""
+
+import contextlib
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from types import TracebackType
+
+from nemo_aligner.offline.job_rules import RULES, JobRules
+from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.offline.work_folder import CHUNK_FILES, JOB
+from nemo_aligner.run.claim import Claim, failing
+from nemo_aligner.run.launcher import is_first_process
+
+_RECORD = "outputs.json"
+_OWN = (CHUNK_FILES, JOB, RULES, _RECORD, ".partial-*.json", "model_pretrained", ".lock")
+
+
+class JobFolder(Claim):
+    """See `Claim`. A job that ends with an error before it has saved anything leaves nothing, as a refused one does.
+
+    Args:
+        journal: where the job saves its work, if that is outside the folder.
+    """
+
+    def __init__(self, folder: Path, journal: Path | None = None):
+        super().__init__(folder, folder / _RECORD, "--output")
+        self._journal = journal
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this command has created the folder."""
+        return self.folder in self._created
+
+    @property
+    def has_record(self) -> bool:
+        """False for a new job, and for one of a version before 0.6.0."""
+        return self._record.exists()
+
+    @contextlib.contextmanager
+    def working(self, rules: JobRules, rewards: Rewards) -> Iterator[None]:
+        """Context manager for all that follows the checks. `rewards` are those of `RunningRewards.settings`."""
+        try:
+            if is_first_process():
+                rules.decided(rewards).write(self.folder)
+            self.accept()
+            yield
+        except Exception:
+            with failing("the same command continues") if self._has_work() else contextlib.nullcontext():
+                raise
+
+    def remove(self) -> None:
+        """Delete the saved work, once the outputs have all of it."""
+        if self._journal is not None:
+            self._journal.unlink(missing_ok=True)
+        remove_work(self.folder)
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        if error is not None and self.is_new and not self._has_work():
+            for folder in (*(file.parent for file in self.folder.glob(f"*/{JOB}")), self.folder):
+                remove_work(folder)
+            self.is_accepted = False
+        super().__exit__(kind, error, traceback)
+
+    def _has_work(self) -> bool:
+        journals = [*self.folder.rglob("*.jsonl"), *filter(None, [self._journal])]
+        return self.outputs.has_written or any(file.exists() and file.stat().st_size for file in journals)
+
+
+def remove_work(folder: Path) -> None:
+    """Delete a job's files and then its folder, unless that has others. A kill never leaves a part of the job there."""
+    if not folder.exists():
+        return
+    doomed = folder.with_name(f".deleted-{folder.name}")
+    has_others = {*folder.iterdir()} != {*_own_files(folder)}
+    if has_others:  # they stay in place; a chunk's marker goes before its journal
+        _delete(sorted(_own_files(folder), key=lambda path: path.suffix in (".jsonl", ".json")))
+        return
+    shutil.rmtree(doomed, ignore_errors=True)
+    folder.rename(doomed)
+    shutil.rmtree(doomed, ignore_errors=True)
+
+
+def _own_files(folder: Path) -> list[Path]:
+    return [path for pattern in _OWN for path in folder.glob(pattern)]
+
+
+def _delete(paths: list[Path]) -> None:
+    for path in paths:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()

@@ -1,0 +1,54 @@
+"""`score --environment-weight`: the environment's reward that a file of episodes has, as a term of the new reward."""
+
+import math
+from array import array
+from collections.abc import Iterable
+
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.offline.scored_file import ResponseFile
+from nemo_aligner.offline.scorer import RunningRewards
+from nemo_aligner.rollout import PART_PREFIX, Rollout
+
+_NAME = "environment"
+_COLUMN = PART_PREFIX + _NAME
+
+
+class SavedEnvironmentReward:
+    """Adds nothing without a weight.
+
+    Attributes:
+        identity: as `RunningRewards.identity`, with this term.
+        columns: `reward`, and those of its parts if it is a sum.
+
+    Raises:
+        ConfigError: if there is a weight, but the file has no such rewards.
+    """
+
+    def __init__(self, file: ResponseFile, rewards: RunningRewards):
+        self._rewards, self._weight = rewards, rewards.settings.environment_weight or 0.0
+        self._is_in_file = _COLUMN in file.records.columns
+        if self._weight and not (self._is_in_file and math.isfinite(self._weight)):
+            raise ConfigError(
+                f"--environment-weight needs a finite number, and a column {_COLUMN} in {file.records.source}"
+            )
+        saved = (row.get(_COLUMN) for row in (file.records if self._weight else ()))
+        self._values = array("d", (math.nan if value in (None, "") else float(value) for value in saved))
+        self.identity = [*rewards.identity, *([(_NAME, self._weight)] if self._weight else [])]
+        names = [*rewards.functions, *([_NAME] if self._weight else [])]
+        self.columns = ["reward", *(PART_PREFIX + name for name in names if len(names) > 1)]
+
+    def in_words(self) -> list[str]:
+        """As `RunningRewards.in_words`, with this term."""
+        formula, *others = self._rewards.in_words
+        if self._weight:
+            return [f"{formula} + {self._weight:g} x {_COLUMN}", *others]
+        left_out = f"{'':11}the column {_COLUMN} is not added (--environment-weight 1 adds it)"
+        return [formula, *others, *([left_out] if self._is_in_file else [])]
+
+    def add_to(self, rollouts: Iterable[Rollout]) -> None:
+        """Of rollouts that have just been scored; each prompt's index is its row. A null leaves a response unscored."""
+        for rollout in rollouts if self._weight else ():
+            saved = self._values[rollout.prompt.index]
+            if rollout.reward is not None:
+                parts = rollout.parts or dict.fromkeys(self._rewards.functions, rollout.reward)
+                rollout.parts, rollout.reward = {**parts, _NAME: saved}, rollout.reward + self._weight * saved

@@ -1,0 +1,88 @@
+"""Whether a reward's `responses` include the reasoning: the setting `sees`, and the fallback where it is "auto".
+
+The fallback searches the function's source for reasoning tags. Released programs depend on it, so it must not grow.
+"""
+
+import ast
+import functools
+import inspect
+import io
+import re
+import tokenize
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from nemo_aligner.rewards.find_function import Source, files_of
+from nemo_aligner.rewards.graders.grader import Grader
+
+# "auto_0.5" counts comments too. "as_sent" has the reasoning only where its source had it within the text, as in 0.4.0.
+Sees = Literal["auto", "answer", "full", "auto_0.5", "as_sent"]
+UNDECIDED = ("auto", "auto_0.5", None)
+
+_TAG = re.compile(rb"</?think\b|\bthink\\?>|\bTHINK\\*\]")
+
+
+@dataclass(frozen=True)
+class TagMentions:
+    """Where a function mentions a reasoning tag.
+
+    Attributes:
+        in_code: in its constant arguments or its source, without comments and docstrings.
+        anywhere: including comments and docstrings.
+    """
+
+    in_code: bool = False
+    anywhere: bool = False
+
+    @classmethod
+    def of(cls, source: Source, function: Callable, constants: dict) -> "TagMentions":
+        is_built_in = inspect.isclass(function) and function.__module__.startswith(Grader.__module__.rpartition(".")[0])
+        texts = [ascii(constants).encode(), *(() if is_built_in else _texts_of(source, function))]
+        found = [text for text in texts if _TAG.search(text.read_bytes() if isinstance(text, Path) else text)]
+        in_code = any(isinstance(text, bytes) or _TAG.search(_without_comments(text)) for text in found)
+        return cls(in_code, bool(found))
+
+
+def identity_suffix(view: str) -> str:
+    """Ends the description of a function that sees something else than version 0.5.0 showed it."""
+    return f" sees={view}"
+
+
+def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
+    """The function's own files, and those of the functions that it imports."""
+    if source.content is not None:
+        yield source.content
+        return
+    inner = inspect.unwrap(function)
+    if isinstance(inner, functools.partial):
+        yield repr(inner).encode()
+        yield from _texts_of(source, inner.func)
+        return
+    nearby = getattr(inner, "__globals__", {}).values()
+    imported = [each for each in nearby if inspect.isfunction(each) and not each.__module__.startswith("nemo_aligner.")]
+    files = {*files_of(source, inner if inspect.isroutine(inner) or inspect.isclass(inner) else type(inner))}
+    yield from filter(Path.is_file, files | {Path(each.__code__.co_filename) for each in imported})
+
+
+def _without_comments(file: Path) -> bytes:
+    """The source without comments, and without strings that are statements, such as docstrings."""
+    try:
+        with tokenize.open(file) as text:
+            code = text.read()
+        nodes, lines = ast.walk(ast.parse(code)), code.split("\n")
+        for token in tokenize.generate_tokens(io.StringIO(code).readline):
+            if token.type == tokenize.COMMENT:
+                lines[token.start[0] - 1] = lines[token.start[0] - 1][: token.start[1]]
+    except (SyntaxError, ValueError, tokenize.TokenError):  # a module of its package that is never imported
+        return file.read_bytes()
+    encoded = [bytearray(line.encode()) for line in lines]  # the parser's columns count bytes
+    for node in nodes:
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            for number in range(node.lineno, (node.end_lineno or node.lineno) + 1):
+                line = encoded[number - 1]
+                start = node.col_offset if number == node.lineno else 0
+                end = node.end_col_offset if number == node.end_lineno else None
+                line[start:end] = b" " * len(line[start:end])
+    return b"\n".join(encoded)

@@ -1,0 +1,50 @@
+"""What a resumed run's rewards see, and whether `get_reward` is added: as before, unless the user says otherwise."""
+
+import json
+from pathlib import Path
+
+from omegaconf import DictConfig
+
+from nemo_aligner.algorithms.run_settings import ADD_REWARD
+from nemo_aligner.checkpoint.resuming import read_run_state
+from nemo_aligner.compat.nemo.resume import read_common_state
+from nemo_aligner.environments.settings import EnvironmentSettings
+from nemo_aligner.rewards.sources import function_sections
+
+
+def resumed_rules(cfg: DictConfig, checkpoint: Path) -> dict[str, object]:
+    """The values of the rules that `cfg` leaves undecided, by their keys, for a run that resumes from `checkpoint`."""
+    stored, rs = read_run_state(checkpoint).get("settings"), cfg.model.rs
+    if stored is None:
+        return {}
+    version = _version_of(checkpoint)
+    of_version = {"0.4": "full", "0.5": "auto_0.5"}.get(version, "auto")
+    rules: dict[str, object] = {}
+    for key, reward in function_sections(rs).items():
+        if reward and reward.get("target") and reward.get("sees", "auto") == "auto":
+            is_same = stored.get(f"{key}.target") == reward.target or version in ("0.4", "0.5")
+            rules[f"{key}.sees"] = stored.get(f"{key}.sees", of_version) if is_same else "auto"
+    environment = EnvironmentSettings.view(rs.get("environment"))
+    if environment.target and environment.add_reward is None and environment.reward_weight == 1:
+        rules[ADD_REWARD] = stored.get(ADD_REWARD, True if version == "0.4" else None)
+    return {key: value for key, value in rules.items() if value not in ("auto", None)}
+
+
+def _version_of(checkpoint: Path) -> str:
+    """The version that wrote it; "0.4" also stands for earlier ones.
+
+    Before 0.6.0, none was stored. The default config of 0.5.0 has a new key, and its logs have another order of keys.
+    """
+    common = read_common_state(checkpoint / "common.pt")
+    if "rs_version" in common:
+        return common["rs_version"]
+    rs = ((common.get("hyper_parameters") or {}).get("cfg") or {}).get("rs") or {}
+    if "speculative_samples" in (rs.get("generation") or {}):
+        return "0.5"
+    run = next((folder.parent for folder in checkpoint.absolute().parents if folder.name == "checkpoints"), None)
+    for log in sorted(run.glob("rollouts/train_rank*.jsonl")) if run else ():
+        with open(log, "rb") as file:
+            line = file.readline()
+        keys = [key for key in (json.loads(line) if line.endswith(b"\n") else ()) if key in ("finished", "num_tokens")]
+        return "0.5" if keys[:1] == ["finished"] else "0.4"
+    return "0.4"

@@ -1,0 +1,212 @@
+"""The one owner of a `megatron-rs train` run's folder, of the YAML beside it, and of its `--output`.
+
+A start claims the folder, is checked against the run in it, and changes no file until it is accepted. Its settings
+become the run's once it has saved weights. Imports neither torch nor NeMo.
+
+    .megatron-rs/settings.yaml   the settings of the newest weights; `<folder>.yaml` is a copy for the user
+    .megatron-rs/inputs.json     identifies the code and the data that those weights were trained with
+    .megatron-rs/pending.json    both of these for an accepted start that has not saved weights yet
+    .megatron-rs/outputs.json    the record of `Outputs`
+"""
+
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+import yaml
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+from typing_extensions import Self
+
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.run.claim import Claim
+from nemo_aligner.run.converting import kept_for
+from nemo_aligner.run.launcher import is_first_process
+from nemo_aligner.run.outputs import checksum, checksums, write_atomically
+
+_STATE = ".megatron-rs"
+_SETTINGS, _INPUTS, _PENDING = "settings.yaml", "inputs.json", "pending.json"
+_HEADER = "# Written by megatron-rs train, which never replaces this file once it is edited. Checksum: "
+_OWN_FOLDERS = (_STATE, ".lock", "checkpoints", "rollouts")
+
+
+def generated_prompts(folder: Path) -> Path:
+    """The file of empty prompts of a run whose environment gives the tasks."""
+    return folder.with_name(f"{folder.name}_prompts.jsonl")
+
+
+def earlier_settings(folder: Path) -> DictConfig | None:
+    """The saved settings of the run that a start in `folder` continues, if there is one."""
+    if not _has_weights(folder):
+        return None
+    own = folder / _STATE / _SETTINGS
+    with contextlib.suppress(OSError, ValueError, yaml.YAMLError, OmegaConfBaseException):
+        cfg = OmegaConf.load(own if own.exists() else _copy_of_settings(folder))  # before 0.6.0, only the latter
+        if isinstance(cfg, DictConfig) and OmegaConf.select(cfg, "model.rs.top_n_rollouts") and "trainer" in cfg:
+            return cfg
+    return None
+
+
+def saved_settings(folder: Path) -> Path | None:
+    """The file for `--config` that continues the run; None if `megatron-rs train` has not written one."""
+    own, copy = folder / _STATE / _SETTINGS, _copy_of_settings(folder)
+    if not own.exists():
+        return None
+    return copy if copy.is_file() and copy.read_bytes() == own.read_bytes() else own
+
+
+class RunFolder(Claim):
+    """See `Claim`.
+
+    Args:
+        output: where the trained model is also written.
+
+    Attributes:
+        archive: the trained model, once the run has ended.
+
+    Raises:
+        ConfigError: on entering, also if `output` is taken or is a part of the run.
+    """
+
+    def __init__(self, folder: Path, output: Path | None):
+        super().__init__(folder, folder / _STATE / "outputs.json", "--run")
+        self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"
+        self._state, self._copy = folder / _STATE, _copy_of_settings(folder)
+        self._files_before: set[Path] = set()
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        try:
+            self._files_before = self._prepared_files()
+            if not _has_checkpoint(self.folder):
+                self.outputs.disown()
+            if self.output is not None and is_first_process():
+                self._check_output(self.output)
+        except BaseException as error:
+            self.__exit__(None, error, None)
+            raise
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        if is_first_process() and not self.is_accepted:
+            self._created[:0] = sorted(self._prepared_files() - self._files_before, reverse=True)
+        super().__exit__(kind, error, traceback)
+
+    @property
+    def settings_file(self) -> Path:
+        """Where the settings will be: beside the folder, unless a file of the user's is there."""
+        return self._copy if self._owns_copy() else self._state / _SETTINGS
+
+    def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
+        """The names of the `inputs` that were different when the newest weights were trained."""
+        earlier = _read(self._state / _INPUTS) if _has_weights(self.folder) else {}
+        return [name for name, value in json.loads(json.dumps(inputs)).items() if earlier.get(name, value) != value]
+
+    def begin(self, settings: str, inputs: Mapping[str, object], step: int) -> None:
+        """Accept a start that resumes at `step`, with these settings as YAML."""
+        self.accept()
+        if is_first_process():
+            self.weights_saved(step)  # an earlier start may have been killed just after a checkpoint
+            after_step = step if _has_weights(self.folder) else -1
+            pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
+            write_atomically(self._state / _PENDING, json.dumps(pending))
+            self.weights_saved(step)
+
+    def weights_saved(self, step: int | None = None) -> None:
+        """Make the settings of the last accepted start the run's, if it has trained the weights of `step`.
+
+        Args:
+            step: None at the end of a run, when the archive is that start's in any case.
+        """
+        pending = _read(self._state / _PENDING) if is_first_process() else {}
+        if not pending or (step is not None and step <= pending["after_step"]):
+            return
+        text = self._with_header(pending["settings"])
+        if self._owns_copy():
+            write_atomically(self._copy, text)
+        write_atomically(self._state / _SETTINGS, text)
+        write_atomically(self._state / _INPUTS, json.dumps(pending["inputs"]))
+        (self._state / _PENDING).unlink()
+
+    def is_exported(self) -> bool:
+        """Whether `output`, if there is one, has the model of `archive`."""
+        if self.output is None:
+            return True
+        return self.archive.exists() and self.outputs.holds(self.output, checksum(self.archive))
+
+    def export(self, write_folder: Callable[[Path], None]) -> Path | None:
+        """Publish the trained model as `output`. Returns where it has gone, or None if there was nothing to write.
+
+        Args:
+            write_folder: writes the model as a Hugging Face folder at a path that does not exist.
+        """
+        if self.output is None or self.outputs.holds(self.output, source := checksum(self.archive)):
+            return None
+        with self.outputs.staging(self.output) as staged:
+            shutil.copyfile(self.archive, staged) if staged.suffix == ".nemo" else write_folder(staged)
+            return self.outputs.publish(staged, self.output, source)
+
+    def _check_output(self, output: Path) -> None:
+        place, folder = output.resolve(), self.folder.resolve()
+        own = [*(folder / name for name in _OWN_FOLDERS), kept_for(folder), _copy_of_settings(folder)]
+        if folder.is_relative_to(place) or any(map(place.is_relative_to, own)):
+            raise ConfigError(f"--output {output} overlaps with the run's own files; give another, or another --run")
+        if output.suffix == ".nemo" and output.is_dir():
+            raise ConfigError(f"--output {output} is a folder; give another name for the archive")
+        if _has_checkpoint(self.folder) and not self._record.exists():
+            self._adopt_released_output(output)
+        self.claim_output(output)
+
+    def _adopt_released_output(self, output: Path) -> None:
+        """Versions before 0.6.0 recorded an output's modification time, in a file that later starts moved away."""
+        for record in (*self.folder.glob("run_*/output.json"), self.folder / "output.json"):
+            if output.exists() and _read(record).get(str(output.absolute())) == output.stat().st_mtime_ns:
+                files, written_at = checksums(output), record.stat().st_mtime_ns
+                self.outputs.adopt(
+                    output, {x: files[x] for x in files if (output / x).stat().st_mtime_ns <= written_at}
+                )
+
+    def _owns_copy(self) -> bool:
+        if not os.path.lexists(self._copy):
+            return True
+        if self._copy.is_symlink() or not self._copy.is_file():
+            return False
+        text, own = self._copy.read_bytes().decode(errors="replace"), self._state / _SETTINGS
+        if text == self._with_header(text.partition("\n")[2]):
+            return True
+        if own.exists():  # the run may have been renamed, together with its file
+            return own.read_bytes() == self._copy.read_bytes()
+        return not text.startswith(_HEADER) and earlier_settings(self.folder) is not None
+
+    def _with_header(self, settings: str) -> str:
+        """The checksum includes the run's name, as a copy that is kept under another name is the user's."""
+        digest = hashlib.sha256(f"{self.folder.name}\n{settings}".encode(errors="replace")).hexdigest()[:12]
+        return f"{_HEADER}{digest}\n{settings}"
+
+    def _prepared_files(self) -> set[Path]:
+        """What a start writes beside the folder in order to be checked: the converted model, and empty prompts."""
+        kept, prompts = kept_for(self.folder), generated_prompts(self.folder)
+        return {*filter(Path.exists, (kept, prompts, Path(f"{prompts}.lock"))), *kept.rglob("*")}
+
+
+def _copy_of_settings(folder: Path) -> Path:
+    return folder.with_name(f"{folder.name}.yaml")
+
+
+def _has_checkpoint(folder: Path) -> bool:
+    patterns = ("*/metadata.json", ".partial/.obsolete")  # the second marks one that is complete but not yet renamed
+    return any(any((folder / "checkpoints").glob(pattern)) for pattern in patterns)
+
+
+def _has_weights(folder: Path) -> bool:
+    return _has_checkpoint(folder) or any(folder.glob("checkpoints/*.nemo"))
+
+
+def _read(file: Path) -> dict[str, Any]:
+    return json.loads(file.read_text()) if file.is_file() else {}
