@@ -21,3 +21,15 @@ def test_a_run_finishes_with_the_last_step_that_fits(monkeypatch, minutes, max_s
     assert (trainer.step, trainer.max_steps, trainer.is_limited_by_time) == (expected, expected, is_limited)
     ((candidates, is_end),) = trainer.ckpt_callback.saved
     assert is_end and "val_global_rewards" in candidates
+
+
+@pytest.mark.usefixtures("one_process")
+@pytest.mark.parametrize(("seconds_left", "expected"), [(0, (3, True)), (1, (3, False)), (3, (4, False))])
+def test_a_run_pauses_instead_of_finishing_within_its_warm_up(monkeypatch, seconds_left, expected):
+    """After the first of two SFT steps, which take a second each."""
+    trainer = make_trainer(max_epochs=5, max_minutes=1, val_check_interval=100)
+    trainer.num_sft_steps, trainer.step = 2, 1
+    monkeypatch.setattr(trainer.run_timer, "get_time_elapsed", lambda: 60 - seconds_left)
+    trainer._fit_time_budget(1, 1.0)
+    _, saves, is_train_end = trainer._what_is_due()
+    assert (trainer.max_steps, trainer._is_time_up) == expected and saves == expected[1] and not is_train_end

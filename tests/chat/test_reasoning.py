@@ -9,6 +9,7 @@ import random
 from pathlib import Path
 
 import pytest
+import tokenizers
 import torch
 
 from nemo_aligner.algorithms.rollout_lines import as_line
@@ -21,9 +22,11 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.need import Need
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Prompt, Rollout
 from tests.chat.templates import END, HARMONY, TEMPLATES, ByteTokenizer, template
+from tests.tiny import save_tokenizer
 
 OPENED = "<think>\n{{ '' }}"
 _PARTS = (
@@ -168,3 +171,14 @@ def test_unfinished_reasoning_is_no_answer(name):
 def test_forms_of_reasoning(message, reasoning, content):
     parsed = Message.parse({"role": "assistant", **message})
     assert (parsed.reasoning, parsed.content) == (reasoning, content)
+
+
+def test_tags_that_the_config_does_not_list_as_special_are_kept_once(tmp_path):
+    save_tokenizer(tmp_path)
+    tokenizer = tokenizers.Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
+    tokenizer.add_special_tokens(["[THINK]", "[/THINK]"])
+    tokenizer.save(str(tmp_path / "tokenizer.json"))
+    wrapped, text = load_tokenizer(tmp_path), "[THINK]Hm.[/THINK]8"
+    rollout = Rollout(Prompt(torch.tensor([5])), torch.tensor(wrapped.text_to_ids(text)), is_end=False)
+    parsed = Detokenizer(wrapped).parse(rollout)
+    assert (parsed.answer.text, parsed.raw, parsed.answer.content) == (text, text, "8")

@@ -135,3 +135,16 @@ def test_aliases_are_valid_and_distinct():
     sent = [tool["function"]["name"] for tool in names.schemas]
     assert sent[2] == "a_b" and all(re.fullmatch(r"[a-zA-Z0-9_-]{1,64}", name) for name in sent)
     assert [names.with_real_name({"function": {"name": name}})["function"]["name"] for name in sent] == real
+
+
+@pytest.mark.parametrize("field", ["response_format", "tool_choice"])
+def test_an_option_that_suits_only_the_real_requests(cli, server, field):
+    write(
+        "chats.jsonl", [{"question": f"q{n} in JSON", "tools": [{"name": "add", "parameters": {}}]} for n in range(3)]
+    )
+    needed = {"response_format": "JSON", "tool_choice": "add"}[field]
+    rejecting(server, lambda request: field in request and needed not in json.dumps(request))
+    answer = server.answer
+    server.answer = lambda request: error(400, "no") if "q2" in json.dumps(request) else answer(request)
+    assert "2 written" in cli("generate", server.url, JOB, f'--extra-body {{"{field}":"x"}}', code=1)
+    assert all(field in request for request in server.requests)

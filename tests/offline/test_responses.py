@@ -274,3 +274,9 @@ def test_a_row_that_is_scored_again_votes_with_the_other_rows(cli):
     Path("broken").unlink()
     cli("score r.jsonl --reward majority_vote --reward flaky.py:flaky")
     assert [(row["reward"], row.get("details")) for row in read("r.jsonl")] == [(1, None)] * 3
+
+
+def test_a_column_error_is_data_in_a_file_without_responses(cli):
+    write("r.jsonl", [{"question": f"Fix {n}", "error": "NameError" if n else None, "answer": "a"} for n in range(3)])
+    file = RolloutFile(str(Path("r.jsonl").absolute()), RecordForm())
+    assert [file[row]["rollouts"][0]["response"] for row in range(len(file))] == ["a"] * 3

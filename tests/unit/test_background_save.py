@@ -24,7 +24,7 @@ from nemo_aligner.checkpoint.background_save import PARTIAL, BackgroundSave, Hos
 from nemo_aligner.checkpoint.in_flight import advance_save, saving_in_background
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.checkpoint.saving import CALLBACK_STATE
-from nemo_aligner.checkpoint.to_archive import step_of_archive, write_archive
+from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_archive
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
@@ -348,6 +348,31 @@ def test_a_disk_too_full_for_the_final_archive_ends_the_run_in_one_line(run, tmp
     assert sorted(tmp_path.iterdir()) == before
     run.callback.write_missing_archive()
     assert sorted(tmp_path.iterdir()) == sorted([*before, Path(archive)])
+
+
+def test_a_model_that_fits_nowhere_in_its_folder_is_saved_elsewhere(run, tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.chdir(tmp_path_factory.mktemp("elsewhere"))
+    make_folder = Path.mkdir
+
+    def on_a_full_disk(path, *args, **kwargs):
+        if path.is_relative_to(tmp_path):
+            raise FULL
+        make_folder(path, *args, **kwargs)
+
+    monkeypatch.setattr(Path, "mkdir", on_a_full_disk)
+    with pytest.raises(ConfigError, match="the last model is in") as failure:
+        run.callback.custom_save(monitor_candidates={"step": torch.tensor(1)}, is_train_end=True)
+    (rescued,) = Path.cwd().iterdir()
+    assert str(rescued) in str(failure.value) and step_of_archive(rescued, RUN_STEP) == 1
+
+
+def test_an_archive_of_an_earlier_step_is_written_again_whatever_its_time(run):
+    run.save(val_global_rewards=0.0)
+    run.callback.write_missing_archive()
+    run.save(val_global_rewards=0.0)
+    (archive := Path(run.callback._format_nemo_checkpoint_name())).touch()
+    run.callback.write_missing_archive()
+    assert step_of_archive(archive, RUN_STEP) == 2
 
 
 def test_an_archive_from_before_the_last_checkpoint_is_written_again(run, tmp_path):

@@ -3,6 +3,7 @@
 import gzip
 import json
 import os
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -135,7 +136,7 @@ def test_a_run_continues_none_of_another_kind_and_overwrites_nothing(run, tiny_n
     in_a_process("train", tiny_nemo, "--rollouts", "a.jsonl", "--run", "run")
     for name, option, problem in (
         ("b", [], "error: run holds a run with another model.data.data_prefix, {'train': ['a.jsonl']"),
-        ("a", ["--output", "rewards.py"], "error: --output: rewards.py exists already"),
+        ("a", ["--output", "rewards.py"], "error: rewards.py exists; give another --output"),
     ):
         result = CliRunner().invoke(
             app, ["train", str(tiny_nemo), "--rollouts", f"{name}.jsonl", "--run", "run", *option]
@@ -151,6 +152,15 @@ def test_models_are_converted_in_both_directions(run, tiny_hf):
     run("convert", "model.nemo", "back")
     before, after = (LlamaForCausalLM.from_pretrained(path).state_dict() for path in (tiny_hf, "back"))
     assert all(torch.equal(before[name], after[name]) for name in before)
+
+
+@pytest.mark.slow
+def test_convert_replaces_only_its_own_conversion(run, tiny_hf):
+    run("convert", tiny_hf, "model.nemo")
+    run("convert", tiny_hf, "model.nemo")
+    before = Path("model.nemo").read_bytes()
+    result = CliRunner().invoke(app, ["convert", str(shutil.copytree(tiny_hf, "other")), "model.nemo"])
+    assert result.exit_code == 2 and "model.nemo exists" in result.output and Path("model.nemo").read_bytes() == before
 
 
 def test_generate_score_and_evaluate_agree(run, tiny_nemo):

@@ -70,6 +70,15 @@ def test_a_run_does_not_need_the_cache(converted, monkeypatch, problem):
     assert len(list(Path().rglob("*.nemo"))) == len(converted) == 1
 
 
+@pytest.mark.parametrize("name", ["model.nemo", "warnings.json", "checksums"])
+def test_a_damaged_entry_is_converted_again(converted, name):
+    pretrained.archive_for_run("a/Qwen2.5-0.5B", Path("runs/one"))
+    (file,) = Path("cache").rglob(name)
+    time.sleep(0.01)
+    file.write_bytes(bytes(file.stat().st_size))
+    assert pretrained.archive_for_run("a/Qwen2.5-0.5B", Path("runs/two")).read_text().endswith(" 2")
+
+
 def test_a_run_resumes_after_its_original_model_is_deleted(converted):
     model, run = str(Path("a/Qwen2.5-0.5B").absolute()), Path("runs/one")
     archive = pretrained.archive_for_run(model, run)

@@ -127,3 +127,14 @@ def test_rounded_form() -> None:
 )
 def test_two_forms_of_a_text(reference: str, right: str, wrong: str) -> None:
     assert_verdicts(ExactMatch, "Which is it?", reference, [right], [wrong])
+
+
+@pytest.mark.parametrize("options", [("$13.50", "$8.00", "$10.00"), ("13.5 m", "8 m", "10 m")])
+def test_a_boxed_number_names_the_choice_that_has_it_with_a_unit(options: tuple[str, ...]) -> None:
+    question = "Which?\n" + "\n".join(f"{label}. {text}" for label, text in zip("ABC", options, strict=True))
+    wrong = [r"\boxed{8}. The answer is C", r"\boxed{10} \boxed{A}", r"\boxed{100}"]
+    assert_verdicts(MultipleChoice, question, "C", [r"It is $\boxed{10}$. The answer is (C)."], wrong)
+
+
+def test_a_number_that_two_choices_have_names_neither() -> None:
+    assert_verdicts(MultipleChoice, "Which?\nA. 10 cm\nB. 10 m", "B", [r"\boxed{10 m}"], [r"\boxed{10}"])

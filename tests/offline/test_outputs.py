@@ -1,0 +1,45 @@
+"""`generate`, `evaluate` and `score` replace only what they wrote; see also `test_ownership.py`."""
+
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+from tests.commands.test_ownership import files
+from tests.offline.conftest import error, read, reply, seeded, write
+
+
+@pytest.mark.parametrize(("source", "target"), [("r.csv", "o.jsonl"), ("r.jsonl", "new/o.parquet")])
+def test_score_writes_a_new_file(cli, source, target):
+    table = pd.DataFrame({"question": ["q", "r"], "response": ["a", "bb"]})
+    table.to_csv("r.csv", index=False)
+    write("r.jsonl", table.to_dict("records"))
+    before = files()
+    assert f"written    {target}" in cli("score", source, "--reward mine.py:length --output", target)
+    found = pd.read_parquet(target) if "parquet" in target else pd.DataFrame(read(target))
+    assert found.equals(table.assign(reward=[0.5, 1.0]))
+    assert {path: x for path, x in files().items() if path not in (target, "new")} == before
+    assert "exists" in cli("score", source, "--reward mine.py:length --output", target, code=2)
+
+
+def test_a_refused_evaluation_leaves_the_unfinished_one_as_it_is(cli, server):
+    server.answer = lambda request: error(400, "no") if request["messages"][0]["content"] == "q0" else reply("2")
+    job = "evaluate", server.url, "--prompts chats.jsonl --reward mine.py:length --output out"
+    cli(*job, code=1)
+    Path("out/partial/notes.md").write_text("mine")
+    before = files()
+    assert "different --seed" in cli(*job, "--seed 1", code=2) and files() == before
+    server.answer = seeded
+    cli(*job)
+    assert [path.name for path in Path("out/partial").iterdir()] == ["notes.md"]
+    assert sorted(path.suffix for path in Path("out").iterdir()) == ["", ".html", ".jsonl", ".yaml"]
+
+
+def test_a_failed_evaluation_removes_no_file_that_has_appeared_in_its_folder(cli, server):
+    def answer(request):
+        Path("out/notes.md").write_text("mine")
+        return error(401, "no key")
+
+    server.answer = answer
+    cli("evaluate", server.url, "--prompts chats.jsonl --reward mine.py:length --output out", code=1)
+    assert [path.name for path in Path("out").iterdir()] == ["notes.md"]

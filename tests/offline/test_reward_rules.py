@@ -1,0 +1,123 @@
+"""What a reward sees and how the environment's reward counts: a flag, else the job's earlier rule, else the code."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.offline.conftest import error, read, reply, write
+
+TEXT = "<think>so</think>8"
+SEEN = "def seen(responses):\n    return [{'score': 1, 'text': str(each)} for each in responses]\n"
+FAILING = """
+from pathlib import Path
+
+def seen(responses):
+    assert not Path("broken").exists() or "made-up" in responses[0]
+    return [{"score": 1, "text": str(each)} for each in responses]
+"""
+GAME = """
+class Game:
+    def reset(self, **row):
+        self.won = True
+    def reply_to(self, text):
+        return None
+    def get_reward(self):
+        return 1.0
+
+def cost(responses, environments):
+    return [-0.125 * each.get_reward() for each in environments]
+
+def half(responses):
+    return [0.5] * len(responses)
+"""
+JOB = "--prompts chats.jsonl --output out.jsonl"
+
+
+def seen(path="out.jsonl"):
+    return {row["details"]["text"] for row in read(path)}
+
+
+def test_each_reward_sees_what_its_flag_says(cli):
+    Path("plain.py").write_text(SEEN)
+    Path("tags.py").write_text(f"TAG = '<think>'\n{SEEN}")
+    write("r.jsonl", [{"question": "q", "response": TEXT}])
+    said = cli("score r.jsonl --reward plain.py:seen --reward tags.py:seen --reward-sees full --reward-sees answer")
+    assert read("r.jsonl")[0]["details"] == {"seen/text": TEXT, "seen_2/text": "8"}
+    assert "reward     plain.py:seen + tags.py:seen" in said
+    assert "tags.py:seen sees the answer without reasoning (--reward-sees full changes that)" in said
+
+
+@pytest.mark.parametrize(
+    ("flags", "problem"),
+    [
+        ("--reward math --reward-sees all", "give answer, or full"),
+        ("--reward-sees full", "--reward-sees needs --reward"),
+        ("--reward math --reward-sees full --reward-sees answer", "got 2 --reward-sees for 1 --reward"),
+        ("--reward math --environment-weight 2", "--environment-weight needs --environment"),
+        ("--environment game.py:Game --environment-weight 0", "leaves no reward"),
+    ],
+)
+def test_wrong_flags(cli, server, flags, problem):
+    assert problem in cli("generate", server.url, JOB, flags, code=2)
+
+
+@pytest.mark.parametrize(
+    ("flags", "reward"),
+    [
+        pytest.param("--reward game.py:cost", -0.125, marks=pytest.mark.slow),
+        ("--reward game.py:cost --environment-weight 1", 0.875),
+        pytest.param("--reward game.py:half --environment-weight 0", 0.5, marks=pytest.mark.slow),
+        pytest.param("--environment-weight -2", -2, marks=pytest.mark.slow),
+    ],
+)
+def test_the_weight_of_the_environment(cli, server, flags, reward):
+    Path("game.py").write_text(GAME)
+    said = cli("generate", server.url, JOB, "--environment game.py:Game", flags)
+    assert {row["reward"] for row in read("out.jsonl")} == {reward}
+    assert ("get_reward is not added" in said) == (reward in (-0.125, 0.5))
+
+
+def test_score_adds_the_saved_reward_of_the_environment(cli):
+    Path("game.py").write_text(GAME)
+    write("r.jsonl", [{"question": "q", "response": "a", "reward_environment": saved} for saved in (1.0, None)])
+    cli("score r.jsonl --reward game.py:half --environment-weight 2")
+    assert [(row["reward"], row["reward_half"]) for row in read("r.jsonl")] == [(2.5, 0.5), (None, 0.5)]
+
+
+@pytest.mark.parametrize(
+    ("began", "flags", "expected"),
+    [
+        ("with a flag", "", TEXT),
+        pytest.param("with a flag", "--reward-sees answer", "8", marks=pytest.mark.slow),
+        pytest.param("in 0.5.0, with a tag in a comment", "", TEXT, marks=pytest.mark.slow),
+        pytest.param("in 0.5.0", "", "8", marks=pytest.mark.slow),
+        ("in 0.4.0", "", TEXT),
+    ],
+)
+def test_a_resumed_job_keeps_its_rule(cli, server, began, flags, expected):
+    Path("plain.py").write_text(FAILING + ("# <think>\n" if "comment" in began else ""))
+    server.answer = lambda request: reply(TEXT)
+    Path("broken").touch()
+    cli("generate", server.url, JOB, "--reward plain.py:seen --reward-sees full", code=1)
+    Path("broken").unlink()
+    if began != "with a flag":
+        as_released(Path("out.jsonl.partial"), "0.4.0" in began)
+    cli("generate", server.url, JOB, "--reward plain.py:seen", flags)
+    assert seen() == {expected}
+
+
+def test_a_job_of_0_4_finishes_without_the_option_that_its_server_rejects(cli, server):
+    server.answer = lambda request: error(400, "no") if request["messages"][0]["content"] == "q0" else reply("old")
+    cli("generate", server.url, JOB, "--temperature 0.7", code=1)
+    as_released(Path("out.jsonl.partial"), is_0_4=True)
+    server.answer = server.greet = lambda request: error(400, "no") if "temperature" in request else reply("new")
+    cli("generate", server.url, JOB, "--temperature 0.7")  # which also replaces the output of its first start
+    assert [row["response"] for row in read("out.jsonl")] == ["new"] + ["old"] * 5
+
+
+def as_released(folder, is_0_4):
+    for name in ("rules.json", "outputs.json"):
+        (folder / name).unlink()
+    job = json.loads((folder / "job.json").read_text())
+    (folder / "job.json").write_text(json.dumps({key: job[key] for key in job if not is_0_4 or key != "--extra-body"}))

@@ -1,0 +1,46 @@
+"""A resumed run scores as the version that began it did, unless the user says otherwise."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+
+from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.run.continuing import continue_settings
+
+SEES, ADDS = "model.rs.reward.sees", "model.rs.environment.add_reward"
+STORED = {"trainer.precision": 32, "model.rs.reward.target": "r.py:f", "model.rs.environment.reward_weight": 1.0}
+OF_0_5 = {"hyper_parameters": {"cfg": {"rs": {"generation": {"speculative_samples": True}}}}}
+DECIDED = {"rs_version": "0.6.0", "rs_settings": {**STORED, SEES: "answer", ADDS: False}}
+
+
+@pytest.mark.parametrize(
+    ("common", "logged", "flags", "expected"),
+    [
+        ({}, ["num_tokens", "finished"], {}, ("full", True)),
+        ({}, ["finished", "num_tokens"], {}, ("auto_0.5", None)),
+        (OF_0_5, [], {}, ("auto_0.5", None)),
+        (DECIDED, [], {}, ("answer", False)),
+        (DECIDED, [], {"reward_sees": ["full"], "environment_weight": 1.0}, ("full", True)),
+    ],
+)
+def test_rules(tmp_path, monkeypatch, common, logged, flags, expected):
+    monkeypatch.chdir(tmp_path)
+    (checkpoint := Path("run/checkpoints/step=1-last")).mkdir(parents=True)
+    counters = {"step": 1, "consumed_samples": 1, "epoch": 0, "rs_optimization_step": 1}
+    torch.save({"rs_trainer": counters, "rs_settings": STORED, **common}, checkpoint / "common.pt")
+    (checkpoint / "metadata.json").touch()
+    Path("run/rollouts").mkdir()
+    Path("run/rollouts/train_rank0.jsonl").write_text(json.dumps(dict.fromkeys(logged)) + "\n")
+    flags = {"prompts": ["p.jsonl"], "reward": ["r.py:f"], "environment": "r.py:Game", **flags}
+    request = train_request("model", flags, ["exp_manager.explicit_log_dir=run"], Path("run"))
+    continue_settings(request.cfg, request.given)
+    assert (request.cfg.model.rs.reward.sees, request.cfg.model.rs.environment.add_reward) == expected
+
+
+@pytest.mark.parametrize(("saved", "expected"), [("", True), ("automatic: []", None)])
+def test_a_weight_in_a_file_is_explicit_unless_a_run_has_saved_it(tmp_path, saved, expected):
+    (tmp_path / "c.yaml").write_text(f"model: {{rs: {{environment: {{reward_weight: 1.0}}}}}}\n{saved}")
+    flags = {"prompts": ["p.jsonl"], "reward": ["r.py:f"], "environment": "r.py:Game", "config": tmp_path / "c.yaml"}
+    assert train_request("model", flags, [], tmp_path / "run").cfg.model.rs.environment.add_reward == expected

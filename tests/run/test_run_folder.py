@@ -1,0 +1,70 @@
+"""Cases of `RunFolder` that `tests/commands/test_ownership.py` does not draw."""
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.run.run_folder import RunFolder, saved_settings
+
+RUN = Path("runs/a")
+
+
+@pytest.fixture(autouse=True)
+def finished_run(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    (RUN / "checkpoints/last").mkdir(parents=True)
+    (RUN / "checkpoints/last/metadata.json").touch()
+
+
+def export(weights, output="out.nemo"):
+    with RunFolder(RUN, Path(output)) as folder:
+        folder.accept()
+        folder.archive.write_text(weights)
+        return folder.export(None)
+
+
+def test_an_output_is_known_by_its_content_in_a_copied_project(monkeypatch):
+    export("one")
+    monkeypatch.chdir(shutil.copytree(".", "../copy", copy_function=shutil.copy))
+    assert export("one") is None and export("two").read_text() == "two"
+    before = os.stat("out.nemo")
+    Path("out.nemo").write_text("six")
+    os.utime("out.nemo", ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert export("ten") == Path("out-2.nemo") and Path("out.nemo").read_text() == "six"
+
+
+def test_the_output_of_a_released_version_is_replaced():
+    Path("out.nemo").write_text("one")
+    (RUN / "run_0").mkdir()
+    (RUN / "run_0/output.json").write_text(json.dumps({os.path.abspath("out.nemo"): os.stat("out.nemo").st_mtime_ns}))
+    assert export("two") == Path("out.nemo") and Path("out.nemo").read_text() == "two"
+
+
+def test_a_new_run_in_the_folder_does_not_own_the_earlier_output():
+    export("one")
+    shutil.rmtree(RUN / "checkpoints/last")
+    with pytest.raises(ConfigError, match=r"out\.nemo exists"):
+        export("two")
+
+
+@pytest.mark.parametrize("output", ["runs", "runs/a", "runs/a/checkpoints/x", "runs/a.yaml", "runs/a_pretrained"])
+def test_an_output_cannot_be_a_part_of_the_run(output):
+    with pytest.raises(ConfigError, match="overlaps with the run's own files"):
+        export("one", output)
+
+
+def test_the_settings_of_a_deleted_run_are_replaced_unless_they_were_edited():
+    def begin(text):
+        shutil.rmtree(RUN)
+        with RunFolder(RUN, None) as folder:
+            folder.begin(text, {}, step=0)
+        return saved_settings(RUN)
+
+    assert begin("a: 1\n") == begin("a: 2\n") == Path("runs/a.yaml")
+    Path("runs/a.yaml").write_text(edited := Path("runs/a.yaml").read_text() + "# my note\n")
+    assert begin("a: 3\n").read_text().endswith("a: 3\n") and Path("runs/a.yaml").read_text() == edited
