@@ -190,7 +190,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       first_timeout_s: 1200 # timeout in seconds for importing the function, and for its first call
       total_timeout_s: 3600 # time limit in seconds for one batch, including all retries
       # answer: responses without their reasoning; full: with it, in tags; auto: as in the resumed run, otherwise full
-      # if the function's code mentions a reasoning tag; auto_0.5: comments count too
+      # if the function's code mentions a reasoning tag; auto_0.5: as in version 0.5.0, where comments count
       sees: auto
       num_workers: 1 # reward worker processes per replica
       # text: completions and prompts are strings that can also be indexed like a chat; messages: they are plain lists

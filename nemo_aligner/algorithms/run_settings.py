@@ -1,5 +1,6 @@
 """The settings that determine a run's results: stored in checkpoints, and compared when a run resumes."""
 
+import re
 from dataclasses import is_dataclass
 from pathlib import Path
 
@@ -151,6 +152,13 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
     if changed := changed_settings(stored, own):
         differences = changes_in_words(changed, stored, own)
         log.warning(f"resuming {ckpt_path} with changed settings, which apply to the steps from here on: {differences}")
+    if any(
+        is_rule(key) or key == _REWARD_WEIGHT or re.search(r"^model\.rs\.reward.*\.kwargs\.", key) for key in changed
+    ):
+        log.warning(
+            "the reward has changed, so validation scores before and after this step are not comparable; neither are "
+            "the best checkpoint, early stopping and the final summary reliable. Another --run avoids that"
+        )
 
 
 def data_position(state: dict, num_prompts: int, prompts_per_step: int) -> tuple[int, int]:

@@ -30,6 +30,7 @@ from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.writing import writing
 from nemo_aligner.report.evaluation import print_evaluation, read_notes, responses_file
 from nemo_aligner.report.page import write_page
+from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.run.launcher import is_first_process
@@ -79,9 +80,10 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
                     tallies.append(_sample(job, name, results))
             worst = max(tallies, key=lambda tally: tally.outcomes["failed"], default=Tally())
             if not owner.outputs.displaced:  # or the report would be of someone else's file
-                page = write_page(folder)
+                with owner.outputs.writing(folder / PAGE) as staged:
+                    write_page(folder, into=staged.parent)
                 print_evaluation(folder)
-                print(f"report     {page}")
+                print(f"report     {owner.outputs.place_of(folder / PAGE)}")
             if not worst.outcomes["failed"]:
                 results.remove_work(sampled)
     retry = f"the same command with --output {folder} retries only these"

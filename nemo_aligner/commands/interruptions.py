@@ -13,7 +13,7 @@ from nemo_aligner.run.reward_errors import exit_on_reward_error
 @contextlib.contextmanager
 def ending_in_one_line() -> Iterator[None]:
     """Context manager that turns a signal, or an error that the user can fix, into one line and an exit code."""
-    with exit_on_config_error(), exit_on_reward_error(), explaining_a_full_disk("the same command continues"):
+    with exit_on_config_error(), exit_on_reward_error(), explaining_a_full_disk("repeat the command"):
         try:
             yield
         except StopRequested as stop:

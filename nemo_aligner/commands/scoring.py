@@ -23,7 +23,7 @@ from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.rescoring import FileCheck, scored
-from nemo_aligner.offline.saved_environment import SavedEnvironmentReward
+from nemo_aligner.offline.saved_environment import COLUMN, SavedEnvironmentReward
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.scorer import RunningRewards, running_rewards
 from nemo_aligner.offline.settings import Rewards
@@ -139,13 +139,15 @@ class _Survey:
     def updates(self, journal: Journal) -> Iterator[tuple[dict, list[str], dict]]:
         """Each row as it is, the keys to remove from it, and the fields to add.
 
-        Rows that this library has sampled keep the user's columns under `record`, so all their reward fields are
-        replaced. In other files, `details` and `reward_model` may be the user's, and are kept.
+        Rows that this library has sampled keep the user's columns under `record`, so their reward fields are
+        replaced, except the environment's, which cannot be computed again.
+        In other files, `details` and `reward_model` may be the user's, and are kept.
         """
         are_users = self._has_details and not (self._is_sampled or self._has_our_details)
         details = "reward_details" if are_users else "details"
         for fields, scores in zip(self._file.records, _saved_scores(journal), strict=True):
-            outdated = [key for key in fields if key == details or (self._is_sampled and key.startswith(PART_PREFIX))]
+            parts = (key for key in fields if self._is_sampled and key.startswith(PART_PREFIX) and key != COLUMN)
+            outdated = [*parts, *(fields.keys() & {details})]
             yield fields, outdated, {details if key == "details" else key: value for key, value in scores.items()}
 
     def means(self, journal: Journal, names: list[str]) -> str:

@@ -26,7 +26,7 @@ from nemo_aligner.optim.learning_rate import lower_rate_to_hold
 from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.run.interpolations import resolve_interpolations
 from nemo_aligner.run.pretrained import is_same_model
-from nemo_aligner.run.run_folder import earlier_settings
+from nemo_aligner.run.run_folder import earlier_settings, early_stop
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
 from nemo_aligner.terminal import console
@@ -60,6 +60,11 @@ def inputs_of(request: TrainRequest, cfg: DictConfig, user_code: UserCode) -> di
     return inputs | ({} if tools is None else {"the code of the tools": tools.description})
 
 
+def stop_condition(step: int, cfg: DictConfig) -> dict[str, object]:
+    """A run that has stopped early at `step` would stop there again with the same values."""
+    return {"step": step, **{name: cfg.trainer.rs.get(name) for name in ("stop_at_reward", "patience")}}
+
+
 class StoredRun:
     """The run in a folder, as a command with the settings `cfg` finds it.
 
@@ -69,7 +74,8 @@ class StoredRun:
     Attributes:
         step: the steps that are done, including those of SFT.
         has_validation_left: the validation after `step` was interrupted.
-        has_work_left: the command has steps or that validation to do, unless the run has stopped early.
+        has_work_left: the command has steps or that validation to do. Of a run that stopped early in a version
+            before 0.6.0, this is wrongly true.
     """
 
     def __init__(self, folder: Path, state: Mapping[str, Any], cfg: DictConfig):
@@ -79,6 +85,8 @@ class StoredRun:
         self._has_all_steps = 0 < loop.max_steps <= self._num_rs_steps
         self.has_validation_left = any(folder.glob(f"rollouts/unscored_val_step{self.step}_*"))
         has_ended = bool(state) and (self._has_all_steps or state["epoch"] >= loop.max_epochs)
+        self._has_stopped_early = bool(state) and early_stop(folder) == stop_condition(self.step, cfg)
+        has_ended |= self._has_stopped_early
         self.has_work_left = self.has_validation_left or not has_ended
 
     def check(self, given: Sequence[str], writes_output: Callable[[], bool]) -> None:
@@ -113,15 +121,23 @@ class StoredRun:
         if changed:
             raise ConfigError(
                 f"{self._folder} holds a finished run, on which these settings would have no effect: "
-                f"{changes_in_words(changed, stored, own)}; give another --run, or more --max-steps to train further"
+                f"{changes_in_words(changed, stored, own)}; give another --run; {self._more} continues this one"
             )
 
     def tell_finished(self, archive: Path) -> None:
-        more = f"--max-steps {2 * self._num_rs_steps}"  # from which the number of epochs follows
-        more = more if self._has_all_steps else f"--epochs {2 * self._state['epoch']}"
-        console.print(f"finished   all {self.step} steps; the report is {self._folder / PAGE}", soft_wrap=True)
+        done = f"early, after {self.step} steps" if self._has_stopped_early else f"all {self.step} steps"
+        console.print(f"finished   {done}; the report is {self._folder / PAGE}", soft_wrap=True)
         console.print(f"model      {archive}", soft_wrap=True)
-        console.print(f"next       {more} continues training; another --run starts over", soft_wrap=True)
+        console.print(f"next       {self._more} continues training; another --run starts over", soft_wrap=True)
+
+    @property
+    def _more(self) -> str:
+        """What lets a finished run take more steps."""
+        if self._has_all_steps:
+            return f"--max-steps {2 * self._num_rs_steps}"  # from which the number of epochs follows
+        if self._state["epoch"] >= self._cfg.trainer.rs.max_epochs:
+            return f"--epochs {2 * self._state['epoch']}"
+        return "a higher trainer.rs.patience or stop_at_reward"
 
     def _own_settings(self) -> dict[str, Any]:
         """As a checkpoint of this command would store them. Unlike `resolve_config`, this needs no reward server."""

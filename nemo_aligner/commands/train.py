@@ -18,7 +18,7 @@ from nemo_aligner.algorithms.run_settings import ADD_REWARD
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
 from nemo_aligner.commands.config_file import as_yaml
-from nemo_aligner.commands.stored_run import KIND_OF_RUN, StoredRun, check_same_model, inputs_of
+from nemo_aligner.commands.stored_run import KIND_OF_RUN, StoredRun, check_same_model, inputs_of, stop_condition
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.commands.train_settings import (
     choices,
@@ -78,7 +78,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder) -> None
         check_responses(request, cfg, archive)
         stored.check(request.given, writes_output=lambda: not folder.is_exported())
         for name in folder.changed_inputs(start.inputs):
-            log.warning(f"{name} has changed since the model was trained up to step {stored.step}")
+            log.warning(f"warning: {name} has changed; the first {stored.step} steps were trained with its old content")
     if not stored.has_work_left and is_current(folder.archive, _wants_best(cfg)):
         folder.accept()
         folder.weights_saved(stored.step)
@@ -126,10 +126,13 @@ class _Start(Supervisor):
         except OSError as error:  # the next checkpoint or start tries again
             log.warning(f"{self.folder.settings_file} could not be updated ({error.strerror})")
 
-    def finished(self, num_steps: int) -> None:
+    def finished(self, num_steps: int, has_stopped_early: bool) -> None:
         if num_steps == 0 and not self.stored.has_validation_left:  # it had stopped early, which shows only now
             self.stored.check_unchanged()
         self.saved(None)
+        if has_stopped_early:
+            with contextlib.suppress(OSError):  # the next start finds it out again
+                self.folder.note_early_stop(stop_condition(self.stored.step + num_steps, self.cfg))
 
 
 def _wants_best(cfg: DictConfig) -> bool:

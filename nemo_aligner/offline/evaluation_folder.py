@@ -8,7 +8,8 @@ from nemo_aligner.offline.dataset import sibling
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder, remove_work
 from nemo_aligner.offline.work_folder import JOB
-from nemo_aligner.report.evaluation import read_notes, responses_file, write_notes
+from nemo_aligner.report.evaluation import NOTES, read_notes, responses_file, write_notes
+from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.run.launcher import is_first_process
 
 WORK = "partial"  # in the folder, until all models are done
@@ -27,11 +28,12 @@ class EvaluationFolder:
 
     def __init__(self, folder: Path, owner: JobFolder, models: Mapping[str, str], notes: Mapping[str, object]):
         self.folder, self.owner, self.models, self._notes = folder, owner, models, notes
+        self._has_notes = False
         if not is_first_process():
             return
         if not owner.has_record:
             if not owner.is_new and (earlier := read_notes(folder)):  # versions before 0.6.0 kept no record
-                for path in filter(Path.exists, self._files(earlier["models"])):
+                for path in filter(Path.exists, [*self._files(earlier["models"]), folder / NOTES, folder / PAGE]):
                     owner.outputs.adopt(path)
             elif [*folder.iterdir()] != [owner.folder]:
                 raise ConfigError(f"{folder} exists; give another --output, or remove it")
@@ -52,11 +54,13 @@ class EvaluationFolder:
 
         Those are written again from the saved work or from their sources.
         """
-        if read_notes(self.folder) != {"models": {**self.models}, **self._notes}:
+        if not self._has_notes and read_notes(self.folder) != {"models": {**self.models}, **self._notes}:
             inputs = {Path(given).resolve() for given in self.models.values()}
             for path in (path for path in self._files(self.models) if path.resolve() not in inputs):
                 self.owner.outputs.withdraw(path)
-            write_notes(self.folder, self.models, self._notes)
+            with self.owner.outputs.writing(self.folder / NOTES) as staged:
+                write_notes(staged.parent, self.models, self._notes)
+        self._has_notes = True
         return responses_file(self.folder, name)
 
     def remove_work(self, sampled: Collection[str]) -> None:

@@ -8,12 +8,12 @@ from types import TracebackType
 
 from nemo_aligner.offline.job_rules import RULES, JobRules
 from nemo_aligner.offline.settings import Rewards
-from nemo_aligner.offline.work_folder import CHUNK_FILES, JOB
+from nemo_aligner.offline.work_folder import JOB, JOURNALS, MARKERS
 from nemo_aligner.run.claim import Claim, failing
 from nemo_aligner.run.launcher import is_first_process
 
 _RECORD = "outputs.json"
-_OWN = (CHUNK_FILES, JOB, RULES, _RECORD, ".partial-*.json", "model_pretrained", ".lock")
+_OWN = (MARKERS, JOURNALS, JOB, RULES, _RECORD, ".partial-*.json", "model_pretrained", ".lock")
 
 
 class JobFolder(Claim):
@@ -63,7 +63,7 @@ class JobFolder(Claim):
         super().__exit__(kind, error, traceback)
 
     def _has_work(self) -> bool:
-        journals = [*self.folder.rglob("*.jsonl"), *filter(None, [self._journal])]
+        journals = [*self.folder.rglob(JOURNALS), *filter(None, [self._journal])]
         return self.outputs.has_written or any(file.exists() and file.stat().st_size for file in journals)
 
 
@@ -74,7 +74,7 @@ def remove_work(folder: Path) -> None:
     doomed = folder.with_name(f".deleted-{folder.name}")
     has_others = {*folder.iterdir()} != {*_own_files(folder)}
     if has_others:  # they stay in place; a chunk's marker goes before its journal
-        _delete(sorted(_own_files(folder), key=lambda path: path.suffix in (".jsonl", ".json")))
+        _delete(_own_files(folder))
         return
     shutil.rmtree(doomed, ignore_errors=True)
     folder.rename(doomed)

@@ -10,7 +10,7 @@ from nemo_aligner.offline.scorer import RunningRewards
 from nemo_aligner.rollout import PART_PREFIX, Rollout
 
 _NAME = "environment"
-_COLUMN = PART_PREFIX + _NAME
+COLUMN = PART_PREFIX + _NAME
 
 
 class SavedEnvironmentReward:
@@ -26,12 +26,12 @@ class SavedEnvironmentReward:
 
     def __init__(self, file: ResponseFile, rewards: RunningRewards):
         self._rewards, self._weight = rewards, rewards.settings.environment_weight or 0.0
-        self._is_in_file = _COLUMN in file.records.columns
-        if self._weight and not (self._is_in_file and math.isfinite(self._weight)):
-            raise ConfigError(
-                f"--environment-weight needs a finite number, and a column {_COLUMN} in {file.records.source}"
-            )
-        saved = (row.get(_COLUMN) for row in (file.records if self._weight else ()))
+        self._is_in_file = COLUMN in file.records.columns
+        if not math.isfinite(self._weight):
+            raise ConfigError("--environment-weight must be a finite number")
+        if self._weight and not self._is_in_file:
+            raise ConfigError(f"--environment-weight needs a column {COLUMN}, which {file.records.source} lacks")
+        saved = (row.get(COLUMN) for row in (file.records if self._weight else ()))
         self._values = array("d", (math.nan if value in (None, "") else float(value) for value in saved))
         self.identity = [*rewards.identity, *([(_NAME, self._weight)] if self._weight else [])]
         names = [*rewards.functions, *([_NAME] if self._weight else [])]
@@ -41,8 +41,8 @@ class SavedEnvironmentReward:
         """As `RunningRewards.in_words`, with this term."""
         formula, *others = self._rewards.in_words
         if self._weight:
-            return [f"{formula} + {self._weight:g} x {_COLUMN}", *others]
-        left_out = f"{'':11}the column {_COLUMN} is not added (--environment-weight 1 adds it)"
+            return [f"{formula} + {self._weight:g} x {COLUMN}", *others]
+        left_out = f"{'':11}the column {COLUMN} is not added (--environment-weight 1 adds it)"
         return [formula, *others, *([left_out] if self._is_in_file else [])]
 
     def add_to(self, rollouts: Iterable[Rollout]) -> None:

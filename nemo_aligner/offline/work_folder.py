@@ -25,7 +25,9 @@ from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.outputs import write_atomically
 
-JOB, CHUNK_FILES = "job.json", "[0-9]" * 6 + ".*"
+JOB = "job.json"
+# Glob patterns
+JOURNALS, MARKERS = (f"{'[0-9]' * 6}.{suffix}" for suffix in ("jsonl", "[0-9a-f]" * 12))
 
 
 class WorkFolder:
@@ -66,7 +68,8 @@ class WorkFolder:
         if self.has_responses:
             return json.loads((self.path / JOB).read_text())["chunk_size"]
         self.path.mkdir(parents=True, exist_ok=True)
-        for of_chunk in self.path.glob(CHUNK_FILES):  # they have only failures, perhaps because of other settings
+        # They have only failures, perhaps because of other settings.
+        for of_chunk in (*self.path.glob(MARKERS), *self.path.glob(JOURNALS)):
             of_chunk.unlink()
         write_atomically(self.path / JOB, json.dumps({**settings, "chunk_size": chunk_size}, indent=1))
         return chunk_size
@@ -97,7 +100,7 @@ class WorkFolder:
         return usage
 
     def _lines(self) -> Iterator[dict[str, Any]]:
-        journals = (Journal(file, self.reward) for file in self.path.glob(f"{CHUNK_FILES[:-1]}jsonl"))
+        journals = (Journal(file, self.reward) for file in self.path.glob(JOURNALS))
         return (entry.line for journal in journals for entry in journal.read() if entry.line)
 
 

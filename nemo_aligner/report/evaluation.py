@@ -16,7 +16,7 @@ from nemo_aligner.report.chats import question_of
 from nemo_aligner.report.run_files import rollout_table, texts_of
 from nemo_aligner.report.scores import comparison
 
-_NOTES = "evaluation.yaml"
+NOTES = "evaluation.yaml"
 _NUM_EXAMPLES, _WIDTH = 3, 100
 
 
@@ -27,12 +27,12 @@ def write_notes(folder: Path, models: Mapping[str, str], settings: Mapping[str, 
         models: by name, what was given for each.
     """
     text = yaml.safe_dump({"models": {**models}, **settings}, sort_keys=False, allow_unicode=True)
-    (folder / _NOTES).write_text(text, encoding="utf-8")
+    (folder / NOTES).write_text(text, encoding="utf-8")
 
 
 def read_notes(folder: Path) -> dict:
     """The same, with the models under `models`; empty if the folder is none of an evaluation."""
-    path = folder / _NOTES
+    path = folder / NOTES
     return yaml.safe_load(path.read_text(encoding="utf-8")) if path.exists() else {}
 
 

@@ -18,8 +18,11 @@ from nemo_aligner.report.scores import changes
 from nemo_aligner.report.shown import shown_prompts, validations
 
 
-def write_page(folder: Path) -> Path:
+def write_page(folder: Path, into: Path | None = None) -> Path:
     """Write the page of a run or an evaluation into its folder, in place of an earlier one, and return its path.
+
+    Args:
+        into: the folder for the page, if it is another one.
 
     Raises:
         ConfigError: if the folder has no rollouts.
@@ -30,7 +33,8 @@ def write_page(folder: Path) -> Path:
     page = templates.get_template("page.html").render(
         name=folder.resolve().name, plotly=get_plotlyjs(), kinds=[*kinds], **contents
     )
-    path, unfinished = folder / PAGE, folder / f".{os.getpid()}_{PAGE}"
+    into = into or folder
+    path, unfinished = into / PAGE, into / f".{os.getpid()}_{PAGE}"
     unfinished.write_text(page, encoding="utf-8")
     return unfinished.replace(path)
 

@@ -30,7 +30,8 @@ class FunctionSettings(Section):
     sees: Literal["auto", "answer", "full", "auto_0.5"] = Field(
         "auto",
         description="answer: responses without their reasoning; full: with it, in tags; auto: as in the resumed run, "
-        "otherwise full if the function's code mentions a reasoning tag; auto_0.5: comments count too",
+        "otherwise full if the function's code mentions a reasoning tag; auto_0.5: as in "
+        "version 0.5.0, where comments count",
     )
 
     def __post_init__(self):

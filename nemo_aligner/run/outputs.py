@@ -196,9 +196,11 @@ class Outputs:
         return {name for name in names if _has(path / name, {files.get(name) for files in versions})}
 
     def _key(self, path: Path) -> str:
-        """Relative to the record, so that a project can be moved as a whole."""
-        resolved = path.parent.resolve() / path.name
-        return str(resolved) if self._record is None else os.path.relpath(resolved, self._record.parent.resolve())
+        """Both relative paths between output and record: a project can be moved, but a copy of a run owns nothing."""
+        if self._record is None:
+            return str(path.absolute())
+        own, parent = self._record.parent.resolve(), path.parent.resolve()
+        return f"{os.path.relpath(parent / path.name, own)} of {os.path.relpath(own, parent)}"
 
 
 def checksums(path: Path) -> Checksums:

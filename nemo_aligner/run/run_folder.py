@@ -6,6 +6,7 @@ become the run's once it has saved weights. Imports neither torch nor NeMo.
     .megatron-rs/settings.yaml   the settings of the newest weights; `<folder>.yaml` is a copy for the user
     .megatron-rs/inputs.json     identifies the code and the data that those weights were trained with
     .megatron-rs/pending.json    both of these for an accepted start that has not saved weights yet
+    .megatron-rs/early_stop.json the step and the settings with which the run has stopped early
     .megatron-rs/outputs.json    the record of `Outputs`
 """
 
@@ -29,10 +30,13 @@ from nemo_aligner.run.claim import Claim
 from nemo_aligner.run.converting import kept_for
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.outputs import checksum, checksums, write_atomically
+from nemo_aligner.run.run_lock import LOCK
 
 _STATE = ".megatron-rs"
 _SETTINGS, _INPUTS, _PENDING = "settings.yaml", "inputs.json", "pending.json"
+_EARLY_STOP = "early_stop.json"
 _HEADER = "# Written by megatron-rs train, which never replaces this file once it is edited. Checksum: "
+_RELEASED_COMMENTS = ("# These values were chosen automatically", "# To set one yourself")
 _OWN_FOLDERS = (_STATE, ".lock", "checkpoints", "rollouts")
 
 
@@ -61,6 +65,11 @@ def saved_settings(folder: Path) -> Path | None:
     return copy if copy.is_file() and copy.read_bytes() == own.read_bytes() else own
 
 
+def early_stop(folder: Path) -> dict[str, Any]:
+    """What `RunFolder.note_early_stop` was given last; empty if the run has never stopped early."""
+    return _read(folder / _STATE / _EARLY_STOP)
+
+
 class RunFolder(Claim):
     """See `Claim`.
 
@@ -84,6 +93,7 @@ class RunFolder(Claim):
         super().__enter__()
         try:
             self._files_before = self._prepared_files()
+            self._check_names_are_free()
             if not _has_checkpoint(self.folder):
                 self.outputs.disown()
             if self.output is not None and is_first_process():
@@ -113,6 +123,8 @@ class RunFolder(Claim):
         self.accept()
         if is_first_process():
             self.weights_saved(step)  # an earlier start may have been killed just after a checkpoint
+            if step == 0:
+                (self._state / _EARLY_STOP).unlink(missing_ok=True)
             after_step = step if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
             write_atomically(self._state / _PENDING, json.dumps(pending))
@@ -129,6 +141,8 @@ class RunFolder(Claim):
             return
         text = self._with_header(pending["settings"])
         if self._owns_copy():
+            if self._copy.exists() and not (released := self._copy.read_text(encoding="utf-8")).startswith(_HEADER):
+                write_atomically(self._state / "released_settings.yaml", released)  # an edit of a value does not show
             write_atomically(self._copy, text)
         write_atomically(self._state / _SETTINGS, text)
         write_atomically(self._state / _INPUTS, json.dumps(pending["inputs"]))
@@ -151,6 +165,19 @@ class RunFolder(Claim):
         with self.outputs.staging(self.output) as staged:
             shutil.copyfile(self.archive, staged) if staged.suffix == ".nemo" else write_folder(staged)
             return self.outputs.publish(staged, self.output, source)
+
+    def _check_names_are_free(self) -> None:
+        """In a folder that has never held a run, these would be taken for an earlier run's and moved away."""
+        has_held_run = any((self.folder / name).exists() for name in (_STATE, "cmd-args.log", "run_0"))
+        if has_held_run or self.folder / LOCK not in self._created or _has_checkpoint(self.folder):
+            return
+        for name in ("rollouts", "profile", "report.html", "hparams.yaml", f"checkpoints/{self.archive.name}"):
+            if (self.folder / name).exists():
+                raise ConfigError(f"{self.folder} holds no run, but has {name}, which a run writes; give another --run")
+
+    def note_early_stop(self, condition: Mapping[str, object]) -> None:
+        """Remember the step and the settings with which the run has stopped early; see `early_stop`."""
+        write_atomically(self._state / _EARLY_STOP, json.dumps(dict(condition)))
 
     def _check_output(self, output: Path) -> None:
         place, folder = output.resolve(), self.folder.resolve()
@@ -182,7 +209,9 @@ class RunFolder(Claim):
             return True
         if own.exists():  # the run may have been renamed, together with its file
             return own.read_bytes() == self._copy.read_bytes()
-        return not text.startswith(_HEADER) and earlier_settings(self.folder) is not None
+        # Earlier versions wrote no checksum, and no comment but the one on `automatic`.
+        is_annotated = any("#" in line and not line.startswith(_RELEASED_COMMENTS) for line in text.splitlines())
+        return not is_annotated and earlier_settings(self.folder) is not None
 
     def _with_header(self, settings: str) -> str:
         """The checksum includes the run's name, as a copy that is kept under another name is the user's."""

@@ -69,7 +69,7 @@ class Supervisor:
     def saved(self, step: int) -> None:
         """Called on rank 0 once the checkpoint of `step` is complete."""
 
-    def finished(self, num_steps: int) -> None:
+    def finished(self, num_steps: int, has_stopped_early: bool) -> None:
         """Called once all steps are done and the model is saved; `num_steps` are those of this start."""
 
 
@@ -181,7 +181,7 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
     rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
-        supervisor.finished(rs_trainer.step - first_step)
+        supervisor.finished(rs_trainer.step - first_step, rs_trainer.held_out.reason_to_stop() is not None)
         tell_end(settings, log_dir, rs_trainer)
     return is_complete
 

@@ -1,5 +1,6 @@
 """Cases of `RunFolder` that `tests/commands/test_ownership.py` does not draw."""
 
+import errno
 import json
 import os
 import shutil
@@ -9,6 +10,7 @@ import pytest
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.run_folder import RunFolder, saved_settings
+from nemo_aligner.run.setup import CustomLoggerWrapper
 
 RUN = Path("runs/a")
 
@@ -36,6 +38,28 @@ def test_an_output_is_known_by_its_content_in_a_copied_project(monkeypatch):
     Path("out.nemo").write_text("six")
     os.utime("out.nemo", ns=(before.st_atime_ns, before.st_mtime_ns))
     assert export("ten") == Path("out-2.nemo") and Path("out.nemo").read_text() == "six"
+
+
+def test_a_copy_of_a_run_does_not_own_its_output():
+    export("one")
+    with pytest.raises(ConfigError, match=r"out\.nemo exists"):
+        RunFolder(Path(shutil.copytree(RUN, "runs/b")), Path("out.nemo")).__enter__()
+
+
+def test_a_folder_with_the_users_own_rollouts_is_refused():
+    Path("task/rollouts").mkdir(parents=True)
+    with pytest.raises(ConfigError, match="task holds no run, but has rollouts"):
+        RunFolder(Path("task"), None).__enter__()
+    assert os.listdir("task") == ["rollouts"]
+
+
+@pytest.mark.parametrize(("note", "kept_in"), [("", "a/.megatron-rs/released_settings.yaml"), ("# mine\n", "a.yaml")])
+def test_the_settings_of_a_released_version_are_not_lost(note, kept_in):
+    Path("runs/a.yaml").write_text(text := "{trainer: {}, model: {rs: {top_n_rollouts: 1}}}\n" + note)
+    with RunFolder(RUN, None) as folder:
+        folder.begin("a: 1\n", {}, step=1)
+        folder.weights_saved(2)
+    assert Path("runs", kept_in).read_text() == text and saved_settings(RUN).read_text().endswith("a: 1\n")
 
 
 def test_the_output_of_a_released_version_is_replaced():
@@ -68,3 +92,12 @@ def test_the_settings_of_a_deleted_run_are_replaced_unless_they_were_edited():
     assert begin("a: 1\n") == begin("a: 2\n") == Path("runs/a.yaml")
     Path("runs/a.yaml").write_text(edited := Path("runs/a.yaml").read_text() + "# my note\n")
     assert begin("a: 3\n").read_text().endswith("a: 3\n") and Path("runs/a.yaml").read_text() == edited
+
+
+def test_a_logger_that_blames_the_value_for_a_full_disk_ends_no_run(log_lines):
+    class Logger:
+        def log_metrics(self, metrics, step):
+            raise ValueError("you tried to log 1.0") from OSError(errno.ENOSPC, "No space left on device")
+
+    CustomLoggerWrapper([Logger()]).log_metrics({"loss": 1.0})
+    assert log_lines == ["Logger.log_metrics: [Errno 28] No space left on device"]

@@ -186,6 +186,9 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
                 if is_first_rank:
                     shutil.rmtree(folder, ignore_errors=True)
                     folder.mkdir(parents=True)
+                    # torch.save writes the first, small file on rank 0 alone, and hides a full disk in a RuntimeError.
+                    (folder / "room").write_bytes(bytes(2**16))
+                    (folder / "room").unlink()
             self._is_saving_archive = True
             with failing_on_all_ranks():
                 super().save_to(str(folder / final.name))
