@@ -14,6 +14,7 @@ def show_only_notes() -> None:
     from nemo.utils import logging as nemo_logging  # here, as commands answer mistakes before they import NeMo
     from nemo.utils.get_rank import is_global_rank_zero
 
+    logging.raiseExceptions = False  # or a full disk prints a traceback for each line of the log files
     nemo_logging.remove_stream_handlers()
     for name in ("pytorch_lightning", "lightning_fabric"):
         logger = logging.getLogger(name)

@@ -46,7 +46,7 @@ def lock_folder(folder: Path, setting: str) -> int | None:
             holder = os.pread(descriptor, 200, 0).decode(errors="replace") or "another command"
             os.close(descriptor)
             raise ConfigError(
-                f"the folder {folder} is in use by {holder}; wait until that has ended, or give this run another "
+                f"the log folder {folder} is in use by {holder}; wait until that has ended, or give this run another "
                 f"{setting} (if it has ended, delete {path})"
             )
         with contextlib.suppress(FileNotFoundError):
