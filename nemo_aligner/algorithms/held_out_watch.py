@@ -39,6 +39,11 @@ class Validation:
         return self.rollouts.reward.mean()
 
 
+def logged_validations(rollouts: pd.DataFrame) -> list[Validation]:
+    """From a run's validation log, as `read_rollouts` has it."""
+    return [Validation(step, of[["prompt", "reward"]], of.finished.mean()) for step, of in rollouts.groupby("step")]
+
+
 class HeldOutWatch:
     """Follows the validations of a run over all of its starts."""
 
@@ -59,11 +64,14 @@ class HeldOutWatch:
             return
         earlier: list[list[Validation]] = [[]]
         if torch.distributed.get_rank() == 0:
-            steps = log.read("val").groupby("step")
-            earlier = [[Validation(step, of[["prompt", "reward"]], of.finished.mean()) for step, of in steps]]
+            earlier = [logged_validations(log.read("val"))]
         torch.distributed.broadcast_object_list(earlier, src=0)
+        self.replay(earlier[0])
+
+    def replay(self, validations: list[Validation]) -> None:
+        """Follow these validations in place of any others, without warnings."""
         self._validations = []
-        for validation in earlier[0]:
+        for validation in validations:
             self._add(validation)
 
     def look(self, validation: Validation, num_passes: float, lr: float) -> None:

@@ -63,8 +63,9 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
         rules = JobRules()
         if output is not None:  # otherwise it is new, and only rank 0 knows its name yet
             rules = JobRules.read(owner.folder, version_of_jobs(owner.folder.glob("*/")))
-        results = EvaluationFolder(folder, owner, named, _notes(settings, bool(sampled)))
+        results = EvaluationFolder(folder, owner, named)
         with Job(settings, list(sampled.values()), rules) as job, contextlib.ExitStack() as stack:
+            results.notes = _notes(replace(settings, rewards=job.rewards.settings), bool(sampled))
             files = {name: Path(given) for name, given in named.items() if name not in sampled}
             kept = {name: _KeptResponses(path, job, bool(sampled)) for name, path in files.items()}
             with job.all_ranks():
@@ -130,6 +131,11 @@ class _KeptResponses:
 
     def __init__(self, path: Path, job: Job, others_are_sampled: bool):
         settings, self._rewards = job.settings, job.rewards
+        if any(each.signature.is_environment_reward for each in job.rewards.functions.values()):
+            raise ConfigError(
+                f"{path} has no live environments for get_reward; give --reward and --environment-weight 0, or use "
+                "`megatron-rs score --environment-weight`"
+            )
         self._file = ResponseFile(str(path), replace(settings.form, system_prompt=None))  # they have had their own
         self._prompts = [Prompt(NO_TOKENS, row, record) for row, (_, record) in enumerate(job.prompts.with_places())]
         prompts = counting(self._prompts, "indexing the prompts", len(self._prompts))

@@ -176,13 +176,16 @@ def _check_and_train(
     from nemo_aligner.run.command_line import exit_on_config_error
     from nemo_aligner.run.fast_imports import long_lived_objects
     from nemo_aligner.run.first_checks import check_files_and_rewards
-    from nemo_aligner.run.pretrained import before_long_preparation, check_model_for_run, preparing_for_run
+    from nemo_aligner.run.pretrained import before_long_preparation, check_model_for_run, is_run, preparing_for_run
     from nemo_aligner.run.run_folder import RunFolder
     from nemo_aligner.run.user_code import UserCode
-    from nemo_aligner.terminal import waiting
+    from nemo_aligner.terminal import console, waiting
 
     with exit_on_config_error(), explaining_a_full_disk("repeat the command"), contextlib.ExitStack() as stack:
         run = run_folder(flags, run)
+        beside = Path(flags["config"]).with_suffix("") if "config" in flags and "run" not in flags else run
+        if is_run(beside) and beside.resolve() != run.resolve():
+            console.print(f"warning: {flags['config']} names the run {run}; to use {beside}, pass --run {beside}")
         check_model_for_run(model, run)
         folder = None if dry_run else stack.enter_context(RunFolder(run, output))
         user_code = stack.enter_context(UserCode())

@@ -9,6 +9,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, logged_validations
 from nemo_aligner.algorithms.run_settings import (
     NUM_PROMPTS,
     PRETRAINED,
@@ -23,10 +24,10 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
-from nemo_aligner.report.run_files import PAGE
+from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.run.interpolations import resolve_interpolations
 from nemo_aligner.run.pretrained import is_same_model
-from nemo_aligner.run.run_folder import earlier_settings, early_stop
+from nemo_aligner.run.run_folder import earlier_settings
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
 from nemo_aligner.terminal import console
@@ -60,11 +61,6 @@ def inputs_of(request: TrainRequest, cfg: DictConfig, user_code: UserCode) -> di
     return inputs | ({} if tools is None else {"the code of the tools": tools.description})
 
 
-def stop_condition(step: int, cfg: DictConfig) -> dict[str, object]:
-    """A run that has stopped early at `step` would stop there again with the same values."""
-    return {"step": step, **{name: cfg.trainer.rs.get(name) for name in ("stop_at_reward", "patience")}}
-
-
 class StoredRun:
     """The run in a folder, as a command with the settings `cfg` finds it.
 
@@ -74,8 +70,7 @@ class StoredRun:
     Attributes:
         step: the steps that are done, including those of SFT.
         has_validation_left: the validation after `step` was interrupted.
-        has_work_left: the command has steps or that validation to do. Of a run that stopped early in a version
-            before 0.6.0, this is wrongly true.
+        has_work_left: the command has steps or that validation to do.
     """
 
     def __init__(self, folder: Path, state: Mapping[str, Any], cfg: DictConfig):
@@ -85,7 +80,7 @@ class StoredRun:
         self._has_all_steps = 0 < loop.max_steps <= self._num_rs_steps
         self.has_validation_left = any(folder.glob(f"rollouts/unscored_val_step{self.step}_*"))
         has_ended = bool(state) and (self._has_all_steps or state["epoch"] >= loop.max_epochs)
-        self._has_stopped_early = bool(state) and early_stop(folder) == stop_condition(self.step, cfg)
+        self._has_stopped_early = not has_ended and self._num_rs_steps > 0 and self._meets_stop_condition()
         has_ended |= self._has_stopped_early
         self.has_work_left = self.has_validation_left or not has_ended
 
@@ -102,7 +97,7 @@ class StoredRun:
                 raise _another_run(self._folder, key, earlier)
         if self.has_work_left:
             return
-        self.check_unchanged()
+        self._check_unchanged()
         has_more = "trainer.rs.max_steps" in given and 0 < loop.max_steps < self._num_rs_steps
         has_more |= "trainer.rs.max_epochs" in given and loop.max_epochs < self._state["epoch"]
         if has_more and writes_output():
@@ -111,7 +106,15 @@ class StoredRun:
                 f"with --max-steps {self._num_rs_steps}, or give another --run"
             )
 
-    def check_unchanged(self) -> None:
+    def _meets_stop_condition(self) -> bool:
+        loop = self._cfg.trainer.rs
+        if loop.stop_at_reward is None and loop.patience is None:
+            return False
+        watch, logged = HeldOutWatch(loop.stop_at_reward, loop.patience), read_rollouts(self._folder, "val")
+        watch.replay([] if logged.empty else logged_validations(logged[logged.step <= self.step]))
+        return watch.reason_to_stop() is not None
+
+    def _check_unchanged(self) -> None:
         """For a run without steps left: raise ConfigError if the command has settings that its model never had."""
         stored = self._state.get("settings")
         if stored is None:

@@ -18,7 +18,7 @@ from nemo_aligner.algorithms.run_settings import ADD_REWARD
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
 from nemo_aligner.commands.config_file import as_yaml
-from nemo_aligner.commands.stored_run import KIND_OF_RUN, StoredRun, check_same_model, inputs_of, stop_condition
+from nemo_aligner.commands.stored_run import KIND_OF_RUN, StoredRun, check_same_model, inputs_of
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.commands.train_settings import (
     choices,
@@ -126,13 +126,8 @@ class _Start(Supervisor):
         except OSError as error:  # the next checkpoint or start tries again
             log.warning(f"{self.folder.settings_file} could not be updated ({error.strerror})")
 
-    def finished(self, num_steps: int, has_stopped_early: bool) -> None:
-        if num_steps == 0 and not self.stored.has_validation_left:  # it had stopped early, which shows only now
-            self.stored.check_unchanged()
+    def finished(self) -> None:
         self.saved(None)
-        if has_stopped_early:
-            with contextlib.suppress(OSError):  # the next start finds it out again
-                self.folder.note_early_stop(stop_condition(self.stored.step + num_steps, self.cfg))
 
 
 def _wants_best(cfg: DictConfig) -> bool:

@@ -20,14 +20,17 @@ class EvaluationFolder:
     Args:
         owner: of the folder's `WORK`, entered.
         models: by name, what was given for each.
-        notes: how the responses are made.
+
+    Attributes:
+        notes: how the responses are made; set them before the first `file`.
 
     Raises:
         ConfigError: on global rank 0, if the folder is neither empty nor that of an unfinished evaluation.
     """
 
-    def __init__(self, folder: Path, owner: JobFolder, models: Mapping[str, str], notes: Mapping[str, object]):
-        self.folder, self.owner, self.models, self._notes = folder, owner, models, notes
+    def __init__(self, folder: Path, owner: JobFolder, models: Mapping[str, str]):
+        self.folder, self.owner, self.models = folder, owner, models
+        self.notes: Mapping[str, object] = {}
         self._has_notes = False
         if not is_first_process():
             return
@@ -54,12 +57,13 @@ class EvaluationFolder:
 
         Those are written again from the saved work or from their sources.
         """
-        if not self._has_notes and read_notes(self.folder) != {"models": {**self.models}, **self._notes}:
+        if not self._has_notes and read_notes(self.folder) != {"models": {**self.models}, **self.notes}:
             inputs = {Path(given).resolve() for given in self.models.values()}
             for path in (path for path in self._files(self.models) if path.resolve() not in inputs):
                 self.owner.outputs.withdraw(path)
+            self.owner.outputs.withdraw(self.folder / PAGE)
             with self.owner.outputs.writing(self.folder / NOTES) as staged:
-                write_notes(staged.parent, self.models, self._notes)
+                write_notes(staged.parent, self.models, self.notes)
         self._has_notes = True
         return responses_file(self.folder, name)
 

@@ -75,6 +75,8 @@ def rewriter(source: Path, target: Path | None = None) -> Callable[[Path, Iterab
     if magic == PARQUET and (target is None or target.suffix == ".parquet"):
         return partial(_write_parquet_columns, source)
     if target is not None:
+        if target.suffix.lower() in (".csv", ".tsv", ".xlsx", ".arrow"):
+            raise ConfigError(f"--output {target}: that format is not written; end it in .jsonl or .parquet")
         return partial(_write_rows, writing)
     open_file: Callable = gzip.open if magic.startswith(b"\x1f\x8b") else open
     try:

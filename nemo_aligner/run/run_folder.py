@@ -6,7 +6,6 @@ become the run's once it has saved weights. Imports neither torch nor NeMo.
     .megatron-rs/settings.yaml   the settings of the newest weights; `<folder>.yaml` is a copy for the user
     .megatron-rs/inputs.json     identifies the code and the data that those weights were trained with
     .megatron-rs/pending.json    both of these for an accepted start that has not saved weights yet
-    .megatron-rs/early_stop.json the step and the settings with which the run has stopped early
     .megatron-rs/outputs.json    the record of `Outputs`
 """
 
@@ -34,7 +33,6 @@ from nemo_aligner.run.run_lock import LOCK
 
 _STATE = ".megatron-rs"
 _SETTINGS, _INPUTS, _PENDING = "settings.yaml", "inputs.json", "pending.json"
-_EARLY_STOP = "early_stop.json"
 _HEADER = "# Written by megatron-rs train, which never replaces this file once it is edited. Checksum: "
 _RELEASED_COMMENTS = ("# These values were chosen automatically", "# To set one yourself")
 _OWN_FOLDERS = (_STATE, ".lock", "checkpoints", "rollouts")
@@ -63,11 +61,6 @@ def saved_settings(folder: Path) -> Path | None:
     if not own.exists():
         return None
     return copy if copy.is_file() and copy.read_bytes() == own.read_bytes() else own
-
-
-def early_stop(folder: Path) -> dict[str, Any]:
-    """What `RunFolder.note_early_stop` was given last; empty if the run has never stopped early."""
-    return _read(folder / _STATE / _EARLY_STOP)
 
 
 class RunFolder(Claim):
@@ -123,8 +116,6 @@ class RunFolder(Claim):
         self.accept()
         if is_first_process():
             self.weights_saved(step)  # an earlier start may have been killed just after a checkpoint
-            if step == 0:
-                (self._state / _EARLY_STOP).unlink(missing_ok=True)
             after_step = step if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
             write_atomically(self._state / _PENDING, json.dumps(pending))
@@ -174,10 +165,6 @@ class RunFolder(Claim):
         for name in ("rollouts", "profile", "report.html", "hparams.yaml", f"checkpoints/{self.archive.name}"):
             if (self.folder / name).exists():
                 raise ConfigError(f"{self.folder} holds no run, but has {name}, which a run writes; give another --run")
-
-    def note_early_stop(self, condition: Mapping[str, object]) -> None:
-        """Remember the step and the settings with which the run has stopped early; see `early_stop`."""
-        write_atomically(self._state / _EARLY_STOP, json.dumps(dict(condition)))
 
     def _check_output(self, output: Path) -> None:
         place, folder = output.resolve(), self.folder.resolve()

@@ -69,8 +69,8 @@ class Supervisor:
     def saved(self, step: int) -> None:
         """Called on rank 0 once the checkpoint of `step` is complete."""
 
-    def finished(self, num_steps: int, has_stopped_early: bool) -> None:
-        """Called once all steps are done and the model is saved; `num_steps` are those of this start."""
+    def finished(self) -> None:
+        """Called once all steps are done and the model is saved."""
 
 
 def run(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Supervisor | None = None) -> bool:
@@ -177,11 +177,10 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
     if resumed_state is not None:
         rs_trainer.load_state_dict(resumed_state)
     tell_beginning(cfg, settings, reward_lines, model, rs_trainer, log_dir)
-    first_step = rs_trainer.step
     rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
-        supervisor.finished(rs_trainer.step - first_step, rs_trainer.held_out.reason_to_stop() is not None)
+        supervisor.finished()
         tell_end(settings, log_dir, rs_trainer)
     return is_complete
 

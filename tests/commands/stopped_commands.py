@@ -147,7 +147,7 @@ def _train(config, for_nemo, trainer, user_code, supervisor):
             member.size = len(text)
             archive.addfile(member, io.BytesIO(text.encode()))
     (folder / ".archive").replace(folder / f"{run.name}.nemo")
-    supervisor.finished(len(weights) - first_step, False)
+    supervisor.finished()
     return True
 
 

@@ -12,6 +12,7 @@ from nemo_aligner.algorithms.summaries import detectable_change
 from nemo_aligner.commands import train_settings
 from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.report.best_step import reasons_to_continue
+from tests.commands.test_ownership import files
 from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
 from tests.unit.test_commands import in_a_process
 
@@ -20,6 +21,16 @@ def test_a_budget_lifts_only_the_default_limit_of_steps(dry_run, tiny_nemo):  # 
     loop = dry_run(tiny_nemo, *DATA, "--max-minutes", 2.5)[0].trainer.rs
     assert loop.max_minutes == 2.5 and loop.max_steps >= loop.max_epochs >= 100_000
     assert dry_run(tiny_nemo, *DATA, "--max-minutes", 2.5, "--max-steps", 7)[0].trainer.rs.max_steps == 7
+
+
+@pytest.mark.slow
+def test_a_run_that_has_stopped_early_refuses_changed_settings_at_once(invoke, tiny_nemo):  # noqa: F811
+    command = "train", tiny_nemo, *DATA, "--batch-size", 2, "--max-length", 4, "trainer.rs.val_check_interval=1"
+    assert "early stopping" in in_a_process(*command, "trainer.rs.stop_at_reward=-2")
+    before = files()
+    result = invoke(*command, "trainer.rs.stop_at_reward=-1", "--lr", 0.5, "--output", "trained")
+    assert result.exit_code == 2 and "model.optim.lr=0.5 (was" in result.output and files() == before
+    assert "finished   early, after 1 steps" in invoke(*command, "trainer.rs.stop_at_reward=-1").output
 
 
 @pytest.mark.slow
