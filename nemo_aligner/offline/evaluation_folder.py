@@ -25,7 +25,8 @@ class EvaluationFolder:
         notes: how the responses are made; set them before the first `file`.
 
     Raises:
-        ConfigError: on global rank 0, if the folder is neither empty nor that of an unfinished evaluation.
+        ConfigError: on global rank 0, if the folder is neither empty nor that of an unfinished evaluation, or if
+            it has one of the inputs.
     """
 
     def __init__(self, folder: Path, owner: JobFolder, models: Mapping[str, str]):
@@ -40,6 +41,9 @@ class EvaluationFolder:
                     owner.outputs.adopt(path)
             elif [*folder.iterdir()] != [owner.folder]:
                 raise ConfigError(f"{folder} exists; give another --output, or remove it")
+        for given in models.values():
+            if Path(given).is_file() and Path(given).resolve().parent == folder.resolve():
+                raise ConfigError(f"{given} is in the folder that this command writes; give another --output")
         for path in self._files(models):
             owner.claim_output(path)
 
@@ -58,9 +62,10 @@ class EvaluationFolder:
         Those are written again from the saved work or from their sources.
         """
         if not self._has_notes and read_notes(self.folder) != {"models": {**self.models}, **self.notes}:
-            inputs = {Path(given).resolve() for given in self.models.values()}
-            for path in (path for path in self._files(self.models) if path.resolve() not in inputs):
+            for path in self._files(self.models):
                 self.owner.outputs.withdraw(path)
+            for path in sorted({*self.folder.glob("*.jsonl")} - {*self._files(self.models)}):
+                say(f"warning: {path} is not of this command's models, so {NOTES} and the report do not describe it")
             self.owner.outputs.withdraw(self.folder / PAGE)
             with self.owner.outputs.writing(self.folder / NOTES) as staged:
                 write_notes(staged.parent, self.models, self.notes)

@@ -29,6 +29,8 @@ def test_a_refused_evaluation_leaves_the_unfinished_one_as_it_is(cli, server):
     Path("out/partial/notes.md").write_text("mine")
     before = files()
     assert "different --seed" in cli(*job, "--seed 1", code=2) and files() == before
+    (own,) = (path for path in Path("out").glob("*.jsonl") if "failed" not in path.name)
+    assert "in the folder that this command writes" in cli("evaluate", own, *job[2:], code=2) and files() == before
     server.answer = seeded
     cli(*job)
     assert "reward_sees:\n- full" in Path("out/evaluation.yaml").read_text()
