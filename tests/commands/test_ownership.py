@@ -173,9 +173,9 @@ def recipe_of(run):
     return [OmegaConf.select(OmegaConf.load(saved_settings(Path(run))), key) for key in RECIPE]
 
 
-@pytest.mark.parametrize("num_examples", [2, pytest.param(8, marks=pytest.mark.slow)])
+@pytest.mark.slow
 @pytest.mark.timeout(0 if "OWNERSHIP_EXAMPLES" in os.environ else 900)
-def test_stored_work_survives_any_sequence_of_commands(tiny_nemo, server, monkeypatch, tmp_path, num_examples):  # noqa: F811
+def test_stored_work_survives_any_sequence_of_commands(tiny_nemo, server, monkeypatch, tmp_path):  # noqa: F811
     if torch.distributed.is_initialized():  # by the model's conversion; a fork would lack the group's threads
         parallel_state.destroy_model_parallel()
         torch.distributed.destroy_process_group()
@@ -183,7 +183,7 @@ def test_stored_work_survives_any_sequence_of_commands(tiny_nemo, server, monkey
     monkeypatch.setenv("COLUMNS", "400")
     machine = type("Machine", (Workplace,), {"names": {"MODEL": str(tiny_nemo), "URL": server.url}})
     search = settings(
-        max_examples=int(os.environ.get("OWNERSHIP_EXAMPLES", num_examples)), stateful_step_count=8, deadline=None,
+        max_examples=int(os.environ.get("OWNERSHIP_EXAMPLES", 8)), stateful_step_count=8, deadline=None,
         database=None, suppress_health_check=list(HealthCheck), phases=[Phase.generate],
     )  # fmt: skip
-    run_state_machine_as_test(seed(int(os.environ.get("OWNERSHIP_SEED", num_examples)))(machine), settings=search)
+    run_state_machine_as_test(seed(int(os.environ.get("OWNERSHIP_SEED", 8)))(machine), settings=search)

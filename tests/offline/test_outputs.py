@@ -38,6 +38,7 @@ def test_a_refused_evaluation_leaves_the_unfinished_one_as_it_is(cli, server):
     assert sorted(path.suffix for path in Path("out").iterdir()) == ["", ".html", ".jsonl", ".yaml"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["report.html", "evaluation.yaml"])
 def test_an_evaluation_replaces_no_file_that_has_appeared_in_its_folder(cli, server, name):
     server.answer = lambda request: (Path("out", name).write_text("mine"), seeded(request))[1]

@@ -89,7 +89,7 @@ def test_score_adds_the_saved_reward_of_the_environment(cli):
 @pytest.mark.parametrize(
     ("began", "flags", "expected"),
     [
-        ("with a flag", "", TEXT),
+        pytest.param("with a flag", "", TEXT, marks=pytest.mark.slow),
         pytest.param("with a flag", "--reward-sees answer", "8", marks=pytest.mark.slow),
         pytest.param("in 0.5.0, with a tag in a comment", "", TEXT, marks=pytest.mark.slow),
         pytest.param("in 0.5.0", "", "8", marks=pytest.mark.slow),
