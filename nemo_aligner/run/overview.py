@@ -63,10 +63,8 @@ def tell_beginning(
     if plan := plan_in_words(cfg):
         note(f"memory     {plan}")
     note(f"prompts    {_prompts_in_words(trainer)}")
-    for understood in data_in_words(cfg.model.data):
-        note(textwrap.fill(f"read as    {understood}", width=80, subsequent_indent=" " * 11, break_on_hyphens=False))
-    for line in reward:
-        note(line)
+    for line in (*(f"read as    {understood}" for understood in data_in_words(cfg.model.data)), *reward):
+        note(textwrap.fill(line, width=80, subsequent_indent=" " * 11, break_on_hyphens=False))
     if trainer.num_sft_steps:
         note(f"SFT        the first {trainer.num_sft_steps} steps train on the reference answers")
     note(f"each step  {each_step}")
