@@ -26,7 +26,7 @@ from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.resuming import read_run_state, restoring
 from nemo_aligner.checkpoint.saving import custom_save_ckpt_func, write_missing_archive
 from nemo_aligner.compat.megatron import adam_step
-from nemo_aligner.log import log, warn_once
+from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora import add_adapters_
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, PeftSettings
 from nemo_aligner.optim.learning_rate import fit_schedule_to_run, go_on_from_beginning, log_learning_rates
@@ -282,7 +282,7 @@ class CustomLoggerWrapper:
                 cause = error if isinstance(error, OSError) else error.__cause__  # Lightning blames the logged value
                 if not isinstance(cause, OSError):
                     raise
-                warn_once(f"{type(logger).__name__}.{name_of_fn}: {cause}")
+                log.warning(f"{type(logger).__name__}.{name_of_fn}: {cause}")
 
     def log_metrics(self, metrics: dict, step: int | None = None, prefix: str = "") -> None:
         self.apply_fn("log_metrics", {f"{prefix}{key}": value for key, value in metrics.items()}, step=step)
