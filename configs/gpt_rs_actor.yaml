@@ -192,6 +192,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       # answer: responses without their reasoning; full: with it, in tags; auto: as in the resumed run, otherwise full
       # if the function's code mentions a reasoning tag; auto_0.5: as in version 0.5.0, where comments count
       sees: auto
+      weight: 1.0 # factor of the reward, before any threshold applies; -1 negates it
       num_workers: 1 # reward worker processes per replica
       # text: completions and prompts are strings that can also be indexed like a chat; messages: they are plain lists
       # of messages, as in TRL
@@ -227,6 +228,12 @@ model: # keys that are not listed here come from the checkpoint's own config
       # raft: train on the best or the correct responses; maxrl: also penalize wrong responses, which needs
       # accept.at_least and top_n_rollouts of 2 or more
       method: raft
+      # also train on responses that the length limit truncated; no end token is added, so the model does not learn to
+      # stop there
+      train_on_truncated: false
+      # rank responses by their reward minus this coefficient times their KL from the starting model, in nats per
+      # response; 0: off
+      kl_penalty: 0.0
 
     sampling_params: # sampling parameters
       use_greedy: false # greedy decoding; only repetition_penalty still applies

@@ -30,6 +30,7 @@ class Prompt:
         record: its line of the prompt file; empty for datasets that have none.
         is_stand_in: it takes the place of another prompt, whose rollouts are not trained on.
         is_padding: it only fills a batch, and is not counted.
+        is_open_ended: its truncated responses may be trained on. They have no end token, so they teach no stopping.
     """
 
     tokens: torch.Tensor
@@ -37,6 +38,7 @@ class Prompt:
     record: dict = field(default_factory=dict)
     is_stand_in: bool = False
     is_padding: bool = False
+    is_open_ended: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -78,6 +80,7 @@ class Rollout:
         episode: if the model had tools; the response then is all that follows its opening.
         weight: factor of its tokens in the loss; a negative one makes the response less likely.
         completion: the response as text, once it has been parsed.
+        log_ratio: `logprob` minus that under the reference policy, in nats; None without a KL penalty.
     """
 
     prompt: Prompt
@@ -93,6 +96,7 @@ class Rollout:
     episode: Episode | None = None
     weight: float = 1.0
     completion: Completion | None = None
+    log_ratio: float | None = None
 
     @classmethod
     def of_text(cls, prompt: Prompt, completion: Completion, number: int = 0) -> "Rollout":
@@ -147,12 +151,13 @@ class Rollout:
     @property
     def is_fit(self) -> bool:
         """Whether it may be trained on; before it is scored, whether it may once it is judged."""
-        is_whole = self.is_end and not self.is_empty and (self.episode is None or self.episode.is_well_formed)
-        return is_whole and not self.prompt.is_stand_in and (self.reward is None or self.is_judged)
+        has_content = not self.is_empty if self.is_end else self.prompt.is_open_ended
+        is_usable = has_content and (self.episode is None or self.episode.is_well_formed)
+        return is_usable and not self.prompt.is_stand_in and (self.reward is None or self.is_judged)
 
     @property
     def is_in_loss(self) -> bool:
-        """A truncated or empty response is never imitated, but it can be penalized."""
+        """A response that is not imitated can still be penalized."""
         return self.is_fit or self.weight < 0
 
     def loss_mask(self) -> torch.Tensor:

@@ -12,7 +12,7 @@ from nemo_aligner.tensors import save_whole
 
 
 class StartingPoint:
-    """Responses of a run's first validation, and how likely the policy thought them to be.
+    """Responses of the policy at the start of a run that it is not trained on, and how likely it found them.
 
     They are a sample of the first policy p, so by how much a later policy q likes them less is an estimate of the
     Kullback-Leibler divergence KL(p || q) per token. It cannot be negative but by chance. Responses that
@@ -21,22 +21,23 @@ class StartingPoint:
     Args:
         folder: where they are kept for the next start of the run; None keeps them in memory.
         most: rollouts that are used.
+        name: of the file in `folder`.
     """
 
-    def __init__(self, folder: Path | None, most: int):
-        self._path, self._most = None if folder is None else folder / "first_validation.pt", most
+    def __init__(self, folder: Path | None, most: int, name: str = "first_validation.pt"):
+        self._path, self._most = None if folder is None else folder / name, most
         self._kept: dict | None = None
 
     def distance(self, rollouts: Sequence[Rollout], loss: Callable[[list[Rollout]], float]) -> float:
-        """In nats per token; 0 at the first validation. Collective over the job.
+        """In nats per token; 0 at the first call of a run. Collective over the job.
 
         Args:
-            rollouts: this replica's, of a validation.
+            rollouts: this replica's, at most one for each prompt; only the first call uses them.
             loss: the mean of -log p over the response tokens of rollouts, which are the same on all ranks.
         """
         kept = self._kept or self._read()
         if kept is None:
-            own = [each for each in rollouts if each.number == 0 and not each.prompt.is_padding]
+            own = [each for each in rollouts if not each.prompt.is_padding]
             chosen = gather_rollouts(own)[: self._most]
             kept = {"rows": [(each.before, each.response, each.turns) for each in chosen], "loss": None}
         if not kept["rows"]:

@@ -23,10 +23,7 @@ OTHER_POLICY = (
     "log-probabilities differ between sampling and training; unless the model has dropout, that is "
     "a bug: set model.rs.generation.backend=nemo and report it (shown once; see train_optim/decoding_gap)"
 )
-TRUNCATED = (
-    "the length limit truncated more than a quarter of a step's responses, and truncated responses are never accepted; "
-    "raise --max-length, or model.rs.length_params.max_length (shown once; see train_rollouts/fraction_finished)"
-)
+_MANY = 0.25  # of a step's responses or prompts
 _LARGEST_GAP = 0.25  # nats per token, far more than rounding in bf16
 
 
@@ -63,11 +60,32 @@ def health_metrics(table: pd.DataFrame, comparable: pd.DataFrame) -> dict[str, f
 
 
 class HealthWatch:
-    """Says once what keeps a run from learning."""
+    """Says once what keeps a run from learning.
 
-    def __init__(self):
+    Args:
+        can_train_on_truncated: whether the run could be given `train_on_truncated`.
+    """
+
+    def __init__(self, can_train_on_truncated: bool = True):
         self._first: tuple[int, dict[str, float]] | None = None  # step and metrics of this start's first one
-        self._has_collapsed = False
+        self._can_train_on_truncated = can_train_on_truncated
+        self._has_collapsed = self.has_lost_to_truncation = False
+
+    def look_at_truncation(self, table: pd.DataFrame) -> None:
+        """Warn if a step, as `rollout_table` has it, loses many responses or the best ones of many prompts."""
+        scored = table[table.reward.notna()]
+        is_lost = (scored.finished == 0) & (scored.fit == 0)
+        of_lost, of_others = (scored.reward.where(rows).groupby(scored.prompt).max() for rows in (is_lost, ~is_lost))
+        num_best = int((of_lost > of_others.fillna(-math.inf)).sum())
+        if self.has_lost_to_truncation or not (is_lost.mean() > _MANY or num_best > _MANY * len(of_lost)):
+            return
+        self.has_lost_to_truncation = True
+        flag = ", or for open-ended text pass --train-on-truncated" if self._can_train_on_truncated else ""
+        log.warning(
+            f"the length limit truncated {is_lost.mean():.0%} of a step's responses, including the best one of "
+            f"{num_best} of {len(of_lost)} prompts, and truncated responses are not trained on; raise --max-length, "
+            f"give a stop string with --end{flag} (shown once; see train_rollouts/fraction_finished)"
+        )
 
     def look(self, step: int, metrics: dict[str, float], rewards: pd.Series) -> None:
         """`metrics`: of a step; `rewards`: of all its rollouts."""
@@ -76,13 +94,12 @@ class HealthWatch:
             warn_once(NOTHING_SOLVED)
         elif are_equal and metrics.get("pass@1") != 1:
             warn_once(ALL_EQUAL)
-        if metrics["fraction_finished"] < 0.75:
-            warn_once(TRUNCATED)
         self._first = self._first or (step, metrics)
         began, first = self._first
         gain, error = (metrics["global_rewards"] - first["global_rewards"]), first["global_rewards_stderr"]
         is_surer = metrics.get("entropy", math.inf) < first.get("entropy", 0.0) / 4
-        rambles = metrics["fraction_finished"] < first["fraction_finished"] / 2
+        # With hardly any finished responses to begin with, their share halves by chance.
+        rambles = first["fraction_finished"] > _MANY and metrics["fraction_finished"] < first["fraction_finished"] / 2
         if self._has_collapsed or not ((is_surer and gain < -2 * error) or (rambles and gain <= 0)):
             return
         self._has_collapsed = True

@@ -74,19 +74,25 @@ class HeldOutWatch:
         for validation in validations:
             self._add(validation)
 
-    def look(self, validation: Validation, num_passes: float, lr: float) -> None:
+    def look(self, validation: Validation, num_passes: float, lr: float, loses_truncated: bool = False) -> None:
         """Warn if the model is worse than it was, once until there is a new best one.
 
         Args:
             num_passes: over the training prompts, so far.
             lr: the learning rate.
+            loses_truncated: many training responses were discarded because they were truncated.
         """
         fall = self._add(validation)
         if fall is not None:
             best, change, error = fall
+            cause = _likely_cause(best, validation, num_passes, lr)
+            if loses_truncated and best.finished < 0.75:
+                cause = (
+                    f"the length limit, as {1 - best.finished:.0%} of the responses were truncated and not trained on"
+                )
             log.warning(
                 f"the model has become worse since step {best.step}: reward {change:+.3f} ± {error:.3f} for the same "
-                f"validation prompts; likely cause: {_likely_cause(best, validation, num_passes, lr)}"
+                f"validation prompts; likely cause: {cause}"
             )
 
     def reason_to_stop(self) -> str | None:

@@ -25,16 +25,17 @@ class RolloutLog:
     A line has `step`, `prompt_index` (row of the dataset), `number` (among the rollouts of the prompt), `prompt`,
     `response` (with its reasoning, without its `stop_string`), `num_tokens` (including the ending), `finished` (ended
     by itself), `reward` (null if it is unscored), `kept` (among the best of its prompt) and `trained_on` (kept and
-    trainable: neither truncated nor empty, scored, and not of a replacement for another prompt). If the reward is a
-    sum, each part is under `reward_<name>`. `details` has what the reward function returned beside the score, and under
-    `unjudged` why there is none. `record` has the prompt's other columns: all of them beside the first response to a
-    prompt in a step, and beside the others only those that the reward names.
+    trainable; see `Rollout.is_fit`). If the reward is a sum, each part is under `reward_<name>`. With a KL penalty,
+    there is `log_ratio`. `details` has what the reward function returned beside the score, and under `unjudged` why
+    there is none. `record` has the prompt's other columns: all of them beside the first response to a prompt in a
+    step, and beside the others only those that the reward names.
 
     Of a model with tools, `response` is its last answer, and `messages` has all that follows the prompt.
 
     Sampled by need, responses that proved superfluous before they were scored are left out.
 
-    What was trained on is also in `trained_on_rank<r>.jsonl`, as a data set for supervised fine-tuning.
+    What was trained on is also in `trained_on_rank<r>.jsonl`, as a data set for supervised fine-tuning. That leaves
+    out truncated responses, from which other trainers would learn to stop in mid-sentence.
 
     A resumed run appends to the same files. Every rollout of a step is there once: what an earlier start wrote of steps
     that are repeated, as their checkpoint was missing, is moved to the subfolder `repeated`. The rollouts of an earlier
@@ -67,7 +68,7 @@ class RolloutLog:
             rollouts = [each for each in rollouts if not each.prompt.is_padding]
             lines = self._lines(step, rollouts, set(kept))
             self._append(split, lines)
-            learned = [each for each, line in zip(rollouts, lines, strict=True) if line["trained_on"]]
+            learned = [each for each, line in zip(rollouts, lines, strict=True) if line["trained_on"] and each.is_end]
             if learned:
                 self._append(
                     TRAINED_ON, [{"step": step, **each.parsed.sft_row(each.prompt.record)} for each in learned]
@@ -109,7 +110,8 @@ class RolloutLog:
             del fields["raw_response"], fields["response_tokens"]
             place = {"step": step, "prompt_index": rollout.prompt.index, "number": rollout.number}
             selected = {"kept": rollout in kept, "trained_on": rollout in kept and rollout.is_fit}
-            lines.append({**place, **fields, **rollout.score_fields(), **selected, "record": record})
+            ratio = {} if rollout.log_ratio is None else {"log_ratio": rollout.log_ratio}
+            lines.append({**place, **fields, **rollout.score_fields(), **ratio, **selected, "record": record})
         return lines
 
     def _logged_record(self, prompt: Prompt, logged: set[Prompt]) -> dict:

@@ -26,9 +26,10 @@ def rollout_table(
 
     Columns: `prompt` (its index), `number` (that of the rollout), `prompt_length`, `response_length`, `finished`,
     `fit`, `repeats` (an earlier response to the prompt), `logprob` (of the response, NaN: not known), `reward` (NaN:
-    not judged, or not scored as it was not needed), `kept`, `passes` (NaN without `acceptance`), and each part of a
-    weighted sum as `reward_<name>`. Numbers that a reward returned beside the score are in `reward/<name>`, NaN where
-    there is none. Of a model with tools, there are also `turns` and `bad_calls`. The first rollout has been scored.
+    not judged, or not scored as it was not needed), `kept`, `passes` (NaN without `acceptance`), `log_ratio` (NaN
+    without a KL penalty), and each part of a weighted sum as `reward_<name>`. Numbers that a reward returned beside the
+    score are in `reward/<name>`, NaN where there is none. Of a model with tools, there are also `turns` and
+    `bad_calls`. The first rollout has been scored.
     """
     kept, parts = set(kept), list(rollouts[0].parts)
     # A file of responses may mix transcripts with plain answers.
@@ -37,7 +38,7 @@ def rollout_table(
     details = _names_of_details(rollouts)
     columns = [
         "prompt", "number", "prompt_length", "response_length", "finished", "fit", "repeats", "logprob", "reward",
-        "kept", "passes",
+        "kept", "passes", "log_ratio",
     ]  # fmt: skip
     unknown, originals = float("nan"), set(without_repetitions(rollouts))
     rows = [
@@ -45,6 +46,7 @@ def rollout_table(
             each.prompt.index, each.number, each.prompt.tokens.shape[0], each.num_sampled, each.is_end, each.is_fit,
             each not in originals, each.logprob, unknown if each.reward is None else each.reward, each in kept,
             unknown if acceptance is None else each.reward is not None and acceptance.passes(each),
+            unknown if each.log_ratio is None else each.log_ratio,
             *((len(each.own_parts), each.episode.num_bad_calls if each.episode else 0) if has_tools else ()),
             *(each.parts.get(name, unknown) for name in parts),
             *(each.details[name] if _is_number(each.details.get(name)) else unknown for name in details),
@@ -90,6 +92,7 @@ def rollout_metrics(table: pd.DataFrame) -> dict[str, float]:
         "fraction_finished": table.finished.mean(),
         "fraction_fit": table.fit.mean(),
         "fraction_unjudged": table.reward.isna().mean(),
+        **({"kl": table.log_ratio.mean()} if table.log_ratio.notna().any() else {}),
         **{name: table[name].mean() for name in table if name in OF_EPISODES},
         **{name: table[name].mean() for name in table if name.startswith((PART_PREFIX, DETAIL_PREFIX))},
     }
@@ -107,11 +110,13 @@ def pass_metrics(table: pd.DataFrame, num_rollouts: int, num_comparable: int | N
 
 
 def selection_metrics(kept: pd.DataFrame) -> dict[str, float]:
-    """Means over the rollouts that were kept."""
+    """Of the rollouts that were kept: means over those that are trained on, their share, and their prompts."""
+    trained = kept[kept.fit == 1]
     return {
-        "selected_rewards_mean": kept.reward.mean(),
-        "selected_response_lengths_mean": kept.response_length.mean(),
+        "selected_rewards_mean": trained.reward.mean(),
+        "selected_response_lengths_mean": trained.response_length.mean(),
         "selected_fraction_fit": kept.fit.mean(),
+        "trained_prompts": trained.prompt.nunique(),
     }
 
 

@@ -1,6 +1,7 @@
 """Rejection sampling: roll out several responses per prompt, score them, train on the best, repeat."""
 
 import contextlib
+import math
 import time
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -16,6 +17,7 @@ from nemo_aligner.algorithms.first_estimate import FirstEstimate
 from nemo_aligner.algorithms.health import HealthWatch, gap_metrics, health_metrics
 from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, Validation
 from nemo_aligner.algorithms.judging import Wanted
+from nemo_aligner.algorithms.kl_penalty import set_log_ratios
 from nemo_aligner.algorithms.optimizer_batches import (
     count_trained_rows,
     gather_rollouts,
@@ -46,6 +48,7 @@ from nemo_aligner.algorithms.step_profile import StepProfile, traced
 from nemo_aligner.algorithms.step_report import StepReport, table_of
 from nemo_aligner.algorithms.step_store import ENDS_OF_A_RUN, StepStore, UnscoredRollouts
 from nemo_aligner.algorithms.summaries import detectable_change, example, held_out, taught, trained
+from nemo_aligner.algorithms.text_watch import TextWatch, remedy_for_hacking, repetition
 from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saves_in_background, saving_in_background
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.collectives import common_width
@@ -64,6 +67,7 @@ from nemo_aligner.terminal import ProgressLine
 
 # First number of the key from which the random stream of a phase is derived.
 TRAINING_STREAM, VALIDATION_STREAM = 0, 1
+_STEPS_BETWEEN_TEXT_LINES = 10  # in a run without validation
 
 
 class RSTrainer(Position):
@@ -115,8 +119,12 @@ class RSTrainer(Position):
         self.rollout_log, self.unscored = self._files_of_rollouts(rollout_dir, rm)
         is_first, has_page = torch.distributed.get_rank() == 0, self._loop.report
         self.page = BackgroundPage(log_dir if is_first and has_page else None)
-        self.health, self.held_out = HealthWatch(), HeldOutWatch(self._loop.stop_at_reward, self._loop.patience)
+        self.health = HealthWatch(can_train_on_truncated=getattr(model, "environments", None) is None)
+        self.held_out = HeldOutWatch(self._loop.stop_at_reward, self._loop.patience)
+        self.text = TextWatch(rollout_dir, remedy_for_hacking(rs))
         self.starting_point = StartingPoint(rollout_dir, cfg.model_gbs)
+        self._first_step = StartingPoint(rollout_dir, cfg.model_gbs, "first_step.pt")
+        self._has_first_step = False
         self.progress = ProgressLine(is_shown=is_first)
         of_phases = rm, self._sync, self.progress.say, self.timer
         self.rollout_phase = RolloutPhase(model, *of_phases)
@@ -192,6 +200,7 @@ class RSTrainer(Position):
             while self.step < self.max_steps and not self._is_time_up:
                 rollouts = self.generate(self._next_prompts())
                 kept = self.select(rollouts)
+                self._keep_first_responses(rollouts, kept)
                 loss, _ = self.run_training(self._optimizer_batches(kept))
                 in_words = taught if self._split == "sft" else trained
                 self.step += 1
@@ -203,6 +212,9 @@ class RSTrainer(Position):
                 if validates:
                     self.run_validation()
                     is_train_end = self.step >= self.max_steps  # which it lowers if the run may end
+                is_due = self._loop.val_check_interval <= 0 and self.step % _STEPS_BETWEEN_TEXT_LINES == 0
+                if validates or is_due or is_train_end:
+                    self._report_text()
                 if saves or is_train_end:
                     self.save(self.report.measured(), is_train_end)
                 self.report.end_step(self.step)
@@ -217,8 +229,15 @@ class RSTrainer(Position):
         elif self.max_rollouts_per_prompt is not None:
             by_need = self.selection.accept_first, self.top_n_rollouts, self.max_rollouts_per_prompt
             wanted = Wanted(self.num_rollouts_per_prompt, *by_need)
+        settings = self.selection.settings
+        for prompt in (prompt for prompts in batches for prompt in prompts):
+            prompt.is_open_ended = settings.train_on_truncated and not self.is_supervised
         with self._inference(TRAINING_STREAM, self.step):
             rollouts = phase.run(batches, wanted, self._store("train"), self.step, self._prefetch_optimizer_states)
+        if settings.kl_penalty:
+            self.progress.say("reference policy")
+            with self.timer("reference"):
+                set_log_ratios(self.model, rollouts, is_trained=self.step > 0)
         self.consumed_samples += self.num_prompts_per_step
         return rollouts
 
@@ -247,7 +266,11 @@ class RSTrainer(Position):
             metrics.update(pass_metrics(table, self.max_rollouts_per_prompt or num_comparable, num_comparable))
             metrics.update(acceptance_metrics(table, self.num_prompts_per_step))
         if not self.is_supervised:
+            share = repetition([rollout for rollout in scored if rollout.number < num_comparable])
+            metrics.update({} if math.isnan(share) else {"repetition": share})
+            self.health.look_at_truncation(comparable)
             self.health.look(self.step, metrics, table.reward)
+            self.text.look(self.step, metrics)
         metrics["consumed_samples"] = self.consumed_samples
         self.report.log_rollouts(self._split, self.step, metrics, (kept or rollouts)[0])
         return chosen
@@ -326,7 +349,8 @@ class RSTrainer(Position):
         metrics = rollout_metrics(table)
         if are_sample:
             with self._inference():  # anew, without the keys and values of the rollouts
-                metrics["distance_from_start"] = self.starting_point.distance(rollouts, self._loss)
+                first_ones = [rollout for rollout in rollouts if rollout.number == 0]
+                metrics["distance_from_start"] = self.starting_point.distance(first_ones, self._loss)
         if acceptance is not None:
             metrics.update(pass_metrics(table, num_rollouts))
         note(f"validation {held_out(metrics, self.held_out.first_reward)}")
@@ -334,11 +358,36 @@ class RSTrainer(Position):
             note(f"{'':11}{line}")
         self.report.log_rollouts("val", self.step, metrics, rollouts[0])
         num_passes = self.consumed_samples / self.train_dataloader.batch_sampler.total_samples
-        self.held_out.look(Validation.of(self.step, table), num_passes, self.optimizer.param_groups[0]["lr"])
+        lr = self.optimizer.param_groups[0]["lr"]
+        self.held_out.look(Validation.of(self.step, table), num_passes, lr, self.health.has_lost_to_truncation)
         self._end_if_good()
         if self.step < self.max_steps:  # otherwise the run ends, with a page of all steps
             self.page.refresh()
         return self.report.metrics["val"]
+
+    @property
+    def _validation_measures_drift(self) -> bool:
+        is_plain = SamplingParams.of({**self.model.sampling_params, **self.model.val_sampling_params}).is_plain
+        return is_plain and self._loop.val_at_start and self._loop.val_check_interval > 0
+
+    def _keep_first_responses(self, rollouts: list[Rollout], kept: list[Rollout]) -> None:
+        """Before a start's first update, unless validation does it: responses from which drift is measured."""
+        if self._has_first_step or self.is_supervised or self._validation_measures_drift:
+            return
+        self._has_first_step, in_loss = True, {rollout for rollout in kept if rollout.is_in_loss}
+        others = {each.prompt: each for each in reversed(rollouts) if each.is_judged and each not in in_loss}
+        with self.timer("validation"), self._inference():
+            self._first_step.distance(list(reversed(others.values())), self._loss)
+
+    def _report_text(self) -> None:
+        drift = self.report.metrics.get("val", {}).get("distance_from_start", math.nan)
+        if self._has_first_step:
+            with self.timer("validation"), self._inference():
+                drift = self._first_step.distance([], self._loss)
+            if not math.isnan(drift):
+                self.logger.log_metrics({"distance_from_start": drift}, step=self.step, prefix="drift/")
+        if line := self.text.in_words(drift):
+            note(line)
 
     def _end_if_good(self) -> bool:
         """End the run after this step if its held-out prompts say so; returns whether they do.

@@ -153,7 +153,8 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
         differences = changes_in_words(changed, stored, own)
         log.warning(f"resuming {ckpt_path} with changed settings, which apply to the steps from here on: {differences}")
     if any(
-        is_rule(key) or key == _REWARD_WEIGHT or re.search(r"^model\.rs\.reward.*\.kwargs\.", key) for key in changed
+        is_rule(key) or key == _REWARD_WEIGHT or re.search(r"^model\.rs\.reward.*\.(kwargs\.|weight$)", key)
+        for key in changed
     ):
         log.warning(
             "the reward has changed, so validation scores before and after this step are not comparable; neither are "

@@ -2,6 +2,7 @@
 
 import base64
 import io
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -83,6 +84,7 @@ def token_line(rollout: Rollout) -> dict[str, Any]:
         "response": rollout.response.tolist(),
         "is_end": rollout.is_end,
         "is_empty": rollout.is_empty,
+        "logprob": None if math.isnan(rollout.logprob) else rollout.logprob,
         "turns": rollout.turns,
         "episode": episode and {**vars(episode), "opening": episode.opening.tolist(), "environment": None},
     }
@@ -106,6 +108,8 @@ def _from_tokens(tokens: Mapping[str, Any], prompt: Prompt, number: int) -> Roll
     """The prompt gets the tokens that were answered."""
     prompt.tokens = _as_ids(tokens["prompt"])
     rollout = Rollout(prompt, _as_ids(tokens["response"]), tokens["is_end"], tokens["is_empty"], number=number)
+    if tokens.get("logprob") is not None:
+        rollout.logprob = tokens["logprob"]
     if tokens["turns"] is not None:
         rollout.turns = [(start, end) for start, end in tokens["turns"]]
     if (episode := tokens["episode"]) is not None:

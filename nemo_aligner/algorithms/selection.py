@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import groupby, islice
 
 import numpy as np
@@ -73,12 +73,13 @@ class Selection:
         candidates = rollouts
         if self.settings.skip_always_solved and self.acceptance is not None:
             candidates = without_solved_prompts(rollouts, self.acceptance)
+        best = partial(select_rollouts, candidates, acceptance=self.acceptance, kl_penalty=self.settings.kl_penalty)
         if self.settings.distinct:  # of equal responses, the one that ranks best stands for all
-            ranked = without_repetitions(select_rollouts(candidates, max(1, len(candidates)), self.acceptance))
+            ranked = without_repetitions(best(max(1, len(candidates))))
             groups = groupby(ranked, key=lambda rollout: rollout.prompt.index)
             kept = [rollout for _, same in groups for rollout in islice(same, self.num_select)]
         else:
-            kept = select_rollouts(candidates, self.num_select, self.acceptance)
+            kept = best(self.num_select)
         return as_many_at_random(candidates, kept, (self.seed, step)) if self.settings.at_random else kept
 
     def accept_first(self, rollouts: Sequence[Rollout]) -> list[Rollout]:
@@ -150,10 +151,17 @@ def as_many_at_random(rollouts: Sequence[Rollout], selected: Sequence[Rollout], 
     return chosen
 
 
-def select_rollouts(rollouts: Sequence[Rollout], num_select: int, acceptance: Acceptance | None) -> list[Rollout]:
-    """The `num_select` best rollouts of each prompt, or those of them that are fit for training and accepted."""
+def select_rollouts(
+    rollouts: Sequence[Rollout], num_select: int, acceptance: Acceptance | None, kl_penalty: float = 0.0
+) -> list[Rollout]:
+    """The `num_select` best rollouts of each prompt, or those of them that are fit for training and accepted.
+
+    They are ranked by their reward minus `kl_penalty` times their `log_ratio`; acceptance goes by the reward alone.
+    """
     prompts = [rollout.prompt.index for rollout in rollouts]
-    rewards = [math.nan if rollout.reward is None else rollout.reward for rollout in rollouts]
+    rewards = [
+        math.nan if each.reward is None else each.reward - kl_penalty * (each.log_ratio or 0) for each in rollouts
+    ]
     fit = [rollout.is_fit and (acceptance is None or acceptance.passes(rollout)) for rollout in rollouts]
     rows = best_rows(prompts, rewards, fit, num_select)
     return [rollouts[row] for row in rows if fit[row] or acceptance is None]

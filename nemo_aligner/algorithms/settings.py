@@ -119,6 +119,18 @@ class SelectionSettings(Section):
         description="raft: train on the best or the correct responses; maxrl: also penalize wrong "
         "responses, which needs accept.at_least and top_n_rollouts of 2 or more",
     )
+    train_on_truncated: bool = Field(
+        False,
+        description="also train on responses that the length limit truncated; no end token is added, so the model "
+        "does not learn to stop there",
+    )
+    kl_penalty: float = Field(
+        0.0,
+        ge=0,
+        allow_inf_nan=False,
+        description="rank responses by their reward minus this coefficient times their KL from the starting model, "
+        "in nats per response; 0: off",
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -207,7 +219,15 @@ class RSSettings(OpenSection):
         by_need = f"max_rollouts_per_prompt={most}"
         one_of = f"one of {', '.join(names)}" if names else "null, as there is a single reward"
         signed = f"selection.method={selection.method}", selection.method != "raft"
+        penalty = f"selection.kl_penalty={selection.kl_penalty:g} (--kl-penalty)", selection.kl_penalty > 0
+        truncated = "selection.train_on_truncated (--train-on-truncated)", selection.train_on_truncated
+        has_choice = self.num_rollouts_per_prompt > self.top_n_rollouts and not is_greedy
         check_needs(
+            (*penalty, "a fixed number of samples to rank: -n without --keep (max_rollouts_per_prompt=null)", not most),
+            (*penalty, "selection.method=raft and at_random=False", not (signed[1] or selection.at_random)),
+            (*penalty, "more samples per prompt (-n) than are trained on, and a temperature above 0", has_choice),
+            (*penalty, "a run without SFT steps: run SFT first, and start from its output", self.sft_steps == 0),
+            (*truncated, "a run without tools or an environment", not self.environment.is_in_use),
             (*signed, "accept.at_least: the reward of a correct response", accepts),
             (*signed, "top_n_rollouts of 2 or more, for a correct and a wrong response", self.top_n_rollouts > 1),
             (*signed, "max_rollouts_per_prompt=null, as adaptive sampling biases the pass rate", most is None),

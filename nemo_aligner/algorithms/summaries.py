@@ -21,8 +21,13 @@ def trained(metrics: dict, num_prompts: int, loss: float) -> str:
     parts = [f"reward {metrics['global_rewards']:6.3f}{_parts(metrics)}"]
     if "skipped_prompts" in metrics:
         parts.append(f"solved {num_prompts - metrics['skipped_prompts']} of {num_prompts} prompts")
+    elif (count := metrics["trained_prompts"]) == 0:
+        parts.append("nothing to train on")
     else:
-        parts.append(f"selected {metrics['selected_rewards_mean']:6.3f}")
+        of_some = f" ({count} of {num_prompts} prompts)" if count < num_prompts else ""
+        parts.append(f"selected {metrics['selected_rewards_mean']:6.3f}{of_some}")
+    if "kl" in metrics:
+        parts.append(f"KL {metrics['kl']:.2f}")
     return "   ".join([*parts, *_unjudged(metrics), f"loss {loss:.3f}"])
 
 

@@ -69,10 +69,10 @@ def _outdated_keys(content: dict, flags: Mapping[str, Any]) -> Iterator[str]:
         yield from (*_SPLIT, *_VALIDATION_SIZES)
     if "reward" in flags and _targets(content) not in (set(), set(map(stored_target, flags["reward"]))):
         yield from ("model.rs.accept", _BUDGET, "model.rs.reward.num_workers", "model.rs.num_val_rollouts_per_prompt")
-        yield "model.rs.reward.sees"
+        yield from ("model.rs.reward.sees", "model.rs.reward.weight")
     if flags.keys() & {"lora", "lora_rank"} and select(content, "model.peft.peft_scheme") not in (None, "lora"):
         yield from ("model.peft.lora_tuning.target_modules", "model.optim.lr", "model.optim.name")
-    if flags.get("temperature") == 0:
+    if flags.get("temperature") == 0 or flags.get("kl_penalty"):
         yield _BUDGET
 
 

@@ -82,6 +82,7 @@ def _memory(cfg: DictConfig) -> Iterator[str]:
     sizes = {
         "weights and gradients": needed.held,
         "optimizer state, on the host" if cfg.model.rs.training.stream_adam_states else "optimizer state": needed.state,
+        **({"reference policy": needed.reference} if needed.reference else {}),
         f"activations of {num_tokens:,} tokens": num_tokens * needed.per_token,
         "peak in training, with overhead": needed.in_training(num_tokens, cfg.model.rs.training.stream_adam_states),
         "available": memory_there(cfg),

@@ -137,6 +137,21 @@ def train(
         int | None,
         TRAINING(min=1, help="Prompts per step, over all GPUs (default: 64 to 128 per GPU, 16 to 32 on a CPU)"),
     ] = None,
+    kl_penalty: Annotated[
+        float | None,
+        TRAINING(
+            min=0,
+            metavar="BETA",
+            help="Rank responses by reward - BETA x KL from the starting model, against reward hacking (default: 0)",
+        ),
+    ] = None,
+    train_on_truncated: Annotated[
+        bool,
+        TRAINING(
+            "--train-on-truncated",
+            help="Also train on responses that reach --max-length, without teaching a stop there",
+        ),
+    ] = False,
     sft_epochs: Annotated[
         int, TRAINING(min=0, help="Epochs of SFT on the reference answers, before rejection sampling")
     ] = 0,
@@ -407,6 +422,9 @@ def serve(
         str, typer.Option(help="Address to listen on; 0.0.0.0 accepts connections from any machine")
     ] = "127.0.0.1",
     reward_sees: Annotated[Literal["answer", "full"] | None, typer.Option(help=options.REWARD_SEES)] = None,
+    kwargs: Annotated[
+        str | None, typer.Option(help="Options of the reward model or function, as YAML: '{truncate: true}'")
+    ] = None,
 ) -> None:
     """Serve a reward over HTTP to trainers on other machines.
 
@@ -424,15 +442,18 @@ def serve(
     if is_function:
         tokenizer = str(_fetch(tokenizer, needs_weights=False))
     else:
-        _fetch(reward)
+        _fetch(reward, needs_weights=False)
     settings = [f"inference.port={port}", f"inference.address={address}", *_settings(context)]
     settings += [f"reward.sees={reward_sees}"] if reward_sees else []
+    from nemo_aligner.run.command_line import exit_on_config_error, mapping
     from nemo_aligner.terminal import waiting
 
+    with exit_on_config_error():
+        given = mapping("--kwargs", kwargs)
     with waiting("loading"):
         from nemo_aligner.commands.serve import serve
 
-    serve(reward, tokenizer, settings)
+    serve(reward, tokenizer, settings, given)
 
 
 @command()

@@ -117,7 +117,7 @@ def _selection(flags: Mapping[str, Any], rewards: Rewards, is_n_given: bool, is_
     )
     if threshold is None and keep is not None:
         threshold = 1.0
-    elif threshold is None and kind != "rollouts" and len(rewards.targets) == 1:
+    elif threshold is None and kind != "rollouts" and len(rewards.targets) == 1 and min(rewards.weights, default=1) > 0:
         threshold = built_in_threshold(rewards.targets[0])
     return Selection(n, keep, threshold, kind, is_adaptive, name, not flags["no_reasoning"])
 

@@ -74,7 +74,10 @@ Timeout = Annotated[float | None, REWARD(min=1, help="Time limit in seconds for 
 RewardWorkers = Annotated[
     int | None, REWARD(min=1, help="Worker processes for each reward (default: 1, or up to 8 for a built-in grader)")
 ]
-Weight = Annotated[list[float] | None, REWARD(help="Weight of a reward in the sum (default: 1). One per --reward")]
+Weight = Annotated[
+    list[float] | None,
+    REWARD(help="Weight of a reward in the sum; -1 negates a single one (default: 1). One per --reward"),
+]
 REWARD_SEES = (
     "Whether a reward gets only the answer, or the full response with its reasoning "
     "(default: full if the function's code mentions a reasoning tag)"

@@ -55,7 +55,9 @@ _OURS = {
     "tensor_parallel_size": "--tensor-parallel",
     "base_url": "the URL in place of the model",
     "api_key": "the environment variable OPENAI_API_KEY, or --api-key-env",
-    "beta": "nothing: rejection sampling has no KL term",
+    "beta": "--kl-penalty, which is per response, not per token",
+    "kl_coef": "--kl-penalty",
+    "mask_truncated_completions": "nothing, as that is the default; --train-on-truncated turns it off",
 }
 
 

@@ -12,12 +12,17 @@ from nemo_aligner.rewards.reasoning_view import Sees
 def weights_of(flags: Mapping[str, Any]) -> list[float]:
     """One weight per `--reward`, or none. Raises ConfigError for another number of them."""
     given, num_rewards = flags.get("weight"), len(flags.get("reward") or ())
-    if given and num_rewards == 1 and not flags.get("environment"):
-        raise ConfigError("--weight needs several rewards; repeat --reward, or remove --weight")
     if given and len(given) != num_rewards:
         raise ConfigError(f"got {len(given)} --weight for {num_rewards} --reward; give one for each, in order")
     if not all(map(math.isfinite, given or ())):
         raise ConfigError("--weight must be a finite number")
+    if given and num_rewards == 1 and not flags.get("environment"):
+        if abs(given[0]) != 1:
+            raise ConfigError("--weight needs several rewards, unless it is -1, which negates a single one")
+        if given[0] == -1 and flags.get("keep") and flags.get("min_reward") is None:
+            raise ConfigError("--keep with --weight -1 needs --min-reward, a threshold for the negated reward")
+        if given[0] == -1 and "=" in str(flags.get("min_reward")):
+            raise ConfigError("with --weight -1, give --min-reward as a number: the threshold for the negated reward")
     return list(given or ())
 
 

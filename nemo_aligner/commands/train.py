@@ -25,7 +25,6 @@ from nemo_aligner.commands.train_settings import (
     fit_learning_rate,
     for_epochs,
     for_hardware,
-    for_spare_memory,
     is_given,
     refitted_batches,
     take,
@@ -45,7 +44,7 @@ from nemo_aligner.run.claim import failing, report_displaced
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.continuing import continue_settings
 from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.memory_plan import SCHEME, TARGETS, training_problem
+from nemo_aligner.run.memory_plan import SCHEME, TARGETS, plan_spare_memory, training_problem
 from nemo_aligner.run.pretrained import archive_for_run
 from nemo_aligner.run.pretrained_config import stored_config
 from nemo_aligner.run.quiet_terminal import show_only_notes
@@ -183,8 +182,7 @@ def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictCo
     undecided = [key for key in _rule_keys(cfg) if OmegaConf.select(cfg, key) in UNDECIDED]
     if continue_settings(cfg, [*given, *KIND_OF_RUN]):
         chosen |= take(refitted_batches(cfg), cfg, given)
-    if earlier is None or not earlier.model.rs.offload_adam_states:  # a run that offloaded keeps doing so
-        chosen |= take(for_spare_memory(stored, cfg), cfg, given)
+    chosen |= take(plan_spare_memory(stored, cfg, earlier).items(), cfg, given)
     checkpoint = newest_complete_checkpoint(folder / "checkpoints", settles=False)
     state = {} if checkpoint is None else read_run_state(checkpoint)
     if not is_given("model.optim.lr", given):

@@ -40,6 +40,8 @@ _KEYS = {
     "max_steps": "trainer.rs.max_steps",
     "max_minutes": "trainer.rs.max_minutes",
     "batch_size": "model.rs.num_rollout_samples",
+    "kl_penalty": "model.rs.selection.kl_penalty",
+    "train_on_truncated": "model.rs.selection.train_on_truncated",
     "keep": "model.rs.top_n_rollouts",
     "reward_workers": "model.rs.reward.num_workers",
     "max_length": "model.rs.length_params.max_length",
@@ -248,7 +250,7 @@ def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
             weighted = {name: {"weight": weight, **entry} for (name, entry), weight in pairs}
             rs.rewards = OmegaConf.merge(weighted, rs.rewards or {})
         else:
-            rs.reward.merge_with(*entries.values())
+            rs.reward.merge_with(*entries.values(), *({"weight": weight} for weight in weights))
         for reward in function_sections(rs).values():
             reward.merge_with({key: flags[flag] for flag, key in _OF_EACH_REWARD.items() if flag in flags})
         functions = [reward for reward in function_sections(rs).values() if reward.target]

@@ -24,7 +24,6 @@ from nemo_aligner.rewards.names import built_in_threshold, is_judge, is_majority
 from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.launcher import started_layout
-from nemo_aligner.run.memory import memory_of_run, memory_there, tokens_at_a_time
 from nemo_aligner.run.memory_plan import plan_training
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 
@@ -35,7 +34,6 @@ _STEPS_OF_A_BUDGET = 1_000_000  # more than fit in any time budget
 _USUAL_HELD_OUT = 128
 _VALIDATION_SHARE = 0.1  # of the sampled responses
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
-_PACK_SIZES = (4096, 8192, 16384)  # tokens
 
 Choices = Iterable[tuple[str, object]]  # keys of the configuration with their values
 
@@ -243,30 +241,15 @@ def _for_reward(rs: DictConfig, given: Sequence[str]) -> Choices:
                 yield f"{key}.num_workers", count
     if any(is_judge(reward.target) for reward in function_sections(rs).values()):
         yield "model.rs.generation.speculative_samples", False
-    if (threshold := built_in_threshold(rs.reward.target)) is not None:
+    if rs.reward.weight == 1 and (threshold := built_in_threshold(rs.reward.target)) is not None:
         yield "model.rs.accept.at_least", threshold
         wants_else = rs.accept.at_least is None or rs.selection.at_random or rs.selection.skip_always_solved
-        wants_else |= rs.selection.method != "raft" or is_majority_vote(rs.reward.target)
+        wants_else |= (
+            rs.selection.method != "raft" or bool(rs.selection.kl_penalty) or is_majority_vote(rs.reward.target)
+        )
         can = rs.generation.backend == "engine" and not rs.sampling_params.use_greedy
         if can and not wants_else and "model.rs.num_rollouts_per_prompt" not in given:
             yield "model.rs.max_rollouts_per_prompt", SAMPLES_PER_KEPT * rs.top_n_rollouts
-
-
-def for_spare_memory(stored: DictConfig, cfg: DictConfig) -> Choices:
-    """Where training takes at most half of a GPU even so, skip offloading and train on large packs.
-
-    The other half is left to the KV cache. With short packs, a small model waits for its kernel launches.
-    """
-    rs = cfg.model.rs
-    if cfg.trainer.accelerator != "gpu" or rs.training.stream_adam_states:
-        return
-    needed, least = memory_of_run(stored, cfg), tokens_at_a_time(cfg)
-    fitting = [size for size in (least, *_PACK_SIZES) if 2 * needed.in_training(size, False) <= memory_there(cfg)]
-    if least in fitting:
-        yield "model.rs.offload_adam_states", False
-        can_resize = cfg.model.pipeline_model_parallel_size == 1 and rs.loss_normalization == "global_batch"
-        if can_resize and rs.training.packing and max(fitting) > least:
-            yield "model.rs.training.max_tokens_per_pack", max(fitting)
 
 
 def _num_replicas(cfg: DictConfig) -> int:

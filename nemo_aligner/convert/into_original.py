@@ -13,7 +13,9 @@ from nemo_aligner.convert.hf_source import HFFolder, open_source
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
 from nemo_aligner.convert.nemo_to_hf import check_is_new, differing_settings, family_of, hf_tensors
 from nemo_aligner.convert.safetensors_files import write_sharded
+from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_config
 
 _HEAD = "lm_head.weight"
 # Any other copy of the weights would be outdated, and some programs would prefer it.
@@ -58,6 +60,9 @@ def export_into_original(
                 shutil.copyfile(path, folder / path.name)
         if (templates := original / "additional_chat_templates").is_dir():
             shutil.copytree(templates, folder / templates.name)
+        add_stop_strings(
+            folder, cfg if lora_path is None else stored_lora_config(str(lora_path), "--lora"), source.tokenizer()
+        )
         stored = source.stored_tensors()
         shapes, dtypes = ({name: getattr(each, part) for name, each in stored.items()} for part in ("shape", "dtype"))
         trained = hf_tensors(archive, family, source.config.hf.vocab_size, lora_path)

@@ -30,6 +30,7 @@ from nemo_aligner.convert.hf_to_nemo import PRECISIONS, check_tokenizer
 from nemo_aligner.convert.merge_lora import lora_updates
 from nemo_aligner.convert.name_map import OF_VOCABULARY, turned
 from nemo_aligner.convert.safetensors_files import write_sharded
+from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.config import ADDED_SETTINGS
@@ -93,6 +94,8 @@ def export(
             Path(folder, "generation_config.json").write_text(f"{content}\n", encoding="utf-8")
         elif not _is_reward_model(cfg):
             GenerationConfig.from_model_config(config).save_pretrained(folder)
+        if not _is_reward_model(cfg):
+            add_stop_strings(folder, cfg if lora_path is None else stored_lora_config(lora_path, "--lora"), tokenizer)
         shapes = _expected(config, family)
         dtypes = {name: torch.float32 if name.endswith(".e_score_correction_bias") else config.dtype for name in shapes}
         write_sharded(folder, shapes, dtypes, hf_tensors(archive, family, config.vocab_size, lora_path))

@@ -19,6 +19,7 @@ from nemo_aligner.convert.merge_lora import adapted_layers
 from nemo_aligner.convert.nemo_to_hf import check_is_new, matching_family
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.source_config import text_config
+from nemo_aligner.convert.stop_strings import stop_strings_of
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
@@ -73,6 +74,8 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
         write_sharded(folder, shapes, PRECISIONS[precision], tensors.items(), name="adapter_model")
         folder.replace(output_path)
+    if strings := stop_strings_of(cfg):
+        log.warning(f"an adapter has no generation config; pass the stop strings of its run, {strings}, at inference")
 
 
 def _base_model(cfg: DictConfig) -> str | None:

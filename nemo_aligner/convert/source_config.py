@@ -12,6 +12,7 @@ from nemo_aligner.convert.families import FAMILIES, KEYS, Family
 from nemo_aligner.convert.name_map import num_heads_and_groups
 from nemo_aligner.errors import one_line
 from nemo_aligner.log import log
+from nemo_aligner.rewards.model_loading import own_class
 
 _USED = {
     *KEYS, "architectures", "attention_dropout", "bos_token_id", "eos_token_id", "head_dim", "hidden_act", "id2label",
@@ -131,6 +132,8 @@ def _read(raw: Mapping) -> SourceConfig:
     _check_rope(hf, family, raw)
     _check_recurrence(family.settings(flat_values(hf)).get("recurrence"))
     is_reward_model = architecture.lower() != supported[0].lower()
+    if is_reward_model and (found := own_class(raw)) is not None:
+        raise _Refused("auto_map", "the reward model is computed by its own code, which is not run here", found)
     if is_reward_model and (flat_values(hf).get("rope_scaling") or {}).get("type") == "longrope":
         raise _Refused("rope_scaling", "a reward model has texts of all lengths, for which longrope's factors differ")
     return SourceConfig(family, hf, is_reward_model)

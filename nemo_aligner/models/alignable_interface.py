@@ -211,6 +211,14 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
         self.onload_adam_states()
         yield
 
+    def response_logprobs(self, rollouts: Sequence[Rollout]) -> list[float]:
+        """For a KL penalty: the log-probability of each response in nats. Collective; called outside inference."""
+        raise NotImplementedError(f"a KL penalty needs {type(self).__name__}.response_logprobs")
+
+    def reference_logprobs(self, rollouts: Sequence[Rollout]) -> list[float]:
+        """As `response_logprobs`, with the weights that the run started from."""
+        raise NotImplementedError(f"a KL penalty needs {type(self).__name__}.reference_logprobs")
+
     def get_init_policy_logprobs(self, rollout_batches: list[dict]):
         """Log-probabilities under the policy that training started from. Rejection sampling does not need them."""
         raise NotImplementedError

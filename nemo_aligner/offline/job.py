@@ -127,10 +127,11 @@ class Job(contextlib.ExitStack):
         with waiting("checking that the model fits"):
             from nemo_aligner.offline.layout import parallel_sizes
             from nemo_aligner.run.pretrained_config import config_and_tokenizer, stored_config
+            from nemo_aligner.run.template_check import check_chat_template
 
-            for model in self._local_models:
-                stored = stored_config(config_and_tokenizer(model))
-                parallel_sizes(stored, self.settings.resources, self.settings.sampling.max_length)
+            for path in map(config_and_tokenizer, self._local_models):
+                parallel_sizes(stored_config(path), self.settings.resources, self.settings.sampling.max_length)
+                check_chat_template(path, ((file.place(0), file[0]) for file in self.prompts.files))
 
     def check(self, model: str, folder: Path) -> None:
         """Raise ConfigError if the work folder has responses of another job. For the first process only."""

@@ -42,12 +42,19 @@ def _curves(
         yield "Loss", explanation, _lines({"loss": loss}).update_xaxes(title="optimizer step")
     health = {
         "entropy": metrics.get("train_rollouts/entropy"),
-        "KL from the initial model": metrics.get("val_rollouts/distance_from_start"),
+        "KL from the initial model": metrics.get(
+            "drift/distance_from_start", metrics.get("val_rollouts/distance_from_start")
+        ),
     }
     health = {name: series for name, series in health.items() if series is not None}
     if health:
         explanation = "Nats per token"
         yield "Entropy and KL divergence", explanation, _lines(health)
+    if (kl := metrics.get("train_rollouts/kl")) is not None:
+        yield "KL per response", "Nats; the KL penalty applies to this", _lines({"KL": kl})
+    if (repeated := metrics.get("train_rollouts/repetition")) is not None:
+        explanation = "Token pairs that repeat another one among a step's responses"
+        yield "Repetition", explanation, _lines({"repetition": repeated}).update_yaxes(_PERCENT)
     phases = {name.removeprefix("timers/phase_"): of for name, of in metrics.items() if name.startswith("timers/phase")}
     total = phases.pop("total", None)
     if total is not None:

@@ -113,6 +113,7 @@ class RewardFunction:
         named: those that its parameters name.
         optional_keys: those of the prompts' keys that it takes, but does not need. A batch without one has None there.
         is_grader: it is one of this library's.
+        in_words: what a reward model says of its input, for the start of a command; otherwise None.
         reads_tokens: what it reads may depend on the model's tokenizer and chat template.
         is_environment_reward: it returns the result of the environments' own `get_reward`.
         reads_environments: it may query the episodes' environments, which must then stay alive until it has returned.
@@ -140,6 +141,7 @@ class RewardFunction:
         self._passes_messages, self._sees, self._mentions = completions == "messages", sees, mentions
         self._has_reasoning_column = False
         self.is_grader = isinstance(function, Grader)
+        self.in_words = getattr(function, "in_words", None) if self.is_grader else None
         # Raises a ValueError for a record to which the grader could not grade the responses.
         self._check_record = getattr(function, "check_record", None) if self.is_grader else None
         parameters = _parameters(source, function)

@@ -16,7 +16,7 @@ from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.function_workers import start_processes
 from nemo_aligner.rewards.python_reward import PythonRewardModel
 from nemo_aligner.rewards.settings import RemoteSettings
-from nemo_aligner.rewards.sources import ONLY, RewardSource, reward_sources
+from nemo_aligner.rewards.sources import ONLY, RewardSource, name_of, reward_sources
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 
 if TYPE_CHECKING:
@@ -41,9 +41,9 @@ def build_reward(
     sources = reward_sources(cfg) if sources is None else sources
     end_strings = cfg.model.rs.sampling_params.end_strings
     rewards = {name: _build(source, tokenizer, end_strings, start) for name, source in sources.items()}
-    if "" in sources:
+    if "" in sources and sources[""].weight == 1:
         return rewards[""]
-    return WeightedSum({name: (source.weight, rewards[name]) for name, source in sources.items()})
+    return WeightedSum({name or name_of(each): (each.weight, rewards[name]) for name, each in sources.items()})
 
 
 def _build(source: RewardSource, tokenizer, end_strings, start) -> "PythonRewardModel | RemoteGPTRMClient":

@@ -41,6 +41,8 @@ def reward_in_words(
         seen, other = _VIEWS[function.view]
         also = "".join(f", and {argument}" for argument in function.reasoning_arguments)
         yield f"{_INDENT}{title} sees {seen}{also} (--reward-sees {other} changes that)"
+        if function.in_words:
+            yield f"{_INDENT}It {function.in_words}"
     is_added = any(source.target == ENVIRONMENT_REWARD for source in sources.values())
     if has_environment_reward and not is_added:
         yield f"{_INDENT}the environment's get_reward is not added (--environment-weight 1 adds it)"

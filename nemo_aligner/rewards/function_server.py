@@ -21,6 +21,7 @@ from nemo_aligner.rewards.texts import response_text
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.requests import (
+    NOTES,
     TEXTS,
     answer_separately,
     check_ids,
@@ -44,7 +45,7 @@ INPUTS = (
 OUTPUTS = (
     TensorSpec(name="rewards", shape=(1,), dtype=np.float32),
     TensorSpec(name="judged", shape=(1,), dtype=np.bool_),
-    TensorSpec(name="notes", shape=(1,), dtype=bytes),
+    NOTES,
 )
 # What a reward function can take and a client may have left out.
 SENT_COLUMNS = ("records", "finished")

@@ -6,9 +6,9 @@ and the end of that pass nothing may fail on rank 0 alone, so a request is check
 
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -16,17 +16,19 @@ from megatron.core import parallel_state
 
 from nemo_aligner.distributed.collectives import run_distributed_inference
 from nemo_aligner.log import log
-from nemo_aligner.rewards.texts import classifier_inputs
+from nemo_aligner.rewards.model_inputs import InputOptions, ModelInputs
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.constants import ServerSignal
 from nemo_aligner.servers.endpoint import MAX_BATCH, ServerFailure  # noqa: F401
 from nemo_aligner.servers.requests import (
+    NOTES,
     TEXTS,
     answer_separately,
     calculate_inference_batch_padding_multiple,
     check_ids,
     check_request_size,
     lock_method,
+    notes_on,
     pad_batch_and_strip_sequence,
     process_inputs,
     read_texts,
@@ -49,6 +51,14 @@ OUTPUTS = (TensorSpec(name="rewards", shape=(1,), dtype=np.float32),)
 IDLE_TIMEOUT = timedelta(days=365)
 
 
+class _Request(NamedTuple):
+    """Ids [B, S] and lengths [B, 1], and why each row is unscored; None for a row that is scored."""
+
+    tokens: torch.Tensor
+    lengths: torch.Tensor
+    reasons: list[str | None]
+
+
 @dataclass
 class RewardModelServer:
     """One reward model behind one HTTP endpoint. Every rank of the job constructs it (collective) and runs it.
@@ -66,7 +76,10 @@ class RewardModelServer:
         address: where to listen; the default answers this machine alone.
         max_length: longest row that the model can take; None checks nothing.
         max_request_tokens: limit of a request's rows times its width.
-        tokenizer: the model's, from transformers. With it, the server also takes `texts`, in its own chat template.
+        tokenizer: the model's, from transformers. With it, the server also takes `texts`, in its own chat template,
+            and its answers have `notes`, which say why a text is unscored.
+        input_options: how `texts` become tokens.
+        pad_id: that of the model's Hugging Face config. As in transformers, a text is scored at its last other token.
     """
 
     infer_fn: Callable
@@ -82,8 +95,12 @@ class RewardModelServer:
     max_length: int | None = None
     max_request_tokens: int = MAX_REQUEST_TOKENS
     tokenizer: Any = None
+    input_options: InputOptions = field(default_factory=InputOptions)
+    pad_id: int | None = None
 
     def __post_init__(self):
+        if self.tokenizer is not None:
+            self._inputs = ModelInputs(self.tokenizer, self.max_length or 2**31, self.input_options)
         self.lock = threading.Lock()
         # A group of its own: the default one gives up on idle ranks after some minutes.
         self._signal_group = torch.distributed.new_group(backend="gloo", timeout=IDLE_TIMEOUT)
@@ -113,10 +130,11 @@ class RewardModelServer:
         """
         return answer_separately(requests, self._read, self._score_if_possible)
 
-    def _read(self, inputs: dict[str, np.ndarray]) -> tuple[torch.Tensor, torch.Tensor]:
-        """The ids [B, S] and lengths [B, 1] of one request, if the model can run them."""
+    def _read(self, inputs: dict[str, np.ndarray]) -> _Request:
+        """One request, if the model can run it."""
+        reasons = None
         if inputs.get("texts") is not None:
-            inputs = self._tokenized(read_texts(inputs["texts"], len(inputs["texts"])))
+            inputs, reasons = self._tokenized(read_texts(inputs["texts"], len(inputs["texts"])))
         if inputs.get("sentences") is not None:
             check_request_size(len(inputs["sentences"]), self.max_length or 1, self.max_request_tokens)
         tokens, lengths = process_inputs(inputs, self.tokenize_func)
@@ -125,15 +143,21 @@ class RewardModelServer:
             check_ids(tokens, self.vocab_size)
         if self.max_length is not None and lengths.max() > self.max_length:
             raise ValueError(f"a row has {lengths.max()} tokens; the model takes at most {self.max_length}")
-        return tokens[:, : self.max_length], lengths
+        return _Request(tokens[:, : self.max_length], lengths, reasons or [None] * len(tokens))
 
-    def _tokenized(self, texts: list[dict]) -> dict[str, np.ndarray]:
-        encoded = (
-            classifier_inputs(self.tokenizer, each.get("chat"), each["prompt"], each["answer"]) for each in texts
-        )
-        rows = [torch.tensor(each["input_ids"]) for each in encoded]
+    def _tokenized(self, texts: list[dict]) -> tuple[dict[str, np.ndarray], list[str | None]]:
+        """The texts as a request of tokens, and why each is unscored. Such a text leaves a row of one token."""
+        rows, reasons = [], []
+        for each in texts:
+            try:
+                ids, reason = self._inputs.encode(each.get("chat"), each["prompt"], each["answer"])["input_ids"], None
+            except ValueError as error:
+                ids, reason = [0], str(error)
+            last = max((index for index, token in enumerate(ids) if token != self.pad_id), default=0)
+            rows.append(torch.tensor(ids[: last + 1]))
+            reasons.append(reason)
         tokens = batch_pad_to_fixed_len(rows, max(map(len, rows)), 0)
-        return {"tokens": tokens.numpy(), "sequence_lengths": np.array([[len(row)] for row in rows])}
+        return {"tokens": tokens.numpy(), "sequence_lengths": np.array([[len(row)] for row in rows])}, reasons
 
     def _score_if_possible(self, contents: list) -> list[dict[str, np.ndarray] | Exception]:
         try:
@@ -144,18 +168,26 @@ class RewardModelServer:
             log.warning("the forward pass failed", exc_info=True)
             return [error] * len(contents)
 
-    def _score(self, contents: list[tuple[torch.Tensor, torch.Tensor]]) -> list[dict[str, np.ndarray]]:
+    def _score(self, contents: list[_Request]) -> list[dict[str, np.ndarray]]:
         """The rewards of several requests, whose rows are padded to a common width and run together."""
-        width = max(tokens.shape[1] for tokens, _ in contents)
-        tokens = torch.cat([torch.nn.functional.pad(ids, (0, width - ids.shape[1])) for ids, _ in contents])
-        lengths = torch.cat([lengths for _, lengths in contents])
+        width = max(each.tokens.shape[1] for each in contents)
+        tokens = torch.cat(
+            [torch.nn.functional.pad(each.tokens, (0, width - each.tokens.shape[1])) for each in contents]
+        )
+        lengths = torch.cat([each.lengths for each in contents])
         multiple = calculate_inference_batch_padding_multiple(len(tokens), self.model_forward_micro_batch_size)
         model_inputs, _, _ = pad_batch_and_strip_sequence(
             tokens, lengths, multiple, self.strip_sequence_length_to_multiple
         )
         rewards = self._forward_on_all_ranks(model_inputs)[: len(tokens)]
-        ends = np.cumsum([len(lengths) for _, lengths in contents])[:-1]
-        return [{"rewards": rows} for rows in np.split(np.asarray(rewards, dtype=np.float32), ends)]
+        ends = np.cumsum([len(each.lengths) for each in contents])[:-1]
+        answers = []
+        for request, rows in zip(contents, np.split(np.array(rewards, dtype=np.float32), ends), strict=True):
+            rows[[reason is not None for reason in request.reasons]] = np.nan
+            answers.append(
+                {"rewards": rows, **({} if self.tokenizer is None else {"notes": notes_on(request.reasons)})}
+            )
+        return answers
 
     def _forward_on_all_ranks(self, model_inputs: dict[str, torch.Tensor]) -> np.ndarray:
         torch.distributed.broadcast(torch.tensor([ServerSignal.FORWARD]), src=0, group=self._signal_group)
@@ -181,7 +213,7 @@ class RewardModelServer:
         endpoint.serve(
             self.answer,
             INPUTS if self.tokenizer is None else (*INPUTS, TEXTS),
-            OUTPUTS,
+            OUTPUTS if self.tokenizer is None else (*OUTPUTS, NOTES),
             model_name=self.model_name,
             address=self.address,
             port=self.port,

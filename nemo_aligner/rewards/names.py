@@ -69,7 +69,8 @@ def _kind_of_location(target: str) -> str | None:
     if target.startswith(("http://", "https://")):
         return "server"
     is_hub_name = re.fullmatch(r"\w[\w.-]*/[\w.-]+", target) is not None and not target.endswith(".py")
-    is_folder = target not in GRADERS and ":" not in target and Path(target, "config.json").expanduser().is_file()
+    configs = (Path(target, name).expanduser() for name in ("config.json", "adapter_config.json"))
+    is_folder = target not in GRADERS and ":" not in target and any(map(Path.is_file, configs))
     return "classifier" if is_hub_name or is_folder else None
 
 

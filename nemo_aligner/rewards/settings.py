@@ -45,6 +45,7 @@ class FunctionSettings(Section):
 class RewardFunction(FunctionSettings):
     """`model.rs.reward`."""
 
+    weight: float = Field(1.0, description="factor of the reward, before any threshold applies; -1 negates it")
     num_workers: PositiveInt = Field(1, description="reward worker processes per replica")
     completions: Literal["text", "messages"] = Field(
         "text",
@@ -90,7 +91,7 @@ class RemoteSettings(Section):
 class WeightedReward(RewardFunction):
     """An entry of `model.rs.rewards`: a function or a server."""
 
-    weight: float
+    weight: float = Field()
     remote_rm: RemoteSettings | None = None
 
     def __post_init__(self):

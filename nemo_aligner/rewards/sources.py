@@ -61,7 +61,12 @@ def function_sections(rs: DictConfig) -> dict[str, DictConfig]:
     return {key: entry for key, entry in entries.items() if isinstance(entry, DictConfig) and entry.get("target")}
 
 
+def name_of(source: RewardSource) -> str:
+    """The name in logs of a reward that the configuration does not name."""
+    return next(iter(reward_names([source.target or "server"])))
+
+
 def with_environment_reward(sources: dict[str, RewardSource], weight: float) -> dict[str, RewardSource]:
     """The sources and, under the name "environment", what the environment's `get_reward` returns."""
-    named = {name or next(iter(reward_names([each.target or "server"]))): each for name, each in sources.items()}
+    named = {name or name_of(each): each for name, each in sources.items()}
     return {**named, "environment": RewardSource("model.rs.environment", "", ENVIRONMENT_REWARD, weight=weight)}

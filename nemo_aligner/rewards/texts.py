@@ -67,23 +67,3 @@ def whole_chat(prompt: str, response: str, record: Mapping[str, Any]) -> list[di
     before = prompt.messages if isinstance(prompt, ChatText) else record["messages"]
     after = ({key: each[key] for key in each if key != "reasoning_content"} for each in completion(response).messages)
     return [*map(dict, before), *after]
-
-
-def classifier_inputs(
-    tokenizer: Any, chat: Sequence[Mapping] | None, prompt: str, answer: str, **options: object
-) -> dict[str, list[int]]:
-    """What a reward model reads: a chat in its own template; without one, a text pair or the joined texts.
-
-    Args:
-        tokenizer: the reward model's, from transformers; it gets `options`.
-        chat: from `whole_chat`. Without it, the prompt and the answer are used.
-    """
-    if tokenizer.chat_template is not None:
-        chat = chat or [{"role": "user", "content": str(prompt)}, {"role": "assistant", "content": str(answer)}]
-        return dict(tokenizer(tokenizer.apply_chat_template(chat, tokenize=False), add_special_tokens=False, **options))
-    if chat is not None:
-        prompt, answer = "\n\n".join(each["content"] for each in chat[:-1]), chat[-1]["content"]
-    if tokenizer.sep_token is not None:
-        pair = tokenizer([str(prompt)], [str(answer)], **options)  # as a batch, since an empty answer would be no pair
-        return {name: rows[0] for name, rows in pair.items()}
-    return dict(tokenizer(prompt + answer if chat is None else f"{prompt}\n\n{answer}", **options))

@@ -58,6 +58,12 @@ def _check_responses(model: DictConfig, run: RunSettings) -> None:
             "model.rs.max_rollouts_per_prompt: a file of responses (model.data.data_impl=rollouts) has no more than "
             "it has; set it to null"
         )
+    for name in ("kl_penalty", "train_on_truncated"):
+        if getattr(run.model.rs.selection, name):
+            raise ConfigError(
+                f"model.rs.selection.{name} (--{name.replace('_', '-')}) applies to responses that the run samples, "
+                "not to a file of responses (--rollouts); leave it out"
+            )
     if run.model.rs.sft_steps > 0:
         raise ConfigError(
             f"model.rs.sft_steps={run.model.rs.sft_steps}: all steps on responses from a file "

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.checkpoint.background_save import bytes_left_over
 from nemo_aligner.device import gpu_memory
@@ -39,11 +39,12 @@ _OF_THE_RUN = (
     "optim", "tensor_model_parallel_size", "pipeline_model_parallel_size", "activations_checkpoint_granularity", "peft",
     "expert_model_parallel_size",
 )  # fmt: skip
+_KL_PENALTY = "model.rs.selection.kl_penalty"
 # What the estimates read of a run's config.
 SIZING_KEYS = (
     *(f"model.{key}" for key in _OF_THE_RUN if key != "optim"), "model.optim.name", "model.micro_batch_size",
     "model.num_moe_experts", "model.data.seq_length", "model.rs.length_params.max_length", "model.rs.training",
-    "model.rs.loss_normalization", "model.rs.offload_adam_states", "trainer.precision",
+    "model.rs.loss_normalization", "model.rs.offload_adam_states", _KL_PENALTY, "trainer.precision",
     "trainer.accelerator", "trainer.devices", "trainer.num_nodes",
 )  # fmt: skip
 
@@ -60,6 +61,8 @@ class RunMemory:
         per_token: of those that are trained on at a time, on each GPU.
         checkpoint: of a checkpoint on the disk.
         on_gpu: whether GPUs hold it, or this machine's memory.
+        reference: of the starting weights for a KL penalty, for each process: on the host, and between sampling and
+            training also on its GPU.
     """
 
     held: int
@@ -69,15 +72,20 @@ class RunMemory:
     per_token: int
     checkpoint: int
     on_gpu: bool
+    reference: int = 0
 
     def at_least(self, streams: bool) -> int:
         """However few tokens there are."""
         state = self.passing if streams and self.passing is not None else self.state
-        return self.held + (max(state, self.gathered) + REST if self.on_gpu else state + self.gathered)
+        if not self.on_gpu:
+            return self.held + state + self.gathered + self.reference
+        return max(self.held + max(state, self.gathered) + REST, self.in_training(0, streams))
 
     def in_training(self, num_tokens: int, streams: bool) -> int:
         """With so many tokens at a time. A streamed state comes when their memory is free again."""
-        return self.held + num_tokens * self.per_token + (0 if streams else self.state) + REST
+        activations = num_tokens * self.per_token
+        passing = max(activations, self.reference) if self.on_gpu else activations + self.reference
+        return self.held + passing + (0 if streams else self.state) + REST
 
 
 def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
@@ -101,6 +109,7 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
     under_way = (
         own["hidden_size"] * (4 * mlp_inner(own) + 4 * (own.get("override_vocab_size") or 0) // 3) // tensor_size
     )
+    num_trained = num_adapted // shards if _has_adapters(own) else held_here
     return RunMemory(
         held=held * held_here + of_trained * num_adapted // shards,
         state=state_here,
@@ -110,6 +119,7 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
         per_token=weight * saved_per_token(own, _is_fused(own), _is_recomputed(own)) // tensor_size,
         checkpoint=in_checkpoint * (num_adapted if _has_adapters(own) else whole),
         on_gpu=cfg.trainer.accelerator == "gpu",
+        reference=weight * num_trained if OmegaConf.select(cfg, _KL_PENALTY) else 0,
     )
 
 
@@ -148,9 +158,9 @@ def memory_there(cfg: DictConfig) -> int:
 
 
 def on_host(needed: RunMemory, cfg: DictConfig) -> int:
-    """Bytes of a machine's memory for the state of all its GPUs."""
+    """Bytes of a machine's memory for the state and the reference weights of all its GPUs."""
     offloads = needed.on_gpu and cfg.model.rs.offload_adam_states and kind_of(cfg.model.optim.name).is_distributed
-    return needed.state * cfg.trainer.devices if offloads else 0
+    return (needed.state * offloads + needed.reference * needed.on_gpu) * cfg.trainer.devices
 
 
 def check_disk(cfg: DictConfig, needed: RunMemory) -> None:

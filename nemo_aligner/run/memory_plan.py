@@ -35,6 +35,7 @@ TARGETS, _RANK = "model.peft.lora_tuning.target_modules", "model.peft.lora_tunin
 SCHEME, _OPTIMIZER = "model.peft.peft_scheme", "model.optim.name"
 _OFFLOAD, _STREAM = "model.rs.offload_adam_states", "model.rs.training.stream_adam_states"
 _PACK, _MCORE = "model.rs.training.max_tokens_per_pack", "mcore_distributed_optim"
+_PACK_SIZES = {"gpu": (4096, 8192, 16384), "cpu": (512, 1024)}  # tokens
 _SHARE_OF_WEIGHTS = 0.7  # of a GPU's memory, if possible; the rest is for the KV cache
 _GPUS_PER_NODE = 8
 _LARGER_JOBS = (2, 4, 8, 16, 32, 64, 128)  # numbers of GPUs that an error may suggest
@@ -87,6 +88,34 @@ def plan_training(
         if closest is None or peak < closest[0]:
             closest = peak, settings
     return None if closest is None else closest[1]
+
+
+def plan_spare_memory(model: Mapping, cfg: DictConfig, earlier: DictConfig | None) -> Settings:
+    """The settings that save time where training takes at most half of the memory: large packs, and no offloading.
+
+    The other half is left to the KV cache. With short packs, a GPU waits for kernel launches, and a CPU reads the
+    weights and adds up their gradients for a few tokens at a time.
+
+    Args:
+        earlier: the settings of the run that is resumed. One that began without these goes on without them.
+    """
+    rs, on_gpu = cfg.model.rs, cfg.trainer.accelerator == "gpu"
+    had_none = earlier is not None and (
+        earlier.model.rs.offload_adam_states if on_gpu else OmegaConf.select(earlier, _PACK) is None
+    )
+    if had_none or rs.training.stream_adam_states:
+        return {}
+    needed, least = memory_of_run(model, cfg), tokens_at_a_time(cfg)
+    sizes = (least, *_PACK_SIZES["gpu" if on_gpu else "cpu"])
+    fitting = [size for size in sizes if 2 * needed.in_training(size, False) <= memory_there(cfg)]
+    if least not in fitting:
+        return {}
+    settings: Settings = {_OFFLOAD: False} if on_gpu else {}
+    can_resize = cfg.model.pipeline_model_parallel_size == 1 and rs.loss_normalization == "global_batch"
+    # Unset, the size follows the real length of the rows, which may be far below `least`.
+    if can_resize and rs.training.packing and (max(fitting) > least or not on_gpu):
+        settings[_PACK] = max(fitting)
+    return settings
 
 
 def _candidates(model: Mapping, cfg: DictConfig, is_given: Callable[[str], bool]) -> Iterator[Settings]:
@@ -175,12 +204,13 @@ def training_problem(model: Mapping, cfg: DictConfig) -> str | None:
         each, place = ("per GPU ", "a GPU") if needed.on_gpu else ("", "this machine")
         problem = (
             f"a model of {num_parameters(model) / 1e9:.1f} billion parameters takes {least / GIB:.0f} GiB of memory "
-            f"{each}in training, and {place} has {there / GIB:.0f}"
+            f"{each}in training{' with --kl-penalty' if needed.reference else ''}, and {place} has {there / GIB:.0f}"
         )
     elif on_host(needed, cfg) > memory.host_memory():
+        what = "the optimizer's state with the reference policy" if needed.reference else "the optimizer's state"
         problem = (
-            f"the optimizer's state takes {on_host(needed, cfg) / GIB:.0f} GiB of host memory while it is off the GPU, "
-            f"and this machine has {memory.host_memory() / GIB:.0f}"
+            f"{what} takes {on_host(needed, cfg) / GIB:.0f} GiB of host memory while it is off the GPU, and this "
+            f"machine has {memory.host_memory() / GIB:.0f}"
         )
     else:
         return None

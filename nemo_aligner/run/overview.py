@@ -50,10 +50,14 @@ def tell_beginning(
     if rs.accept.at_least is not None:
         kept += f" with a reward of {rs.accept.at_least:g} or more"
         kept += f" for {rs.accept.reward}" if isinstance(rs.accept.reward, str) else ""
+    if rs.selection.kl_penalty:
+        kept += f", ranked by reward - {rs.selection.kl_penalty:g} x KL"
     if rs.selection.at_random:
         kept = "randomly chosen responses, as a control experiment"
     elif rs.selection.method != "raft":
         kept = f"up to {rs.top_n_rollouts} correct and wrong responses per prompt, weighted by {rs.selection.method}"
+    if rs.selection.train_on_truncated:
+        kept += ", even if truncated"
     machine = f"{current_device().type}, precision {settings.trainer.precision}"
     note(f"model      {name}, {size:,.0f} million parameters; {machine}")
     if _has_lora(settings):
@@ -68,7 +72,7 @@ def tell_beginning(
     if trainer.num_sft_steps:
         note(f"SFT        the first {trainer.num_sft_steps} steps train on the reference answers")
     note(f"each step  {each_step}")
-    note(f"trains on  {kept}")
+    note(textwrap.fill(f"trains on  {kept}", width=80, subsequent_indent=" " * 11))
     note(f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}")
     note(f"folder     {log_dir} (full log, rollouts, checkpoints)")
     if model.trainer.ckpt_path is not None:
@@ -110,7 +114,9 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer) -> None:
     compared = best_in_words(log_dir, heldout)
     for line in [*changes_in_words(heldout), *compared]:
         note(line)
-    if trainer.held_out.reason_to_stop() is None:
+    if trainer.text.suspects_hacking:
+        note("caution    the responses degenerated while the reward rose; read some before you use this model")
+    elif trainer.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:
             note(f"budget     {settings.trainer.rs.max_minutes:g} minutes are used up; the same command trains further")
         num_prompts = trainer.num_steps_per_epoch * trainer.num_prompts_per_step

@@ -5,7 +5,7 @@ from functools import partial
 
 from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy
 from nemo.utils.get_rank import is_global_rank_zero
-from omegaconf import DictConfig, open_dict
+from omegaconf import DictConfig, OmegaConf, open_dict
 from pytorch_lightning.trainer.trainer import Trainer
 from transformers import PreTrainedTokenizerBase
 
@@ -18,6 +18,7 @@ from nemo_aligner.models.nlp.gpt.reward_model_classes import REWARD_MODEL_CLASS_
 from nemo_aligner.models.restore import load_and_override_model_config, load_from_nemo
 from nemo_aligner.rewards.function_process import TimeLimits
 from nemo_aligner.rewards.function_server import PythonRewardServer
+from nemo_aligner.rewards.model_inputs import InputOptions
 from nemo_aligner.rewards.model_server import RewardModelServer
 from nemo_aligner.rewards.names import full_target
 from nemo_aligner.rewards.python_reward import start_reward_function
@@ -46,8 +47,8 @@ def serve_function(cfg: DictConfig) -> None:
     ).run_server()
 
 
-def serve_model(cfg: DictConfig) -> None:
-    """Serve a reward model as configs/inference_rm.yaml describes."""
+def serve_model(cfg: DictConfig, input_options: InputOptions | None = None) -> None:
+    """Serve a reward model as configs/inference_rm.yaml describes; `input_options` apply to requests with texts."""
     resolve_interpolations(cfg)
     check_archive(cfg.rm_model_file, key="rm_model_file")
     settings = ModelServerRun.of(cfg)
@@ -66,15 +67,23 @@ def serve_model(cfg: DictConfig) -> None:
     model.prepare_for_inference()
 
     own = getattr(model.tokenizer, "tokenizer", None)  # what NeMo's wrapper wraps
-    server = RewardModelServer(
-        infer_fn=model.infer,
-        tokenize_func=partial(tokenize_batch, tokenizer=model.tokenizer, max_len=cfg.model.encoder_seq_length),
-        model_forward_micro_batch_size=cfg.model.forward_micro_batch_size,
-        vocab_size=model.padded_vocab_size,
-        max_length=cfg.model.encoder_seq_length,
-        tokenizer=own if isinstance(own, PreTrainedTokenizerBase) else None,
-        **asdict(settings.inference),
-    )
+    has_texts = isinstance(own, PreTrainedTokenizerBase)
+    if input_options is not None and not has_texts:
+        raise ConfigError(f"--kwargs needs a Hugging Face tokenizer, which {cfg.rm_model_file} does not have")
+    try:
+        server = RewardModelServer(
+            infer_fn=model.infer,
+            tokenize_func=partial(tokenize_batch, tokenizer=model.tokenizer, max_len=cfg.model.encoder_seq_length),
+            model_forward_micro_batch_size=cfg.model.forward_micro_batch_size,
+            vocab_size=model.padded_vocab_size,
+            max_length=cfg.model.encoder_seq_length,
+            tokenizer=own if has_texts else None,
+            input_options=input_options or InputOptions(),
+            pad_id=OmegaConf.select(cfg.model, "hf_config.pad_token_id"),
+            **asdict(settings.inference),
+        )
+    except ValueError as error:
+        raise ConfigError(f"--kwargs: {error}") from None
     server.run_server()
 
 

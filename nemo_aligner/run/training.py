@@ -52,6 +52,7 @@ from nemo_aligner.run.setup import (
     join_started_processes,
     retrieve_custom_trainer_state_dict,
 )
+from nemo_aligner.run.template_check import check_chat_template
 from nemo_aligner.run.used_prompts import used_prompts
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode, warn_of_hidden_keys
 
@@ -125,6 +126,7 @@ def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = No
         return text_of_record(record, tokenizer), [*tokenizer.text_to_ids(response), tokenizer.eos_id]
 
     records = list(first_scored_records(cfg.model.data, NUM_CHECKED_RECORDS))
+    check_chat_template(model or cfg.pretrained_checkpoint.restore_from_path, records)
     functions = user_code.try_out(cfg, records, tokenize)
     check_references(functions, chain(records, used_prompts(cfg)), len(user_code.reward_sources(cfg)))
     warn_of_hidden_keys(functions, records)

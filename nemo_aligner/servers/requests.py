@@ -6,7 +6,7 @@ Symbols: B rows of a request, S token width. A replica is the model-parallel gro
 
 import functools
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
@@ -16,6 +16,7 @@ from nemo_aligner.device import current_device
 from nemo_aligner.servers.wire import TensorSpec
 
 TEXTS = TensorSpec(name="texts", shape=(1,), dtype=bytes, optional=True)  # see `read_texts`
+NOTES = TensorSpec(name="notes", shape=(1,), dtype=bytes)  # an output: JSON objects that say why a row is unscored
 
 
 def lock_method(lock_name: str) -> Callable:
@@ -79,6 +80,11 @@ def read_texts(texts: np.ndarray, num_rows: int) -> list[dict]:
     if len(rows) != num_rows or not is_valid:
         raise ValueError(f"texts must be {num_rows} JSON objects with the strings prompt, response and answer")
     return rows
+
+
+def notes_on(reasons: Sequence[str | None]) -> np.ndarray:
+    """The output `notes`, bytes [B, 1], from why each row is unscored; None for a scored row."""
+    return np.array([[json.dumps({"unjudged": reason} if reason else {}).encode()] for reason in reasons], np.object_)
 
 
 def read_tokens(inputs: dict) -> tuple[torch.Tensor, torch.Tensor]:

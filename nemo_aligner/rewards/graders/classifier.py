@@ -1,83 +1,95 @@
 """A Hugging Face sequence classifier as the reward: best-of-N with a reward model."""
 
 import functools
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.errors import one_line
 from nemo_aligner.rewards.graders.grader import Grader
-from nemo_aligner.rewards.texts import classifier_inputs, whole_chat
+from nemo_aligner.rewards.model_inputs import Chat, Encoding, InputOptions, ModelInputs
+from nemo_aligner.rewards.texts import whole_chat
+
+# Batches are sorted by length, so small ones have less padding. A CPU gains nothing from large ones.
+_BATCH_TOKENS_ON_CPU, _BATCH_TOKENS = 384, 8192
 
 
 @dataclass(frozen=True)
-class RewardModel(Grader):
+class RewardModel(Grader, InputOptions):
     """The logit that a sequence classifier gives a prompt and its answer, without the reasoning.
 
-    It has its own tokenizer, so it scores the responses of any model; see `classifier_inputs`.
+    It has its own tokenizer, so it scores the responses of any model; see `ModelInputs`.
     """
 
     reward_if_right = None
 
-    model: str = Field(description="a name on the Hugging Face hub, or a folder")
+    model: str = Field(description="a name on the Hugging Face hub, or a folder; either may hold a PEFT adapter")
     label: str | int | None = Field(None, description="of a model with several outputs, the name or index of one")
-    truncate: bool = Field(False, description="score the beginning of an over-long text, which is otherwise unscored")
-    batch_tokens: PositiveInt = Field(8192, description="maximum tokens per forward pass, including padding")
+    batch_tokens: PositiveInt | None = Field(
+        None, description="maximum tokens per forward pass, including padding; null: 8192, or 384 on a CPU"
+    )
     device: str | None = Field(None, description="such as cpu or cuda:1; null: the GPU, if there is one")
 
     def __post_init__(self) -> None:
         """Loads the model, so that a wrong name is found before anything is sampled."""
-        self._score([self._encode(None, "Hello", "Hello")])
+        _ = self._output, self._inputs, self._can_pad
 
     def __call__(self, prompts: Sequence[str], responses: Sequence[str], records: Sequence[Mapping]) -> list:
-        """A float for each response, or a ValueError for one that is too long."""
-        rows = zip(prompts, responses, records, strict=True)
-        inputs = [
-            self._encode(whole_chat(prompt, response, record), prompt, response) for prompt, response, record in rows
-        ]
-        lengths = [len(each["input_ids"]) for each in inputs]
-        rewards: list = [
-            ValueError(f"{length} tokens exceed the reward model's {self._limit}; see its option truncate")
-            for length in lengths
-        ]
-        waiting = sorted(
-            (row for row, length in enumerate(lengths) if length <= self._limit), key=lambda row: -lengths[row]
-        )
+        """As `rewards_of`."""
+        return self.rewards_of(zip(map(whole_chat, prompts, responses, records), prompts, responses, strict=True))
+
+    @property
+    def in_words(self) -> str:
+        return self._inputs.in_words
+
+    def rewards_of(self, texts: Iterable[tuple[Chat | None, str, str]]) -> list[float | ValueError]:
+        """For each tuple of arguments of `ModelInputs.encode`, the reward, or an error that says why there is none."""
+        rewards: dict[int, float | ValueError] = {}
+        inputs: dict[int, Encoding] = {}
+        for row, text in enumerate(texts):
+            try:
+                inputs[row] = self._inputs.encode(*text)
+            except ValueError as error:
+                rewards[row] = ValueError(str(error))
+        most = self.batch_tokens or (_BATCH_TOKENS_ON_CPU if self._model.device.type == "cpu" else _BATCH_TOKENS)
+        waiting = sorted(inputs, key=lambda row: -len(inputs[row]["input_ids"]))
         while waiting:
-            size = max(1, self.batch_tokens // lengths[waiting[0]]) if self._can_pad else 1
+            size = max(1, most // len(inputs[waiting[0]]["input_ids"])) if self._can_pad else 1
             batch, waiting = waiting[:size], waiting[size:]
-            for row, reward in zip(batch, self._score([inputs[row] for row in batch]), strict=True):
-                rewards[row] = reward
-        return rewards
+            rewards.update(zip(batch, self._score([inputs[row] for row in batch]), strict=True))
+        return [rewards[row] for row in range(len(rewards))]
 
-    def _encode(self, chat: list[dict] | None, prompt: str, response: str) -> dict[str, list[int]]:
-        limit = {"truncation": True, "max_length": self._limit} if self.truncate else {"verbose": False}
-        return classifier_inputs(self._tokenizer, chat, prompt, response, **limit)
-
-    def _score(self, inputs: list[dict[str, list[int]]]) -> list[float]:
+    def _score(self, inputs: list[Encoding]) -> list[float]:
         import torch
 
-        batch = self._tokenizer.pad(inputs, padding=len(inputs) > 1, padding_side="right", return_tensors="pt")
+        batch = self._tokenizer.pad(
+            inputs, padding=len(inputs) > 1, padding_side="right", return_attention_mask=True, return_tensors="pt"
+        )
         with torch.inference_mode():
             return self._model(**batch.to(self._model.device)).logits[:, self._output].float().tolist()
 
-    @property
+    @functools.cached_property
     def _can_pad(self) -> bool:
-        """A decoder finds the last token of a row by the pad token of its config."""
-        pad_id = self._tokenizer.pad_token_id
-        return pad_id is not None and pad_id == getattr(self._config, "pad_token_id", None)
+        """A decoder finds the last token of a row by the pad token of its config. Some models read the padding."""
+        short, long = (dict(self._tokenizer("Hello" + " there" * count)) for count in (0, 4))
+        (alone,), pad_id = self._score([short]), self._tokenizer.pad_token_id
+        if pad_id is None or pad_id != getattr(self._model.config.get_text_config(), "pad_token_id", None):
+            return False
+        rounding = 1e-3 if self._model.dtype.itemsize == 4 else 0.1
+        return abs(self._score([short, long])[0] - alone) <= rounding * max(1.0, abs(alone))
 
     @functools.cached_property
-    def _limit(self) -> int:
-        positions = getattr(self._config, "max_position_embeddings", None)
-        return min(self._tokenizer.model_max_length, positions or 2**31)
+    def _inputs(self) -> ModelInputs:
+        num_positions = getattr(self._files.config.get_text_config(), "max_position_embeddings", None) or -1
+        for name, table in self._model.named_modules():
+            if name.endswith("position_embeddings") and getattr(table, "padding_idx", None) is not None:
+                num_positions -= table.padding_idx + 1  # RoBERTa's positions begin after that of the padding
+        return ModelInputs(self._tokenizer, num_positions if num_positions > 0 else 2**31, self)
 
     @functools.cached_property
     def _output(self) -> int:
-        labels = self._config.id2label
+        labels = self._files.config.id2label
         if self.label is None and len(labels) == 1:
             return 0
         for index, name in labels.items():
@@ -89,39 +101,18 @@ class RewardModel(Grader):
         )
 
     @functools.cached_property
-    def _config(self) -> Any:
-        config = self._load("AutoConfig")
-        if not any(name.endswith("ForSequenceClassification") for name in config.architectures or ()):
-            # transformers would add a random head
-            raise ValueError(
-                f"model={self.model} is a {', '.join(config.architectures or ['model'])}, not a sequence classifier; "
-                "give a reward model, or use a chat model through --reward judge"
-            )
-        return config
+    def _files(self) -> Any:
+        from nemo_aligner.rewards.model_loading import RewardModelFiles  # imports torch
+
+        return RewardModelFiles(self.model)
 
     @functools.cached_property
     def _tokenizer(self) -> Any:
-        _ = self._output  # checks the config before more is downloaded
-        return self._load("AutoTokenizer")
+        return self._files.tokenizer()
 
     @functools.cached_property
     def _model(self) -> Any:
         import torch
 
         device = torch.device(self.device or ("cuda" if torch.cuda.is_available() else "cpu"))
-        dtype = torch.float32 if device.type == "cpu" else "auto"
-        return self._load("AutoModelForSequenceClassification", dtype=dtype).to(device).eval()
-
-    def _load(self, kind: str, **options: object) -> Any:
-        import transformers
-
-        transformers.logging.disable_progress_bar()
-        try:
-            return getattr(transformers, kind).from_pretrained(
-                str(Path(self.model).expanduser()), trust_remote_code=False, **options
-            )
-        except (OSError, ValueError) as error:
-            raise ValueError(
-                f"model={self.model} cannot be loaded as a reward model ({one_line(str(error), 200)}); give a name "
-                "on the Hugging Face hub or a folder, or name your own function as path/to/file.py:function"
-            ) from None
+        return self._files.model(self._tokenizer, torch.float32 if device.type == "cpu" else "auto").to(device)

@@ -63,6 +63,11 @@ class RewardServer(Grader):
             if error.status == http.client.INTERNAL_SERVER_ERROR and is_function:
                 raise RuntimeError(f"the function at {self.url} failed: {error}") from None  # a retry cannot help
             raise
+        if reply["rewards"].size != len(texts):
+            raise RuntimeError(
+                f"the model at {self.url} has {reply['rewards'].size // len(texts)} outputs; choose one with "
+                "`megatron-rs serve --kwargs '{label: NAME}'`, or sum them with model.regression.merge_attributes=True"
+            )
         notes: list[dict] = (
             [json.loads(note) for note in reply["notes"].flat] if "notes" in reply else [{}] * len(texts)
         )

@@ -21,6 +21,8 @@ from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
 # config key -> the file name that transformers expects
 FILES = {"tokenizer_json": "tokenizer.json", "tokenizer_config_json": "tokenizer_config.json"}
 _DROPPED_KEYS = ("add_prefix_space", "auto_map")  # they would replace what tokenizer.json describes
+# In an export's generation config: the EOS ids that stand for stop strings, which our commands take from --end.
+IDS_OF_STOP_STRINGS = "stop_string_token_ids"
 MEMBER = "nemo:"  # prefix in a config for the name of a file in its own archive
 
 
@@ -106,7 +108,8 @@ def set_end_ids(tokenizer, model_cfg: Mapping) -> None:
     elif isinstance(end_ids, int):
         end_ids = [end_ids]
     vocab_size = tokenizer.vocab_size  # counted anew each time it is asked for
-    tokenizer.end_ids = [token for token in end_ids if token < vocab_size]
+    of_strings = set((model_cfg.get("hf_generation_config") or {}).get(IDS_OF_STOP_STRINGS) or ())
+    tokenizer.end_ids = [token for token in end_ids if token < vocab_size and token not in of_strings]
 
 
 def load_tokenizer(path: str | Path | None):

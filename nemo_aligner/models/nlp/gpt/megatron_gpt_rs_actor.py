@@ -51,6 +51,8 @@ from nemo_aligner.models.nlp.gpt import direct_use
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
 from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, fill_missing_keys, switch_off_O2_in_float32
 from nemo_aligner.models.nlp.gpt.lora import adapter_state, sharded_adapters
+from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
+from nemo_aligner.models.nlp.gpt.response_logprobs import response_logprobs
 from nemo_aligner.models.settings import ModelSettings, TrainingSettings
 from nemo_aligner.optim.gradients import (
     configure_batch_sizes,
@@ -62,7 +64,7 @@ from nemo_aligner.optim.gradients import (
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.package_info import __version__
-from nemo_aligner.rollout import Prompt, RolloutBatch, sequence_weights
+from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch, sequence_weights
 
 
 class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenerativeInterface):
@@ -102,6 +104,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.rs_trainer_state: dict[str, int] | None = None
         self.rs_settings: dict | None = None  # settings that determine the run's results; set by `init_using_ptl`
         self._is_saving_archive = False
+        self._reference: ReferenceWeights | None = None
 
     @property
     def _settings(self) -> ModelSettings:
@@ -138,6 +141,9 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self._optimizer_param_groups = (first, *(group for group in others if not group.get("is_expert")))
 
     def configure_optimizers(self):
+        # Here the adapters exist, and a checkpoint has not yet replaced the starting weights.
+        if OmegaConf.select(self.cfg, "rs.selection.kl_penalty") and self._reference is None:
+            self._reference = ReferenceWeights(x for chunk in self.get_model_module_list() for x in chunk.parameters())
         # NeMo waits for gradients in flight by synchronizing CUDA only, and would mix those of different experts
         if device.on_cpu() or parallel_state.get_expert_model_parallel_world_size() > 1:
             with open_dict(self.cfg):
@@ -268,6 +274,15 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             )
         metrics = {name: _global_mean(losses, name) for name in (("loss", "nll") if is_weighted else ("loss",))}
         return metrics["loss"], metrics
+
+    response_logprobs = response_logprobs
+
+    def reference_logprobs(self, rollouts: Sequence[Rollout]) -> list[float]:
+        """Raises RuntimeError unless `rs.selection.kl_penalty` was set when the optimizer was built."""
+        if self._reference is None:
+            raise RuntimeError("there is no reference policy: set model.rs.selection.kl_penalty before training starts")
+        with self._reference.in_use():
+            return self.response_logprobs(rollouts)
 
     def _is_packing(self) -> bool:
         """Whether to train on packs instead of padded rows; logs once if packing is configured but unsupported."""

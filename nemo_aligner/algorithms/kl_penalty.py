@@ -1,0 +1,27 @@
+"""How far each response is from the reference policy, for the ranking of RAFT (arXiv:2304.06767, section 3.3)."""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.rollout import Rollout
+
+
+def set_log_ratios(model: Any, rollouts: Sequence[Rollout], is_trained: bool) -> None:
+    """Set `log_ratio` of rollouts that the model has sampled with its current weights. Collective over the job.
+
+    Args:
+        model: a policy with `response_logprobs` and `reference_logprobs`.
+        is_trained: False if the weights are still the reference's. Rounding errors would then decide ties.
+    """
+    if not is_trained:
+        for rollout in rollouts:
+            rollout.log_ratio = 0.0
+        return
+    unknown = [each for each in rollouts if math.isnan(each.logprob)]  # only the engine reports them
+    if over_ranks("MAX", len(unknown)):
+        for rollout, logprob in zip(unknown, model.response_logprobs(unknown), strict=True):
+            rollout.logprob = logprob
+    for rollout, logprob in zip(rollouts, model.reference_logprobs(rollouts), strict=True):
+        rollout.log_ratio = rollout.logprob - logprob

@@ -1,0 +1,103 @@
+"""The log-probability of whole responses, from forward passes in the layout of training."""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+from megatron.core import parallel_state
+from megatron.core.num_microbatches_calculator import get_num_microbatches
+from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
+
+from nemo_aligner.device import current_device
+from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp, common_width, over_ranks
+from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, without_padding
+from nemo_aligner.layers.packed_forward import packed_forward
+from nemo_aligner.layers.packing import Pack
+from nemo_aligner.optim.gradients import set_eval, set_sync_funcs, set_train
+from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.tensors import round_up
+
+Policy = Any  # a `MegatronGPTRSModel`, whose module imports this one
+
+
+@torch.no_grad()
+def response_logprobs(policy: Policy, rollouts: Sequence[Rollout]) -> list[float]:
+    """Of each rollout, the sum over the model's own tokens, in nats, at temperature 1 and without dropout.
+
+    Collective over the job, each replica with its own rollouts, and outside `prepare_for_inference`. A forward pass
+    has no more tokens than one of training.
+    """
+    replicas, size = parallel_state.get_data_parallel_group(), policy.cfg.micro_batch_size
+    # Replicas that share experts need as many passes, and virtual stages a multiple of those of a training step.
+    num_rows = round_up(int(over_ranks("MAX", len(rollouts), replicas)), size * get_num_microbatches())
+    if num_rows == 0:
+        return []
+    rows = [Rollout(Prompt(each.before), each.response, is_end=True, turns=each.turns) for each in rollouts]
+    pad = torch.tensor([policy.tokenizer.eos_id])
+    rows += [Rollout(Prompt(pad), pad, is_end=False)] * (num_rows - len(rows))
+    multiple = parallel_state.get_tensor_model_parallel_world_size() if policy.trains_with_sequence_parallel else 1
+    width = round_up(common_width((len(each.tokens) for each in rows), None, replicas), multiple)
+    set_sync_funcs(policy, forward_only=True)
+    set_eval(policy)
+    try:
+        sums = (_of_packs if policy._is_packing() else _of_padded_rows)(policy, rows, width)
+    finally:
+        set_train(policy)
+    return broadcast_tensor_within_pp(sums).tolist()[: len(rollouts)]
+
+
+def _of_packs(policy: Policy, rows: list[Rollout], width: int) -> torch.Tensor:
+    """float64 [rows], valid on the last stage. A token's weight in its pack is the number of its row, from 1."""
+    numbered = [(each.tokens, each.loss_mask() * number) for number, each in enumerate(rows, start=1)]
+    packs: list[Pack] = policy._packs(numbered, width, len(rows) // policy.cfg.micro_batch_size)
+
+    def forward(pack: Pack, chunk: torch.nn.Module) -> torch.Tensor:
+        return packed_forward(chunk, pack.to(current_device()))
+
+    sums = torch.zeros(1 + len(rows), dtype=torch.float64)
+    outputs = _through_pipeline(policy, forward, packs, packs[0].tokens_1T.size(1), 1)
+    for pack, logprobs_R in zip(packs, outputs, strict=False):
+        sums.index_add_(0, pack.weights_R.long(), logprobs_R.cpu().double())
+    return sums[1:]
+
+
+def _of_padded_rows(policy: Policy, rows: list[Rollout], width: int) -> torch.Tensor:
+    """As `_of_packs`."""
+    batch, size = RolloutBatch(rows, policy.tokenizer.eos_id, width), policy.cfg.micro_batch_size
+    parts = zip(batch["response_tokens"].split(size), batch["mask"].split(size), strict=True)
+
+    def forward(microbatch: dict, chunk: torch.nn.Module) -> torch.Tensor:
+        inputs = policy._stage_inputs(microbatch)
+        output = chunk(inputs["response_tokens"], inputs["position_ids"], inputs["attention_mask"], labels=None)
+        if not parallel_state.is_pipeline_last_stage():
+            return output
+        logits = without_padding(output, policy.cfg.get("unpadded_vocab_size"))
+        logprobs = from_parallel_logits_to_logprobs(logits, inputs["response_tokens"], higher_stability=True)
+        return torch.where(inputs["mask"] != 0, logprobs, 0.0).sum(dim=1, dtype=torch.float64)
+
+    microbatches = [{"response_tokens": tokens, "mask": mask} for tokens, mask in parts]
+    outputs = _through_pipeline(policy, forward, microbatches, width, size)
+    return torch.cat(outputs) if outputs else torch.zeros(len(rows), dtype=torch.float64)
+
+
+def _through_pipeline(
+    policy: Policy, forward: Callable[[Any, torch.nn.Module], torch.Tensor], microbatches: list, width: int, size: int
+) -> list[torch.Tensor]:
+    """On the last stage, what `forward` returns for each micro-batch of `size` rows; on the others, nothing."""
+
+    def step(data_iterator: Iterator, chunk: torch.nn.Module) -> tuple[torch.Tensor, Callable]:
+        output = forward(next(data_iterator), chunk)
+        if not parallel_state.is_pipeline_last_stage():
+            output = output.to(policy.model_parallel_config.pipeline_dtype)
+        return output, lambda result, non_loss_data: result
+
+    return get_forward_backward_func()(
+        forward_step_func=step,
+        data_iterator=policy._iterator_per_chunk(microbatches),
+        model=policy.model,
+        num_microbatches=len(microbatches),
+        forward_only=True,
+        seq_length=width,
+        micro_batch_size=size,
+        collect_non_loss_data=True,
+    )

@@ -1,0 +1,160 @@
+"""Loads a Hugging Face reward model or a PEFT adapter with all of its trained weights, or refuses it."""
+
+import contextlib
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from transformers.utils import cached_file
+
+from nemo_aligner.compat.transformers.tokenizers import from_pretrained
+from nemo_aligner.errors import one_line
+
+ADAPTER_CONFIG = "adapter_config.json"
+# Checkpoints often keep these from pretraining, or as tables. No classification head reads them.
+_LEFT_OVER = re.compile(
+    r"(^|\.)(lm_head|embed_out|pooler|cls\.(predictions|seq_relationship)|(mask|lm)_predictions|mtp|"
+    r"vocab_(transform|layer_norm|projector))\.|(position_ids|token_type_ids|inv_freq|(attn|attention)\.(masked_)?bias)$"
+)
+_OUTPUT_LAYER = re.compile(r"(^|\.)(score|classifier|out_proj|logits_proj)\.weight$")
+_OWN_FUNCTION = "load it in a reward function of your own, and give that as path/to/file.py:function"
+
+
+class Refused(ValueError):
+    """A model that transformers would load, but would not score as its authors do."""
+
+
+def own_class(config: Mapping[str, Any]) -> str | None:
+    """The classifier class that a `config.json` takes from the model's own code; None if it is that of transformers."""
+    named = [str(each) for each in (config.get("auto_map") or {}).values()]
+    of_transformers = f"modeling_{config.get('model_type')}"
+    classifier = (config.get("auto_map") or {}).get("AutoModelForSequenceClassification")
+    for reference in named:
+        module, _, name = reference.rpartition("--")[2].rpartition(".")
+        is_copy = module == of_transformers and hasattr(transformers, name)  # from before transformers had the family
+        if (reference == classifier or name in (config.get("architectures") or ())) and not is_copy:
+            return reference
+    return None
+
+
+class RewardModelFiles:
+    """A reward model on the Hugging Face hub or in a folder. Creating it reads no weights, except an adapter's.
+
+    Attributes:
+        config: that of the classifier, with its labels.
+
+    Raises:
+        ValueError: here and in every method, one line that begins with `model=`.
+    """
+
+    def __init__(self, name: str):
+        self._name = name
+        self._source = self._base = str(Path(name).expanduser())
+        self._adapter: tuple[Any, dict[str, torch.Tensor]] | None = None
+        with self._loading():
+            if self._has(ADAPTER_CONFIG):
+                self._read_adapter()
+            source = self._source if self._adapter is None or self._has("config.json") else self._base
+            if (found := own_class(transformers.PreTrainedConfig.get_config_dict(source)[0])) is not None:
+                raise Refused(f"is computed by its own code ({found}), which is not run here; {_OWN_FUNCTION}")
+            self.config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False)
+            if self._adapter is not None:
+                self._fit_labels_to_adapter(self._adapter[1])
+            elif not any(each.endswith("ForSequenceClassification") for each in self.config.architectures or ()):
+                raise Refused(
+                    f"is a {', '.join(self.config.architectures or ['model'])}, not a sequence classifier; give a "
+                    f"reward model, use a chat model through --reward judge, or {_OWN_FUNCTION}"
+                )
+
+    def tokenizer(self) -> Any:
+        """A decoder's is read as `megatron-rs serve` and the policy read theirs."""
+        source = self._source if self._adapter is None or self._has("tokenizer_config.json") else self._base
+        with self._loading():
+            tokenizer = transformers.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+            return from_pretrained(source) if tokenizer.cls_token is None else tokenizer
+
+    def model(self, tokenizer: Any, dtype: torch.dtype | str) -> Any:
+        """On the CPU, in evaluation mode."""
+        with self._loading():
+            if self._adapter is not None and getattr(self.config, "pad_token_id", None) is None:
+                self.config.pad_token_id = tokenizer.pad_token_id  # training sets it, but an adapter does not store it
+            model, report = transformers.AutoModelForSequenceClassification.from_pretrained(
+                self._base, config=self.config, dtype=dtype, trust_remote_code=False, output_loading_info=True,
+                ignore_mismatched_sizes=True,
+            )  # fmt: skip
+            missing = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
+            unused = [name for name in report["unexpected_keys"] if not _LEFT_OVER.search(name)]
+            if self._adapter is None:
+                _check_complete(missing, unused)
+                return model.eval()
+            _check_complete((name for name in missing if f"base_model.model.{name}" not in self._adapter[1]), unused)
+            return _with_adapter(model, *self._adapter, len(tokenizer)).eval()
+
+    def _has(self, file: str) -> bool:
+        lenient = {"_raise_exceptions_for_missing_entries": False, "_raise_exceptions_for_connection_errors": False}
+        return cached_file(self._source, file, **lenient) is not None
+
+    def _read_adapter(self) -> None:
+        try:
+            import peft
+        except ImportError:
+            raise Refused("is a PEFT adapter, which needs the package peft: pip install peft") from None
+        config = peft.PeftConfig.from_pretrained(self._source)
+        if config.task_type not in ("SEQ_CLS", None) or not config.base_model_name_or_path:
+            raise Refused(
+                f"is an adapter with the task_type {json.dumps(config.task_type)} for the base model "
+                f"{json.dumps(config.base_model_name_or_path)}; a reward adapter has SEQ_CLS, and names its base model"
+            )
+        self._base = str(Path(config.base_model_name_or_path).expanduser())
+        self._adapter = config, peft.load_peft_weights(self._source, device="cpu")
+
+    def _fit_labels_to_adapter(self, weights: Mapping[str, torch.Tensor]) -> None:
+        """The base model's config knows nothing of a head that is stored in the adapter."""
+        sizes = [len(tensor) for name, tensor in weights.items() if _OUTPUT_LAYER.search(name)]
+        if sizes and min(sizes) != self.config.num_labels:
+            self.config.num_labels = min(sizes)
+
+    @contextlib.contextmanager
+    def _loading(self) -> Iterator[None]:
+        verbosity = transformers.logging.get_verbosity()
+        transformers.logging.disable_progress_bar()
+        transformers.logging.set_verbosity_error()  # what its load report would say is checked here
+        try:
+            yield
+        except Refused as error:
+            raise ValueError(f"model={self._name} {error}") from None
+        except Exception as error:  # safetensors, torch and the hub each have their own classes
+            base = "" if self._base == self._source else f", an adapter of {self._base},"
+            raise ValueError(
+                f"model={self._name}{base} cannot be loaded as a reward model ({one_line(str(error), 200)}); give a "
+                "name on the Hugging Face hub or a folder, or name your own function as path/to/file.py:function"
+            ) from None
+        finally:
+            transformers.logging.set_verbosity(verbosity)
+
+
+def _check_complete(missing: Iterable[str], unused: Iterable[str]) -> None:
+    for name in sorted(missing):
+        raise Refused(f"has no fitting weights for {name}, which would be random; {_OWN_FUNCTION}")
+    for name in sorted(unused):
+        raise Refused(f"has weights that the classifier of transformers does not use, such as {name}; {_OWN_FUNCTION}")
+
+
+def _with_adapter(model: Any, config: Any, weights: dict[str, torch.Tensor], vocab_size: int) -> Any:
+    import peft
+
+    embeddings = model.get_input_embeddings()
+    name = next(name for name, module in model.named_modules() if module is embeddings)
+    stored = [len(x) for key, x in weights.items() if re.search(rf"\.{re.escape(name)}\.(base_layer\.)?weight$", key)]
+    if (size := max(stored, default=max(vocab_size, embeddings.num_embeddings))) != embeddings.num_embeddings:
+        model.resize_token_embeddings(size, mean_resizing=False)  # for an added token, usually the pad token
+    adapted = peft.get_peft_model(model, config)
+    expected = peft.get_peft_model_state_dict(adapted, save_embedding_layers=False)
+    _check_complete(expected.keys() - weights.keys(), ())
+    report: Any = peft.set_peft_model_state_dict(adapted, weights)
+    _check_complete((), report.unexpected_keys)
+    return adapted
