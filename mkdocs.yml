@@ -17,6 +17,7 @@ nav:
   - first_run.md
   - install.md
   - your_task.md
+  - reward_model.md
   - rewards.md
   - tools.md
   - prompts.md

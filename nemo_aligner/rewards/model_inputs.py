@@ -13,6 +13,7 @@ from nemo_aligner.settings import Section
 
 Encoding = dict[str, list[int]]  # input_ids, and what else the tokenizer returns for a text
 Chat = Sequence[Mapping[str, Any]]
+Reads = Literal["chat", "pair", "joined", "response"]
 
 _IN_WORDS = {
     "chat": "the chat in its own template",
@@ -26,7 +27,7 @@ _IN_WORDS = {
 class InputOptions(Section):
     """The options of a reward model that determine its input."""
 
-    reads: Literal["chat", "pair", "joined", "response"] | None = Field(
+    reads: Reads | None = Field(
         None, description="null: chat if it has a chat template, otherwise pair if it has a separator token, or joined"
     )
     truncate: bool = Field(False, description="shorten an over-long text, which is otherwise unscored")

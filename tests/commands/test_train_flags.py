@@ -236,3 +236,25 @@ def test_redirected_output_gets_progress_lines(monkeypatch, capsys):
     list(terminal.counting("ab", "scoring", 2))
     shown = [text.partition("] ")[2] for text in capsys.readouterr().err.splitlines()]
     assert shown == ["step 2 of 5 done; 7 of 9 responses", "scoring: 0 of 2", "scoring: 1 of 2"]
+
+
+def test_a_kl_penalty_replaces_adaptive_sampling_and_is_in_the_memory_estimate(dry_run, tiny_hf):
+    cfg, text = dry_run(tiny_hf, "--prompts", "prompts.jsonl", "--reward", "exact_match", "--kl-penalty", 0.1)
+    assert cfg.model.rs.max_rollouts_per_prompt is None and "reference policy" in text
+    assert cfg.model.rs.training.max_tokens_per_pack == 1024
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--kl-penalty 0.1 --keep 1", "-n without --keep"),
+        ("--kl-penalty 0.1 -n 1", "more samples per prompt"),
+        ("--kl-penalty 0.1 --sft-epochs 1", "run SFT first"),
+        ("--weight -1 --keep 1", "needs --min-reward"),
+        ("--weight 0.5", "unless it is -1"),
+        ("--columns {messages:\ttext}", "no chat template"),
+    ],
+)
+def test_what_a_run_could_not_honour_is_refused_before_it_loads(invoke, tiny_hf, flags, message):
+    result = invoke("train", tiny_hf, *DATA, *flags.split(" "), "--dry-run")
+    assert result.exit_code == 2 and message in result.output

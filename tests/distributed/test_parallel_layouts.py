@@ -22,6 +22,8 @@ from transformers import (
 )
 
 from nemo_aligner.layers.mixture_layer import mixtures_of
+from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
+from nemo_aligner.rollout import Prompt, Rollout
 from tests.distributed.launch import end_layout, run_ranks
 from tests.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.tiers import slow_except
@@ -180,6 +182,8 @@ def run_layout(model, save_path: str) -> dict:
     # eps exceeds the rounding errors of gradients; the gradients of key biases consist of nothing else
     optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE, eps=1e-6)
     validation_loss, _ = model.get_loss_and_metrics(batch, forward_only=True)
+    reference, rows_of_replica = ReferenceWeights(model.parameters()), uneven_rollouts(dp_rank, dp_size)
+    logprobs = model.response_logprobs(list(rows_of_replica.values()))
     padded_loss, padded_gradients = padded_step(model, batch)
     model.prepare_for_training_step()
     with recompute as recomputed:
@@ -191,6 +195,10 @@ def run_layout(model, save_path: str) -> dict:
     grad_norm = clip_gradients(model, CLIP_VALUE)
     clipped_norm = clip_gradients(model, CLIP_VALUE)
     optimizer.step()
+    with reference.in_use():
+        with_packs, model._training = model._training, replace(model._training, packing=False, max_tokens_per_pack=None)
+        padded_logprobs = model.response_logprobs(list(rows_of_replica.values()))
+        model._training = with_packs
     model.save_to(save_path)
     model.prepare_for_inference()
     trained_rollouts = model.infer(prompt_batch(rows, model.tokenizer.eos_id, max_length=16))
@@ -204,6 +212,7 @@ def run_layout(model, save_path: str) -> dict:
     return {
         "numbers": [loss, validation_loss, grad_norm, clipped_norm],
         "gradients": gradients,
+        "logprobs": [dict(zip(rows_of_replica, each, strict=True)) for each in (logprobs, padded_logprobs)],
         "padded_loss": padded_loss,
         "padded_errors": padded_errors,
         "is_packing": model._is_packing(),
@@ -221,6 +230,16 @@ def run_layout(model, save_path: str) -> dict:
         "recomputes": recomputed.call_count > 0,
         "error_of_nan": str(error.value),
     }
+
+
+def uneven_rollouts(dp_rank: int, dp_size: int) -> dict:
+    """By number, this replica's share of more rollouts than a global batch has; the second replica has one fewer."""
+    tokens = torch.randint(1, 300, (9, 24), generator=torch.Generator().manual_seed(6))
+    rows = enumerate([*ROW_LENGTHS, (2, 1)])
+    rollouts = {
+        n: Rollout(Prompt(tokens[n, :first]), tokens[n, first : first + new], False) for n, (first, new) in rows
+    }
+    return {number: each for number, each in rollouts.items() if number % dp_size == dp_rank}
 
 
 def padded_step(model, batch) -> tuple[float, dict[str, torch.Tensor]]:
@@ -411,6 +430,8 @@ def check(layout: Layout, outcomes: list[dict], of_one: dict, archive: Path) -> 
     for outcome in outcomes:
         assert outcome["numbers"] == pytest.approx(expected["numbers"], rel=ERROR)
         assert outcome["is_packing"]
+        for logprobs in outcome["logprobs"]:  # on packs, and after the update on padded rows with the reference weights
+            assert logprobs == pytest.approx({row: expected["logprobs"][0][row] for row in logprobs}, rel=ERROR)
         assert outcome["padded_loss"] == pytest.approx(outcome["numbers"][0], rel=ERROR)
         assert all(error <= limit for error in outcome["padded_errors"].values()), outcome["padded_errors"]
         assert outcome["by_engine"]

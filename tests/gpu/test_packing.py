@@ -15,7 +15,9 @@ from nemo_aligner.compat.torch import float32_accumulation
 from nemo_aligner.layers import logprobs
 from nemo_aligner.layers.norm import _has_kernel
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
+from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
 from nemo_aligner.models.settings import TrainingSettings
+from nemo_aligner.rollout import Prompt, Rollout
 from tests.tiny import load_actor
 from tests.unit.test_layer_spec import layer_norm_formula, norm, rms_formula
 from tests.unit.test_loss import hf_logprobs, hf_training_step, make_batch, token_loss
@@ -54,6 +56,21 @@ def training_step(actor, packing: bool):
     for name, parameter in gpt_model.named_parameters():
         gradients[name] = (parameter.main_grad if parameter.grad is None else parameter.grad).double()
     return loss, gradients
+
+
+def test_reference_logprobs_equal_those_of_transformers_and_leave_the_weights_in_place(tiny_nemo, tiny_hf):
+    actor, tokens = load_actor(tiny_nemo, **SETTINGS), torch.arange(1, 21)
+    actor.prepare_for_training()
+    reference, pointers = ReferenceWeights(actor.parameters()), [each.data_ptr() for each in actor.parameters()]
+    with torch.no_grad():
+        for parameter in actor.parameters():
+            parameter.zero_()
+        logprobs = LlamaForCausalLM.from_pretrained(tiny_hf)(tokens[None]).logits[0, 4:-1].log_softmax(-1)
+    with reference.in_use():
+        (found,) = actor.response_logprobs([Rollout(Prompt(tokens[:5]), tokens[5:], is_end=True)])
+    assert found == pytest.approx(logprobs[range(15), tokens[5:]].sum().item(), rel=1e-4)
+    assert [each.data_ptr() for each in actor.parameters()] == pointers
+    assert not any(each.any() for each in actor.parameters())
 
 
 @pytest.mark.usefixtures("own_layers")

@@ -127,7 +127,7 @@ def test_prompts_have_no_begin_token_if_the_tokenizer_adds_none(tmp_path):
 def test_chats_take_the_models_own_template(beginning):
     chat = [{"role": "system", "content": "one"}, {"role": "user", "content": "two"}]
     dataset = make_dataset([], data=[{"messages": chat, "answer": 2}], tokenizer=beginning, max_length=1, seq_length=99)
-    with pytest.raises(ConfigError, match="tokenizer has no chat template.*--columns '{text: prompt}'"):
+    with pytest.raises(ConfigError, match=r"tokenizer has no chat template.*--columns '{text: prompt}'"):
         dataset[0]
     beginning.tokenizer.chat_template = (
         "{{ bos_token }}{% for message in messages %}[{{ message.role }}] {{ message.content }}\n{% endfor %}"

@@ -55,6 +55,8 @@ def test_metrics_by_hand():
         "selected_rewards_mean": 30,  # mean of 20, because 30 was cut off, and 40
         "selected_response_lengths_mean": 2,
         "selected_fraction_fit": 1,
+        "trained_prompts": 2,
+        "repetition": 0,
         "fraction_repeated": 0,
         "fraction_uniform_prompts": 0,  # of the one prompt with two rewards
         "consumed_samples": 2,

@@ -8,7 +8,7 @@ from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.rewards.graders.grader import Grader
-from nemo_aligner.rewards.model_inputs import Chat, Encoding, InputOptions, ModelInputs
+from nemo_aligner.rewards.model_inputs import Chat, Encoding, InputOptions, ModelInputs, Reads
 from nemo_aligner.rewards.texts import whole_chat
 
 # Batches are sorted by length, so small ones have less padding. A CPU gains nothing from large ones.
@@ -16,20 +16,23 @@ _BATCH_TOKENS_ON_CPU, _BATCH_TOKENS = 384, 8192
 
 
 @dataclass(frozen=True)
-class RewardModel(Grader, InputOptions):
+class RewardModel(Grader):
     """The logit that a sequence classifier gives a prompt and its answer, without the reasoning.
 
-    It has its own tokenizer, so it scores the responses of any model; see `ModelInputs`.
+    It has its own tokenizer, so it scores the responses of any model; see `ModelInputs` and `InputOptions`.
     """
 
     reward_if_right = None
 
     model: str = Field(description="a name on the Hugging Face hub, or a folder; either may hold a PEFT adapter")
     label: str | int | None = Field(None, description="of a model with several outputs, the name or index of one")
+    truncate: bool = False
     batch_tokens: PositiveInt | None = Field(
         None, description="maximum tokens per forward pass, including padding; null: 8192, or 384 on a CPU"
     )
     device: str | None = Field(None, description="such as cpu or cuda:1; null: the GPU, if there is one")
+    reads: Reads | None = None
+    add_bos: bool = True
 
     def __post_init__(self) -> None:
         """Loads the model, so that a wrong name is found before anything is sampled."""
@@ -85,7 +88,8 @@ class RewardModel(Grader, InputOptions):
         for name, table in self._model.named_modules():
             if name.endswith("position_embeddings") and getattr(table, "padding_idx", None) is not None:
                 num_positions -= table.padding_idx + 1  # RoBERTa's positions begin after that of the padding
-        return ModelInputs(self._tokenizer, num_positions if num_positions > 0 else 2**31, self)
+        options = InputOptions(reads=self.reads, truncate=self.truncate, add_bos=self.add_bos)
+        return ModelInputs(self._tokenizer, num_positions if num_positions > 0 else 2**31, options)
 
     @functools.cached_property
     def _output(self) -> int:

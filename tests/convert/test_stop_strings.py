@@ -1,0 +1,56 @@
+"""transformers stops an exported model where its run stopped."""
+
+import json
+import shutil
+
+import pytest
+import torch
+from omegaconf import OmegaConf
+from transformers import AutoModelForCausalLM, AutoTokenizer, LogitsProcessorList
+
+from nemo_aligner.convert.stop_strings import add_stop_strings
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+
+TEXT = "one two three<|turn|> four five six"
+
+
+def run_with(*end_strings):
+    return OmegaConf.create({"rs": {"sampling_params": {"end_strings": end_strings}}})
+
+
+@pytest.fixture
+def export(tiny_hf, tmp_path):
+    folder = shutil.copytree(tiny_hf, tmp_path / "export")
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    tokenizer.add_tokens(["<|turn|>"], special_tokens=True)
+    return folder, tokenizer
+
+
+@pytest.mark.parametrize(
+    ("stop", "last", "needs_tokenizer"), [("<|turn|>", "<|turn|>", False), ("w", "w", False), ("ur fi", "fi", True)]
+)
+def test_generate_stops(export, stop, last, needs_tokenizer):
+    folder, tokenizer = export
+    add_stop_strings(folder, run_with(stop), tokenizer)
+    ids = tokenizer(TEXT).input_ids
+
+    def dictate(tokens, logits):
+        return logits.index_fill(1, torch.tensor([ids[tokens.size(1)]]), 1e9)
+
+    found = AutoModelForCausalLM.from_pretrained(folder).generate(
+        torch.tensor([ids[:1]]), max_new_tokens=len(ids) - 1, logits_processor=LogitsProcessorList([dictate]),
+        **({"tokenizer": tokenizer} if needs_tokenizer else {}),
+    )[0].tolist()  # fmt: skip
+    assert last in tokenizer.decode(found) and last not in tokenizer.decode(found[:-1])
+
+
+def test_default_strings_change_nothing_and_our_commands_ignore_the_ids_of_characters(export):
+    folder, tokenizer = export
+    file = folder / "generation_config.json"
+    before = file.read_text()
+    add_stop_strings(folder, run_with("<|endoftext|>", "<extra_id_1>"), tokenizer)
+    assert file.read_text() == before
+    for stop in "w.":  # a second run replaces those of the first
+        add_stop_strings(folder, run_with(stop), tokenizer)
+    assert json.loads(file.read_text())["eos_token_id"] == [0, tokenizer.convert_tokens_to_ids(".")]
+    assert load_tokenizer(folder).end_ids == [0]
