@@ -23,11 +23,17 @@ from benchmarks.sentiment.evaluate import evaluate
 MOST_KL = 5.0  # nats per response
 _RAFT = "-n 4 --lora model.optim.betas=[0.5,0.98]"
 CANDIDATES = {
-    "rs": [f"{_RAFT} --lr 5e-4 --kl-penalty 0.07", f"{_RAFT} --lr 4e-4 --kl-penalty 0.05"],
+    "rs": [
+        f"{_RAFT} --lr 5e-4 --kl-penalty 0.07",
+        f"{_RAFT} --lr 4e-4 --kl-penalty 0.05",
+        f"{_RAFT} --lr 8e-4 --kl-penalty 0.07 --max-steps 30 model.optim.sched.min_lr=5e-5",
+        f"{_RAFT} --lr 7e-4 --kl-penalty 0.05 --max-steps 30 model.optim.sched.min_lr=1e-4",
+    ],
     "grpo": [
         "num_generations=4 gradient_accumulation_steps=1 adam_beta1=0.5 learning_rate=5e-5",
         "num_generations=4 gradient_accumulation_steps=1 adam_beta1=0.5 learning_rate=1e-4",
         "num_generations=4 gradient_accumulation_steps=2 adam_beta1=0.5 learning_rate=1e-4",
+        "num_generations=4 gradient_accumulation_steps=1 adam_beta1=0.5 learning_rate=6e-4 lora_rank=32 beta=0.02",
     ],
 }
 

@@ -19,7 +19,7 @@ _BATCH = 16
 
 
 def write_splits(train: str, test: str, folder: Path) -> None:
-    """Write the first words of each `text`. The validation split is a fixed sample of `train`, and is not trained on."""
+    """Write the first words of each `text`. A fixed sample of `train` becomes the validation split."""
     of_train, of_test = ([" ".join(row["text"].split()[:_WORDS]) for row in RecordFile(x)] for x in (train, test))
     random.Random(0).shuffle(of_train)  # the published dataset is sorted by label
     splits = {"train": of_train[:-_NUM_VALIDATION], "validation": of_train[-_NUM_VALIDATION:], "test": of_test}

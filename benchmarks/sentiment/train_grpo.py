@@ -8,6 +8,7 @@ from typing import Any
 import pyarrow
 from datasets import Dataset
 from omegaconf import OmegaConf
+from peft import LoraConfig
 from transformers import TrainerCallback
 from trl import GRPOConfig, GRPOTrainer
 
@@ -38,13 +39,15 @@ def main(folder: str, run: str, seconds: str, seed: str, *given: str) -> None:
         "max_completion_length": task.MAX_LENGTH, "generation_kwargs": {"eos_token_id": stops},
         **OmegaConf.from_dotlist(list(given)),
     }  # fmt: skip
+    rank = settings.pop("lora_rank", None)
+    lora = rank and LoraConfig(r=rank, lora_alpha=rank, target_modules="all-linear", task_type="CAUSAL_LM")
     # The fingerprint avoids hashing the table, which fails with datasets 5.2 and pyarrow 27.
     dataset = Dataset(pyarrow.table({"prompt": task.read_split(Path(folder), "train")}), fingerprint="openings")
     trainer = GRPOTrainer(
-        task.POLICY, reward, GRPOConfig(**settings), dataset, processing_class=tokenizer, callbacks=[Clock()]
+        task.POLICY, reward, GRPOConfig(**settings), dataset, processing_class=tokenizer, callbacks=[Clock()], peft_config=lora
     )
     trainer.train()
-    trainer.model.save_pretrained(Path(run, "model"))
+    (trainer.model.merge_and_unload() if lora else trainer.model).save_pretrained(Path(run, "model"))
 
 
 if __name__ == "__main__":

@@ -376,13 +376,13 @@ class RSTrainer(Position):
             return
         self._has_first_step, in_loss = True, {rollout for rollout in kept if rollout.is_in_loss}
         others = {each.prompt: each for each in reversed(rollouts) if each.is_judged and each not in in_loss}
-        with self.timer("validation"), self._inference():
+        with self.timer("reference"), self._inference():
             self._first_step.distance(list(reversed(others.values())), self._loss)
 
     def _report_text(self) -> None:
         drift = self.report.metrics.get("val", {}).get("distance_from_start", math.nan)
         if self._has_first_step:
-            with self.timer("validation"), self._inference():
+            with self.timer("reference"), self._inference():
                 drift = self._first_step.distance([], self._loss)
             if not math.isnan(drift):
                 self.logger.log_metrics({"distance_from_start": drift}, step=self.step, prefix="drift/")

@@ -13,7 +13,7 @@ from nemo_aligner import device
 PHASES = (
     "rollout",  # responses are generated
     "score",  # rewards are requested and awaited; rewards that arrive during generation cost nothing here
-    "reference",  # with a KL penalty: forward passes of the reference policy
+    "reference",  # forward passes for a KL penalty, and for the drift of a run without validation
     "select",  # the best are selected and distributed over the replicas
     "offload",  # exposed time of offloading optimizer states from the GPU
     "load_state",  # exposed time of loading them back

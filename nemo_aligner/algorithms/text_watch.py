@@ -65,7 +65,7 @@ class StepText:
 
 def remedy_for_hacking(rs: RSSettings) -> str | None:
     """What to advise a run with these settings; None if it trains on correct responses, which may well be alike."""
-    if rs.accept.at_least == 1:
+    if rs.accept.at_least == 1 and not rs.rewards:
         return None
     penalty = f"a --kl-penalty above {rs.selection.kl_penalty:g}" if rs.selection.kl_penalty else "--kl-penalty"
     return f"start another run with {penalty}, a lower --lr or fewer steps"

@@ -88,7 +88,7 @@ class RewardModel(Grader):
         for name, table in self._model.named_modules():
             if name.endswith("position_embeddings") and getattr(table, "padding_idx", None) is not None:
                 num_positions -= table.padding_idx + 1  # RoBERTa's positions begin after that of the padding
-        options = InputOptions(reads=self.reads, truncate=self.truncate, add_bos=self.add_bos)
+        options = InputOptions.of({"reads": self.reads, "truncate": self.truncate, "add_bos": self.add_bos})
         return ModelInputs(self._tokenizer, num_positions if num_positions > 0 else 2**31, options)
 
     @functools.cached_property
