@@ -28,6 +28,7 @@ CANDIDATES = {
         f"{_RAFT} --lr 4e-4 --kl-penalty 0.05",
         f"{_RAFT} --lr 8e-4 --kl-penalty 0.07 --max-steps 30 model.optim.sched.min_lr=5e-5",
         f"{_RAFT} --lr 7e-4 --kl-penalty 0.05 --max-steps 30 model.optim.sched.min_lr=1e-4",
+        f"{_RAFT} --lr 2.5e-4 --kl-penalty 0.02",
     ],
     "grpo": [
         "num_generations=4 gradient_accumulation_steps=1 adam_beta1=0.5 learning_rate=5e-5",
@@ -90,13 +91,14 @@ def main() -> None:
     for split in ("train", "test"):
         default = f"cornell-movie-review-data/rotten_tomatoes:{split}"
         parser.add_argument(f"--{split}", default=default, help="dataset name or file, with a column text")
-    parser.add_argument("--trainers", nargs="+", choices=list(CANDIDATES), default=list(CANDIDATES))
+    for trainer in CANDIDATES:
+        parser.add_argument(f"--{trainer}", metavar="SETTINGS", help="use these settings instead of tuning")
     parser.add_argument("--seeds", nargs="*", type=int, default=[1, 2, 3], help="none: only tune")
     parser.add_argument("--seconds", type=int, default=180, help="of training in each run")
     args = parser.parse_args()
     args.folder.mkdir(parents=True, exist_ok=True)
     task.write_splits(args.train, args.test, args.folder)
-    best = {trainer: tune(args, trainer) for trainer in args.trainers}
+    best = {trainer: getattr(args, trainer) or tune(args, trainer) for trainer in CANDIDATES}
     for seed in args.seeds:
         for trainer, settings in {"untrained": "", **best}.items():
             result(args, trainer, settings, seed if settings else 0, "test")
