@@ -32,7 +32,8 @@ from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
 from nemo_aligner.terminal import console
 
-KIND_OF_RUN = ("model.data.data_impl", "model.data.data_prefix", "model.rs.reward.target", "model.rs.rewards")
+_WEIGHT = "model.rs.reward.weight"
+KIND_OF_RUN = ("model.data.data_impl", "model.data.data_prefix", "model.rs.reward.target", _WEIGHT, "model.rs.rewards")
 _LIMITS = ("timeout_s", "first_timeout_s", "total_timeout_s", "num_workers", "num_at_once")  # they change no result
 # These follow from files, or a run adapts them when it builds its optimizer.
 _NOT_COMPARED = {
@@ -154,14 +155,14 @@ class StoredRun:
 
 def _another_run(folder: Path, key: str, earlier: DictConfig) -> ConfigError:
     return ConfigError(
-        f"{folder} holds a run with another {key}, {OmegaConf.select(earlier, key)}, which this one would continue; "
+        f"{folder} holds a run with another {key}, {OmegaConf.select(earlier, key, default=_identity(earlier, key))}, which this one would continue; "
         "give another --run"
     )
 
 
 def _identity(cfg: DictConfig, key: str) -> object:
     """The value at `key`, without the settings of its rewards that a resumed run may change."""
-    value = OmegaConf.select(cfg, key)
+    value = OmegaConf.select(cfg, key, default=1.0 if key == _WEIGHT else None)
     if key != "model.rs.rewards" or not isinstance(value, DictConfig):
         return value
     found = leaves(OmegaConf.to_container(value))
