@@ -36,7 +36,7 @@ def draw(lines: list[dict[str, Any]]) -> Figure:
     axes.set(xlabel="KL from the untrained model (nats per response)", ylabel="Reward (logit of POSITIVE)")
     axes.grid(color="0.92")
     axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(loc="lower right", edgecolor="none", framealpha=1)
+    axes.legend(loc="upper left", frameon=False, fontsize="small")
     return figure
 
 
