@@ -44,7 +44,13 @@ def main(folder: str, run: str, seconds: str, seed: str, *given: str) -> None:
     # The fingerprint avoids hashing the table, which fails with datasets 5.2 and pyarrow 27.
     dataset = Dataset(pyarrow.table({"prompt": task.read_split(Path(folder), "train")}), fingerprint="openings")
     trainer = GRPOTrainer(
-        task.POLICY, reward, GRPOConfig(**settings), dataset, processing_class=tokenizer, callbacks=[Clock()], peft_config=lora
+        task.POLICY,
+        reward,
+        GRPOConfig(**settings),
+        dataset,
+        processing_class=tokenizer,
+        callbacks=[Clock()],
+        peft_config=lora,
     )
     trainer.train()
     (trainer.model.merge_and_unload() if lora else trainer.model).save_pretrained(Path(run, "model"))

@@ -154,9 +154,9 @@ class StoredRun:
 
 
 def _another_run(folder: Path, key: str, earlier: DictConfig) -> ConfigError:
+    value = OmegaConf.select(earlier, key, default=_identity(earlier, key))
     return ConfigError(
-        f"{folder} holds a run with another {key}, {OmegaConf.select(earlier, key, default=_identity(earlier, key))}, which this one would continue; "
-        "give another --run"
+        f"{folder} holds a run with another {key}, {value}, which this one would continue; give another --run"
     )
 
 

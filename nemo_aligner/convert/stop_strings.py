@@ -15,6 +15,8 @@ from nemo_aligner.generation.ends import ANY_START, END_OF_DOCUMENT
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import IDS_OF_STOP_STRINGS
 
+_STRINGS_OF_RUN = "stop_strings_of_run"  # those of `stop_strings` that the model did not come with
+
 
 def stop_strings_of(trained: DictConfig) -> list[str]:
     """Those of the run that wrote an archive with this model config, without the defaults."""
@@ -23,15 +25,17 @@ def stop_strings_of(trained: DictConfig) -> list[str]:
 
 
 def add_stop_strings(folder: Path, trained: DictConfig, tokenizer: Any) -> None:
-    """Have the model in a Hugging Face folder stop where its run did.
+    """Have the model in a Hugging Face folder stop where its last run did; stop strings of earlier runs are removed.
 
     Args:
         trained: the model config of the archive that the run wrote.
         tokenizer: the folder's, from transformers.
     """
-    if not (strings := stop_strings_of(trained)):
+    strings, file = stop_strings_of(trained), folder / "generation_config.json"
+    stored = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
+    has_outdated = "rs" in trained and stored.keys() & {IDS_OF_STOP_STRINGS, _STRINGS_OF_RUN}
+    if not (strings or has_outdated):
         return
-    file = folder / "generation_config.json"
     if not file.exists():
         GenerationConfig.from_model_config(AutoConfig.from_pretrained(folder)).save_pretrained(folder)
     config = _with_stop_strings(json.loads(file.read_text(encoding="utf-8")), strings, tokenizer)
@@ -41,18 +45,17 @@ def add_stop_strings(folder: Path, trained: DictConfig, tokenizer: Any) -> None:
 def _with_stop_strings(config: dict[str, Any], strings: list[str], tokenizer: Any) -> dict[str, Any]:
     added = tokenizer.get_added_vocab()
     config.pop("_from_model_config", None)  # with it, transformers may prefer the values of config.json
-    own = _as_list(config.get("eos_token_id", tokenizer.eos_token_id))
-    tokens = [added[text] for text in strings if text in added and added[text] not in own]
+    earlier_ids, earlier_strings = (set(config.pop(key, ())) for key in (IDS_OF_STOP_STRINGS, _STRINGS_OF_RUN))
+    own_ids = [x for x in _as_list(config.get("eos_token_id", tokenizer.eos_token_id)) if x not in earlier_ids]
+    own_strings = [text for text in _as_list(config.pop("stop_strings", None)) if text not in earlier_strings]
+    tokens = [added[text] for text in strings if text in added and added[text] not in own_ids]
     characters = {text for text in strings if len(text) == 1 and text.isascii() and text not in added}
-    longer = [text for text in strings if text not in added and text not in characters]
-    if tokens or characters:
-        of_earlier_run = set(config.pop(IDS_OF_STOP_STRINGS, ()))
-        own = [token for token in own if token not in of_earlier_run]
-        containing = [token for token in _tokens_with(characters, tokenizer) if token not in own]
-        config["eos_token_id"] = [*own, *tokens, *containing]
-        config |= {IDS_OF_STOP_STRINGS: containing} if containing else {}
+    longer = [text for text in strings if text not in (*added, *characters, *own_strings)]
+    containing = [token for token in _tokens_with(characters, tokenizer) if token not in own_ids]
+    config["eos_token_id"] = [*own_ids, *tokens, *containing]
+    optional = {IDS_OF_STOP_STRINGS: containing, _STRINGS_OF_RUN: longer, "stop_strings": [*own_strings, *longer]}
+    config |= {key: value for key, value in optional.items() if value}
     if longer:
-        config["stop_strings"] = list(dict.fromkeys([*_as_list(config.get("stop_strings")), *longer]))
         log.warning(
             f"the export has the stop strings {longer}: in transformers, call generate(..., tokenizer=tokenizer); in "
             "vLLM, pass them as stop"

@@ -123,7 +123,9 @@ def _shortened(messages: Chat, count: int) -> Chat:
     for index, message in enumerate(messages[:-1]):
         if count > 0 and message["role"] == "user":
             first = index  # all before it are empty now, and templates want a chat to begin with the user
-        earlier.append({**message, "content": _text(message)[count:]})
+        earlier.append({**message, "content": _text(message)[count:] or " " * (message["role"] == "system")})
         count = max(0, count - len(_text(message)))
+    # Without a system message, many templates add their own, which may be longer than what was removed.
+    system = earlier[:1] if first > 0 and messages[0]["role"] == "system" else []
     answer = _text(messages[-1])
-    return [*earlier[first:], {**messages[-1], "content": answer[: len(answer) - count]}]
+    return [*system, *earlier[first:], {**messages[-1], "content": answer[: len(answer) - count]}]

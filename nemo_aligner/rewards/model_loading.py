@@ -17,7 +17,7 @@ from nemo_aligner.errors import one_line
 ADAPTER_CONFIG = "adapter_config.json"
 # Checkpoints often keep these from pretraining, or as tables. No classification head reads them.
 _LEFT_OVER = re.compile(
-    r"(^|\.)(lm_head|embed_out|pooler|cls\.(predictions|seq_relationship)|(mask|lm)_predictions|mtp|"
+    r"(^|\.)(lm_head|embed_out|cls\.(predictions|seq_relationship)|(mask|lm)_predictions|mtp|"
     r"vocab_(transform|layer_norm|projector))\.|(position_ids|token_type_ids|inv_freq|(attn|attention)\.(masked_)?bias)$"
 )
 _OUTPUT_LAYER = re.compile(r"(^|\.)(score|classifier|out_proj|logits_proj)\.weight$")
@@ -38,7 +38,8 @@ def own_class(config: Mapping[str, Any]) -> str | None:
         is_copy = module == of_transformers and hasattr(transformers, name)  # from before transformers had the family
         if (reference == classifier or name in (config.get("architectures") or ())) and not is_copy:
             return reference
-    return None
+    unknown = (name for name in config.get("architectures") or () if not hasattr(transformers, name))
+    return next((name for name in unknown if name.endswith("ForSequenceClassification")), None)
 
 
 class RewardModelFiles:
@@ -64,7 +65,7 @@ class RewardModelFiles:
             self.config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False)
             if self._adapter is not None:
                 self._fit_labels_to_adapter(self._adapter[1])
-            elif not any(each.endswith("ForSequenceClassification") for each in self.config.architectures or ()):
+            elif not self._is_classifier:
                 raise Refused(
                     f"is a {', '.join(self.config.architectures or ['model'])}, not a sequence classifier; give a "
                     f"reward model, use a chat model through --reward judge, or {_OWN_FUNCTION}"
@@ -88,11 +89,17 @@ class RewardModelFiles:
             )  # fmt: skip
             missing = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
             unused = [name for name in report["unexpected_keys"] if not _LEFT_OVER.search(name)]
+            if tokenizer.cls_token is not None:  # RoBERTa's classifier does not use the pooler of its pretraining
+                unused = [name for name in unused if "pooler." not in name]
             if self._adapter is None:
                 _check_complete(missing, unused)
                 return model.eval()
             _check_complete((name for name in missing if f"base_model.model.{name}" not in self._adapter[1]), unused)
             return _with_adapter(model, *self._adapter, len(tokenizer)).eval()
+
+    @property
+    def _is_classifier(self) -> bool:
+        return any(name.endswith("ForSequenceClassification") for name in self.config.architectures or ())
 
     def _has(self, file: str) -> bool:
         lenient = {"_raise_exceptions_for_missing_entries": False, "_raise_exceptions_for_connection_errors": False}
@@ -115,6 +122,8 @@ class RewardModelFiles:
     def _fit_labels_to_adapter(self, weights: Mapping[str, torch.Tensor]) -> None:
         """The base model's config knows nothing of a head that is stored in the adapter."""
         sizes = [len(tensor) for name, tensor in weights.items() if _OUTPUT_LAYER.search(name)]
+        if not (sizes or self._is_classifier):
+            raise Refused(f"is an adapter without a head, and {self._base} has none; train it with task_type SEQ_CLS")
         if sizes and min(sizes) != self.config.num_labels:
             self.config.num_labels = min(sizes)
 

@@ -1,5 +1,6 @@
 """Reward servers, from their configuration to their end."""
 
+import copy
 from dataclasses import asdict
 from functools import partial
 
@@ -77,7 +78,7 @@ def serve_model(cfg: DictConfig, input_options: InputOptions | None = None) -> N
             model_forward_micro_batch_size=cfg.model.forward_micro_batch_size,
             vocab_size=model.padded_vocab_size,
             max_length=cfg.model.encoder_seq_length,
-            tokenizer=own if has_texts else None,
+            tokenizer=_as_published(own) if has_texts else None,
             input_options=input_options or InputOptions(),
             pad_id=OmegaConf.select(cfg.model, "hf_config.pad_token_id"),
             **asdict(settings.inference),
@@ -85,6 +86,13 @@ def serve_model(cfg: DictConfig, input_options: InputOptions | None = None) -> N
     except ValueError as error:
         raise ConfigError(f"--kwargs: {error}") from None
     server.run_server()
+
+
+def _as_published(tokenizer: PreTrainedTokenizerBase) -> PreTrainedTokenizerBase:
+    """NeMo's wrapper gives every tokenizer a CLS and a separator token, with which it would pass for an encoder's."""
+    tokenizer = copy.deepcopy(tokenizer)
+    tokenizer.cls_token, tokenizer.sep_token = map(tokenizer.init_kwargs.get, ("cls_token", "sep_token"))
+    return tokenizer
 
 
 def reward_model_class(name: str) -> type:

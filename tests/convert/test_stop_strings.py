@@ -50,7 +50,10 @@ def test_default_strings_change_nothing_and_our_commands_ignore_the_ids_of_chara
     before = file.read_text()
     add_stop_strings(folder, run_with("<|endoftext|>", "<extra_id_1>"), tokenizer)
     assert file.read_text() == before
-    for stop in "w.":  # a second run replaces those of the first
-        add_stop_strings(folder, run_with(stop), tokenizer)
+    for stops in (["w", "ing "], ["."]):  # a second run replaces those of the first
+        add_stop_strings(folder, run_with(*stops), tokenizer)
+    assert "ing " not in file.read_text()
     assert json.loads(file.read_text())["eos_token_id"] == [0, tokenizer.convert_tokens_to_ids(".")]
     assert load_tokenizer(folder).end_ids == [0]
+    add_stop_strings(folder, run_with("<|endoftext|>"), tokenizer)
+    assert json.loads(file.read_text())["eos_token_id"] == [0]

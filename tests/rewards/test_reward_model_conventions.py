@@ -122,6 +122,7 @@ DECODERS = {
     "RLHFlow: the tokenizer adds BOS": (TURNS, "<pad>", without_template_bos, {}),
     "Tulu: no BOS": (TURNS, "<pad>", tokenized_chat, {"add_bos": False}),
     "the pad token is EOS": ("{{ bos_token }}" + TURNS, END, tokenized_chat, {}),
+    "no template": (None, "<pad>", lambda tokenizer, chat: tokenizer("\n\n".join(x["content"] for x in chat)), {}),
     "the response alone": (
         TURNS,
         "<pad>",
@@ -205,6 +206,16 @@ def test_truncation_takes_the_oldest_text_first_and_keeps_the_template():
     assert long_answer.startswith(f"user: {END}assistant: fox dog") and long_answer.endswith(END)
 
 
+def test_truncation_does_not_bring_in_the_templates_own_system_prompt():
+    tokenizer = _tiny_tokenizer()
+    tokenizer.chat_template = "{% if messages[0].role != 'system' %}" + "default " * 9 + "{% endif %}" + TURNS
+    chat = chats((SYSTEM, USER))[1]
+    length = len(tokenized_chat(tokenizer, chat)["input_ids"])
+    for excess in range(1, 6):
+        ids = ModelInputs(tokenizer, length - excess, InputOptions(truncate=True)).encode(chat, "", "")["input_ids"]
+        assert tokenizer.decode(ids).startswith("system: ") and tokenizer.decode(ids).endswith(ANSWERS[1] + END)
+
+
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -212,6 +223,7 @@ def test_truncation_takes_the_oldest_text_first_and_keeps_the_template():
         (lambda x: x.update({"score.weight": torch.ones(3, 64)}), "no fitting weights for score.weight"),
         (lambda x: x.update({"score.bias": torch.ones(1)}), "does not use, such as score.bias"),
         (lambda x: x.update({"gate.weight": torch.ones(1)}), "does not use, such as gate.weight"),
+        (lambda x: x.update({"pooler.dense.weight": torch.ones(1)}), "does not use, such as pooler"),
         (lambda x: x.update({"lm_head.weight": torch.ones(384, 64)}), None),
     ],
 )
@@ -232,6 +244,10 @@ def test_own_code_is_refused_on_both_routes_unless_it_is_a_copy_of_transformers(
     edit(config, auto_map={"AutoModelForSequenceClassification": "modeling_llama.LlamaForSequenceClassification"})
     assert all(map(math.isfinite, by_name(config.parent)))
     edit(config, auto_map={"AutoModelForSequenceClassification": "pooled.LlamaForSequenceClassification"})
+    renamed = save_decoder(tmp_path / "renamed", TURNS)
+    edit(renamed / "config.json", architectures=["MeanPoolForSequenceClassification"])
+    with pytest.raises(ConfigError, match="its own code"):
+        by_name(renamed)
     for load in (by_name, lambda folder: convert(folder, tmp_path / "rm.nemo")):
         with pytest.raises(ValueError, match="its own code"):
             load(config.parent)
@@ -252,9 +268,7 @@ def test_an_adapter_scores_as_it_was_trained(tmp_path):
     assert_only_rounding(by_name(tmp_path / "adapter"), expected, TINY_FORWARD)
 
 
-@pytest.mark.parametrize(
-    ("task", "message"), [(None, "no fitting weights for score"), ("FEATURE_EXTRACTION", "SEQ_CLS")]
-)
+@pytest.mark.parametrize(("task", "message"), [(None, "without a head"), ("FEATURE_EXTRACTION", "SEQ_CLS")])
 def test_an_adapter_without_a_head_is_refused(tmp_path, task, message):
     save_adapter(tmp_path, task_type=task)
     with pytest.raises(ConfigError, match=message):

@@ -99,6 +99,8 @@ class RewardModel(Grader):
         for index, name in labels.items():
             if self.label in (index, name):
                 return index
+        if str(self.label).isdecimal() and int(str(self.label)) in labels:
+            return int(str(self.label))
         raise ValueError(
             f"label={self.label}: {self.model} has the outputs {', '.join(labels.values())}; choose one with "
             f"--kwargs '{{label: {labels[len(labels) - 1]}}}'"
