@@ -252,7 +252,7 @@ def test_a_kl_penalty_replaces_adaptive_sampling_and_is_in_the_memory_estimate(d
         ("--kl-penalty 0.1 --sft-epochs 1", "run SFT first"),
         ("--weight -1 --keep 1", "needs --min-reward"),
         ("--weight 0.5", "unless it is -1"),
-        ("--columns {messages:\ttext}", "no chat template"),
+        ('--columns {"messages":"text"}', "no chat template"),
     ],
 )
 def test_what_a_run_could_not_honour_is_refused_before_it_loads(invoke, tiny_hf, flags, message):

@@ -176,11 +176,13 @@ def test_a_model_that_cannot_fit_is_not_downloaded(machine, monkeypatch, command
     assert result.exit_code == 2 and "such GPUs" in result.output, result.output
 
 
-@pytest.mark.parametrize(("flags", "gigabytes"), [({}, 2 * 8.03), ({"lora": True}, 2 * 0.08)])
+@pytest.mark.parametrize(
+    ("flags", "gigabytes"), [({}, 2 * 8.03), ({"lora": True}, 2 * 32 * 32 * (10240 + 8192 + 32768 + 18432) / 1e9)]
+)
 def test_the_reference_policy_takes_the_trained_weights_once_more(machine, flags, gigabytes):
     machine(1, 141)
     without, with_kl = (planned("Llama-3.1-8B", **flags, **more) for more in ({}, {"kl_penalty": 0.1}))
     plain, needed = (memory.memory_of_run(cfg.model, cfg) for cfg in (without, with_kl))
-    assert plain.reference == 0 and needed.reference / 1e9 == pytest.approx(gigabytes, rel=0.05)
+    assert plain.reference == 0 and needed.reference / 1e9 == pytest.approx(gigabytes, rel=0.01)
     assert needed.in_training(0, True) - plain.in_training(0, True) == needed.reference
     assert memory.on_host(needed, with_kl) - memory.on_host(plain, with_kl) == needed.reference

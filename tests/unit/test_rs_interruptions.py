@@ -267,7 +267,8 @@ def test_ctrl_c_while_training_ends_the_run_behind_that_step(tmp_path, monkeypat
 
     class Model(FakeModel):
         def get_loss_and_metrics(self, batch, forward_only):
-            signal.raise_signal(signal.SIGINT)
+            if not forward_only:
+                signal.raise_signal(signal.SIGINT)
             return super().get_loss_and_metrics(batch, forward_only)
 
     trainer = make_trainer(model=Model(), rollout_dir=tmp_path)

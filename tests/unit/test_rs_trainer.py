@@ -436,7 +436,7 @@ def test_writing_a_trace_is_a_phase_of_its_own():
 
 
 def test_time_in_a_collaborator_is_in_its_phase():
-    trainer = make_trainer(max_steps=1, val_check_interval=1, save_interval=1)
+    trainer = make_trainer(max_steps=1, val_check_interval=1, save_interval=1, val_at_start=True)
     model, optimizer, checkpoints = trainer.model, trainer.optimizer, trainer.ckpt_callback
     for owner, name, phase in (
         (model, "infer", "rollout"),
