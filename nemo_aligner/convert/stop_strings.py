@@ -72,6 +72,6 @@ def _tokens_with(characters: set[str], tokenizer: Any) -> list[int]:
     if not characters:
         return []
     first = tokenizer.encode("a" if "a" not in characters else "b", add_special_tokens=False)[-1]
-    start = len(tokenizer.decode([first]))
+    start = len(tokenizer.decode([first], skip_special_tokens=True))
     texts = tokenizer.batch_decode([[first, token] for token in range(len(tokenizer))], skip_special_tokens=True)
     return [token for token, text in enumerate(texts) if not characters.isdisjoint(text[start:])]

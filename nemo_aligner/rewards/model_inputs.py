@@ -52,7 +52,7 @@ class ModelInputs:
         num_positions: the most tokens that the model can read; the tokenizer's own limit also applies.
 
     Raises:
-        ValueError: if the options ask for a chat template, and there is none.
+        ValueError: if the options need a chat template, and none is used.
     """
 
     def __init__(self, tokenizer: Any, num_positions: int, options: InputOptions):
@@ -62,6 +62,8 @@ class ModelInputs:
         self._reads = options.reads or ("chat" if has_template else "pair" if tokenizer.sep_token else "joined")
         if self._reads == "chat" and not has_template:
             raise ValueError("reads=chat needs a chat template, and this model has none; use pair, joined or response")
+        if self._reads != "chat" and not options.add_bos:
+            raise ValueError(f"add_bos=false applies only to a chat template, but this model {self.in_words}")
 
     @property
     def in_words(self) -> str:

@@ -6,7 +6,8 @@ import shutil
 import pytest
 import torch
 from omegaconf import OmegaConf
-from transformers import AutoModelForCausalLM, AutoTokenizer, LogitsProcessorList
+from tokenizers import Tokenizer, models
+from transformers import AutoModelForCausalLM, AutoTokenizer, LogitsProcessorList, PreTrainedTokenizerFast
 
 from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
@@ -57,3 +58,9 @@ def test_default_strings_change_nothing_and_our_commands_ignore_the_ids_of_chara
     assert load_tokenizer(folder).end_ids == [0]
     add_stop_strings(folder, run_with("<|endoftext|>"), tokenizer)
     assert json.loads(file.read_text())["eos_token_id"] == [0]
+
+
+def test_a_vocabulary_of_words(export):
+    words = Tokenizer(models.WordLevel({"<unk>": 0, "one": 1, ".": 2}, unk_token="<unk>"))
+    add_stop_strings(export[0], run_with("."), PreTrainedTokenizerFast(tokenizer_object=words, unk_token="<unk>"))
+    assert json.loads((export[0] / "generation_config.json").read_text())["eos_token_id"] == [0, 2]

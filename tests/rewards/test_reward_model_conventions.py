@@ -178,6 +178,23 @@ def test_encoders_by_name_and_behind_a_server(tmp_path, family, reads, texts):
     assert_only_rounding(answer["rewards"][:, 0], expected, TINY_FORWARD)
 
 
+def test_an_encoder_decoder_scores_a_response_that_spells_its_eos_token(tmp_path):
+    tokenizer = _tiny_tokenizer()
+    tokenizer.add_special_tokens({"pad_token": "<pad>"})
+    tokenizer.backend_tokenizer.post_processor = processors.TemplateProcessing(f"$A {END}", special_tokens=[(END, 0)])
+    tokenizer.save_pretrained(tmp_path)
+    config = transformers.T5Config(
+        vocab_size=384, d_model=16, d_ff=16, d_kv=8, num_layers=1, num_heads=2, num_labels=1, eos_token_id=0,
+        pad_token_id=tokenizer.pad_token_id, decoder_start_token_id=0,
+    )  # fmt: skip
+    transformers.T5ForSequenceClassification(config).save_pretrained(tmp_path)
+    model, answers = RewardModel(str(tmp_path)), ["one", f"two {END} three", "four five"]
+    alone = [model(["fox "], [answer], [{}])[0] for answer in answers]
+    assert_only_rounding(model(["fox "] * 3, answers, [{}] * 3), alone, TINY_FORWARD)
+    with pytest.raises(ValueError, match="add_bos=false applies only to a chat template"):
+        RewardModel(str(tmp_path), add_bos=False)
+
+
 def test_roberta_has_two_positions_fewer_than_its_table(tmp_path):
     model = RewardModel(str(save_encoder(tmp_path, "roberta", max_position_embeddings=16)), truncate=True)
     assert math.isfinite(model(["one " * 40], ["two"], [{}])[0])

@@ -1,6 +1,7 @@
 """A Hugging Face sequence classifier as the reward: best-of-N with a reward model."""
 
 import functools
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -56,12 +57,20 @@ class RewardModel(Grader):
             except ValueError as error:
                 rewards[row] = ValueError(str(error))
         most = self.batch_tokens or (_BATCH_TOKENS_ON_CPU if self._model.device.type == "cpu" else _BATCH_TOKENS)
-        waiting = sorted(inputs, key=lambda row: -len(inputs[row]["input_ids"]))
-        while waiting:
-            size = max(1, most // len(inputs[waiting[0]]["input_ids"])) if self._can_pad else 1
-            batch, waiting = waiting[:size], waiting[size:]
-            rewards.update(zip(batch, self._score([inputs[row] for row in batch]), strict=True))
+        for waiting in self._batchable(inputs):
+            while waiting:
+                size = max(1, most // len(inputs[waiting[0]]["input_ids"])) if self._can_pad else 1
+                batch, waiting = waiting[:size], waiting[size:]
+                rewards.update(zip(batch, self._score([inputs[row] for row in batch]), strict=True))
         return [rewards[row] for row in range(len(rewards))]
+
+    def _batchable(self, inputs: Mapping[int, Encoding]) -> Iterable[list[int]]:
+        """Rows that may share a batch, longest first. BART and T5 need the same number of EOS tokens in each."""
+        groups: dict[int, list[int]] = defaultdict(list)
+        counts_ends = getattr(self._model.config, "is_encoder_decoder", False)
+        for row in sorted(inputs, key=lambda row: -len(inputs[row]["input_ids"])):
+            groups[inputs[row]["input_ids"].count(self._tokenizer.eos_token_id) if counts_ends else 0].append(row)
+        return groups.values()
 
     def _score(self, inputs: list[Encoding]) -> list[float]:
         import torch
