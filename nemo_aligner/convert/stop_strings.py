@@ -48,12 +48,13 @@ def _with_stop_strings(config: dict[str, Any], strings: list[str], tokenizer: An
     earlier_ids, earlier_strings = (set(config.pop(key, ())) for key in (IDS_OF_STOP_STRINGS, _STRINGS_OF_RUN))
     own_ids = [x for x in _as_list(config.get("eos_token_id", tokenizer.eos_token_id)) if x not in earlier_ids]
     own_strings = [text for text in _as_list(config.pop("stop_strings", None)) if text not in earlier_strings]
-    tokens = [added[text] for text in strings if text in added and added[text] not in own_ids]
-    characters = {text for text in strings if len(text) == 1 and text.isascii() and text not in added}
+    characters = {text for text in strings if len(text) == 1 and text.isascii()}
     longer = [text for text in strings if text not in (*added, *characters, *own_strings)]
-    containing = [token for token in _tokens_with(characters, tokenizer) if token not in own_ids]
-    config["eos_token_id"] = [*own_ids, *tokens, *containing]
-    optional = {IDS_OF_STOP_STRINGS: containing, _STRINGS_OF_RUN: longer, "stop_strings": [*own_strings, *longer]}
+    ids = sorted(
+        {*(added[text] for text in strings if text in added), *_tokens_with(characters, tokenizer)} - {*own_ids}
+    )
+    config["eos_token_id"] = [*own_ids, *ids]
+    optional = {IDS_OF_STOP_STRINGS: ids, _STRINGS_OF_RUN: longer, "stop_strings": [*own_strings, *longer]}
     config |= {key: value for key, value in optional.items() if value}
     if longer:
         log.warning(

@@ -89,7 +89,8 @@ class RewardModelFiles:
             )  # fmt: skip
             missing = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
             unused = [name for name in report["unexpected_keys"] if not _LEFT_OVER.search(name)]
-            if tokenizer.cls_token is not None:  # RoBERTa's classifier does not use the pooler of its pretraining
+            # The classifiers of some encoders, such as RoBERTa, do not use the pooler of their pretraining.
+            if type(self.config) in transformers.MODEL_FOR_MASKED_LM_MAPPING:
                 unused = [name for name in unused if "pooler." not in name]
             if self._adapter is None:
                 _check_complete(missing, unused)

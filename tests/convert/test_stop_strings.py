@@ -51,7 +51,7 @@ def test_default_strings_change_nothing_and_our_commands_ignore_the_ids_of_chara
     before = file.read_text()
     add_stop_strings(folder, run_with("<|endoftext|>", "<extra_id_1>"), tokenizer)
     assert file.read_text() == before
-    for stops in (["w", "ing "], ["."]):  # a second run replaces those of the first
+    for stops in (["w", "ing ", "<|turn|>"], ["."]):  # a second run replaces those of the first
         add_stop_strings(folder, run_with(*stops), tokenizer)
     assert "ing " not in file.read_text()
     assert json.loads(file.read_text())["eos_token_id"] == [0, tokenizer.convert_tokens_to_ids(".")]
@@ -64,3 +64,11 @@ def test_a_vocabulary_of_words(export):
     words = Tokenizer(models.WordLevel({"<unk>": 0, "one": 1, ".": 2}, unk_token="<unk>"))
     add_stop_strings(export[0], run_with("."), PreTrainedTokenizerFast(tokenizer_object=words, unk_token="<unk>"))
     assert json.loads((export[0] / "generation_config.json").read_text())["eos_token_id"] == [0, 2]
+
+
+def test_a_character_that_is_an_added_token_also_stops_within_others(export):
+    folder, tokenizer = export
+    tokenizer.add_tokens(["\n", "\n\n"])
+    add_stop_strings(folder, run_with("\n"), tokenizer)
+    ids = json.loads((folder / "generation_config.json").read_text())["eos_token_id"]
+    assert {tokenizer.decode([each]) for each in ids[1:]} == {"\n", "\n\n"}

@@ -196,7 +196,12 @@ def test_an_encoder_decoder_scores_a_response_that_spells_its_eos_token(tmp_path
 
 
 def test_roberta_has_two_positions_fewer_than_its_table(tmp_path):
-    model = RewardModel(str(save_encoder(tmp_path, "roberta", max_position_embeddings=16)), truncate=True)
+    file = save_encoder(tmp_path, "roberta", max_position_embeddings=16) / "model.safetensors"
+    weights = {name: x.clone() for name, x in load_file(file).items()}
+    save_file(
+        {**weights, "roberta.pooler.dense.bias": torch.ones(32)}, file, {"format": "pt"}
+    )  # as published ones have
+    model = RewardModel(str(tmp_path), truncate=True)
     assert math.isfinite(model(["one " * 40], ["two"], [{}])[0])
 
 
