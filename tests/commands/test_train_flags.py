@@ -244,6 +244,7 @@ def test_a_kl_penalty_replaces_adaptive_sampling_and_is_in_the_memory_estimate(d
     assert cfg.model.rs.training.max_tokens_per_pack == 1024
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "message"),
     [

@@ -25,6 +25,8 @@ from nemo_aligner.run.command_line import configuration
 from tests.rounding import TINY_FORWARD, assert_only_rounding
 from tests.tiny import END, _tiny_tokenizer, convert_on_cpu, save_tiny_llama
 
+pytestmark = pytest.mark.slow
+
 TURNS = "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}"
 NO_SYSTEM = "{% if messages[0].role == 'system' %}{{ raise_exception('no system role') }}{% endif %}"
 SYSTEM, USER = {"role": "system", "content": "be kind"}, {"role": "user", "content": "the quick fox"}
@@ -138,7 +140,6 @@ def test_decoders_by_name(tmp_path, template, pad, recipe, options):
     assert_only_rounding(by_name(folder, **options), by_transformers(folder, recipe), TINY_FORWARD)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("template", "pad", "recipe", "options"), DECODERS.values(), ids=DECODERS)
 def test_decoders_behind_a_server(served, tmp_path, template, pad, recipe, options):
     folder = save_decoder(tmp_path / "rm", template, pad)
@@ -146,7 +147,6 @@ def test_decoders_behind_a_server(served, tmp_path, template, pad, recipe, optio
     assert_only_rounding(rewards[:, 0], by_transformers(folder, recipe), TINY_FORWARD)
 
 
-@pytest.mark.slow
 def test_a_server_leaves_only_the_long_text_unscored(served, tmp_path):
     folder = save_decoder(tmp_path / "rm", TURNS)
     lengths = [
