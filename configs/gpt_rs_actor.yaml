@@ -277,3 +277,11 @@ model: # keys that are not listed here come from the checkpoint's own config
       max_tokens_per_pack: null
       # keep the optimizer state on the host and stream it through the GPU; less memory, slower
       stream_adam_states: false
+
+    memory: # inputs of the memory plan
+      # GiB of each GPU that other processes use, such as a reward model; null: 0, but `megatron-rs train` calculates
+      # and measures it
+      reserved_gib: null
+      # tokens of the longest prompt, with its response if the data has responses; null: as many as max_length, but
+      # `megatron-rs train` counts them
+      longest_prompt: null

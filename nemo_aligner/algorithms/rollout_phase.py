@@ -13,6 +13,7 @@ from nemo_aligner.algorithms.step_clock import StepClock, timed
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import fail_on_all_ranks
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp, over_ranks
+from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAllRanks, explaining_out_of_memory
 from nemo_aligner.errors import ConfigError, PromptError, RewardError, SamplingStopped
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
 from nemo_aligner.rollout import Prompt, Rollout
@@ -103,19 +104,25 @@ class RolloutPhase:
         Raises:
             RewardError: on every rank of the job, if rewards could not be had; the rollouts are on disk.
             StopRequested: on every rank of the job, after SIGTERM or Ctrl-C; the same.
+            OutOfMemory: if fewer concurrent sequences do not help; on every rank, unless a replica has several.
             FloatingPointError: if the model's weights give no finite logits.
         """
         pad_id = self.model.tokenizer.eos_id if hasattr(self.model, "tokenizer") else 0  # an endpoint has no tokens
         judging = Judging(self.rm, wanted, batches, pad_id, step, store.add_rewards)
         stored = store.load(list(chain.from_iterable(batches)), wanted.most)
-        with store.guarding(judging.needed):
-            failure = None
+        with store.guarding(judging.needed), explaining_out_of_memory("sampling"):
+            failure: Exception | None = None
             try:
                 judging.add(stored)
                 if batches:
-                    self._generate(batches, judging, store, prefetch, kind)
+                    with explaining_out_of_memory("sampling"):
+                        self._generate(batches, judging, store, prefetch, kind)
             except RewardError as error:  # the other replicas go on
                 failure = error
+            except OutOfMemory as error:
+                if num_ranks_of_replica() > 1:
+                    raise
+                failure = OutOfMemoryOnAllRanks(str(error))
             prefetch(False)
             self._wait_for_rewards(judging, failure)
             self._check_rewards(judging.lost, [rollout for rollout in judging.ended if rollout.reward is not None])
@@ -162,7 +169,7 @@ class RolloutPhase:
                         self.sync(False)
                     raise
 
-    def _wait_for_rewards(self, judging: Judging, failure: RewardError | None) -> None:
+    def _wait_for_rewards(self, judging: Judging, failure: Exception | None) -> None:
         """Until all replicas have theirs, or have failed to get them."""
         while True:
             is_open = judging.is_open and (failure is None or isinstance(failure, SamplingStopped))
@@ -174,7 +181,7 @@ class RolloutPhase:
                         judging.new_judgements(may_wait=True)
                     except RewardError as error:
                         failure = error
-        fail_on_all_ranks(lambda: _raise(failure))
+        fail_on_all_ranks(lambda: _raise(failure), RewardError, OutOfMemoryOnAllRanks)
 
     def _check_rewards(self, lost: list[tuple[Rollout, str]], scored: list[Rollout]) -> None:
         """Raise `RewardError` on every rank if a step has too few rewards to go on; the next start scores it again.

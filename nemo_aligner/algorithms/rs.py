@@ -52,6 +52,7 @@ from nemo_aligner.algorithms.text_watch import TextWatch, remedy_for_hacking, re
 from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saves_in_background, saving_in_background
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.collectives import common_width
+from nemo_aligner.distributed.out_of_memory import OutOfMemory, explaining_out_of_memory, message_for
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
 from nemo_aligner.distributed.timers import max_over_ranks
 from nemo_aligner.errors import PromptError
@@ -135,6 +136,7 @@ class RSTrainer(Position):
             answers = OwnAnswers(train_dataloader.dataset, model.tokenizer, *sizes)
             self.given_phase = RolloutPhase(answers, *of_phases)
         self._saved_step = 0
+        self._untrained: list[Rollout] | None = None  # of the current step, once they are scored
         self._dataloader_iter: Iterator | None = None
         self._check_sizes()
 
@@ -188,6 +190,7 @@ class RSTrainer(Position):
 
         Raises:
             PromptError, RewardError: if prompts could not be read, or rewards not be had.
+            OutOfMemory: if smaller batches do not help. The model is saved only if all ranks raise it.
             StopRequested: after SIGTERM or Ctrl-C, which are answered while rollouts are generated or scored, or after
                 the step's training. The model is saved before any of these is raised, and the next start resumes with
                 the rollouts at hand.
@@ -198,10 +201,11 @@ class RSTrainer(Position):
             self._finish_earlier_start()
             first_step, started_at = self.step, time.monotonic()
             while self.step < self.max_steps and not self._is_time_up:
-                rollouts = self.generate(self._next_prompts())
-                kept = self.select(rollouts)
-                self._keep_first_responses(rollouts, kept)
-                loss, _ = self.run_training(self._optimizer_batches(kept))
+                with self._repeatable_step():
+                    rollouts = self.generate(self._next_prompts())
+                    kept = self.select(rollouts)
+                    self._keep_first_responses(rollouts, kept)
+                    loss, _ = self.run_training(self._optimizer_batches(kept))
                 in_words = taught if self._split == "sft" else trained
                 self.step += 1
                 self._fit_time_budget(self.step - first_step, time.monotonic() - started_at)
@@ -234,6 +238,7 @@ class RSTrainer(Position):
             prompt.is_open_ended = settings.train_on_truncated and not self.is_supervised
         with self._inference(TRAINING_STREAM, self.step):
             rollouts = phase.run(batches, wanted, self._store("train"), self.step, self._prefetch_optimizer_states)
+        self._untrained = [rollout for rollout in rollouts if rollout.reward is not None]
         if settings.kl_penalty:
             self.progress.say("reference policy")
             with self.timer("reference"):
@@ -543,7 +548,8 @@ class RSTrainer(Position):
         ):
             try:
                 self.run_timer.start_time()
-                yield
+                with explaining_out_of_memory("training"):
+                    yield
                 if self.step < self.max_steps:
                     self._end_early(self._reason_to_pause)
             except ENDS_OF_A_RUN as end:
@@ -553,10 +559,29 @@ class RSTrainer(Position):
                 else:
                     self._end_early("stopped by an error")
                 raise
+            except OutOfMemory as error:  # a checkpoint needs the other ranks, which wait in a collective
+                raise OutOfMemory(f"{error}; {self._place_of_model()}") from error
             finally:
                 self.profile.close()
                 self.logger.finalize()
                 self.page.finish()
+
+    @contextlib.contextmanager
+    def _repeatable_step(self) -> Iterator[None]:
+        """Context manager for a step that the next start repeats, with its rollouts, if it runs out of memory."""
+        consumed_samples, num_updates, self._untrained = self.consumed_samples, self.rs_optimization_step, None
+        try:
+            with explaining_out_of_memory("training"):
+                yield
+        except OutOfMemory as error:
+            self.consumed_samples = consumed_samples
+            if self._untrained is None:
+                raise
+            where = self.unscored.save("train", self.step, self._untrained)
+            has_updated = self.rs_optimization_step > num_updates or message_for("the optimizer step") in str(error)
+            if has_updated and self.step > self._saved_step:
+                where += f"; a checkpoint of step {self.step} includes a part of the next step's update"
+            raise type(error)(f"{error}{where}") from error
 
     def _finish_earlier_start(self) -> None:
         """Finish what an earlier start left undone; validate before the first step if configured."""
@@ -593,10 +618,13 @@ class RSTrainer(Position):
         if self.step > self._saved_step or getattr(last_save, "has_failed", False):
             self.save(is_train_end=not self._keeps_last_checkpoint)
             advance_save(self.ckpt_callback, wait=True)
-        left = place_of_model(self.ckpt_callback) if self.step > 0 else "no step is complete"
+        left = self._place_of_model()
         if self.step == 0 or self._keeps_last_checkpoint:  # otherwise the next start does not come by this step
             left += rollouts
         note(f"{self._place()} {reason}; {left}")
+
+    def _place_of_model(self) -> str:
+        return place_of_model(self.ckpt_callback) if self.step > 0 else "no step is complete"
 
     def _sync(self, is_done: bool = True) -> bool:
         """Whether all ranks are done. Also answers SIGTERM and advances a background save. Collective over the job."""

@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field, NonNegativeInt, PositiveInt, ValidationInfo
+from pydantic import BeforeValidator, Field, NonNegativeFloat, NonNegativeInt, PositiveInt, ValidationInfo
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.environments.settings import EnvironmentSettings
@@ -134,6 +134,22 @@ class SelectionSettings(Section):
 
 
 @dataclass(frozen=True, kw_only=True)
+class MemorySettings(Section):
+    """`memory`: what the memory plan assumes."""
+
+    reserved_gib: NonNegativeFloat | None = Field(
+        None,
+        description="GiB of each GPU that other processes use, such as a reward model; null: 0, but `megatron-rs "
+        "train` calculates and measures it",
+    )
+    longest_prompt: PositiveInt | None = Field(
+        None,
+        description="tokens of the longest prompt, with its response if the data has responses; null: as many as "
+        "max_length, but `megatron-rs train` counts them",
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
 class RSSettings(OpenSection):
     """`model.rs`. What is marked `exclude` does not affect results; checkpoints store the rest."""
 
@@ -208,6 +224,9 @@ class RSSettings(OpenSection):
     length_params: LengthSettings
     generation: Annotated[GenerationSettings, NULL_IS_EMPTY] = Field(GenerationSettings(), exclude=True)
     training: Annotated[TrainingSettings, NULL_IS_EMPTY] = Field(TrainingSettings(), exclude=True)
+    memory: Annotated[MemorySettings, NULL_IS_EMPTY] = Field(
+        MemorySettings(), exclude=True, description="inputs of the memory plan"
+    )
 
     def __post_init__(self):
         at_least, reward, names = self.accept.at_least, self.accept.reward, list(self.rewards or ())

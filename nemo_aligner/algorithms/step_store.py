@@ -17,6 +17,7 @@ from nemo_aligner.algorithms.rollout_log import RolloutLog
 from nemo_aligner.algorithms.saved_rollout import SavedRollout, token_line
 from nemo_aligner.distributed.agreement import fail_on_all_ranks, is_replica_source, share_from_source
 from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.distributed.out_of_memory import OutOfMemoryOnAllRanks
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import PromptError, RewardError, one_line
 from nemo_aligner.log import log, warn_once
@@ -25,7 +26,7 @@ from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import Prompt, Rollout
 
 # What ends a run, on all ranks at the same point.
-ENDS_OF_A_RUN = (RewardError, PromptError, StopRequested)
+ENDS_OF_A_RUN = (RewardError, PromptError, StopRequested, OutOfMemoryOnAllRanks)
 
 
 class UnscoredRollouts:

@@ -21,7 +21,7 @@ from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.config import resolve_config
-from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
+from nemo_aligner.run.memory import GIB, RESERVED, memory_of_run, memory_there, num_parameters, tokens_at_a_time
 from nemo_aligner.run.memory_plan import check_room, plan_in_words
 from nemo_aligner.run.pretrained import is_archive
 from nemo_aligner.run.pretrained_config import config_and_tokenizer, stored_config
@@ -75,6 +75,7 @@ def _prompt(request: TrainRequest, cfg: DictConfig, model: Path, tools: Environm
 
 def _memory(cfg: DictConfig) -> Iterator[str]:
     needed, num_tokens = memory_of_run(cfg.model, cfg), tokens_at_a_time(cfg)
+    reserved = OmegaConf.select(cfg, RESERVED) if needed.on_gpu else None
     place = "GPU" if needed.on_gpu else "process"
     yield f"Memory estimate per {place}, for {num_parameters(cfg.model) / 1e6:,.0f} million parameters:"
     if plan := plan_in_words(cfg):
@@ -84,7 +85,9 @@ def _memory(cfg: DictConfig) -> Iterator[str]:
         "optimizer state, on the host" if cfg.model.rs.training.stream_adam_states else "optimizer state": needed.state,
         **({"reference policy": needed.reference} if needed.reference else {}),
         f"activations of {num_tokens:,} tokens": num_tokens * needed.per_token,
+        **({"CUDA graphs and sampling": needed.graphs, "NCCL buffers": needed.communication} if needed.on_gpu else {}),
         "peak in training, with overhead": needed.in_training(num_tokens, cfg.model.rs.training.stream_adam_states),
+        **({"reward models and other processes": reserved * GIB} if reserved else {}),
         "available": memory_there(cfg),
         "one checkpoint on disk": needed.checkpoint,
     }

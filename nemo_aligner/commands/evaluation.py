@@ -16,6 +16,7 @@ from nemo_aligner.algorithms.rollout_lines import as_line
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.files.sources import is_data_file
 from nemo_aligner.data.nlp.held_out import content_of
+from nemo_aligner.distributed.agreement import from_first_process, world_size
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.dataset import Tally
 from nemo_aligner.offline.evaluation_folder import WORK, EvaluationFolder
@@ -23,7 +24,7 @@ from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules, version_of_jobs
-from nemo_aligner.offline.ranks import from_first_process, work_alone, world_size
+from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint

@@ -9,13 +9,14 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 from nemo_aligner.commands.interruptions import ending_in_one_line
+from nemo_aligner.distributed.agreement import from_first_process
+from nemo_aligner.distributed.out_of_memory import OutOfMemory
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules, version_of_jobs
-from nemo_aligner.offline.ranks import from_first_process
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.settings import OfflineSettings, Selection, is_endpoint
@@ -56,7 +57,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
 def _sample(job: Job, model: str, sampler: Sampler) -> None:
     try:
         job.sample(model, sampler)
-    except RewardError:
+    except (RewardError, OutOfMemory):
         if sampler.work.has_responses:
             go_on = "once the cause is fixed, the same command continues"
             say(f"saved      {sampler.work.path} has the work so far; {go_on}")

@@ -72,7 +72,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder) -> None
     cfg, state, automatic = complete_settings(request, load_checkpoint_model_config(str(archive)))
     for_run = OmegaConf.merge(cfg, {"pretrained_checkpoint": {"restore_from_path": str(archive)}})
     stored = StoredRun(folder.folder, state, for_run)
-    start = _Start(folder, stored, cfg, automatic, inputs_of(request, for_run, user_code))
+    start = _Start(folder, stored, cfg, automatic, inputs_of(request, for_run, user_code) if is_first_process() else {})
     if is_first_process():
         check_responses(request, cfg, archive)
         stored.check(request.given, writes_output=lambda: not folder.is_exported())
@@ -211,7 +211,8 @@ def _keep_adapters(cfg: DictConfig, earlier: DictConfig, given: Sequence[str]) -
 def check_fits(request: TrainRequest, model: Path) -> None:
     """Raise ConfigError if no plan fits the machine. `model` need not have its weights yet."""
     cfg, stored = copy.deepcopy(request.cfg), stored_config(model)
-    take(for_hardware(stored, cfg, request.given), cfg, request.given)
+    cfg.pretrained_checkpoint.restore_from_path = str(model)
+    take(for_hardware(stored, cfg, request.given, request.data), cfg, request.given)
     if (problem := training_problem(stored, cfg)) is not None:
         raise ConfigError(problem)
 

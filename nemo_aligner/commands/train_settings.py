@@ -21,9 +21,11 @@ from nemo_aligner.log import log
 from nemo_aligner.report.scores import TARGET_ERROR
 from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import built_in_threshold, is_judge, is_majority_vote
-from nemo_aligner.rewards.sources import function_sections
+from nemo_aligner.rewards.sources import function_sections, reward_sources
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.launcher import started_layout
+from nemo_aligner.run.memory import GIB, LONGEST_PROMPT, RESERVED
+from nemo_aligner.run.memory_inputs import longest_prompt, reserved_bytes
 from nemo_aligner.run.memory_plan import plan_training
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 
@@ -44,7 +46,7 @@ def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str
     Args:
         given: keys that the user has set, in `cfg`.
     """
-    yield from for_hardware(stored, cfg, given)
+    yield from for_hardware(stored, cfg, given, data)
     yield "model.optim.lr", _learning_rate(stored, cfg)
     if data.validation:
         _warn_of_trained_prompts(data, cfg)
@@ -83,11 +85,24 @@ def _warn_of_trained_prompts(data: Data, cfg: DictConfig) -> None:
         )
 
 
-def for_hardware(stored: DictConfig, cfg: DictConfig, given: Sequence[str]) -> Choices:
-    """Those of the `choices` that need no data, and decide whether the run fits."""
+def for_hardware(stored: DictConfig, cfg: DictConfig, given: Sequence[str], data: Data | None = None) -> Choices:
+    """Those of the `choices` that decide whether the run fits; without `data`, for no reward and usual prompts."""
     yield from for_machine(stored)
     yield from _for_lora(cfg.model.peft)
+    if cfg.trainer.accelerator == "gpu":
+        sources = () if data is None else reward_sources(cfg).values()
+        yield RESERVED, round(reserved_bytes(sources, cfg.trainer.num_nodes) / GIB, 1)
+        if data is not None and not is_given(LONGEST_PROMPT, given):
+            yield LONGEST_PROMPT, _longest_prompt(data, cfg)
     yield from (plan_training(stored, cfg, lambda key: is_given(key, given)) or {}).items()
+
+
+def _longest_prompt(data: Data, cfg: DictConfig) -> int | None:
+    has_responses, limit = cfg.model.data.data_impl == "rollouts", cfg.model.data.seq_length
+    kind = RolloutFile if has_responses else PromptFile
+    files = [kind(path, RecordForm.of(cfg.model.data)) for path in data.trained]
+    limit -= 0 if has_responses else cfg.model.rs.length_params.max_length
+    return longest_prompt(files, cfg.pretrained_checkpoint.restore_from_path, limit)
 
 
 def for_machine(stored: DictConfig) -> Choices:

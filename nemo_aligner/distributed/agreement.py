@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from megatron.core import parallel_state
 
-from nemo_aligner.errors import RewardError, one_line
+from nemo_aligner.errors import ConfigError, RewardError, one_line
 
 
 class FutureResult(ABC):
@@ -55,20 +55,34 @@ def share_from_source(compute: Callable[[], Any]) -> Any:
     return value
 
 
-def fail_on_all_ranks(compute: Callable[[], Any], kind: type[Exception] = RewardError) -> Any:
-    """The value of `compute` on this rank; if it raises an error of `kind` on any rank, every rank raises one.
+def fail_on_all_ranks(compute: Callable[[], Any], kind: type[Exception] = RewardError, *others: type[Exception]) -> Any:
+    """The value of `compute` on this rank; if it raises an error of one of these kinds on any rank, every rank does.
 
     Collective over all ranks, after any collectives in `compute`. Ranks that did not fail raise the error of the first
     rank that did.
     """
-    value = failure = None
+    value = failure = own = None
+    kinds = (kind, *others)
     try:
         value = compute()
-    except kind as error:
-        failure = error
-    messages = [None] * torch.distributed.get_world_size()
-    torch.distributed.all_gather_object(messages, None if failure is None else str(failure))
-    message = next((message for message in messages if message is not None), None)
-    if message is not None:
-        raise failure or kind(message)
+    except kinds as error:
+        failure, own = error, (next(each for each in kinds if isinstance(error, each)), str(error))
+    reports: list[Any] = [None] * torch.distributed.get_world_size()
+    torch.distributed.all_gather_object(reports, own)
+    for first_kind, message in filter(None, reports):
+        raise failure or first_kind(message)
     return value
+
+
+def world_size() -> int:
+    """1 for a process outside a job."""
+    return torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
+
+
+def from_first_process(compute: Callable[[], Any]) -> Any:
+    """The value of `compute` on rank 0, or its ConfigError, on every rank. Collective if there are several."""
+    if world_size() == 1:
+        return compute()
+    value = [fail_on_all_ranks(lambda: compute() if torch.distributed.get_rank() == 0 else None, ConfigError)]
+    torch.distributed.broadcast_object_list(value, src=0)
+    return value[0]

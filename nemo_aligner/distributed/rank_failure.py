@@ -18,6 +18,7 @@ from datetime import timedelta
 import torch
 from torch.distributed.elastic.multiprocessing.errors import ErrorHandler
 
+from nemo_aligner.distributed.out_of_memory import OutOfMemoryOnAllRanks
 from nemo_aligner.errors import ConfigError, RewardError
 
 POLL_INTERVAL_S = 0.5
@@ -41,6 +42,10 @@ def end_all_ranks_on_error():
     try:
         yield
     except ON_ALL_RANKS:
+        raise
+    except OutOfMemoryOnAllRanks as error:
+        if _has_peers() and torch.distributed.get_rank() > 0:  # rank 0 reports it
+            raise SystemExit(error.exit_code) from error
         raise
     except BaseException as error:
         if not _has_peers() or watch.rank_0_is_done:

@@ -12,7 +12,8 @@ two steps. A micro-batch does the following in its turns:
 A sequence that has ended may continue after its environment's response (`resume`). Its keys and values stay in the
 cache meanwhile, and others are decoded.
 
-`scheduler.py` decides on 1 to 3.
+`scheduler.py` decides on 1 to 3. If a replica of one rank runs out of memory, all its sequences are preempted, and
+continue in a smaller batch and KV cache. Their tokens stay the same, as each has its own random numbers.
 
 With pipeline parallelism the sequences are split over as many micro-batches as there are stages. In each tick a stage
 runs one micro-batch's turn, one tick after the previous stage:
@@ -39,14 +40,20 @@ from typing import Any
 
 import torch
 
+from nemo_aligner.distributed.out_of_memory import Backoff, is_out_of_memory
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.invalid_logits import InvalidLogitsError
-from nemo_aligner.generation.kv_cache import USABLE_SHARE
-from nemo_aligner.generation.micro_batch import MicroBatch
+from nemo_aligner.generation.kv_cache import USABLE_SHARE, num_ranks_of_replica
+from nemo_aligner.generation.micro_batch import Demand, MicroBatch
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, any_waiting, shared_prompts
 from nemo_aligner.generation.speculation import Speculation
 from nemo_aligner.generation.stages import Pipeline
+
+OUT_OF_MEMORY_WARNING = (
+    "sampling ran out of memory, and continues with fewer concurrent sequences; the responses stay the same. A lower "
+    "model.rs.generation.max_rows_in_flight avoids the failed attempts"
+)
 
 
 class Engine:
@@ -58,18 +65,27 @@ class Engine:
         chunks: one model, or, with virtual stages, one for each.
         max_rows: maximum number of running sequences; lowered if memory is short. None chooses it from the memory.
         may_speculate: with False, adaptive sampling starts no more samples on a GPU than on a CPU.
+        backoff: for out-of-memory errors.
 
     Attributes:
         is_done: every sequence has ended, and there will be no more.
     """
 
-    def __init__(self, chunks: list[torch.nn.Module], max_rows: int | None, may_speculate: bool = True):
+    def __init__(
+        self,
+        chunks: list[torch.nn.Module],
+        max_rows: int | None,
+        may_speculate: bool = True,
+        backoff: Backoff | None = None,
+    ):
+        self._backoff = backoff or Backoff(OUT_OF_MEMORY_WARNING)
         self._pipeline = Pipeline()
         num_stages, self._num_chunks = self._pipeline.num_stages, len(chunks)
         self._hidden_size = chunks[0].config.hidden_size
         self._dtype = next(chunks[0].parameters()).dtype
         self.micro_batches = [
-            MicroBatch(chunks, max_rows and -(-max_rows // num_stages), num_stages) for _ in range(num_stages)
+            MicroBatch(chunks, max_rows and -(-max_rows // num_stages), num_stages, self._backoff)
+            for _ in range(num_stages)
         ]
         self._speculation, self._may_speculate = Speculation(), may_speculate
         self.is_done = True
@@ -90,15 +106,20 @@ class Engine:
             num_later: how many sequences that are still to be added may run at a time.
 
         Raises:
-            torch.OutOfMemoryError: on all ranks, when there is no memory for the keys and values of a single sequence.
+            torch.OutOfMemoryError: when there is no memory for the keys and values of a single sequence.
         """
         self._waiting, self._end_strings = deque(prompts), end_strings
         self._needs = [prompt.need for prompt in prompts if prompt.need is not None]
         self._is_open = num_later > 0
         num_stages, num_rows = len(self.micro_batches), sum(prompt.max_sequences for prompt in prompts) + num_later
-        for number, micro_batch in enumerate(self.micro_batches):
-            share = 1 / (num_stages - USABLE_SHARE * number)  # of what earlier ones left free: equal for all
-            micro_batch.begin(-(-num_rows // num_stages), self._waiting, decoding, share, longest)
+        self._decoding = decoding
+        self._demand = Demand(
+            num_rows=-(-num_rows // num_stages),
+            num_prompts=len(prompts) if longest is None else max(-(-num_rows // num_stages), len(prompts)),
+            longest_prompt=longest or max(len(prompt.tokens) for prompt in prompts),
+            may_grow=longest is not None or any(prompt.may_grow for prompt in prompts),
+        )
+        self._allocate()
         speculates = self._may_speculate and self.micro_batches[0].pacing.speculates
         adaptive = [need for need in self._needs if need.is_adaptive and speculates]
         mean_length = sum(len(prompt.tokens) for prompt in prompts) // max(1, len(prompts))
@@ -111,12 +132,24 @@ class Engine:
         self._error: InvalidLogitsError | None = None
         self.is_done = False
 
+    def _allocate(self) -> None:
+        def attempt() -> None:
+            for number, micro_batch in enumerate(self.micro_batches):
+                # of what earlier ones left free: equal for all
+                micro_batch.begin(self._demand, self._decoding, 1 / (len(self.micro_batches) - USABLE_SHARE * number))
+
+        if num_ranks_of_replica() > 1:
+            attempt()
+        else:
+            self._backoff.retry(attempt, self.micro_batches[0].can_halve, self.micro_batches[0].release_all)
+
     @torch.no_grad()
     def step(self) -> list[Sequence]:
         """Decode the next token of each running sequence, on a GPU several; returns those that ended or are not needed.
 
         Raises:
             InvalidLogitsError: on all ranks, when the logits of a running sequence are NaN or infinite.
+            torch.OutOfMemoryError: if the replica has several ranks, or a single sequence does not fit.
         """
         finished = []
         for _ in range(len(self.micro_batches) * self._num_chunks):
@@ -202,10 +235,10 @@ class Engine:
             return False
         return 10 * sum(need.may_grow for need in self._needs) <= len(self._needs)
 
-    def release(self) -> None:
-        """Free the memory of the KV caches."""
+    def release(self, with_graphs: bool = False) -> None:
+        """Free the memory of the KV caches; `with_graphs` also what the next `begin` would use again."""
         for micro_batch in self.micro_batches:
-            micro_batch.release()
+            (micro_batch.release_all if with_graphs else micro_batch.release)()
 
     def _run_tick(self) -> list[Sequence]:
         turn, num_stages = self._tick - self._pipeline.stage, len(self.micro_batches)
@@ -213,7 +246,7 @@ class Engine:
         if micro_batch is not None and chunk == 0:
             self._plan(micro_batch, turn)
         received = self._exchange(micro_batch, chunk) if num_stages > 1 else []
-        self._outputs = [] if micro_batch is None else micro_batch.run(chunk, received)
+        self._outputs = [] if micro_batch is None else self._run(micro_batch, chunk, received)
         ended, chunk = self._turn(self._tick - (num_stages - 1))
         finished = []
         if ended is not None and chunk == self._num_chunks - 1:
@@ -225,6 +258,18 @@ class Engine:
         self.is_done = self._tick == self._last_tick
         self._tick += 1
         return finished
+
+    def _run(self, micro_batch: MicroBatch, chunk: int, received: list[torch.Tensor]) -> list[torch.Tensor]:
+        try:
+            return micro_batch.run(chunk, received)
+        except RuntimeError as error:
+            is_hopeless = self._backoff.num_halvings > 0 and not micro_batch.can_halve()
+            if not is_out_of_memory(error) or num_ranks_of_replica() > 1 or is_hopeless:
+                raise
+        micro_batch.preempt_all(self._waiting)
+        self._backoff.halve(micro_batch.release_all)
+        self._allocate()
+        return []
 
     def _plan(self, micro_batch: MicroBatch, turn: int) -> None:
         while self._events and self._events[0][0] <= turn:

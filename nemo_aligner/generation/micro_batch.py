@@ -11,7 +11,7 @@ therefore be decoded a few tokens past its end; these are dropped.
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -20,6 +20,7 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.compat.torch import captured_collectives
+from nemo_aligner.distributed.out_of_memory import Backoff, out_of_memory_error
 from nemo_aligner.generation.attention import DecodeAttention, PrefillAttention
 from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size
 from nemo_aligner.generation.device_batch import DeviceBatch, Snapshot, advance_
@@ -43,17 +44,36 @@ from nemo_aligner.tensors import round_up, to_device_async
 CAPACITY_STEP = 64
 
 
+@dataclass(frozen=True)
+class Demand:
+    """What a micro-batch needs room for.
+
+    Attributes:
+        num_rows, num_prompts: at most so many run, and have sequences that wait.
+        longest_prompt: in tokens, with earlier turns.
+        may_grow: whether prompts may get more sequences later.
+    """
+
+    num_rows: int
+    num_prompts: int
+    longest_prompt: int
+    may_grow: bool
+
+
 @dataclass
 class Turn:
     """What a stage runs in a micro-batch's turn, in order, and the sequences that finished before it.
 
     Attributes:
         num_rows: the batch size of the decode steps after the actions, on a GPU with padding; 0 for no decode step.
+        changes, num_before: what has happened to the slots, of which so many were in use.
     """
 
     finished: list[Sequence] = field(default_factory=list)
     actions: list[Action] = field(default_factory=list)
     num_rows: int = 0
+    changes: Changes = field(default_factory=Changes)
+    num_before: int = 0
 
     @property
     def is_idle(self) -> bool:
@@ -73,19 +93,30 @@ class MicroBatch:
         max_rows: maximum number of running sequences; lowered if memory is short. None chooses it from the memory.
         num_micro_batches: as many as there are stages. A single one has the whole model, so it samples and advances in
             one step.
+        backoff: reduces the running sequences, the KV cache and the prefills.
     """
 
-    def __init__(self, chunks: list[torch.nn.Module], max_rows: int | None, num_micro_batches: int):
+    def __init__(self, chunks: list[torch.nn.Module], max_rows: int | None, num_micro_batches: int, backoff: Backoff):
+        self._backoff = backoff
         self._chunks, self._max_rows, self._num_micro_batches = chunks, max_rows, num_micro_batches
         self._is_alone = num_micro_batches == 1
         parameter = next(chunks[0].parameters())
-        self._device, self._has_graphs = parameter.device, has_kernels(parameter)
+        # Triton's interpreter runs the kernels on a CPU, which has no graphs.
+        self._device, self._has_graphs = parameter.device, parameter.is_cuda and has_kernels(parameter)
         self._weight_bytes = sum(each.nbytes for chunk in chunks for each in chunk.parameters())
-        pacing = pacing_for(self._has_graphs, self._weight_bytes)
+        pacing = pacing_for(has_kernels(parameter), self._weight_bytes)
         self.pacing = pacing if self._is_alone else replace(pacing, steps_per_turn=1)  # a step takes all stages
         self.turn = Turn()
         self.has_events = False  # since the last turn, which may have made sequences unnecessary
         self._chosen_rows: dict[int, int] = {}  # by capacity; the same in every phase, so that graphs stay valid
+        # a first run compiles kernels, and tells those of experts where their parameters are
+        self._warm_sizes: dict[tuple[int, Decoding], set[tuple[int, int]]] = {}
+        self._warm_parameters: tuple = ()
+        self._is_smallest = False
+        self.release_all()
+
+    def release_all(self) -> None:
+        """As `release`, and free the CUDA graphs and their buffers, too."""
         # Allocated by `begin`, and kept for the CUDA graphs that read them. None until then.
         self._rope_T2A: Any = None
         self._batch: Any = None
@@ -94,9 +125,6 @@ class MicroBatch:
         self._hidden_RH: Any = None
         self._sampled_R: Any = None
         self._graphs: Any = None
-        # a first run compiles kernels, and tells those of experts where their parameters are
-        self._warm_sizes: dict[tuple[int, Decoding], set[tuple[int, int]]] = {}
-        self._warm_parameters: tuple = ()
         self._last_made: tuple[tuple | None, int] = (None, 0)  # the request, and the number of pages that fit
         self.release()
 
@@ -122,29 +150,19 @@ class MicroBatch:
 
     # Memory
 
-    def begin(
-        self,
-        num_rows: int,
-        prompts: Collection[SharedPrompt],
-        decoding: Decoding,
-        share: float,
-        longest: int | None = None,
-    ) -> None:
+    def begin(self, demand: Demand, decoding: Decoding, share: float) -> None:
         """Allocate the KV cache and the state that goes with the running sequences.
 
         Args:
-            num_rows: maximum number of running sequences in this micro-batch.
             share: fraction of the free memory that this micro-batch may use.
-            longest: see `Engine.begin`.
         """
         self._weights, self._decoding = find_weights_of_chunks(self._chunks), decoding
         self._snapshots: deque[Snapshot] = deque()
-        longest_prompt = longest or max(len(prompt.tokens) for prompt in prompts)
-        num_slots = min(num_rows, self._max_rows or self._rows_for_memory(longest_prompt, share))
+        longest_prompt, may_grow, reduced = demand.longest_prompt, demand.may_grow, self._backoff.reduced
+        num_slots = reduced(min(demand.num_rows, self._max_rows or self._rows_for_memory(longest_prompt, share)))
         # prompts stay while their sequences are in flight
-        may_grow = longest is not None or any(prompt.may_grow for prompt in prompts)
-        num_prompts = len(prompts) if longest is None else max(num_rows, len(prompts))
-        num_stored = min(num_prompts, MAX_PROMPTS_PER_PREFILL + num_slots * may_grow)
+        num_stored = min(demand.num_prompts, reduced(MAX_PROMPTS_PER_PREFILL) + num_slots * may_grow)
+        self._is_smallest = num_slots == reduced(MAX_PROMPTS_PER_PREFILL) == 1
         cache = self._make_cache(num_slots, num_stored, longest_prompt, share)
         size = (len(cache.table_RN), cache.capacity)
         state_slots = None if cache.states is None else cache.states.prompt_slots
@@ -165,6 +183,7 @@ class MicroBatch:
             prefill_step=self.pacing.prefill_step,
             window=self._weights[0].window,
             state_slots=state_slots,
+            prefill_halvings=self._backoff.num_halvings,
         )
         if self._batch is None or not self._batch.matches(*size, decoding):
             self._batch = DeviceBatch(*size, decoding, self._device)
@@ -184,6 +203,14 @@ class MicroBatch:
             self._warm_sizes, self._warm_parameters = {}, parameters
         if not min_over_ranks(int(self._graphs is not None and self._graphs.are_valid_for(reads))):
             self._graphs = StepGraphs(self._step, reads, self._warm_sizes.setdefault((cache.capacity, decoding), set()))
+
+    def can_halve(self) -> bool:
+        """Whether the last `begin` would have needed less memory after another halving."""
+        return not self._is_smallest
+
+    def preempt_all(self, waiting: deque[SharedPrompt]) -> None:
+        """Let all sequences wait, with the tokens that the host has seen. `begin` has to follow."""
+        self._scheduler.preempt_all(waiting)
 
     def break_even_batch(self, prompt_length: int) -> int:
         """See `pacing.break_even_batch`; call it after `begin`. Collective over the replica."""
@@ -242,7 +269,7 @@ class MicroBatch:
             wanted = num_slots * pages_per_row + num_stored * pages_per_prompt
             memory -= (num_slots + num_stored) * bytes_per_state
         fitting = min_over_ranks(memory // bytes_per_page) - 1  # and one for padding
-        num_pages = min(wanted, fitting)
+        num_pages = min(wanted, self._backoff.reduced(fitting))
         if is_again and num_pages < wanted and last_num_pages <= num_pages <= last_num_pages * 9 // 8:
             num_pages = last_num_pages  # the graphs were captured for a cache of that size
         num_pages = max(num_pages, pages_per_row + 1)  # a sequence, and the last page of its prompt
@@ -259,7 +286,7 @@ class MicroBatch:
 
         while (made := _unless_out_of_memory(cache)) is None:
             if num_pages == pages_per_row + 1:
-                raise torch.OutOfMemoryError(
+                raise out_of_memory_error(
                     f"rollouts: no memory for keys and values of a single row of {capacity} tokens and its prompt, "
                     f"{(num_pages + 1) * bytes_per_page / 2**20:.0f} MiB; lower model.rs.length_params.max_length or "
                     "raise model.tensor_model_parallel_size"
@@ -272,7 +299,7 @@ class MicroBatch:
         )
         if made.states is not None:
             log.info(f"rollouts: {made.states.num_bytes / 2**20:,.0f} MiB for the states of recurrent layers")
-        if pages_per_row == 1 and num_pages <= num_slots:
+        if pages_per_row == 1 and num_pages <= num_slots and not self._backoff.num_halvings:
             log.warning(
                 f"rollouts: memory for the keys and values of {num_pages - 1} rows in flight instead of {num_slots}; "
                 "the others wait for a free slot"
@@ -302,7 +329,7 @@ class MicroBatch:
             InvalidLogitsError: when the logits of a running sequence are NaN or infinite; the turn is then idle.
         """
         self.turn, turn, scheduler = Turn(), Turn(), self._scheduler
-        num_before = len(self.running)
+        turn.num_before = len(self.running)
         if self.has_events:
             turn.finished += scheduler.remove_unneeded(self._num_steps_ahead())
             self.has_events = False
@@ -314,8 +341,7 @@ class MicroBatch:
             else:
                 scheduler.preempt(waiting)
         scheduler.admit(waiting, self.pacing.steps_per_turn)
-        turn.actions, changes = scheduler.take_changes()
-        self._apply(changes, num_before)
+        turn.actions, turn.changes = scheduler.take_changes()
         if self._are_needed():
             padded = min(graph_size(len(self.running), self._decoding.max_length), len(self._cache.table_RN))
             turn.num_rows = padded if self.pacing.pads_batches else len(self.running)
@@ -364,6 +390,8 @@ class MicroBatch:
         Each chunk fills its own layers of the pages, which a turn may use several times.
         """
         turn, weights, inputs, outputs = self.turn, self._weights[chunk], deque(received), []
+        if chunk == 0:
+            self._apply(turn.changes, turn.num_before)
         for action in turn.actions:
             if isinstance(action, Prefill):
                 outputs.append(self._prefill(action, weights, inputs.popleft() if inputs else None))

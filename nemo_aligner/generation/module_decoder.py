@@ -17,10 +17,11 @@ from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
 from megatron.core.tensor_parallel import gather_from_tensor_model_parallel_region
 
 from nemo_aligner.device import current_device
+from nemo_aligner.distributed.out_of_memory import Backoff
 from nemo_aligner.generation.device_batch import draw, end_mask
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN, InvalidLogitsError
-from nemo_aligner.generation.kv_cache import bytes_per_position, min_over_ranks, usable_memory
+from nemo_aligner.generation.kv_cache import bytes_per_position, min_over_ranks, num_ranks_of_replica, usable_memory
 from nemo_aligner.generation.sequence import Decoding, Sequence
 from nemo_aligner.generation.stages import Pipeline
 from nemo_aligner.layers.masks import attention_mask_and_position_ids
@@ -32,8 +33,8 @@ POSITIONS_BETWEEN_CHECKS = 32
 class ModuleDecoder:
     """`model` is the actor, prepared for inference."""
 
-    def __init__(self, model):
-        self._model, self._pipeline = model, Pipeline()
+    def __init__(self, model, backoff: Backoff):
+        self._model, self._pipeline, self._backoff = model, Pipeline(), backoff
 
     @torch.no_grad()
     def decode(
@@ -51,8 +52,22 @@ class ModuleDecoder:
         """
         set_sync_funcs(self._model, forward_only=True)
         num_fitting = self._num_fitting(rows, decoding)
-        for start in range(0, len(rows), num_fitting):
-            self._decode(rows[start : start + num_fitting], decoding, end_strings, check)
+        batch: list[Sequence] = []
+
+        def decode_next() -> None:
+            batch[:] = [row for row in rows if not row.is_finished][: self._backoff.reduced(num_fitting)]
+            self._decode(batch, decoding, end_strings, check)
+
+        def undo() -> None:
+            for row in (row for row in batch if not row.is_finished):
+                row.generated.clear()
+
+        num_fitting = min(num_fitting, len(rows))
+        while not all(row.is_finished for row in rows):
+            if num_ranks_of_replica() > 1:
+                decode_next()
+            else:
+                self._backoff.retry(decode_next, lambda: len(batch) > 1, undo)
 
     def _num_fitting(self, rows: list[Sequence], decoding: Decoding) -> int:
         """How many rows' keys and values fit in memory on all ranks of the replica; at least one."""

@@ -10,8 +10,8 @@ _OVERHEAD_BYTES = 3 * 2**30
 # Tokens whose matmuls take as long as reading the weights: FLOP/s over bytes/s, from the A100 to the H200.
 _TOKENS_PER_READ = 200
 _SMALL_MODEL_BYTES = 4 * 2**30  # per rank; a step takes about two milliseconds at most
-_FEWEST_SEQUENCES, _MOST_SEQUENCES = 512, 2048
-_BYTES_PER_LOGIT = 32  # of top-p sampling, which sorts them
+FEWEST_SEQUENCES, _MOST_SEQUENCES = 512, 2048
+BYTES_PER_LOGIT = 8  # of a decode step: in bf16, gathered over tensor-parallel ranks, and in float32 for filtering
 
 
 @dataclass(frozen=True)
@@ -67,5 +67,6 @@ def concurrent_sequences(memory: int, sequence_bytes: int, num_logits: int) -> i
 
     The lower limit is for long responses, most of which end early; the scheduler admits only those that have pages.
     """
-    fitting = min(memory // max(1, sequence_bytes), memory // 8 // (_BYTES_PER_LOGIT * num_logits))
-    return max(_FEWEST_SEQUENCES, min(_MOST_SEQUENCES, fitting // 256 * 256))
+    for_cache = max(FEWEST_SEQUENCES, min(_MOST_SEQUENCES, memory // max(1, sequence_bytes) // 256 * 256))
+    for_logits = memory // 8 // (BYTES_PER_LOGIT * num_logits)  # in the memory that the KV cache leaves
+    return min(for_cache, max(16, for_logits // 16 * 16))

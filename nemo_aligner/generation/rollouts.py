@@ -8,9 +8,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 import numpy as np
 import torch
 
+from nemo_aligner.distributed.out_of_memory import Backoff
 from nemo_aligner.generation.conversations import ConversationStream
 from nemo_aligner.generation.ends import EndStrings, end_strings_of
-from nemo_aligner.generation.engine import Engine
+from nemo_aligner.generation.engine import OUT_OF_MEMORY_WARNING, Engine
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import min_over_ranks
@@ -34,6 +35,7 @@ class RolloutGenerator:
     def __init__(self, model, settings: GenerationSettings):
         self._model, self._settings = model, settings
         self._engine: Engine | None = None
+        self._backoff = Backoff(OUT_OF_MEMORY_WARNING, getattr(model, "free_spare_memory", lambda: None))
 
     def respond(
         self, prompts: list[Prompt], uniform_BL: torch.Tensor, check: Callable[[], object] | None = None
@@ -55,7 +57,7 @@ class RolloutGenerator:
             if self.has_engine():
                 deque(self._started_engine().generate(shared_prompts(rows), decoding, end_strings), maxlen=0)
             else:
-                ModuleDecoder(self._model).decode(rows, decoding, end_strings, check)
+                ModuleDecoder(self._model, self._backoff).decode(rows, decoding, end_strings, check)
         return [_as_rollout(prompt, row, end_strings) for prompt, row in zip(prompts, rows, strict=True)]
 
     def begin(
@@ -97,10 +99,10 @@ class RolloutGenerator:
             self.release()  # the KV cache may contain NaN as well
             raise FloatingPointError(self._explained(error)) from None
 
-    def release(self) -> None:
-        """Free the memory that only generation needs."""
+    def release(self, with_graphs: bool = False) -> None:
+        """Free the memory that only generation needs; see `Engine.release`."""
         if self._engine is not None:
-            self._engine.release()
+            self._engine.release(with_graphs)
 
     def _explained(self, error: InvalidLogitsError) -> str:
         text = self._model.tokenizer.ids_to_text(error.prompt)
@@ -128,7 +130,7 @@ class RolloutGenerator:
     def _started_engine(self) -> Engine:
         if self._engine is None:
             chunks, settings = self._model.get_model_module_list(), self._settings
-            self._engine = Engine(chunks, settings.max_rows_in_flight, settings.speculative_samples)
+            self._engine = Engine(chunks, settings.max_rows_in_flight, settings.speculative_samples, self._backoff)
         return self._engine
 
     @functools.cached_property

@@ -17,6 +17,9 @@ from nemo_aligner.layers.dispatch import with_kernel
 _BLOCK = 128  # tokens whose probabilities are summed at once
 # A CPU samples for as many rows at a time as have this many probabilities, which fit in its cache even in float64.
 _NUMBERS_AT_ONCE = 2**18
+# Sorting for top-p takes 32 bytes per logit, so a GPU filters no more than this many at a time.
+_FILTERED_AT_ONCE = 2**23
+FILTER_BYTES = 32 * _FILTERED_AT_ONCE
 
 with_sampling_kernel = functools.partial(with_kernel, module="nemo_aligner.generation.sampling_kernels")
 
@@ -38,6 +41,17 @@ def sample(
     The steps are temperature, repetition penalty over `previous_BT` (the tokens so far, possibly repeated; None if
     there is no penalty), top-k, top-p, draw. The draw depends only on the logits and `uniform_B`, float64 in [0, 1).
     """
+    num_rows = max(1, (_FILTERED_AT_ONCE if logits_BV.is_cuda else _NUMBERS_AT_ONCE) // logits_BV.size(1))
+    tokens = []
+    for start in range(0, len(logits_BV), num_rows):
+        previous, uniform = (None if x is None else x[start : start + num_rows] for x in (previous_BT, uniform_B))
+        tokens.append(_sample(logits_BV[start : start + num_rows], previous, params, uniform))
+    return torch.cat(tokens)
+
+
+def _sample(
+    logits_BV: torch.Tensor, previous_BT: torch.Tensor | None, params: SamplingParams, uniform_B: torch.Tensor
+) -> torch.Tensor:
     if not params.use_greedy and params.temperature != 1.0:
         logits_BV = logits_BV / params.temperature
     if params.repetition_penalty != 1.0:
@@ -78,11 +92,6 @@ def sample_token(logits_BV: torch.Tensor, uniform_B: torch.Tensor) -> torch.Tens
     INVALID_TOKEN where the probabilities are NaN. The sums are in float64, as the error of a float32 sum over a
     vocabulary exceeds the probability of rare tokens.
     """
-    num_rows = max(1, _NUMBERS_AT_ONCE // logits_BV.size(1))
-    return torch.cat(list(map(_draw, logits_BV.split(num_rows), uniform_B.split(num_rows))))
-
-
-def _draw(logits_BV: torch.Tensor, uniform_B: torch.Tensor) -> torch.Tensor:
     highest_B1 = logits_BV.amax(dim=-1, keepdim=True)
     weights_BV = (logits_BV - highest_B1).exp()
     # block sums first, so that only the block that contains the threshold is summed token by token

@@ -89,6 +89,7 @@ class Scheduler:
         prefill_step: prefills are padded to a multiple of so many tokens.
         window: earlier positions that are attended to; None for all.
         state_slots: for the recurrent states of at least `max_stored` prompts; None for a model without such states.
+        prefill_halvings: how often the tokens of a prefill are halved, to save memory.
     """
 
     def __init__(
@@ -104,7 +105,9 @@ class Scheduler:
         prefill_step: int = 1,
         window: int | None = None,
         state_slots: range | None = None,
+        prefill_halvings: int = 0,
     ):
+        self._max_prefill = MAX_TOKENS_PER_PREFILL >> min(prefill_halvings, 4)
         self.num_slots, self.page_size, self._decoding = num_slots, page_size, decoding
         self._has_whole_rows, self._window = pages_per_row == 1, window
         self._max_stored, self._num_micro_batches, self._prefill_step = max_stored, num_micro_batches, prefill_step
@@ -177,6 +180,13 @@ class Scheduler:
             sequence = self.running.youngest()
             self.remove([sequence], num_steps=0)
             waiting.appendleft(SharedPrompt(sequence.tokens, deque([sequence])))
+
+    def preempt_all(self, waiting: deque[SharedPrompt]) -> None:
+        """Leave nothing in the cache."""
+        while self._stored or self.running:
+            self.preempt(waiting)
+        waiting += self._unstored_continuations
+        self._unstored_continuations.clear()
 
     def drop_all(self) -> None:
         """Forget all sequences and prompts, for good."""
@@ -281,7 +291,7 @@ class Scheduler:
             return False
         if prompts := [prompt for prompt in prompts if not prompt.is_stored]:
             starts = [prompt.num_stored for prompt in prompts]
-            pieces = [prompt.tokens[prompt.num_stored : -1][:MAX_TOKENS_PER_PREFILL] for prompt in prompts]
+            pieces = [prompt.tokens[prompt.num_stored : -1][: self._max_prefill] for prompt in prompts]
             for prompt, piece in zip(prompts, pieces, strict=True):
                 prompt.num_stored += len(piece)
             num_padding = -sum(map(len, pieces)) % self._prefill_step
@@ -299,7 +309,7 @@ class Scheduler:
         prompts: list[SharedPrompt] = []
         while num_left > 0 and (first := next(_with_sequences(waiting), None)) is not None:
             num_new = len(first.tokens) - 1
-            is_too_much = prompts and num_tokens + num_new > MAX_TOKENS_PER_PREFILL
+            is_too_much = prompts and num_tokens + num_new > self._max_prefill
             if is_too_much or not self._can_store(self._num_pages(num_new), waiting):
                 break
             prompt = _take(first, num_left, waiting)
@@ -314,10 +324,10 @@ class Scheduler:
         prompts: list[SharedPrompt] = []
         num_tokens = 0
         for prompt in begun[:MAX_PROMPTS_PER_PREFILL]:
-            num_tokens += min(len(prompt.tokens) - 1 - prompt.num_stored, MAX_TOKENS_PER_PREFILL)
+            num_tokens += min(len(prompt.tokens) - 1 - prompt.num_stored, self._max_prefill)
             num_missing = self._num_pages(len(prompt.tokens) - 1) - len(prompt.pages)
             has_room = num_missing <= 0 or self._has_room(num_missing)
-            if not has_room or (prompts and num_tokens > MAX_TOKENS_PER_PREFILL):
+            if not has_room or (prompts and num_tokens > self._max_prefill):
                 break
             prompt.pages += self.blocks.allocate(num_missing, highest=True)
             prompts.append(prompt)

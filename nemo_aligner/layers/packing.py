@@ -28,6 +28,7 @@ class Pack:
         loss_positions_R: int64, the indices in the pack that predict a loss token.
         targets_R: int64, those loss tokens.
         weights_R: float32, their mask entries times their rows' weights.
+        num_rows: the sequences, without the padding.
     """
 
     tokens_1T: torch.Tensor
@@ -36,11 +37,12 @@ class Pack:
     loss_positions_R: torch.Tensor
     targets_R: torch.Tensor
     weights_R: torch.Tensor
+    num_rows: int
 
     def to(self, device: torch.device) -> "Pack":
         """Copy to `device` without blocking the host."""
-        tensors = {name: to_device_async(x, device) for name, x in vars(self).items() if name != "sequences"}
-        return Pack(sequences=self.sequences.to(device), **tensors)
+        tensors = {name: to_device_async(x, device) for name, x in vars(self).items() if torch.is_tensor(x)}
+        return Pack(sequences=self.sequences.to(device), num_rows=self.num_rows, **tensors)
 
 
 def rows_of(batch: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
@@ -144,4 +146,5 @@ def _join(rows: list[tuple[torch.Tensor, torch.Tensor, int, int]], width: int) -
         loss_positions_R=loss_positions_R,
         targets_R=targets_T[loss_positions_R],
         weights_R=weights_T[loss_positions_R],
+        num_rows=len(rows),
     )

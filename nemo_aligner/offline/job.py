@@ -3,11 +3,15 @@
 import contextlib
 import shutil
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from nemo_aligner.data.nlp.in_words import prompts_in_words
+from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.errors import ConfigError
@@ -16,16 +20,18 @@ from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
-from nemo_aligner.offline.scorer import running_rewards
+from nemo_aligner.offline.scorer import running_rewards, sources_of
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.work_folder import WorkFolder
 from nemo_aligner.rewards.arguments import OF_TOOLS
+from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import is_judge
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.outputs import Outputs
+from nemo_aligner.run.user_code import Signatures
 from nemo_aligner.settings import check_needs
 from nemo_aligner.terminal import console, counting, waiting
 
@@ -51,6 +57,7 @@ class Job(contextlib.ExitStack):
 
     def __init__(self, settings: OfflineSettings, models: Sequence[str], rules: JobRules):
         super().__init__()
+        self._layouts: dict[str, tuple[int, int]] = {}  # of the local models; the first process plans them
         self._may_drop_options = rules.version == "0.4"
         self.settings, self._local_models = settings, [model for model in models if not is_endpoint(model)]
         has_endpoint, needed = any(map(is_endpoint, models)), "an endpoint as the model"
@@ -67,7 +74,9 @@ class Job(contextlib.ExitStack):
             given = () if self.tools is None else OF_TOOLS
             records = self.prompts.with_places()
             ruled = rules.applied_to(settings.rewards, has_environment=self.tools is not None)
-            rewards = running_rewards(ruled, records, given, bool(self._local_models), self.tools)
+            # Which of the other ranks score is known only once a model is loaded.
+            signatures = self._join(None) if self._local_models and not is_first_process() else None
+            rewards = running_rewards(ruled, records, given, bool(self._local_models), self.tools, signatures)
             self.rewards = stack.enter_context(rewards)
             self._resolve_threshold()
             if models:
@@ -92,14 +101,28 @@ class Job(contextlib.ExitStack):
             self.settings = replace(self.settings, selection=replace(selection, threshold_on=None))
 
     def _try_user_code(self) -> None:
-        begun = None if self.tools is None else self.tools.begun
         if self.tools is not None:
             for _, record in self.prompts.with_places():
                 self.tools.check(record)
             self.tools.prepare_for([function.signature for function in self.rewards.functions.values()])
             self.tools.begun(self.prompts.read(range(1))[0])
+        if is_first_process():
+            self._try_functions()
+
+    def _try_functions(self) -> None:
+        begun = None if self.tools is None else self.tools.begun
         for name, function in self.rewards.functions.items():
-            try_function(f"--reward {name}", function, self.prompts.with_places(), step=None, begun=begun)
+            if not function.has_answered:
+                try_function(f"--reward {name}", function, self.prompts.with_places(), step=None, begun=begun)
+
+    def _join(self, signatures: Signatures | None) -> Signatures:
+        """Connect the job's processes. All get the layouts of the first one, and return its signatures."""
+        from nemo_aligner.offline.local_model import join_job
+
+        join_job(self.settings.resources)
+        signatures, self._layouts = from_first_process(lambda: (signatures, self._layouts))
+        assert signatures is not None
+        return signatures
 
     def _connect(self, url: str) -> Any:
         from nemo_aligner.offline.endpoint import Endpoint
@@ -113,25 +136,38 @@ class Job(contextlib.ExitStack):
     @contextlib.contextmanager
     def all_ranks(self) -> Iterator[None]:
         """Context manager for the part that all processes run: sampling from local models."""
-        if self._local_models:
+        is_to_join = bool(self._local_models) and is_first_process()
+        if is_to_join:
             self._check_models_fit()
         with end_all_ranks_on_error():
-            if self._local_models:
+            if is_to_join:
                 with waiting("loading"):
-                    from nemo_aligner.offline.local_model import join_job
-
-                    join_job(self.settings.resources)
+                    self._join(self.rewards.signatures)
             yield
 
     def _check_models_fit(self) -> None:
         with waiting("checking that the model fits"):
-            from nemo_aligner.offline.layout import parallel_sizes
-            from nemo_aligner.run.pretrained_config import config_and_tokenizer, stored_config
+            from nemo_aligner.run.pretrained_config import config_and_tokenizer
             from nemo_aligner.run.template_check import check_chat_template
 
-            for path in map(config_and_tokenizer, self._local_models):
-                parallel_sizes(stored_config(path), self.settings.resources, self.settings.sampling.max_length)
-                check_chat_template(path, ((file.place(0), file[0]) for file in self.prompts.files))
+            for model in self._local_models:
+                self._layouts[model] = self._layout(model)
+                check_chat_template(config_and_tokenizer(model), ((x.place(0), x[0]) for x in self.prompts.files))
+
+    def _layout(self, model: str) -> tuple[int, int]:
+        """Its tensor- and pipeline-parallel size, beside the rewards of this process."""
+        from nemo_aligner.offline.layout import parallel_sizes
+        from nemo_aligner.run.memory_inputs import longest_prompt, reward_model_bytes, used_by_others
+        from nemo_aligner.run.pretrained_config import config_and_tokenizer, stored_config
+
+        settings, config = self.settings, stored_config(config_and_tokenizer(model))
+        longest = reserved = 0
+        if torch.cuda.device_count() > 0:
+            longest = longest_prompt(self.prompts.files, model, config.encoder_seq_length) or 0
+            num_workers = settings.rewards.num_workers or 1
+            sources = [replace(each, num_workers=num_workers) for each in sources_of(settings.rewards).values()]
+            reserved = max(reward_model_bytes(sources), used_by_others())
+        return parallel_sizes(config, settings.resources, settings.sampling.max_length, longest, reserved)
 
     def check(self, model: str, folder: Path) -> None:
         """Raise ConfigError if the work folder has responses of another job. For the first process only."""
@@ -194,8 +230,15 @@ class Job(contextlib.ExitStack):
         archive, settings = archive_for_run(model, folder / "model"), self.settings
         with waiting(f"loading {model}"):
             may_speculate = not any(map(is_judge, settings.rewards.targets))
-            loaded = local_model(archive, settings.sampling, settings.resources, self.tools, may_speculate)
-            return stack.enter_context(loaded)
+            loaded = local_model(
+                archive, settings.sampling, settings.resources, self.tools, may_speculate, self._layouts[model]
+            )
+            source = stack.enter_context(loaded)
+            if is_replica_source() and not is_first_process():  # before the KV cache takes the memory
+                with ThreadPoolExecutor() as threads:
+                    list(threads.map(FunctionProcess.load, self.rewards.processes))
+                self._try_functions()
+            return source
 
     def write(self, sampler: Sampler, outputs: Outputs, rollouts: Path, dataset: Path | None = None) -> Tally:
         """Publish what the work folder has, as `write_dataset` does, and list the prompts without a result."""

@@ -30,8 +30,14 @@ def layout_of(resources: Resources) -> tuple[int, int]:
     return num_nodes, per_node
 
 
-def parallel_sizes(model: Mapping, resources: Resources, max_length: int) -> tuple[int, int]:
+def parallel_sizes(
+    model: Mapping, resources: Resources, max_length: int, longest_prompt: int = 0, reserved: int = 0
+) -> tuple[int, int]:
     """The tensor- and pipeline-parallel size for a model with this config: as given, or as its weights need.
+
+    Args:
+        longest_prompt: in tokens.
+        reserved: bytes of each GPU that other processes use.
 
     Raises:
         ConfigError: if a given size does not divide the model, or the model does not fit; with the fix.
@@ -49,16 +55,18 @@ def parallel_sizes(model: Mapping, resources: Resources, max_length: int) -> tup
         )
     on_gpu = torch.cuda.device_count() > 0
     weight_bytes = 2 if on_gpu and not lacks_bf16() else 4
-    there = gpu_memory(0) if on_gpu else host_memory() // per_node + REST  # a CPU has no CUDA context
-    if found := plan_sampling(model, possible, weight_bytes, there, max_length):
+    there = (
+        max(0, gpu_memory(0) - reserved) if on_gpu else host_memory() // per_node + REST
+    )  # a CPU has no CUDA context
+    if found := plan_sampling(model, possible, weight_bytes, there, longest_prompt + max_length):
         return found
     size = num_parameters(model)
     fix = "use a smaller model, or an endpoint"
-    if plan_sampling(model, every, weight_bytes, there, max_length):
+    if plan_sampling(model, every, weight_bytes, there, longest_prompt + max_length):
         fix = "leave out --tensor-parallel and --pipeline-parallel"
-    elif plan_sampling(model, every, weight_bytes, there, num_tokens=1):
+    elif plan_sampling(model, every, weight_bytes, there, num_tokens=longest_prompt + 1):
         fix = f"lower --max-length {max_length}"
-    elif on_gpu and (count := gpus_for_sampling(model, weight_bytes, there, max_length)):
+    elif on_gpu and (count := gpus_for_sampling(model, weight_bytes, there, longest_prompt + max_length)):
         is_uneven = count < num_nodes * per_node
         fix = (
             f"it cannot be split evenly over all of them, so use --devices {count}"
@@ -66,6 +74,8 @@ def parallel_sizes(model: Mapping, resources: Resources, max_length: int) -> tup
             else f"use {count} such GPUs"
         )
     place = f"{num_nodes * per_node} x {there / GIB:.0f} GiB of GPU memory" if on_gpu else "this machine's memory"
+    if reserved >= GIB:
+        place += f", beside {reserved / GIB:.0f} GiB of reward models and other processes,"
     raise ConfigError(
         f"a model of {size / 1e9:.1f} billion parameters has {weight_bytes * size / GIB:.0f} GiB of weights, which do "
         f"not fit in {place} together with the KV cache; {fix}"

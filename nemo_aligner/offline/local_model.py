@@ -19,8 +19,7 @@ from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
-from nemo_aligner.models.restore import load_checkpoint_model_config
-from nemo_aligner.offline.layout import layout_of, parallel_sizes
+from nemo_aligner.offline.layout import layout_of
 from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.run.launcher import ignore_slurm_without_tasks
@@ -45,11 +44,19 @@ def join_job(resources: Resources) -> None:
 
 @contextlib.contextmanager
 def local_model(
-    archive: Path, sampling: Sampling, resources: Resources, tools: Environments | None, may_speculate: bool
+    archive: Path,
+    sampling: Sampling,
+    resources: Resources,
+    tools: Environments | None,
+    may_speculate: bool,
+    sizes: tuple[int, int],
 ) -> Iterator["LocalModel"]:
-    """Context manager in which the model is loaded and ready to sample. Collective over the job."""
+    """Context manager in which the model is loaded and ready to sample. Collective over the job.
+
+    Args:
+        sizes: from `parallel_sizes`.
+    """
     num_nodes, per_node = layout_of(resources)
-    sizes = parallel_sizes(load_checkpoint_model_config(str(archive)), resources, sampling.max_length)
     if parallel_state.is_initialized() and sizes != (
         parallel_state.get_tensor_model_parallel_world_size(),
         parallel_state.get_pipeline_model_parallel_world_size(),

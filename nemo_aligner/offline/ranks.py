@@ -1,27 +1,10 @@
 """The processes of an offline job: several for a local model, one for everything else."""
 
-from collections.abc import Callable
-from typing import Any
-
 import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.compat import cpu
-from nemo_aligner.distributed.agreement import fail_on_all_ranks
-from nemo_aligner.errors import ConfigError
-
-
-def world_size() -> int:
-    return torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
-
-
-def from_first_process(compute: Callable[[], Any]) -> Any:
-    """The value of `compute` on rank 0, or its ConfigError, on every rank. Collective if there are several."""
-    if world_size() == 1:
-        return compute()
-    value = [fail_on_all_ranks(lambda: compute() if torch.distributed.get_rank() == 0 else None, ConfigError)]
-    torch.distributed.broadcast_object_list(value, src=0)
-    return value[0]
+from nemo_aligner.distributed.agreement import world_size
 
 
 def work_alone() -> None:

@@ -11,9 +11,9 @@ from nemo_aligner.algorithms.judging import Wanted
 from nemo_aligner.algorithms.rollout_phase import RolloutPhase
 from nemo_aligner.algorithms.step_clock import StepClock
 from nemo_aligner.chat.completion import Completion
+from nemo_aligner.distributed.agreement import from_first_process, world_size
 from nemo_aligner.distributed.termination import TerminationWatch
 from nemo_aligner.offline.prompts import PromptSet
-from nemo_aligner.offline.ranks import from_first_process, world_size
 from nemo_aligner.offline.selecting import first_wanted, num_wanted, without_surplus
 from nemo_aligner.offline.settings import Selection
 from nemo_aligner.offline.sources import RolloutSource

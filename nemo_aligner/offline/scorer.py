@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.offline.settings import Rewards
@@ -15,7 +16,7 @@ from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.run.command_line import reward_kwargs
-from nemo_aligner.run.user_code import UserCode
+from nemo_aligner.run.user_code import Signatures, UserCode
 
 
 @dataclass(frozen=True)
@@ -27,6 +28,8 @@ class RunningRewards:
         identity: changes when saved rewards are no longer valid.
         settings: those that were given, with what each function sees and the environment's weight decided.
         in_words: lines that tell the user what the reward is.
+        signatures: for the other ranks.
+        processes: all of them, including those that are not started yet.
     """
 
     scorer: Scorer | None
@@ -34,6 +37,8 @@ class RunningRewards:
     identity: list[object]
     settings: Rewards
     in_words: list[str]
+    signatures: Signatures
+    processes: list[FunctionProcess]
 
 
 @contextlib.contextmanager
@@ -43,6 +48,7 @@ def running_rewards(
     given: Collection[str] = (),
     has_local_model: bool = False,
     tools: EnvironmentPool | None = None,
+    signatures: Signatures | None = None,
 ) -> Iterator[RunningRewards]:
     """Context manager in which each reward function runs in its own processes.
 
@@ -51,21 +57,24 @@ def running_rewards(
         given: see `RewardFunction.problem_with`.
         has_local_model: see `default_num_workers`.
         tools: their environment's reward may be added, under the name "environment".
+        signatures: as the first rank has found them; no process is started then until it is loaded or called.
 
     Raises:
         ConfigError: if a function cannot be loaded, or could not score the responses to one of the prompts.
     """
-    with UserCode() as user_code:
+    with UserCode(signatures) as user_code:
         weight = rewards.environment_weight
         is_added = None if weight is None else True
         sources = user_code.with_environment_reward(
-            _sources(rewards), tools, 1.0 if weight is None else weight, is_added
+            sources_of(rewards), tools, 1.0 if weight is None else weight, is_added
         )
         functions = {name: user_code.function(source) for name, source in sources.items()}
-        scorers = {}
+        scorers, all_processes = {}, []
         for name, source in sources.items():
             count = rewards.num_workers or default_num_workers(str(source.target), has_local_model)
-            processes = [functions[name], *start_processes(source.start, count - 1)]
+            start = partial(source.start, None if signatures is None else functions[name].signature)
+            processes = [functions[name], *start_processes(start, count - 1)]
+            all_processes += processes
             for process in processes:
                 process.is_one_of_several = len(sources) > 1
             scorers[name] = (
@@ -73,8 +82,8 @@ def running_rewards(
                 user_code.enter_context(contextlib.closing(PythonRewardModel(processes, None))),
             )
         if functions:
-            signatures = {f"--reward {sources[name].target}": each.signature for name, each in functions.items()}
-            check_records(signatures, records, given=given)
+            named = {f"--reward {sources[name].target}": each.signature for name, each in functions.items()}
+            check_records(named, records, given=given)
         identity: list[object] = [(name, function.signature.description) for name, function in functions.items()]
         weights = [source.weight for source in sources.values()]
         is_weighted = any(weight != 1 for weight in weights)
@@ -86,10 +95,12 @@ def running_rewards(
             rewards, sees=[functions[x].signature.view for x in rewards.by_name], environment_weight=weight
         )
         identity += [weights] if is_weighted else []
-        yield RunningRewards(scorer, functions, identity, decided, user_code.reward_in_words(sources, tools))
+        in_words = user_code.reward_in_words(sources, tools)
+        yield RunningRewards(scorer, functions, identity, decided, in_words, user_code.signatures, all_processes)
 
 
-def _sources(rewards: Rewards) -> dict[str, RewardSource]:
+def sources_of(rewards: Rewards) -> dict[str, RewardSource]:
+    """By name, without the environment's reward."""
     source = RewardSource("reward", "")
     if (seconds := rewards.timeout_s) is not None:
         first, total = max(TimeLimits.first_call, seconds), max(TimeLimits.total, 2 * seconds)

@@ -2,11 +2,16 @@
 
 import contextlib
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 import torch
 
+from nemo_aligner.distributed.out_of_memory import explaining_out_of_memory
 from nemo_aligner.optim.gradients import clip_gradients
+
+# Within the forward and backward pass of `optimizer_step`: discards its gradients, so that it can be repeated.
+GRADIENT_RESET: ContextVar[Callable[[], None] | None] = ContextVar("gradient_reset", default=None)
 
 
 def optimizer_step(
@@ -28,12 +33,23 @@ def optimizer_step(
 
     Returns:
         The loss, its metrics, and the gradient norm before clipping (None without clipping).
+
+    Raises:
+        OutOfMemory: in the optimizer step, or if smaller packs do not help. The update may be partly applied.
     """
-    with timer("forward_backward"):
+
+    def reset() -> None:
         optimizer.zero_grad()
         model.prepare_for_training_step()
-        loss, metrics = model.get_loss_and_metrics(batch=batch, forward_only=False)
-    with timer("optimizer"):
+
+    with timer("forward_backward"), explaining_out_of_memory("training"):
+        reset()
+        token = GRADIENT_RESET.set(reset)
+        try:
+            loss, metrics = model.get_loss_and_metrics(batch=batch, forward_only=False)
+        finally:
+            GRADIENT_RESET.reset(token)
+    with timer("optimizer"), explaining_out_of_memory("the optimizer step"):
         model.finish_training_step()
         grad_norm = clip_gradients(model, max_norm)
         optimizer.step()

@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from omegaconf import OmegaConf
 
@@ -35,6 +36,9 @@ class TimeLimits:
 class FunctionProcess:
     """Called like a `RewardFunction`, one call at a time.
 
+    Args:
+        signature: as another rank has found it. No process is started then until `load` or the first call.
+
     Attributes:
         signature: the `RewardFunction`, which cannot be called here, but tells what it takes.
         is_one_of_several: other rewards score the prompts that lack what this one needs.
@@ -52,25 +56,32 @@ class FunctionProcess:
         is_one_of_several: bool = False,
         completions: str = "text",
         sees: Sees = "auto",
+        signature: RewardFunction | None = None,
     ):
+        self.has_answered = False
+        self._worker: Any = None
         self._source, self.limits, self.is_one_of_several = source, limits, is_one_of_several
         self._first_limit_s = limits.first_call
         self._pool = WorkerPool(RewardService(source, constants, completions, sees))
         try:
-            self.signature = self._start()
+            self.signature = signature or self._start()
         except BaseException:
             self.close()
             raise
+
+    def load(self) -> None:
+        """Start the process unless it runs or was closed. Raises ConfigError as the constructor does."""
+        if not ((self._worker is not None and self._worker.is_alive) or self._pool.closed.is_set()):
+            self._start()
 
     def __call__(
         self, prompts: list[str], responses: list[str], *, within_s: float = math.inf, **columns: object
     ) -> list | Failure:
         """One attempt, of at most `within_s` seconds: a value or `Failure` per response, or one `Failure` for all."""
-        if not (self._worker.is_alive or self._pool.closed.is_set()):
-            try:
-                self._start()
-            except ConfigError as error:  # it started before, so this may pass, as when a judge is restarting
-                return Failure("busy", f"could not be started again: {error}")
+        try:
+            self.load()
+        except ConfigError as error:  # it started before, so this may pass, as when a judge is restarting
+            return Failure("busy", f"could not be started again: {error}")
         started = time.monotonic()
         timeout_s = min(within_s, self.limits.call if self.has_answered else self._first_limit_s)
         arguments = {"prompts": prompts, "responses": responses, **columns}

@@ -5,9 +5,10 @@ from dataclasses import dataclass
 
 from omegaconf import DictConfig
 
+from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, plain_dict, start_reward_function
+from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, plain_dict
 from nemo_aligner.rewards.names import full_target, implied_kwargs, reward_names
 from nemo_aligner.rewards.reasoning_view import Sees
 
@@ -32,13 +33,24 @@ class RewardSource:
     sees: Sees = "auto"
     name: str = ""  # tells equal rewards apart, each of which has its own processes
 
-    def start(self) -> FunctionProcess:
-        """A process of the function's own."""
+    def start(self, signature: RewardFunction | None = None) -> FunctionProcess:
+        """A process of the function's own; with `signature`, one that is not started yet (see `FunctionProcess`)."""
         limits = TimeLimits(self.first_timeout_s, self.timeout_s, self.total_timeout_s)
+        source = Source(self.key, self.full_target)
+        return FunctionProcess(
+            source, self.full_kwargs, limits, self.key != ONLY, self.completions, self.sees, signature
+        )
+
+    @property
+    def full_target(self) -> str:
         assert self.target is not None
-        kwargs = {**implied_kwargs(self.target), **plain_dict(Source(self.key, self.target), self.kwargs)}
-        target = full_target(self.target)
-        return start_reward_function(target, kwargs, self.key, limits, self.key != ONLY, self.completions, self.sees)
+        return full_target(self.target)
+
+    @property
+    def full_kwargs(self) -> dict:
+        """With the options that the target stands for."""
+        assert self.target is not None
+        return {**implied_kwargs(self.target), **plain_dict(Source(self.key, self.target), self.kwargs)}
 
 
 def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:

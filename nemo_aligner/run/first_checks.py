@@ -9,6 +9,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile, first_records
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.rewards.settings import RewardFunction, WeightedReward
+from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode
 from nemo_aligner.workers.process import place_on_node
 
@@ -38,7 +39,8 @@ def check_files_and_rewards(
     if scored:
         records = list(chain(*(first_records(path, NUM_CHECKED_RECORDS, form) for path in scored)))
         _check_reward_settings(cfg.model.rs)
-        user_code.try_out(cfg, records)
+        if is_first_process():  # another node's first rank may never score
+            user_code.try_out(cfg, records)
 
 
 def _check_reward_settings(rs: DictConfig) -> None:

@@ -13,6 +13,8 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.checkpoint.background_save import bytes_left_over
 from nemo_aligner.device import gpu_memory
+from nemo_aligner.generation.pacing import BYTES_PER_LOGIT, FEWEST_SEQUENCES
+from nemo_aligner.generation.sampling import FILTER_BYTES
 from nemo_aligner.log import log
 from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.optim.settings import kind_of
@@ -27,6 +29,9 @@ from nemo_aligner.run.model_size import (
 
 GIB = 2**30
 REST = 3 * GIB  # CUDA's context, kernels, and what a step needs for a moment
+# NCCL's buffers for one process group: 9 MiB for each direction of up to 32 channels.
+_PER_COMMUNICATOR = GIB // 2
+RESERVED, LONGEST_PROMPT = "model.rs.memory.reserved_gib", "model.rs.memory.longest_prompt"
 RECOMPUTED = {
     "model.activations_checkpoint_granularity": "full", "model.activations_checkpoint_method": "uniform",
     "model.activations_checkpoint_num_layers": 1,
@@ -45,7 +50,9 @@ SIZING_KEYS = (
     *(f"model.{key}" for key in _OF_THE_RUN if key != "optim"), "model.optim.name", "model.micro_batch_size",
     "model.num_moe_experts", "model.data.seq_length", "model.rs.length_params.max_length", "model.rs.training",
     "model.rs.loss_normalization", "model.rs.offload_adam_states", _KL_PENALTY, "trainer.precision",
-    "trainer.accelerator", "trainer.devices", "trainer.num_nodes",
+    "trainer.accelerator", "trainer.devices", "trainer.num_nodes", RESERVED, LONGEST_PROMPT,
+    "model.rs.sampling_params", "model.rs.generation.max_rows_in_flight", "model.rs.environment",
+    "model.data.data_impl",
 )  # fmt: skip
 
 
@@ -63,6 +70,8 @@ class RunMemory:
         on_gpu: whether GPUs hold it, or this machine's memory.
         reference: of the starting weights for a KL penalty, for each process: on the host, and between sampling and
             training also on its GPU.
+        graphs: of the CUDA graphs of sampling, with logits and top-p filtering. They stay on each GPU in training.
+        communication: of NCCL's buffers, on each GPU.
     """
 
     held: int
@@ -73,19 +82,24 @@ class RunMemory:
     checkpoint: int
     on_gpu: bool
     reference: int = 0
+    graphs: int = 0
+    communication: int = 0
 
     def at_least(self, streams: bool) -> int:
-        """However few tokens there are."""
+        """However few tokens there are; without graphs and buffers, whose sizes are rough or can be reduced."""
         state = self.passing if streams and self.passing is not None else self.state
         if not self.on_gpu:
             return self.held + state + self.gathered + self.reference
-        return max(self.held + max(state, self.gathered) + REST, self.in_training(0, streams))
+        return max(
+            self.held + max(state, self.gathered) + REST,
+            self.in_training(0, streams) - self.graphs - self.communication,
+        )
 
     def in_training(self, num_tokens: int, streams: bool) -> int:
         """With so many tokens at a time. A streamed state comes when their memory is free again."""
         activations = num_tokens * self.per_token
         passing = max(activations, self.reference) if self.on_gpu else activations + self.reference
-        return self.held + passing + (0 if streams else self.state) + REST
+        return self.held + passing + (0 if streams else self.state) + REST + self.graphs + self.communication
 
 
 def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
@@ -110,6 +124,7 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
         own["hidden_size"] * (4 * mlp_inner(own) + 4 * (own.get("override_vocab_size") or 0) // 3) // tensor_size
     )
     num_trained = num_adapted // shards if _has_adapters(own) else held_here
+    on_gpu, num_ranks = cfg.trainer.accelerator == "gpu", cfg.trainer.devices * cfg.trainer.num_nodes
     return RunMemory(
         held=held * held_here + of_trained * num_adapted // shards,
         state=state_here,
@@ -118,14 +133,39 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
         # the first stage has a share of the layers, but as many micro-batches under way as there are stages
         per_token=weight * saved_per_token(own, _is_fused(own), _is_recomputed(own)) // tensor_size,
         checkpoint=in_checkpoint * (num_adapted if _has_adapters(own) else whole),
-        on_gpu=cfg.trainer.accelerator == "gpu",
+        on_gpu=on_gpu,
+        graphs=_graph_pool(own, cfg, weight) if on_gpu else 0,
+        communication=communication_bytes(num_ranks, tensor_size, num_stages, num_sharing) if on_gpu else 0,
         reference=weight * num_trained if OmegaConf.select(cfg, _KL_PENALTY) else 0,
     )
 
 
+def communication_bytes(num_ranks: int, tensor_size: int, num_stages: int, num_sharing_experts: int = 1) -> int:
+    """Of NCCL on each GPU, for the process groups that have several ranks and are used."""
+    shards = tensor_size * num_stages
+    sizes = (num_ranks, num_ranks // shards, shards, tensor_size, num_stages, num_sharing_experts)
+    return _PER_COMMUNICATOR * sum(size > 1 for size in sizes)
+
+
+def _graph_pool(model: Mapping, cfg: DictConfig, weight_bytes: int) -> int:
+    """The engine runs more than the fewest sequences only where memory is ample."""
+    params = cfg.model.rs.sampling_params
+    is_filtered = params.use_greedy or params.top_k or 0 < params.top_p < 1 or params.repetition_penalty != 1
+    of_logits = (model.get("override_vocab_size") or 0) * (BYTES_PER_LOGIT if is_filtered else 2 * weight_bytes)
+    of_layer = 2 * weight_bytes * (mlp_inner(model) + 4 * model["hidden_size"])
+    num_rows = OmegaConf.select(cfg, "model.rs.generation.max_rows_in_flight") or FEWEST_SEQUENCES
+    return num_rows * (of_logits + of_layer) + (FILTER_BYTES if is_filtered else 0)
+
+
 def longest_sequence(cfg: DictConfig) -> int:
-    """Tokens, if prompts are no longer than responses may be."""
-    return min(cfg.model.data.seq_length, 2 * cfg.model.rs.length_params.max_length)
+    """Tokens. Unless that is known, prompts count as no longer than responses, and tool results as empty."""
+    max_length, prompt = cfg.model.rs.length_params.max_length, OmegaConf.select(cfg, LONGEST_PROMPT)
+    tools, response = OmegaConf.select(cfg, "model.rs.environment") or {}, max_length
+    if prompt and cfg.model.data.data_impl == "rollouts":
+        response = 0
+    elif tools.get("target") or tools.get("tools"):
+        response = tools.get("max_tokens") or (tools.get("max_turns") or 1) * max_length
+    return min(cfg.model.data.seq_length, (prompt or max_length) + response)
 
 
 def tokens_at_a_time(cfg: DictConfig) -> int:
@@ -151,9 +191,9 @@ def _is_recomputed(model: Mapping) -> bool:
 
 
 def memory_there(cfg: DictConfig) -> int:
-    """Bytes that each process has: those of its GPU, or its share of the machine's."""
+    """Bytes that each process has: those of its GPU that are not reserved, or its share of the machine's."""
     if cfg.trainer.accelerator == "gpu":
-        return gpu_memory(0)
+        return max(0, gpu_memory(0) - int((OmegaConf.select(cfg, RESERVED) or 0) * GIB))
     return host_memory() // cfg.trainer.devices
 
 

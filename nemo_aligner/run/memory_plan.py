@@ -205,6 +205,7 @@ def training_problem(model: Mapping, cfg: DictConfig) -> str | None:
         problem = (
             f"a model of {num_parameters(model) / 1e9:.1f} billion parameters takes {least / GIB:.0f} GiB of memory "
             f"{each}in training{' with --kl-penalty' if needed.reference else ''}, and {place} has {there / GIB:.0f}"
+            f"{_beside_others(cfg)}"
         )
     elif on_host(needed, cfg) > memory.host_memory():
         what = "the optimizer's state with the reference policy" if needed.reference else "the optimizer's state"
@@ -215,6 +216,11 @@ def training_problem(model: Mapping, cfg: DictConfig) -> str | None:
     else:
         return None
     return f"{problem}; {_smallest_change(_plain(model), _sizing_part(cfg))}"
+
+
+def _beside_others(cfg: DictConfig) -> str:
+    reserved = OmegaConf.select(cfg, memory.RESERVED) if cfg.trainer.accelerator == "gpu" else None
+    return f" beside the {reserved:.0f} of reward models and other processes ({memory.RESERVED})" if reserved else ""
 
 
 def _smallest_change(model: Mapping, cfg: DictConfig) -> str:
@@ -277,7 +283,7 @@ def check_room(cfg: DictConfig) -> None:
         fix = _as_typed(settings or {}) or "a lower model.micro_batch_size or model.rs.length_params.max_length"
         log.warning(
             f"training on {num_tokens} tokens at a time may take {peak / GIB:.0f} GiB, and a GPU has "
-            f"{there / GIB:.0f}; if it does, set {fix}"
+            f"{there / GIB:.0f}{_beside_others(cfg)}; if it does, set {fix}"
         )
     memory.check_disk(cfg, needed)
 
@@ -315,7 +321,11 @@ def plan_sampling(
     fitting = [
         (tp, pp)
         for tp, pp in possible
-        if weights[tp, pp] + REST + (weight_bytes * per_token * num_tokens + 4 * of_state) // (tp * pp) <= there
+        if weights[tp, pp]
+        + REST
+        + memory.communication_bytes(tp * pp, tp, pp)
+        + (weight_bytes * per_token * num_tokens + 4 * of_state) // (tp * pp)
+        <= there
     ]
     roomy = (layout for layout in fitting if weights[layout] <= _SHARE_OF_WEIGHTS * there)
     return next(roomy, min(fitting, key=weights.__getitem__, default=None))

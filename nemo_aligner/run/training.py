@@ -1,8 +1,10 @@
 """A training run, from its configuration to its end."""
 
 from contextlib import AbstractContextManager, closing, nullcontext
+from functools import partial
 from itertools import chain
 from pathlib import Path
+from typing import Any
 
 import torch
 from megatron.core import parallel_state
@@ -24,7 +26,7 @@ from nemo_aligner.data.nlp.builders import (
 from nemo_aligner.data.nlp.data_files import first_scored_records
 from nemo_aligner.data.nlp.held_out import KeptPrompts
 from nemo_aligner.data.nlp.prompt_tokens import text_of_record
-from nemo_aligner.distributed.agreement import is_replica_source
+from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
@@ -35,6 +37,7 @@ from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.config import RunConfig, resolve_config
 from nemo_aligner.run.continuing import checkpoint_to_resume
+from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.memory_plan import check_room
 from nemo_aligner.run.overview import tell_beginning, tell_end
 from nemo_aligner.run.pretrained import archive_for_run
@@ -91,10 +94,13 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
     config, supervisor = resolve_config(_with_archive(cfg)), supervisor or Supervisor()
     _check_checkpoint(config.values)
     with user_code or UserCode() as user_code:
-        check_user_code(config.values, user_code)
-        for_nemo, rules = config.for_nemo(), user_code.reward_rules(config.values)
+        rules, model = {}, config.settings.model
+        is_own_replica = model.tensor_model_parallel_size == model.pipeline_model_parallel_size == 1
+        if is_first_process() or is_own_replica:  # the others learn only in `_join_user_code` whether they score
+            check_user_code(config.values, user_code)
+            rules = user_code.reward_rules(config.values)
+        for_nemo = config.for_nemo()
         trainer = create_trainer(for_nemo, "rs")
-        trainer.tracked_settings |= rules
         check_room(config.values)
         join_started_processes(trainer)
         if (known_dir := config.settings.exp_manager.explicit_log_dir) is not None:
@@ -120,16 +126,25 @@ def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = No
     Raises:
         ConfigError: one line with the function, the place and the fix.
     """
-
-    def tokenize(record: dict, response: str) -> tuple[str, list[int]]:
-        tokenizer = load_tokenizer(model or cfg.pretrained_checkpoint.restore_from_path)
-        return text_of_record(record, tokenizer), [*tokenizer.text_to_ids(response), tokenizer.eos_id]
-
     records = list(first_scored_records(cfg.model.data, NUM_CHECKED_RECORDS))
-    check_chat_template(model or cfg.pretrained_checkpoint.restore_from_path, records)
-    functions = user_code.try_out(cfg, records, tokenize)
+    model = model or cfg.pretrained_checkpoint.restore_from_path
+    check_chat_template(model, records)
+    functions = user_code.try_out(cfg, records, lambda *given: _tokenized(load_tokenizer(model), *given))
     check_references(functions, chain(records, used_prompts(cfg)), len(user_code.reward_sources(cfg)))
     warn_of_hidden_keys(functions, records)
+
+
+def _tokenized(tokenizer: Any, record: dict, response: str) -> tuple[str, list[int]]:
+    return text_of_record(record, tokenizer), [*tokenizer.text_to_ids(response), tokenizer.eos_id]
+
+
+def _join_user_code(cfg: DictConfig, user_code: UserCode, tokenizer: Any) -> None:
+    """Load the rewards on the ranks that score, before a KV cache takes their memory. Collective over the job."""
+    signatures = from_first_process(lambda: user_code.signatures)
+    if torch.distributed.get_rank() > 0:
+        user_code.adopt(signatures)
+        records = list(first_scored_records(cfg.model.data, NUM_CHECKED_RECORDS))
+        user_code.try_out(cfg, records, partial(_tokenized, tokenizer), scores=is_replica_source())
 
 
 def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode, supervisor: Supervisor) -> bool:
@@ -144,6 +159,8 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
     init_peft(model, for_nemo.model)
     resumed_state = retrieve_custom_trainer_state_dict(trainer)
     init_distributed(trainer, model, cfg.model.get("transformer_engine", False))
+    _join_user_code(cfg, user_code, model.tokenizer)
+    trainer.tracked_settings |= user_code.reward_rules(cfg)
 
     train_ds, train_dataloader, val_dataloader = build_data(cfg, model, resumed_state, log_dir)
     init_using_ptl(trainer, model, dummy_dataloader(cfg, train_ds), train_ds)

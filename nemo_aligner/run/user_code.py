@@ -11,6 +11,7 @@ from nemo_aligner.environments.pool import EnvironmentPool, pool_of
 from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.formula import reward_in_words
 from nemo_aligner.rewards.function_process import FunctionProcess
@@ -20,30 +21,46 @@ from nemo_aligner.rewards.trial import Records, Tokenize, try_functions
 # Of each file, for a user's function: a later prompt without a key that it needs stops the run when it is scored.
 NUM_CHECKED_RECORDS = 1000
 
+_Identity = tuple[str, str, str | None]  # the key, name and target of a source
+Signatures = dict[_Identity, RewardFunction]
+
 
 class UserCode(contextlib.ExitStack):
     """Starts each process on first use, and ends all of them when the context is left.
 
     Training continues with the processes in which the code was tried, so a slow import is paid once.
+
+    Args:
+        signatures: see `adopt`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, signatures: Signatures | None = None) -> None:
         super().__init__()
-        self._functions: list[tuple[RewardSource, FunctionProcess]] = []
+        self._adopted = signatures or {}
+        self._functions: dict[_Identity, tuple[RewardSource, FunctionProcess]] = {}
         self._tools: tuple[EnvironmentSettings, EnvironmentPool | None] | None = None
         self.callback(self.close_tools)
 
+    @property
+    def signatures(self) -> Signatures:
+        """Of the functions that were asked for so far."""
+        return {identity: process.signature for identity, (_, process) in self._functions.items()}
+
+    def adopt(self, signatures: Signatures) -> None:
+        """Take what the first rank has found. These functions are then loaded only if this rank uses them."""
+        self._adopted = signatures
+
     def function(self, source: RewardSource) -> FunctionProcess:
         """The process of a reward function. Raises ConfigError if the function cannot be loaded."""
-        for known, process in self._functions:
-            if known == source or replace(known, sees=process.signature.view) == source:
+        identity = source.key, source.name, source.target
+        source = replace(source, remote_rm=None, weight=1.0, num_workers=1)  # the process depends on none of them
+        if identity in self._functions:
+            known, process = self._functions[identity]
+            if source in (known, replace(known, sees=process.signature.view)):
                 return process
-        for known, process in self._functions:
-            if replace(known, sees=source.sees) == source:  # a checkpoint has changed `sees` since the trial
-                process.close()
-        process = self.enter_context(contextlib.closing(source.start()))
-        self._functions = [each for each in self._functions if replace(each[0], sees=source.sees) != source]
-        self._functions.append((source, process))
+            process.close()  # a checkpoint has changed a setting since the trial; a GPU may not hold two copies
+        process = self.enter_context(contextlib.closing(source.start(self._adopted.get(identity))))
+        self._functions[identity] = source, process
         return process
 
     def tools(self, cfg: DictConfig) -> EnvironmentPool | None:
@@ -101,12 +118,13 @@ class UserCode(contextlib.ExitStack):
             pool.close()
 
     def try_out(
-        self, cfg: DictConfig, records: Records, tokenize: Tokenize | None = None
+        self, cfg: DictConfig, records: Records, tokenize: Tokenize | None = None, scores: bool = True
     ) -> dict[str, FunctionProcess]:
         """Try the tools and reward functions on real prompts; returns the functions by their names in messages.
 
         Args:
             tokenize: without it, functions that depend on the tokenizer are not called yet.
+            scores: whether this rank will score responses; if not, no function is loaded or called.
 
         Raises:
             ConfigError: one line with the function, the place and the fix.
@@ -117,7 +135,10 @@ class UserCode(contextlib.ExitStack):
             for _, record in records:
                 tools.check(record)
             tools.prepare_for([function.signature for function in functions.values()])
-        try_functions(functions, records, len(sources), tokenize, None if tools is None else tools.begun)
+        if scores:
+            for function in functions.values():
+                function.load()
+            try_functions(functions, records, len(sources), tokenize, None if tools is None else tools.begun)
         return functions
 
 

@@ -1,18 +1,22 @@
 """Starts a worker in a new interpreter: its environment variables and its output. Imports neither torch nor NeMo."""
 
+import importlib
 import os
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
 from io import TextIOWrapper
-from threading import Thread
+from threading import Thread, current_thread, main_thread
+from types import ModuleType
 from typing import BinaryIO
 
 from nemo_aligner.new_process import python
 
 _LAST_LINES_S = 1.0  # for printing what an ended process has written
 _OF_THE_JOB = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_", "TORCHELASTIC_")
+_LOCAL_RANKS = ("LOCAL_RANK", "SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK")  # the innermost launcher's first
+_selected_gpu = 0  # by the main thread, when it last started a worker
 
 
 class SpawnedProcess:
@@ -62,7 +66,7 @@ def _relay(output: BinaryIO, write: Callable[[str], None]) -> None:
 
 def place_on_node() -> int:
     """The number of this process among those of a job on this machine."""
-    return int(os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID") or 0)
+    return int(next(filter(None, map(os.environ.get, _LOCAL_RANKS)), 0))
 
 
 def environment_outside_the_job() -> dict[str, str]:
@@ -77,9 +81,19 @@ def _worker_environment() -> dict[str, str]:
     """
     own = environment_outside_the_job()
     own.setdefault("PYTHONUNBUFFERED", "1")  # so that what it prints appears at once, also through a pipe
-    cuda = getattr(sys.modules.get("torch"), "cuda", None)  # before it is there, only the first process comes here
-    if cuda is not None and cuda.device_count() > 1:
-        place = cuda.current_device() if cuda.is_initialized() else place_on_node()
-        names = own.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(cuda.device_count())))).split(",")
-        own["CUDA_VISIBLE_DEVICES"] = ",".join([names[place], *names[:place], *names[place + 1 :]])
+    if "torch" in sys.modules or place_on_node() > 0:
+        cuda = importlib.import_module("torch").cuda
+        if (count := cuda.device_count()) > 1:
+            place = _own_gpu(cuda) % count
+            names = own.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(count)))).split(",")
+            own["CUDA_VISIBLE_DEVICES"] = ",".join([names[place], *names[:place], *names[place + 1 :]])
     return own
+
+
+def _own_gpu(cuda: ModuleType) -> int:
+    """The GPU that this process has selected, or will select. torch says 0 in each thread that has selected none."""
+    global _selected_gpu
+    if current_thread() is main_thread():
+        current = cuda.current_device() if cuda.is_initialized() else 0
+        _selected_gpu = current if isinstance(current, int) else 0  # `compat.cpu` makes it the CPU
+    return _selected_gpu or place_on_node()

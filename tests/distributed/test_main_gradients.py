@@ -3,6 +3,8 @@
 The first replica has two packs, the second has one: a reduction per pack would wait in vain for the other replica.
 """
 
+import itertools
+
 import numpy as np
 import pytest
 import torch
@@ -30,16 +32,20 @@ def in_all_ways(rank: int, nemo_path: str, world_size: int) -> dict[str, tuple]:
     for way in WAYS:
         found[way] = main_gradients(nemo_path, world_size, way)
         end_layout()
+        if world_size > 1:
+            found[way, "out of memory"] = main_gradients(nemo_path, world_size, way, failing_pack=1 - rank)
+            end_layout()
     return found
 
 
-def main_gradients(nemo_path: str, world_size: int, way: str) -> tuple[int, float, list[np.ndarray]]:
+def main_gradients(nemo_path: str, world_size: int, way: str, failing_pack: int | None = None) -> tuple:
     """This replica's number of packs, the norm of all gradients, and the gradients that its optimizer would use."""
     from megatron.core import parallel_state
     from megatron.core.num_microbatches_calculator import get_num_microbatches
 
     from nemo_aligner.layers.packing import rows_of
     from nemo_aligner.optim.gradients import clip_gradients
+    from nemo_aligner.optim.step import GRADIENT_RESET
     from nemo_aligner.run.setup import init_using_ptl
 
     model = load_actor(
@@ -54,14 +60,29 @@ def main_gradients(nemo_path: str, world_size: int, way: str) -> tuple[int, floa
     batch = {"response_tokens": torch.randint(1, 300, (4, 12), generator=generator), "mask": mask}
     share = {key: value.chunk(dp_size)[dp_rank] for key, value in batch.items()}
     model.prepare_for_training()
-    model._optimizer.zero_grad()
-    model.prepare_for_training_step()
+
+    def reset():
+        model._optimizer.zero_grad()
+        model.prepare_for_training_step()
+
+    def run_out_of_memory(*_):
+        if next(numbers) == failing_pack:
+            raise torch.OutOfMemoryError
+
+    numbers = itertools.count()
+    model._gpt_model.embedding.register_forward_pre_hook(run_out_of_memory)
+    reset()
+    GRADIENT_RESET.set(reset)
     model.get_loss_and_metrics(share, forward_only=False)
     model.finish_training_step()
     gradients = []
     if not model.use_mcore_dist_optim:  # with it, each replica holds only a part of the sum
         gradients = [parameter.grad.numpy().copy() for parameter in model._optimizer.get_parameters_with_grad()]
-    return len(model._packs(rows_of(share), 12, get_num_microbatches())), clip_gradients(model, 1e9), gradients
+    return (
+        len(model._packed_passes.pack(rows_of(share), 12, get_num_microbatches())),
+        clip_gradients(model, 1e9),
+        gradients,
+    )
 
 
 @pytest.fixture(scope="module")
@@ -70,13 +91,15 @@ def of_one_and_two(tiny_nemo):
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_two_replicas_have_the_gradients_of_one(of_one_and_two, way):
-    ((num_packs, norm, expected),), results = ([found[way] for found in ranks] for ranks in of_one_and_two)
-    assert (num_packs, *(of_replica[0] for of_replica in results)) == (3, 2, 1)
+@pytest.mark.parametrize("fails", [False, True], ids=["enough memory", "the last pack of each runs out of memory"])
+def test_two_replicas_have_the_gradients_of_one(of_one_and_two, way, fails):
+    (of_one,), of_two = of_one_and_two
+    (num_packs, norm, expected), results = of_one[way], [x[(way, "out of memory") if fails else way] for x in of_two]
+    assert (num_packs, *(of_replica[0] for of_replica in results)) == (3, 2, 2 if fails else 1)
     # both round each pack's gradient to bf16 (8 bits); a different order of float32 sums adds next to nothing
     assert [of_replica[1] for of_replica in results] == pytest.approx([norm, norm], rel=2**-8)
     first, second = (of_replica[2] for of_replica in results)
     assert len(first) == len(expected) and (len(expected) > 0) == ("megatron-core" not in way)
-    for gradient, other, of_one in zip(first, second, expected, strict=True):
+    for gradient, other, exact in zip(first, second, expected, strict=True):
         assert np.array_equal(gradient, other)
-        assert np.linalg.norm(gradient - of_one) <= 2**-8 * np.linalg.norm(of_one)
+        assert np.linalg.norm(gradient - exact) <= 2**-8 * np.linalg.norm(exact)

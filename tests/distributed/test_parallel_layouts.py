@@ -216,7 +216,7 @@ def run_layout(model, save_path: str) -> dict:
         "padded_loss": padded_loss,
         "padded_errors": padded_errors,
         "is_packing": model._is_packing(),
-        "num_packs": (dp_rank, len(model._packs(rows_of(batch), ROW_WIDTH, get_num_microbatches()))),
+        "num_packs": (dp_rank, len(model._packed_passes.pack(rows_of(batch), ROW_WIDTH, get_num_microbatches()))),
         "tp_rank": parallel_state.get_tensor_model_parallel_rank(),
         "by_engine": by_engine,
         "rollouts": {key: value.tolist() for key, value in rollouts.items()},

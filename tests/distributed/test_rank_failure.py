@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from transformers import LlamaForSequenceClassification
 
+from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.run.run_lock import hold_log_dir
 from tests.distributed.launch import ForkedScript, environment
@@ -155,7 +156,7 @@ def start_script(
     ("launcher", "place", "rank", "message"),
     [
         ("slurm", "loss", 0, "ValueError: a loss that is none"),
-        ("lightning", "infer", 1, "RuntimeError: CUDA out of memory. Tried to allocate 2 GiB"),
+        ("lightning", "infer", 1, "RuntimeError: CUDA error: an illegal access"),
         ("torchrun", "data", 1, "RuntimeError: the prompts are odd"),
     ],
 )
@@ -180,6 +181,18 @@ def test_prompts_that_one_rank_cannot_read_end_the_run_on_all_in_one_line(workpl
     )
     assert codes == [2, 2], stderr[-3000:]
     assert stderr.splitlines()[-1] == "error: the prompts are gone" and stderr.count("the prompts are gone") == 1
+
+
+@pytest.mark.parametrize(("size", "saved"), [(1, [1]), (2, [])], ids=["replicas", "tensor parallelism"])
+def test_a_rank_that_stays_out_of_memory_ends_the_run_with_the_setting(workplace, size, saved):
+    """Replicas agree to stop and write a checkpoint; a tensor-parallel rank leaves the other one in a collective."""
+    folder, script = workplace / f"memory_{size}", Path(__file__).with_name("fail_on_rank.py")
+    arguments = command(folder.name, "trainer.devices=2", f"model.tensor_model_parallel_size={size}")[2:]
+    codes, stderr = start_script("slurm", script, arguments, workplace, FAIL="memory:1")
+    assert all(codes) and "Traceback" not in stderr and stderr.count("out of memory in") == 1, stderr[-3000:]
+    assert "out of memory in training; set a lower model.rs.training.max_tokens_per_pack" in stderr.splitlines()[-1]
+    checkpoint = newest_complete_checkpoint(folder / "checkpoints")
+    assert ([] if checkpoint is None else [read_counters(checkpoint)["step"]]) == saved
 
 
 @pytest.fixture(scope="module")

@@ -8,8 +8,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.simulated_gpu import Device, accepted, simulate_phase, simulated_gpu
 from nemo_aligner import tensors
-from nemo_aligner.generation import micro_batch, scheduler
+from nemo_aligner.generation import micro_batch, sampling, scheduler
 from nemo_aligner.generation.engine import Engine
+from nemo_aligner.generation.kv_cache import USABLE_SHARE
 from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.pacing import concurrent_sequences
@@ -135,3 +136,19 @@ def test_adaptive_sampling_takes_less_simulated_time_than_sampling_everything(
 )
 def test_concurrency_follows_the_memory(bytes_per_position, length, num_logits, expected):
     assert concurrent_sequences(100 * 2**30, bytes_per_position * length, num_logits) == expected
+
+
+def test_the_logits_of_all_sequences_fit_beside_the_kv_cache():
+    free = 2 * 2**30
+    num_rows = concurrent_sequences(int(USABLE_SHARE * free), 2**26, 256_000)
+    assert num_rows >= 64 and num_rows * 256_000 * (2 + 4) <= (1 - USABLE_SHARE) * free
+
+
+def test_top_p_filters_a_bounded_number_of_logits_at_a_time(monkeypatch):
+    sizes, keep_top_p = [], sampling.keep_top_p
+    logits, uniform = torch.randn(7, 300), torch.rand(7, dtype=torch.float64)
+    expected = sampling.sample(logits, None, SamplingParams(top_p=0.9), uniform)
+    monkeypatch.setattr(sampling, "_NUMBERS_AT_ONCE", 900)
+    monkeypatch.setattr(sampling, "keep_top_p", lambda x, p: sizes.append(len(x)) or keep_top_p(x, p))
+    assert torch.equal(sampling.sample(logits, None, SamplingParams(top_p=0.9), uniform), expected)
+    assert sizes == [3, 3, 1]

@@ -14,7 +14,7 @@ from transformers import LlamaForCausalLM
 from nemo_aligner.compat.torch import float32_accumulation
 from nemo_aligner.layers import logprobs
 from nemo_aligner.layers.norm import _has_kernel
-from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
+from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor, passes
 from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
 from nemo_aligner.models.settings import TrainingSettings
 from nemo_aligner.rollout import Prompt, Rollout
@@ -177,7 +177,7 @@ def test_nothing_in_the_loop_over_packs_makes_the_host_wait(tiny_nemo, monkeypat
     actor = load_in_bfloat16(tiny_nemo, "O2 fused")
     training_step(actor, packing=True)
     num_packs = []
-    run = megatron_gpt_rs_actor.get_forward_backward_func()
+    run = passes.get_forward_backward_func()
 
     def forward_backward(num_microbatches, **kwargs):
         num_packs.append(num_microbatches)
@@ -187,7 +187,7 @@ def test_nothing_in_the_loop_over_packs_makes_the_host_wait(tiny_nemo, monkeypat
         finally:
             torch.cuda.set_sync_debug_mode("default")
 
-    monkeypatch.setattr(megatron_gpt_rs_actor, "get_forward_backward_func", lambda: forward_backward)
+    monkeypatch.setattr(passes, "get_forward_backward_func", lambda: forward_backward)
     training_step(actor, packing=True)
     assert num_packs == [NUM_PACKS]
 

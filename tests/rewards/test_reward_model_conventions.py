@@ -295,3 +295,16 @@ def test_an_adapter_without_a_head_is_refused(tmp_path, task, message):
     save_adapter(tmp_path, task_type=task)
     with pytest.raises(ConfigError, match=message):
         by_name(tmp_path / "adapter", label=0)
+
+
+def test_a_batch_that_runs_out_of_memory_is_scored_in_halves(tmp_path):
+    def fits_two(module, args, kwargs):
+        if len(kwargs["input_ids"]) > 2:
+            raise torch.OutOfMemoryError
+
+    model = RewardModel(str(save_encoder(tmp_path, "roberta")))
+    texts = [(None, "one", "two " * count) for count in (3, 1, 5, 2, 4)]
+    expected = model.rewards_of(texts)
+    model._model.register_forward_pre_hook(fits_two, with_kwargs=True)
+    model._reserve_memory()
+    assert model.rewards_of(texts) == pytest.approx(expected, abs=1e-5) and len(set(expected)) == 5

@@ -28,6 +28,7 @@ from nemo_aligner.run.model_size import num_parameters
 from nemo_aligner.run.pretrained_config import stored_config
 from tests.run.published import PUBLISHED
 from tests.tiers import slow_except
+from tests.tiny import save_tokenizer
 
 GPUS = {24: 23.6, 80: 79.2, 141: 139.8}  # GB on the box, and GiB that torch reports
 composed_once = functools.cache(command_line._composed)  # Hydra would take half the time of these tests
@@ -44,12 +45,13 @@ def machine(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     Path("prompts.jsonl").write_text("".join(json.dumps({"text": f"{n} +", "answer": n}) + "\n" for n in range(200)))
 
-    def of(count, gigabytes):
-        properties = SimpleNamespace(total_memory=int(GPUS[gigabytes] * GIB))
+    def of(count, gigabytes, used=0):
+        properties = SimpleNamespace(total_memory=(size := int(GPUS[gigabytes] * GIB)))
         monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
         monkeypatch.setattr(torch.cuda, "get_device_capability", lambda index: (9, 0))
         monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: properties)
         monkeypatch.setattr(torch.cuda, "get_per_process_memory_fraction", lambda index: 1.0)
+        monkeypatch.setattr(torch.cuda, "mem_get_info", lambda index: (size - int(used * GIB), size))
         monkeypatch.setattr(memory, "host_memory", lambda: 200 * count * GIB)
 
     return of
@@ -105,10 +107,10 @@ def test_doctor_and_the_commands_agree(machine, name):
     [
         ("Llama-3.1-8B", 8, 80, {}, ""),
         ("Llama-3.1-8B", 1, 80, {}, "streamed optimizer state"),
-        ("Llama-3.3-70B", 8, 80, {"lora": True}, "TP=2"),
+        ("Llama-3.3-70B", 8, 80, {"lora": True}, "TP=2, activation checkpointing"),
         ("Qwen3.5-35B-A3B", 1, 80, {"lora": True}, "LoRA on attention only"),
         ("Qwen3.5-35B-A3B", 1, 141, {"lora": True}, ""),
-        ("Qwen3.5-35B-A3B", 8, 24, {"lora": True}, "TP=2, PP=2, LoRA on attention only"),
+        ("Qwen3.5-35B-A3B", 8, 24, {"lora": True}, "TP=2, PP=2, LoRA on attention only, activation checkpointing"),
         ("Qwen3-30B-A3B", 8, 141, {}, "EP=4"),
         ("Llama-3.3-70B", 8, 80, {"lora": True, "tensor_parallel": 8}, "TP=8"),
     ],
@@ -186,3 +188,66 @@ def test_the_reference_policy_takes_the_trained_weights_once_more(machine, flags
     assert plain.reference == 0 and needed.reference / 1e9 == pytest.approx(gigabytes, rel=0.01)
     assert needed.in_training(0, True) - plain.in_training(0, True) == needed.reference
     assert memory.on_host(needed, with_kl) - memory.on_host(plain, with_kl) == needed.reference
+
+
+def reward_model(**more) -> str:
+    """A classifier of the size of Llama 3.1 8B, with 7.5 billion parameters."""
+    config = {**PUBLISHED["Llama-3.1-8B"][1], "architectures": ["LlamaForSequenceClassification"], "num_labels": 1}
+    Path("judge_model").mkdir(exist_ok=True)
+    Path("judge_model/config.json").write_text(json.dumps({**config, **more}))
+    return "judge_model"
+
+
+@pytest.mark.parametrize(
+    ("dtype", "settings", "gigabytes"),
+    [
+        ("bfloat16", [], 15.0),
+        (None, [], 30.0),
+        ("bfloat16", ["model.rs.reward.num_workers=2"], 30.0),
+        ("bfloat16", ["model.rs.reward.kwargs={device: cpu}"], 0),
+    ],
+)
+def test_a_reward_model_is_planned(machine, dtype, settings, gigabytes):
+    machine(1, 80)
+    cfg = planned("Qwen3-4B", *settings, reward=[reward_model(dtype=dtype)])
+    assert gigabytes <= cfg.model.rs.memory.reserved_gib * GIB / 1e9 <= 1.2 * gigabytes
+    assert cfg.model.rs.training.stream_adam_states == (gigabytes > 0)
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [({}, 14), ({"LOCAL_RANK": "1"}, 14), ({"RANK": "0", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}, 0)],
+    ids=["first rank", "rank that the first has started", "torchrun"],
+)
+def test_memory_in_use_is_measured_where_all_ranks_learn_the_same(machine, monkeypatch, variables, expected):
+    machine(2, 80, used=14.75)
+    planned("Qwen3-4B")
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    machine(2, 80, used=50 if variables else 14.75)  # the first rank has loaded its model by now
+    assert planned("Qwen3-4B").model.rs.memory.reserved_gib == expected
+
+
+def test_refusals_name_the_reserved_memory(machine):
+    machine(1, 24)
+    with pytest.raises(ConfigError, match="has 8 beside the 16 of reward models"):
+        planned("Llama-3.1-8B", lora=True, reward=[reward_model(dtype="bfloat16")])
+    with pytest.raises(ConfigError, match="beside 16 GiB of reward models"):
+        layout.parallel_sizes(stored_config(folder_of("Llama-3.1-8B")), Resources(), 256, reserved=16 * GIB)
+
+
+def test_the_longest_prompt_that_is_used_decides(machine):
+    machine(1, 24)
+    save_tokenizer(folder_of("Qwen2.5-7B"))
+    assert plan_in_words(planned("Qwen2.5-7B", lora=True)) == ""
+    with Path("prompts.jsonl").open("a") as file:  # each character is a token; the second prompt is over-long
+        file.writelines(json.dumps({"text": "#" * count, "answer": 1}) + "\n" for count in (1500, 2100))
+    cfg = planned("Qwen2.5-7B", "model.data.seq_length=2048", lora=True)
+    assert memory.longest_sequence(cfg) == 1500 + 256 and plan_in_words(cfg) == "activation checkpointing"
+
+
+def test_top_p_and_nccl_are_planned(machine):
+    machine(4, 80)
+    configs = (planned("Llama-3.1-8B", lora=True, **flags) for flags in ({"devices": 1}, {"top_p": 0.95}))
+    plain, filtered = (memory.memory_of_run(cfg.model, cfg) for cfg in configs)
+    assert filtered.graphs - plain.graphs >= 512 * 128_256 * 4 and plain.communication == 0 < filtered.communication

@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from nemo_aligner.compat.torch import float32_accumulation
 from nemo_aligner.layers import logprobs, packed_forward, packing
 from nemo_aligner.layers.target_logprobs import TargetLogprobs, add_piece_
-from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
+from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor, passes
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.settings import TrainingSettings
 from tests.rounding import assert_only_rounding
@@ -38,7 +38,7 @@ ROWS = [
 
 def with_small_packs(actor, tokens_of_a_row: int):
     """The actor, its packs limited to `tokens_of_a_row` per row of a micro-batch, so a small batch makes several."""
-    actor._max_tokens_of_a_pack = lambda width: actor.cfg.micro_batch_size * tokens_of_a_row
+    actor._packed_passes._max_tokens = lambda width: actor.cfg.micro_batch_size * tokens_of_a_row
     return actor
 
 
@@ -151,7 +151,7 @@ def test_packed_equals_padded(actor, monkeypatch, micro_batch_size, num_packs):
         packs.extend(packing.pack_batch(*args, **kwargs))
         return packs
 
-    monkeypatch.setattr(megatron_gpt_rs_actor, "pack_batch", pack_batch)
+    monkeypatch.setattr(passes, "pack_batch", pack_batch)
     assert_same(training_step(actor, batch, micro_batch_size), padded)
     assert len(packs) == num_packs
     assert max(pack.tokens_1T.size(1) for pack in packs) <= micro_batch_size * ROW_WIDTH
@@ -234,8 +234,8 @@ def test_a_pack_holds_twice_a_padded_micro_batch_where_a_token_takes_half(llama,
         given.append(max_tokens)
         return packing.pack_batch(*args, max_tokens=max_tokens, **kwargs)
 
-    monkeypatch.setattr(megatron_gpt_rs_actor, "pack_batch", pack_batch)
-    monkeypatch.delattr(llama, "_max_tokens_of_a_pack")
+    monkeypatch.setattr(passes, "pack_batch", pack_batch)
+    monkeypatch.delattr(llama._packed_passes, "_max_tokens")
     for batch in (make_batch(ROWS), make_batch(ROWS, width=30)):
         training_step(llama, batch, 2)
     monkeypatch.setattr(llama, "_training", TrainingSettings(max_tokens_per_pack=25))

@@ -33,7 +33,7 @@ def test_neither_tokens_nor_keys_outgrow_a_pack():
 @pytest.mark.parametrize("window", [None, 9])
 def test_loss_and_gradients_are_those_of_transformers(tiny_hf, tiny_nemo, window):
     actor, batch = load_actor(tiny_nemo, window_size=window and [window - 1, 0]), make_batch(ROWS)
-    assert [pack.sequences.lengths for pack in actor._packs(rows_of(batch), 90, 6)] == [[72, 1, 20, 71, 1]]
+    assert [pack.sequences.lengths for pack in actor._packed_passes.pack(rows_of(batch), 90, 6)] == [[72, 1, 20, 71, 1]]
     theirs = MistralForCausalLM.from_pretrained(tiny_hf, sliding_window=window)  # a Llama with a window
     loss = token_loss(hf_logprobs(theirs, batch["response_tokens"]), batch["mask"])
     assert_same(training_step(actor, batch), hf_training_step(theirs, actor, loss))

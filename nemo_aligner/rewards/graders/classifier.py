@@ -13,7 +13,7 @@ from nemo_aligner.rewards.model_inputs import Chat, Encoding, InputOptions, Mode
 from nemo_aligner.rewards.texts import whole_chat
 
 # Batches are sorted by length, so small ones have less padding. A CPU gains nothing from large ones.
-_BATCH_TOKENS_ON_CPU, _BATCH_TOKENS = 384, 8192
+_BATCH_TOKENS_ON_CPU, BATCH_TOKENS = 384, 8192
 
 
 @dataclass(frozen=True)
@@ -38,6 +38,17 @@ class RewardModel(Grader):
     def __post_init__(self) -> None:
         """Loads the model, so that a wrong name is found before anything is sampled."""
         _ = self._output, self._inputs, self._can_pad
+        if self._model.device.type == "cuda":
+            self._reserve_memory()
+
+    def _reserve_memory(self) -> None:
+        """Score a full batch. torch keeps the memory, which the policy's KV cache would otherwise take first."""
+        text = "word " * 100
+        self.rewards_of([(None, text, text)] * (self._tokens_per_batch // 200 + 1))
+
+    @property
+    def _tokens_per_batch(self) -> int:
+        return self.batch_tokens or (_BATCH_TOKENS_ON_CPU if self._model.device.type == "cpu" else BATCH_TOKENS)
 
     def __call__(self, prompts: Sequence[str], responses: Sequence[str], records: Sequence[Mapping]) -> list:
         """As `rewards_of`."""
@@ -56,7 +67,7 @@ class RewardModel(Grader):
                 inputs[row] = self._inputs.encode(*text)
             except ValueError as error:
                 rewards[row] = ValueError(str(error))
-        most = self.batch_tokens or (_BATCH_TOKENS_ON_CPU if self._model.device.type == "cpu" else _BATCH_TOKENS)
+        most = self._tokens_per_batch
         for waiting in self._batchable(inputs):
             while waiting:
                 size = max(1, most // len(inputs[waiting[0]]["input_ids"])) if self._can_pad else 1
@@ -73,13 +84,19 @@ class RewardModel(Grader):
         return groups.values()
 
     def _score(self, inputs: list[Encoding]) -> list[float]:
+        """In two halves if the GPU has no room for all."""
         import torch
 
         batch = self._tokenizer.pad(
             inputs, padding=len(inputs) > 1, padding_side="right", return_attention_mask=True, return_tensors="pt"
         )
-        with torch.inference_mode():
-            return self._model(**batch.to(self._model.device)).logits[:, self._output].float().tolist()
+        try:
+            with torch.inference_mode():
+                return self._model(**batch.to(self._model.device)).logits[:, self._output].float().tolist()
+        except torch.OutOfMemoryError:
+            if len(inputs) == 1:
+                raise
+        return self._score(inputs[: len(inputs) // 2]) + self._score(inputs[len(inputs) // 2 :])
 
     @functools.cached_property
     def _can_pad(self) -> bool:

@@ -15,7 +15,6 @@ import torch
 from megatron.core import parallel_state, tensor_parallel
 from megatron.core.dist_checkpointing.mapping import ShardedStateDict
 from megatron.core.num_microbatches_calculator import get_num_microbatches
-from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
 from megatron.core.utils import get_attr_wrapped_model
 from nemo.collections.nlp.models.language_modeling.megatron_gpt_model import MegatronGPTModel
 from nemo.collections.nlp.modules.common.lm_utils import pad_batch
@@ -43,14 +42,14 @@ from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, witho
 from nemo_aligner.layers.masks import attention_mask_and_position_ids, blocked_later
 from nemo_aligner.layers.mixture_layer import check_gathered, mixtures_of
 from nemo_aligner.layers.packed_forward import packed_forward, unsupported_by_packing
-from nemo_aligner.layers.packing import Pack, pack_batch, rows_of
-from nemo_aligner.layers.spec import fuses_all_layers
+from nemo_aligner.layers.packing import Pack, rows_of
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
 from nemo_aligner.models.nlp.gpt import direct_use
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
 from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, fill_missing_keys, switch_off_O2_in_float32
 from nemo_aligner.models.nlp.gpt.lora import adapter_state, sharded_adapters
+from nemo_aligner.models.nlp.gpt.passes import PackedPasses, run_schedule
 from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
 from nemo_aligner.models.nlp.gpt.response_logprobs import response_logprobs
 from nemo_aligner.models.settings import ModelSettings, TrainingSettings
@@ -100,6 +99,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self._inference_mode = InferenceMode(self)
         self._rollout_generator = RolloutGenerator(self, GenerationSettings.of(cfg.rs.get("generation")))
         self._training = TrainingSettings.of(cfg.rs.get("training"))
+        self._packed_passes = PackedPasses(self)
         self.seed_sampling()
         self.rs_trainer_state: dict[str, int] | None = None
         self.rs_settings: dict | None = None  # settings that determine the run's results; set by `init_using_ptl`
@@ -218,7 +218,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             batch: a `RolloutBatch`, or a mapping with `response_tokens` int64 [rows, S] and `mask` float [rows, S - 1],
                 on the CPU. The rows are split in order into `get_num_microbatches()` micro-batches of
                 `cfg.micro_batch_size`. With packing, unless there are pipeline stages or the loss is per micro-batch,
-                each replica uses as few as its tokens need, with at most `_max_tokens_of_a_pack` tokens each; a
+                each replica uses as few as its tokens need, with at most `max_tokens_per_pack` tokens each; a
                 `RolloutBatch` may then have any number of rows. Optional `weights`, float [rows] of either sign,
                 multiply the rows' terms of the loss; the denominator remains the sum of the mask.
 
@@ -246,9 +246,9 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             width = batch.width if isinstance(batch, RolloutBatch) else batch["response_tokens"].size(1)
             if weights is not None:
                 rows = [(tokens, mask * weight) for (tokens, mask), weight in zip(rows, weights, strict=True)]
-            microbatches = self._packs(rows, width, num_microbatches)
-            step = self._packed_forward_output_and_loss_func(num_loss_tokens, len(microbatches))
-            width, micro_batch_size = microbatches[0].tokens_1T.size(1), 1
+            step_for = functools.partial(self._packed_forward_output_and_loss_func, num_loss_tokens)
+            results = self._packed_passes.run(rows, width, num_microbatches, step_for, forward_only)
+            losses = [reported for _, reported in results]
         else:
             masks = batch["mask"] if weights is None else batch["mask"].cpu() * weights[:, None]
             parts = zip(batch["response_tokens"].chunk(num_microbatches), masks.chunk(num_microbatches), strict=True)
@@ -258,20 +258,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
                 "is_weighted": is_weighted,
             }
             microbatches = [{"response_tokens": tokens, "mask": mask, **of_batch} for tokens, mask in parts]
-            step = self.get_actor_forward_output_and_loss_func()
-            width, micro_batch_size = batch["response_tokens"].size(1), self.cfg.micro_batch_size
-        # Backward in this thread: repeatedly handing over to autograd's GPU thread and back, an H100 host took 0.17 to
-        # 0.20 s (medians) to launch what a single thread launches in 0.14 s (torch 2.11).
-        with torch.autograd.set_multithreading_enabled(False):
-            losses = get_forward_backward_func()(
-                forward_step_func=step,
-                data_iterator=self._iterator_per_chunk(microbatches),
-                model=self.model,
-                num_microbatches=len(microbatches),
-                forward_only=forward_only,
-                seq_length=width,
-                micro_batch_size=micro_batch_size,
-            )
+            step, width = self.get_actor_forward_output_and_loss_func(), batch["response_tokens"].size(1)
+            losses = run_schedule(self, step, microbatches, width, self.cfg.micro_batch_size, forward_only)
         metrics = {name: _global_mean(losses, name) for name in (("loss", "nll") if is_weighted else ("loss",))}
         return metrics["loss"], metrics
 
@@ -307,46 +295,9 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     def trains_on_packs(self) -> bool:
         return self._is_packing() and not self._is_loss_per_micro_batch()
 
-    def _packs(self, rows: list[tuple[torch.Tensor, torch.Tensor]], width: int, num_microbatches: int) -> list[Pack]:
-        """Pack rows that would be `width` tokens wide; with a loss per micro-batch, each keeps its micro-batch.
-
-        With pipeline stages there are always `num_microbatches`: fewer would enlarge the pipeline bubble, and virtual
-        stages need a multiple of the number of stages.
-        """
-        config = self.model_parallel_config
-        has_stages = parallel_state.get_pipeline_model_parallel_world_size() > 1
-        max_tokens = None if has_stages else self._max_tokens_of_a_pack(width)
-        pack = functools.partial(
-            pack_batch,
-            rows,
-            in_order=self._is_loss_per_micro_batch(),
-            equal_lengths=has_stages,
-            multiple=config.tensor_model_parallel_size if config.sequence_parallel else 1,
-            share_up_to=max_tokens if max_tokens and fuses_all_layers(self._gpt_model) else 0,
-        )
-        packs = pack(num_microbatches, max_tokens=max_tokens)
-        if config.expert_model_parallel_size > 1:  # these replicas exchange tokens in every layer
-            most = over_ranks("MAX", len(packs), parallel_state.get_expert_model_parallel_group())
-            return packs if len(packs) == most else pack(most)
-        return packs
-
     @property
     def _gpt_model(self) -> torch.nn.Module:
         return get_attr_wrapped_model(self.get_model_module_list()[0], "decoder", return_model_obj=True)
-
-    def _max_tokens_of_a_pack(self, width: int) -> int:
-        """As configured, else the size of a padded micro-batch of this width, or twice that if all layers are fused.
-
-        With fused layers a token in a pack takes about half of the memory of a padded one, or less if the latter had
-        unfused attention or all logits (benchmarks/train_step.py). The layers' own modules save as much per token as
-        without packing, and so do experts, and full recomputation, which keeps the input of each layer.
-        """
-        if self._training.max_tokens_per_pack is not None:
-            return self._training.max_tokens_per_pack
-        gpt_model = self._gpt_model
-        keeps_as_much = gpt_model.config.recompute_granularity == "full" or gpt_model.config.num_moe_experts
-        takes_half = fuses_all_layers(gpt_model) and not keeps_as_much
-        return self.cfg.micro_batch_size * (2 * width if takes_half else width)
 
     def _packed_forward_output_and_loss_func(self, num_loss_tokens: torch.Tensor, num_microbatches: int) -> Callable:
         """As `get_actor_forward_output_and_loss_func`, over packs; the last stage's output is log-probabilities [R].
@@ -434,11 +385,6 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             "response_tokens": tokens if is_first or is_last else None,
             "mask": microbatch["mask"].to(current_device(), non_blocking=True) if is_last else None,
         }
-
-    def _iterator_per_chunk(self, microbatches: list) -> Iterator | list[Iterator]:
-        if isinstance(self.model, list) and len(self.model) > 1:
-            return [iter(microbatches) for _ in self.model]
-        return iter(microbatches)
 
     def prepare_for_training(self) -> None:
         """Set batch sizes for training and bring the optimizer states back to the device.
@@ -664,6 +610,12 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         if self.distributed_adam_offload_manager is not None:
             with contextlib.suppress(torch.OutOfMemoryError):
                 self._optimizer_offload.start_onload()
+
+    def free_spare_memory(self) -> None:
+        """After an out-of-memory error: undo `prefetch_adam_states`, and free the engine's graphs and buffers."""
+        self._rollout_generator.release(with_graphs=True)
+        if self._is_prefetching_states:
+            self.offload_adam_states()
 
     def onload_adam_states(self) -> None:
         """Bring offloaded optimizer states back to the device."""

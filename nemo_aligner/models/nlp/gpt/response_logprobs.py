@@ -6,13 +6,13 @@ from typing import Any
 import torch
 from megatron.core import parallel_state
 from megatron.core.num_microbatches_calculator import get_num_microbatches
-from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
 
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp, common_width, over_ranks
 from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, without_padding
 from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import Pack
+from nemo_aligner.models.nlp.gpt.passes import run_schedule
 from nemo_aligner.optim.gradients import set_eval, set_sync_funcs, set_train
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from nemo_aligner.tensors import round_up
@@ -49,14 +49,14 @@ def response_logprobs(policy: Policy, rollouts: Sequence[Rollout]) -> list[float
 def _of_packs(policy: Policy, rows: list[Rollout], width: int) -> torch.Tensor:
     """float64 [rows], valid on the last stage. A token's weight in its pack is the number of its row, from 1."""
     numbered = [(each.tokens, each.loss_mask() * number) for number, each in enumerate(rows, start=1)]
-    packs: list[Pack] = policy._packs(numbered, width, len(rows) // policy.cfg.micro_batch_size)
 
     def forward(pack: Pack, chunk: torch.nn.Module) -> torch.Tensor:
         return packed_forward(chunk, pack.to(current_device()))
 
     sums = torch.zeros(1 + len(rows), dtype=torch.float64)
-    outputs = _through_pipeline(policy, forward, packs, packs[0].tokens_1T.size(1), 1)
-    for pack, logprobs_R in zip(packs, outputs, strict=False):
+    step, num_packs = _pipeline_step(policy, forward), len(rows) // policy.cfg.micro_batch_size
+    results = policy._packed_passes.run(numbered, width, num_packs, lambda _: step, True, collect_non_loss_data=True)
+    for pack, logprobs_R in results:
         sums.index_add_(0, pack.weights_R.long(), logprobs_R.cpu().double())
     return sums[1:]
 
@@ -76,14 +76,13 @@ def _of_padded_rows(policy: Policy, rows: list[Rollout], width: int) -> torch.Te
         return torch.where(inputs["mask"] != 0, logprobs, 0.0).sum(dim=1, dtype=torch.float64)
 
     microbatches = [{"response_tokens": tokens, "mask": mask} for tokens, mask in parts]
-    outputs = _through_pipeline(policy, forward, microbatches, width, size)
+    step = _pipeline_step(policy, forward)
+    outputs = run_schedule(policy, step, microbatches, width, size, forward_only=True, collect_non_loss_data=True)
     return torch.cat(outputs) if outputs else torch.zeros(len(rows), dtype=torch.float64)
 
 
-def _through_pipeline(
-    policy: Policy, forward: Callable[[Any, torch.nn.Module], torch.Tensor], microbatches: list, width: int, size: int
-) -> list[torch.Tensor]:
-    """On the last stage, what `forward` returns for each micro-batch of `size` rows; on the others, nothing."""
+def _pipeline_step(policy: Policy, forward: Callable[[Any, torch.nn.Module], torch.Tensor]) -> Callable:
+    """A step whose result on the last stage is what `forward` returns for the micro-batch."""
 
     def step(data_iterator: Iterator, chunk: torch.nn.Module) -> tuple[torch.Tensor, Callable]:
         output = forward(next(data_iterator), chunk)
@@ -91,13 +90,4 @@ def _through_pipeline(
             output = output.to(policy.model_parallel_config.pipeline_dtype)
         return output, lambda result, non_loss_data: result
 
-    return get_forward_backward_func()(
-        forward_step_func=step,
-        data_iterator=policy._iterator_per_chunk(microbatches),
-        model=policy.model,
-        num_microbatches=len(microbatches),
-        forward_only=True,
-        seq_length=width,
-        micro_batch_size=size,
-        collect_non_loss_data=True,
-    )
+    return step

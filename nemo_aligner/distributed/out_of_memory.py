@@ -1,0 +1,110 @@
+"""Recognizes an out-of-memory error, retries with less, and ends a run for which that is not enough."""
+
+import contextlib
+import gc
+import re
+import traceback
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import torch
+
+from nemo_aligner.distributed.agreement import world_size
+from nemo_aligner.errors import CommandFailed, RewardError
+from nemo_aligner.log import log
+
+T = TypeVar("T")
+
+# CUDA's runtime, Triton, NCCL, cuBLAS and cuDNN allocate outside torch's allocator, and raise plain RuntimeErrors.
+_MESSAGES = re.compile(r"out of memory|_STATUS_ALLOC_FAILED|can't allocate memory")
+_SHORTER = "a lower --max-length (model.rs.length_params.max_length)"
+_ADVICE = {
+    "sampling": f"set a lower model.rs.generation.max_rows_in_flight, {_SHORTER}, or a higher --tensor-parallel",
+    "training": "set a lower model.rs.training.max_tokens_per_pack or model.micro_batch_size, "
+    f"{_SHORTER}, or a higher model.rs.memory.reserved_gib, with which `megatron-rs train` plans for less memory",
+    "the optimizer step": "set model.rs.training.stream_adam_states=True with model.optim.name=mcore_distributed_optim",
+}
+
+
+class OutOfMemory(CommandFailed, torch.OutOfMemoryError):
+    """This rank cannot go on; one line with the setting to change. Other ranks may be waiting in a collective."""
+
+
+class OutOfMemoryOnAllRanks(OutOfMemory):
+    """Raised on every rank of the job at the same point, so a checkpoint can still be written."""
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    is_runtime_error = isinstance(error, RuntimeError) and not isinstance(error, RewardError)
+    return isinstance(error, torch.OutOfMemoryError) or (is_runtime_error and bool(_MESSAGES.search(str(error))))
+
+
+def message_for(activity: str) -> str:
+    """`activity`: "sampling", "training" or "the optimizer step"."""
+    return f"out of memory in {activity}; {_ADVICE[activity]}"
+
+
+@contextlib.contextmanager
+def explaining_out_of_memory(activity: str) -> Iterator[None]:
+    """Context manager that turns an out-of-memory error into `OutOfMemory`; see `message_for`."""
+    try:
+        yield
+    except RuntimeError as error:
+        if isinstance(error, OutOfMemory) or not is_out_of_memory(error):
+            raise
+        log.info(f"out of memory in {activity}", exc_info=error)
+        traceback.clear_frames(error.__traceback__)  # their tensors would leave no memory for saving a checkpoint
+        raise out_of_memory_error(message_for(activity)) from error
+
+
+def out_of_memory_error(message: str) -> OutOfMemory:
+    """The error for this rank to raise on its own."""
+    return OutOfMemory(message) if world_size() > 1 else OutOfMemoryOnAllRanks(message)
+
+
+class Backoff:
+    """Counts how often the work that is done at a time has been halved. It is never doubled again.
+
+    Args:
+        warning: logged when the first attempt has failed.
+        free: frees the memory that the rest of the process can do without.
+    """
+
+    def __init__(self, warning: str, free: Callable[[], object] = lambda: None):
+        self.num_halvings, self._warning, self._free = 0, warning, free
+
+    def reduced(self, number: int, least: int = 1) -> int:
+        """`number`, halved as often as needed so far, but not to less than `least`."""
+        return max(min(number, least), number >> self.num_halvings)
+
+    def retry(self, attempt: Callable[[], T], can_halve: Callable[[], bool], undo: Callable[[], object]) -> T:
+        """The value of `attempt`, which is repeated while it runs out of memory. It must not start collectives.
+
+        Args:
+            can_halve: whether the failed attempt could have been smaller. If not, it is repeated once, after freeing.
+            undo: discards what a failed attempt has left.
+
+        Raises:
+            The error of the last attempt.
+        """
+        has_freed = False
+        while True:
+            try:
+                return attempt()
+            except RuntimeError as error:
+                if not is_out_of_memory(error) or (has_freed and not can_halve()):
+                    raise
+                log.info(f"retrying after: {error}")
+            # Not within the handler, whose traceback keeps the tensors of the failed attempt alive.
+            self.halve(undo)
+            has_freed = True
+
+    def halve(self, undo: Callable[[], object]) -> None:
+        """After an out-of-memory error; see `retry`."""
+        if self.num_halvings == 0:
+            log.warning(self._warning)
+        self.num_halvings += 1
+        undo()
+        self._free()
+        gc.collect()  # an autograd graph may be part of a reference cycle
+        torch.cuda.empty_cache()

@@ -1,0 +1,179 @@
+"""Runs micro-batches through Megatron's pipeline schedule, with smaller packs after an out-of-memory error."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from megatron.core import parallel_state
+from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
+from megatron.core.utils import get_model_config
+
+from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.distributed.out_of_memory import Backoff, OutOfMemoryOnAllRanks, is_out_of_memory, message_for
+from nemo_aligner.generation.kv_cache import num_ranks_of_replica
+from nemo_aligner.layers.packing import Pack, pack_batch
+from nemo_aligner.layers.spec import fuses_all_layers
+from nemo_aligner.optim.step import GRADIENT_RESET
+
+Policy = Any  # a `MegatronGPTRSModel`, whose module imports this one
+Rows = list[tuple[torch.Tensor, torch.Tensor]]  # see `rows_of`
+
+
+def run_schedule(
+    policy: Policy, step: Callable, microbatches: list, width: int, size: int, forward_only: bool, **options: Any
+) -> list:
+    """On the last stage, what the loss function of `step` reports for each micro-batch; on the others, nothing.
+
+    Args:
+        width, size: tokens per row, and rows per micro-batch.
+    """
+    has_chunks = isinstance(policy.model, list) and len(policy.model) > 1
+    # Backward in this thread: repeatedly handing over to autograd's GPU thread and back, an H100 host took 0.17 to
+    # 0.20 s (medians) to launch what a single thread launches in 0.14 s (torch 2.11).
+    with torch.autograd.set_multithreading_enabled(False):
+        return get_forward_backward_func()(
+            forward_step_func=step,
+            data_iterator=[iter(microbatches) for _ in policy.model] if has_chunks else iter(microbatches),
+            model=policy.model,
+            num_microbatches=len(microbatches),
+            forward_only=forward_only,
+            seq_length=width,
+            micro_batch_size=size,
+            **options,
+        )
+
+
+class PackedPasses:
+    """A policy's passes over packed rows."""
+
+    def __init__(self, policy: Policy):
+        self._policy = policy
+        self._backoff = Backoff(
+            "training ran out of memory, and continues with smaller packs; the gradients stay the same. A lower "
+            "model.rs.training.max_tokens_per_pack avoids the failed attempts",
+            policy.free_spare_memory,
+        )
+        self._packs: list[Pack] = []
+        self._may_be_reducing = False
+
+    def run(
+        self,
+        rows: Rows,
+        width: int,
+        num_microbatches: int,
+        step_for: Callable[[int], Callable],
+        forward_only: bool,
+        **options: Any,
+    ) -> list[tuple[Pack, Any]]:
+        """As `run_schedule`, with each result beside its pack. Collective over the job.
+
+        Args:
+            width: of the rows, if they were padded.
+            step_for: the pipeline step for a number of packs.
+
+        Raises:
+            OutOfMemoryOnAllRanks: if the longest row does not fit on its own, and the replicas can agree on that.
+        """
+
+        def attempt(rows: Rows = rows) -> list[tuple[Pack, Any]]:
+            self._packs = packs = self.pack(rows, width, num_microbatches)
+            step = self._watched(step_for(len(packs)), forward_only)
+            results = run_schedule(self._policy, step, packs, packs[0].tokens_1T.size(1), 1, forward_only, **options)
+            return list(zip(packs, results, strict=False))
+
+        # Gradients that a caller has accumulated in earlier calls cannot be told from those of a failed attempt.
+        reset = (lambda: None) if forward_only else GRADIENT_RESET.get()
+        has_collectives = num_ranks_of_replica() > 1 or parallel_state.get_expert_model_parallel_world_size() > 1
+        if reset is None or has_collectives:
+            return attempt()
+
+        def undo() -> None:
+            if self._may_be_reducing:
+                raise torch.OutOfMemoryError("while the gradients of the replicas were being reduced")
+            reset()
+
+        self._may_be_reducing, results = False, None
+        try:
+            results = self._backoff.retry(attempt, self._can_halve, undo)
+        except RuntimeError as error:
+            if not is_out_of_memory(error) or self._may_be_reducing or torch.distributed.get_world_size() == 1:
+                raise
+        if results is None:  # the other replicas wait for this one's gradients
+            reset()
+            attempt([(tokens, torch.zeros_like(weights)) for tokens, weights in rows])
+        if torch.distributed.get_world_size() > 1 and over_ranks("MAX", int(results is None)):
+            raise OutOfMemoryOnAllRanks(message_for("training"))
+        assert results is not None
+        return results
+
+    def _can_halve(self) -> bool:
+        """Whether a pack of the failed attempt had several rows."""
+        return not self._policy._is_loss_per_micro_batch() and any(pack.num_rows > 1 for pack in self._packs)
+
+    def _watched(self, step: Callable, forward_only: bool) -> Callable:
+        """Notes when a collective may have started, after which the attempt cannot be repeated on this rank alone."""
+        config = get_model_config(self._policy.get_model_module_list()[0])
+        if forward_only or parallel_state.get_data_parallel_world_size() == 1:
+            return step
+        finalize, num_left = config.finalize_model_grads_func, len(self._packs)
+
+        def watched_step(*arguments: Any) -> Any:
+            nonlocal num_left
+            result, num_left = step(*arguments), num_left - 1
+            if num_left == 0:
+                self._may_be_reducing = config.no_sync_func is not None  # overlapped with the last backward pass
+                config.finalize_model_grads_func = finalize and watched_finalize
+            return result
+
+        def watched_finalize(*arguments: Any) -> None:
+            self._may_be_reducing = True
+            finalize(*arguments)
+
+        return watched_step
+
+    def pack(self, rows: Rows, width: int, num_microbatches: int) -> list[Pack]:
+        """Pack rows that would be `width` tokens wide; with a loss per micro-batch, each keeps its micro-batch.
+
+        With pipeline stages there are always `num_microbatches`: fewer would enlarge the pipeline bubble, and virtual
+        stages need a multiple of the number of stages.
+        """
+        policy, config = self._policy, self._policy.model_parallel_config
+        has_stages = parallel_state.get_pipeline_model_parallel_world_size() > 1
+        in_order = policy._is_loss_per_micro_batch()
+        max_tokens = None if has_stages else self._max_tokens(width)
+        if max_tokens and self._backoff.num_halvings and not in_order:
+            lengths = [len(tokens) for tokens, weights in rows if weights.any()]
+            max_tokens = self._backoff.reduced(min(max_tokens, sum(lengths)) or 1)
+            num_microbatches = len(rows)
+
+        def packed(num_packs: int, most: int | None) -> list[Pack]:
+            return pack_batch(
+                rows,
+                num_packs,
+                max_tokens=most,
+                in_order=in_order,
+                equal_lengths=has_stages,
+                multiple=config.tensor_model_parallel_size if config.sequence_parallel else 1,
+                share_up_to=max_tokens if max_tokens and fuses_all_layers(policy._gpt_model) else 0,
+            )
+
+        packs = packed(num_microbatches, max_tokens)
+        if config.expert_model_parallel_size > 1:  # these replicas exchange tokens in every layer
+            most = int(over_ranks("MAX", len(packs), parallel_state.get_expert_model_parallel_group()))
+            return packs if len(packs) == most else packed(most, None)
+        return packs
+
+    def _max_tokens(self, width: int) -> int:
+        """As configured, else the size of a padded micro-batch of this width, or twice that if all layers are fused.
+
+        With fused layers a token in a pack takes about half of the memory of a padded one, or less if the latter had
+        unfused attention or all logits (benchmarks/train_step.py). The layers' own modules save as much per token as
+        without packing, and so do experts, and full recomputation, which keeps the input of each layer.
+        """
+        policy = self._policy
+        if policy._training.max_tokens_per_pack is not None:
+            return policy._training.max_tokens_per_pack
+        gpt_model = policy._gpt_model
+        keeps_as_much = gpt_model.config.recompute_granularity == "full" or gpt_model.config.num_moe_experts
+        takes_half = fuses_all_layers(gpt_model) and not keeps_as_much
+        return policy.cfg.micro_batch_size * (2 * width if takes_half else width)

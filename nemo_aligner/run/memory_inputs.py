@@ -1,0 +1,116 @@
+"""What the memory plan needs beside the model's config: the memory that rewards take, and the longest prompt."""
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+import torch
+import transformers
+
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
+from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from nemo_aligner.rewards.graders.classifier import BATCH_TOKENS, RewardModel
+from nemo_aligner.rewards.model_loading import RewardModelFiles
+from nemo_aligner.rewards.sources import RewardSource
+from nemo_aligner.run.launcher import is_first_process, started_layout
+from nemo_aligner.run.memory import GIB
+from nemo_aligner.run.pretrained_config import config_and_tokenizer
+
+_CONTEXT = GIB * 3 // 4  # of each process that uses a GPU
+_MEASURED = "NEMO_ALIGNER_USED_GPU_BYTES"  # for the ranks that the first one starts
+_MOST_READ = 50_000  # records of a file, evenly spaced
+_NUM_TOKENIZED, _MOST_TRIED = 32, 1000  # of those with the most characters
+
+
+def reserved_bytes(sources: Iterable[RewardSource], num_nodes: int) -> int:
+    """What other processes take of each GPU, for ranks that plan separately and have to agree.
+
+    It is `reward_model_bytes`, or `used_by_others` if that is more and the first rank starts all the others.
+    """
+    if started_layout() not in (None, (1, 1)) or num_nodes > 1:
+        return reward_model_bytes(sources)
+    if is_first_process():
+        os.environ[_MEASURED] = str(used_by_others())
+    return max(reward_model_bytes(sources), int(os.environ.get(_MEASURED, 0)))
+
+
+def used_by_others() -> int:
+    """Bytes of the first GPU that other processes hold now, such as rewards that are loaded."""
+    free, total = torch.cuda.mem_get_info(0)
+    return max(0, total - free - torch.cuda.memory_reserved(0) - _CONTEXT)
+
+
+def reward_model_bytes(sources: Iterable[RewardSource]) -> int:
+    """What the workers of the reward models among these take of their rank's GPU, calculated from the configs."""
+    return sum(each.num_workers * _bytes_of_worker(each) for each in sources if each.target)
+
+
+def _bytes_of_worker(source: RewardSource) -> int:
+    """Weights, a batch's activations and the CUDA context. 0 for another reward, or one on another device."""
+    if source.full_target != f"{RewardModel.__module__}.{RewardModel.__name__}":
+        return 0
+    options = source.full_kwargs
+    if str(options.get("device") or "cuda") not in ("cuda", "cuda:0"):
+        return 0
+    try:
+        config = RewardModelFiles(options["model"]).config
+    except (KeyError, ValueError):  # loading the reward reports it
+        return 0
+    with torch.device("meta"):
+        model = transformers.AutoModelForSequenceClassification.from_config(config, dtype=config.dtype or torch.float32)
+    widest = max(each.out_features for each in model.modules() if isinstance(each, torch.nn.Linear))
+    activations = (options.get("batch_tokens") or BATCH_TOKENS) * 4 * widest * model.dtype.itemsize
+    return sum(each.nbytes for each in model.parameters()) + activations + _CONTEXT
+
+
+def longest_prompt(files: Sequence[PromptFile | RolloutFile], model: str, limit: int) -> int | None:
+    """Tokens of the longest prompt, with its response if the file has responses. None if that cannot be told.
+
+    Args:
+        limit: longer ones are left out by the run, and do not count.
+    """
+    try:
+        tokenizer = load_tokenizer(config_and_tokenizer(model))
+    except ConfigError:  # as that of a GGUF file, which has to be converted first
+        return None
+    sizes = [(_num_characters(file[row]), file, row) for file in files for row in _spread(len(file))]
+    largest = (file[row] for _, file, row in sorted(sizes, key=lambda each: -each[0])[:_MOST_TRIED])
+    return max(
+        islice((count for count in _token_counts(largest, tokenizer) if count <= limit), _NUM_TOKENIZED), default=None
+    )
+
+
+def _spread(count: int) -> range:
+    return range(0, count, 1 + count // _MOST_READ)
+
+
+def _num_characters(record: Mapping) -> int:
+    return (
+        len(str(record.get("messages") or record.get("text"))) + len(str(record.get("tools"))) + len(_response(record))
+    )
+
+
+def _response(record: Mapping) -> str:
+    """The longest that a record has, with all its turns; empty for a prompt."""
+
+    def text_of(rollout: Mapping) -> str:
+        turns = rollout.get("messages") or [{**rollout, "content": rollout["response"]}]
+        return "".join(
+            str(turn.get(key) or "") for turn in turns for key in ("reasoning_content", "content", "tool_calls")
+        )
+
+    given = record.get("rollouts")
+    has_responses = isinstance(given, list) and all(isinstance(x, Mapping) and "response" in x for x in given)
+    return max(map(text_of, given if has_responses and given else ()), key=len, default="")
+
+
+def _token_counts(records: Iterable[dict], tokenizer: Any) -> Iterator[int]:
+    for record in records:
+        try:
+            yield len(prompt_ids(text_of_record(record, tokenizer) + _response(record), tokenizer))
+        except ConfigError:  # the run reports it with the record's place
+            continue

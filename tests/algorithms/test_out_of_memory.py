@@ -1,0 +1,167 @@
+"""An out-of-memory error at any allocation of a step: the step gives the same result, or the run stops cleanly."""
+
+import gc
+from types import SimpleNamespace
+
+import pytest
+import torch
+from omegaconf import OmegaConf
+
+from nemo_aligner.algorithms.rs import RSTrainer
+from nemo_aligner.data.nlp.builders import build_dataloader, identity_collate
+from nemo_aligner.distributed import out_of_memory
+from nemo_aligner.distributed.out_of_memory import OutOfMemoryOnAllRanks, is_out_of_memory
+from nemo_aligner.distributed.timers import Timer
+from nemo_aligner.errors import RewardError
+from nemo_aligner.generation.rollouts import RolloutGenerator
+from nemo_aligner.generation.settings import GenerationSettings
+from nemo_aligner.models.nlp.gpt.passes import PackedPasses
+from nemo_aligner.rewards.python_reward import PythonRewardModel, load_reward_function
+from tests.allocations import Allocations
+from tests.fake_trainer import Checkpoints, Logger, Prompts
+from tests.pacing import pace
+from tests.tiny import convert_on_cpu, load_actor, save_tiny_llama
+from tests.unit.test_families import MODELS
+
+PROMPTS = [list(range(1, 1 + length)) for length in (3, 9, 6, 2)]
+RS = {
+    "sampling_params.use_greedy": False, "sampling_params.top_p": 0.9, "length_params.max_length": 6,
+    "sampling_params.end_strings": list("abcdefghijklmnopqrstuvwxyz"), "length_params.min_length": 2,
+    "training.max_tokens_per_pack": 40, "selection.train_on_truncated": True,
+}  # fmt: skip
+
+
+def reward(response_tokens):
+    return [sum(tokens) % 7 for tokens in response_tokens]
+
+
+class Step:
+    """Runs the first step of a run, any number of times."""
+
+    def __init__(self, folder, family="llama", backend="engine", **rs):
+        model = {} if family == "llama" else MODELS[family]
+        save_tiny_llama(folder / "hf", num_hidden_layers=len(model.get("hybrid_override_pattern", ".")), **model)
+        archive, self.backend = convert_on_cpu(folder / "hf", folder / "model.nemo"), backend
+        self.actor = load_actor(archive, rs={**RS, **rs}, micro_batch_size=2, global_batch_size=8)
+        self.actor.setup_optimizer_param_groups()
+        self.start = [each.detach().clone() for each in self.actor.parameters()]
+
+    def trainer(self, rollout_dir=None) -> RSTrainer:
+        actor = self.actor
+        for parameter, start in zip(actor.parameters(), self.start, strict=True):
+            parameter.data.copy_(start)
+        actor._rollout_generator = RolloutGenerator(actor, GenerationSettings(self.backend, 8))
+        actor._packed_passes, actor._optimizer = PackedPasses(actor), torch.optim.SGD(actor.parameters(), lr=1.0)
+        loop = {
+            "max_epochs": 1, "max_steps": 1, "val_check_interval": 0, "save_interval": 0, "model_gbs": 8,
+            "gradient_clip_val": 1e9, "model_mbs": 2, "rollout_batch_seq_length": None,
+        }  # fmt: skip
+        cfg = OmegaConf.create({"model": {"seed": 5, "data": {"num_workers": 0}}})
+        loader = build_dataloader(cfg, Prompts(PROMPTS, ()), 0, 4, 4, collate_fn=identity_collate, load_gbs=False)
+        return RSTrainer(
+            OmegaConf.create(loop), actor, actor._optimizer, SimpleNamespace(step=lambda: None), loader, loader,
+            Logger(), Checkpoints([]), Timer(None), 3, 2,
+            PythonRewardModel(load_reward_function(f"{__name__}.reward"), actor.tokenizer), rollout_dir,
+        )  # fmt: skip
+
+    def result(self, trainer) -> tuple[list, torch.Tensor]:
+        """The responses, and the gradient, which is the change of the weights."""
+        changes = [start - each.detach() for each, start in zip(self.actor.parameters(), self.start, strict=True)]
+        return [each.response.tolist() for each in trainer._untrained], torch.cat([x.flatten() for x in changes])
+
+    def run(self, allocations: Allocations, rollout_dir=None) -> tuple[list, torch.Tensor]:
+        trainer = self.trainer(rollout_dir)
+        with allocations:
+            trainer.fit()
+        return self.result(trainer)
+
+
+def assert_same(found, expected, site=None):
+    assert found[0] == expected[0], site
+    assert expected[1].any() and (found[1] - expected[1]).norm() <= 1e-5 * expected[1].norm(), site
+
+
+@pytest.fixture(scope="module")
+def step(tmp_path_factory):
+    return Step(tmp_path_factory.mktemp("llama"))
+
+
+@pytest.fixture(autouse=True)
+def like_a_gpu(monkeypatch):
+    pace(monkeypatch, steps_per_turn=2)
+    monkeypatch.setattr(out_of_memory, "gc", SimpleNamespace(collect=lambda: gc.collect(0)))  # a full one is slow
+    monkeypatch.setattr("nemo_aligner.algorithms.rs.gc_frozen", torch.enable_grad)
+
+
+def check_every_site(step, phases, known=()) -> set:
+    """Each site fails once, in the middle of its allocations. Returns the sites."""
+    step.run(Allocations())  # some tensors are cached
+    expected = step.run(counting := Allocations())
+    sites = {site for site in counting.counts if site[0] in phases} - set(known)
+    assert {phase for phase, _ in sites} == set(phases)
+    for site in sorted(sites):
+        failing = Allocations(lambda *now, site=site: now == (site, counting.counts[site] // 2), most=1)
+        try:
+            assert_same(step.run(failing), expected, site)
+        except OutOfMemoryOnAllRanks as error:
+            assert site[0] == "other" and "; set " in str(error), site
+        assert failing.num_failed == 1, site
+    return sites
+
+
+@pytest.mark.slow
+def test_every_allocation_of_a_step(step):
+    assert len(check_every_site(step, ("sampling", "training", "other"))) > 150
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("family", "backend"), [("nemotron_h", "engine"), ("llama", "nemo")])
+def test_allocations_of_recurrent_layers_experts_and_the_other_backend(step, tmp_path, family, backend):
+    step.run(of_llama := Allocations())
+    other = Step(tmp_path, family, backend)
+    check_every_site(other, ("sampling", "training") if backend == "engine" else ("sampling",), of_llama.counts)
+
+
+@pytest.mark.parametrize("phase", ["sampling", "training"])
+def test_repeated_errors_give_the_same_result_with_one_warning(step, log_lines, phase):
+    expected, failing = step.run(Allocations()), None
+
+    def fails(site, count):
+        return site[0] == phase and site[1].startswith("ops.py") and count > 2 and failing.num_failed < 2
+
+    assert_same(step.run(failing := Allocations(fails)), expected)
+    assert failing.num_failed == 2 and [line.split()[0] for line in log_lines if "out of memory" in line] == [phase]
+    num_slots = step.actor._rollout_generator._backoff.reduced(8)
+    assert num_slots == 2 if phase == "sampling" else step.actor._packed_passes._backoff.num_halvings == 2
+
+
+@pytest.mark.parametrize("phase", ["sampling", "training"])
+def test_a_step_that_never_fits_stops_and_can_be_repeated(step, tmp_path, phase):
+    expected, trainer = step.run(Allocations()), step.trainer(tmp_path)
+    advice = "max_rows_in_flight" if phase == "sampling" else "max_tokens_per_pack"
+    with Allocations(lambda site, _: site[0] == phase), pytest.raises(OutOfMemoryOnAllRanks, match=advice):
+        trainer.fit()
+    assert not any(trainer.state_dict().values()) and all(map(torch.equal, step.actor.parameters(), step.start))
+    assert_same(step.run(again := Allocations(), tmp_path), expected)
+    ran_the_model = any(site[0] == "sampling" and site[1].startswith("ops.py") for site in again.counts)
+    assert ran_the_model == (phase == "sampling")
+
+
+def test_gradients_that_a_caller_accumulates_are_never_discarded(step):
+    batch = {"response_tokens": torch.ones(8, 5, dtype=torch.int64), "mask": torch.ones(8, 4)}
+    step.trainer().model.prepare_for_training()
+    with Allocations(lambda site, count: site[0] == "training" and count == 0), pytest.raises(torch.OutOfMemoryError):
+        step.actor.get_loss_and_metrics(batch, forward_only=False)
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (RuntimeError("Triton Error [CUDA]: out of memory"), True),
+        (RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`"), True),
+        (RuntimeError("CUDA error: an illegal memory access was encountered"), False),
+        (RewardError("the function raised OutOfMemoryError: CUDA out of memory"), False),
+    ],
+)
+def test_errors_of_other_allocators_count(error, expected):
+    assert is_out_of_memory(error) == expected
