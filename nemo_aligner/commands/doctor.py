@@ -1,10 +1,13 @@
 """What this machine and environment can do."""
 
 import bisect
+import contextlib
 import copy
 import importlib.metadata
 import os
 import platform
+import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,6 +24,7 @@ from nemo_aligner.layers.dispatch import linear_attention_problem
 from nemo_aligner.offline.layout import parallel_sizes
 from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.optim.host_buffer import host_memory
+from nemo_aligner.package_info import __version__
 from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.command_line import configuration, exit_on_config_error
@@ -28,6 +32,8 @@ from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parame
 from nemo_aligner.run.memory_plan import SCHEME, plan_in_words, plan_training, training_problem
 from nemo_aligner.run.model_size import cache_sizes
 from nemo_aligner.run.pretrained_config import stored_config
+from nemo_aligner.self_test.runner import checks_for_this_machine, run_checks
+from nemo_aligner.terminal import waiting
 
 # Packages that may be missing, and what that costs.
 OPTIONAL = {
@@ -57,6 +63,38 @@ def report() -> Iterator[str]:
         yield _line("apex" if name == APEX else name, "installed" if has_package(name) else f"missing: {cost}")
     lack = sandbox.missing()
     yield _line("sandbox", "works" if lack is None else f"unavailable, so the code grader cannot run: {lack}")
+
+
+def run_self_test() -> bool:
+    """Print the installation and each check's outcome, as a block for a bug report. Returns whether all passed."""
+    start = time.monotonic()
+    with waiting("testing this machine; a GPU's first run also compiles the kernels"):
+        outcomes = run_checks(checks_for_this_machine())
+    lines = [_line("megatron-rs", __version__), _line("system", platform.platform()), *report(), *_gpu_software(), ""]
+    for name, outcome in outcomes.items():
+        first, *others = outcome.details
+        lines.append(_line(name, f"{'ok' if outcome.is_ok else 'FAILED'}: {first}"))
+        lines += [_line("", line) for line in others]
+    num_failed = sum(not outcome.is_ok for outcome in outcomes.values())
+    verdict = f"{num_failed} of {len(outcomes)} checks FAILED" if num_failed else f"all {len(outcomes)} checks passed"
+    where = "GPU 0" if torch.cuda.device_count() else "the CPU, without kernels or NCCL,"
+    lines.append(_line("self-test", f"{verdict} on {where} in {time.monotonic() - start:.0f} s"))
+    print("\n".join(["```", *lines, "```"]))
+    return num_failed == 0
+
+
+def _gpu_software() -> Iterator[str]:
+    if torch.cuda.device_count() == 0:
+        return
+    parts = ["compute capability {}.{}".format(*torch.cuda.get_device_capability(0)), f"CUDA {torch.version.cuda}"]
+    with contextlib.suppress(AttributeError):  # torch may be built without it
+        parts.append(f"NCCL {'.'.join(map(str, torch.cuda.nccl.version()))}")
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        parts.append(f"Triton {importlib.metadata.version('triton')}")
+    with contextlib.suppress(OSError, subprocess.SubprocessError, IndexError):
+        query = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
+        parts.append(f"driver {subprocess.check_output(query, text=True, timeout=30).split()[0]}")
+    yield _line("GPU software", ", ".join(parts))
 
 
 @exit_on_config_error()

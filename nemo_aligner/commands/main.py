@@ -507,11 +507,23 @@ def report(
 
 
 @command()
-def doctor(model: Annotated[str | None, typer.Argument(help=options.MODEL)] = None) -> None:
+def doctor(
+    model: Annotated[str | None, typer.Argument(help=options.MODEL)] = None,
+    self_test: Annotated[
+        bool,
+        typer.Option(
+            "--self-test", help="Sample and train tiny models, compare the kernels with plain PyTorch, and try NCCL"
+        ),
+    ] = False,
+) -> None:
     """Check the installation, or whether this machine can train a model."""
+    if self_test and model:
+        raise typer.BadParameter("it uses tiny models of its own; leave out the model", param_hint="--self-test")
     path = model and _fetch(model, needs_weights=False)
-    from nemo_aligner.commands.doctor import report, report_on_model
+    from nemo_aligner.commands.doctor import report, report_on_model, run_self_test
 
+    if self_test:
+        raise typer.Exit(0 if run_self_test() else 1)
     for line in report() if path is None else report_on_model(path):
         typer.echo(line)
 

@@ -1,0 +1,106 @@
+"""The checks, as a worker process runs them. Each imports what it needs there, and returns an `Outcome`."""
+
+import logging.handlers
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+
+from nemo_aligner.errors import one_line
+from nemo_aligner.log import log
+from nemo_aligner.new_process import python
+from nemo_aligner.workers.service import Service
+
+_REWARD = "def reward(responses):\n    return [response.count('a') for response in responses]\n"
+_NCCL_TIMEOUT_S = 60
+_NUM_REDUCED = 2**22  # float32 numbers
+
+
+@dataclass(frozen=True)
+class Outcome:
+    is_ok: bool
+    details: list[str]
+
+
+class Checks(Service):
+    """Each check works in an empty folder."""
+
+    def compare(self, folder: Path, kind: str, precision: str) -> Outcome:
+        """See `comparison.compare`. The details include warnings, such as that of a kernel that cannot run here."""
+        import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
+
+        # isort: split
+        from nemo_aligner.run.converting import convert_apart
+        from nemo_aligner.self_test.tiny_models import save_tiny_model
+
+        model, archive = save_tiny_model(folder / "model", kind), folder / "model.nemo"
+        with ThreadPoolExecutor() as threads:  # both processes spend most of their time on importing NeMo
+            converting = threads.submit(convert_apart, model, archive, precision)
+            from nemo_aligner.run.policy import load_policy
+            from nemo_aligner.self_test.comparison import compare
+
+            converting.result()
+        policy = load_policy(archive, f"trainer.precision={precision}", f"model.megatron_amp_O2={precision != '32'}")
+        warnings = logging.handlers.BufferingHandler(capacity=100)
+        warnings.setLevel(logging.WARNING)
+        log.addHandler(warnings)
+        deviations = compare(policy, model)
+        details = [
+            f"{name} {each.found:.0e}{'' if each.is_ok else f' (limit {each.limit:.0e})'}"
+            for name, each in deviations.items()
+        ]
+        lines = [f"errors: {', '.join(details)}", *(one_line(each.getMessage()) for each in warnings.buffer)]
+        return Outcome(all(each.is_ok for each in deviations.values()), lines)
+
+    def train(self, folder: Path) -> Outcome:
+        """Two steps of `megatron-rs train` on one device, with a checkpoint and an export."""
+        from nemo_aligner.self_test.tiny_models import save_tiny_model
+
+        save_tiny_model(folder / "model", "MoE")
+        (folder / "reward.py").write_text(_REWARD)
+        (folder / "prompts.jsonl").write_text("".join(f'{{"text": "Number {number}:"}}\n' for number in range(20)))
+        arguments = (
+            "train model --prompts prompts.jsonl --reward reward.py:reward --max-steps 2 --max-length 16 --devices 1 "
+            "--train-on-truncated --output trained trainer.rs.report=False"
+        )
+        command = [*python("from nemo_aligner.commands.main import app; app()"), *arguments.split()]
+        done = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        if done.returncode != 0:
+            return Outcome(False, [f"exit code {done.returncode}", *done.stdout.strip().splitlines()[-12:]])
+        from safetensors.torch import load_file
+
+        before, after = (
+            {name: x for file in (folder / each).glob("*.safetensors") for name, x in load_file(file).items()}
+            for each in ("model", "trained")
+        )
+        are_finite = all(x.isfinite().all() for x in after.values())
+        has_changed = any((x.float() != before[name]).any() for name, x in after.items() if name in before)
+        state = "changed" if has_changed else "did not change"
+        return Outcome(are_finite and has_changed, [f"the weights {state if are_finite else 'are not finite'}"])
+
+    def communicate(self, folder: Path, rank: int, world_size: int, backend: str) -> Outcome:
+        """An all-reduce, and a message to the next rank, with the other processes that were given this folder."""
+        import torch
+        import torch.distributed as dist
+
+        device = torch.device("cuda", rank) if backend == "nccl" else torch.device("cpu")
+        if backend == "nccl":
+            torch.cuda.set_device(device)
+        timeout = timedelta(seconds=_NCCL_TIMEOUT_S)
+        dist.init_process_group(backend, f"file://{folder}/store", timeout, world_size, rank)
+        for _ in range(2):  # the first one connects
+            summed, start = torch.full([_NUM_REDUCED], rank + 1.0, device=device), time.monotonic()
+            dist.all_reduce(summed)
+            is_ok = bool((summed == world_size * (world_size + 1) / 2).all())
+            seconds = time.monotonic() - start
+        if world_size > 1:
+            before, received = (rank - 1) % world_size, torch.empty_like(summed)
+            sending = dist.P2POp(dist.isend, torch.full_like(summed, rank), (rank + 1) % world_size)
+            for request in dist.batch_isend_irecv([sending, dist.P2POp(dist.irecv, received, before)]):
+                request.wait()
+            is_ok &= bool((received == before).all())
+        dist.destroy_process_group()
+        speed = f"all-reduce of {summed.nbytes >> 20} MiB in {1000 * seconds:.1f} ms"
+        return Outcome(is_ok, [speed if is_ok else f"rank {rank} received wrong values"])
