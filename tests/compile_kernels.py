@@ -178,7 +178,8 @@ def all_kernels():
     return {
         f"{'.'.join(file.relative_to(root).with_suffix('').parts)}.{name}"
         for file in (root / "nemo_aligner").rglob("*.py")
-        for name in re.findall(r"\b(_\w+_kernel)\[", file.read_text())
+        for name in re.findall(r"^@\w+\.jit\b[^@]*?^def (\w+)\(", file.read_text(), re.MULTILINE)
+        if name.endswith("_kernel")
     }
 
 

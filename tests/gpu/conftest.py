@@ -14,8 +14,30 @@ from filelock import FileLock
 # Kernels run in Triton's interpreter on a CPU; only modules that set RUNS_INTERPRETED are tested this way.
 INTERPRETED = os.environ.get("TRITON_INTERPRET") == "1"
 
+# Each value of these parameters is a feature of its own, such as a model family or a parallel layout.
+FEATURES = ("name", "converted", "optimizer", "layout")
+WHOLE_RUNS = ("test_training_script", "test_self_test")
 
+
+def in_order_of_value(items: list[pytest.Item]) -> list[pytest.Item]:
+    """A GPU may be available for minutes only: whole runs first, then a case of every feature, then the other cases."""
+    seen, first, others = set(), [], []
+    for item in items:
+        values = item.callspec.params if hasattr(item, "callspec") else {}
+        features = {(item.path, item.originalname), *((item.path, values[key]) for key in FEATURES if key in values)}
+        is_skipped = any(mark.args[0] for mark in item.iter_markers("skipif"))
+        if is_skipped or features <= seen:
+            others.append(item)
+        else:
+            first.append(item)
+            seen |= features
+    return sorted(first, key=lambda item: (*WHOLE_RUNS, item.path.stem).index(item.path.stem)) + others
+
+
+@pytest.hookimpl(trylast=True)  # after pytest has grouped the cases by their fixtures
 def pytest_collection_modifyitems(items):
+    if all("tests/gpu" in str(item.path) for item in items):
+        items[:] = in_order_of_value(items)
     for item in items:  # CI cannot keep a list of the warnings of drivers and GPU libraries
         if "tests/gpu" in str(item.path):
             item.add_marker(pytest.mark.filterwarnings(r"default:::(nemo_aligner|tests)\."))

@@ -9,8 +9,9 @@ import pytest
 import torch
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from tests.distributed.launch import ForkedScript, environment
+from tests.distributed.launch import ForkedScript, environment, group_environment
 from tests.distributed.test_training_script import scalars
+from tests.ports import free_port
 
 ROOT = Path(__file__).parents[2]
 NUM_STEPS = 4
@@ -21,7 +22,6 @@ def reward(prompts, responses):
 """
 ENDS = "[e,o,a,d,n]"
 needs_apex = pytest.mark.skipif(importlib.util.find_spec("apex") is None, reason="needs Apex")
-needs_two_gpus = pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
 OPTIMIZERS = [
     pytest.param("adamw", id="adamw"),
     pytest.param("fused_adam", id="fused_adam", marks=needs_apex),
@@ -39,12 +39,20 @@ PRECISIONS = {
     "bf16": ["trainer.precision=bf16", "model.megatron_amp_O2=False"],
     "bf16_O2": ["trainer.precision=bf16", "model.megatron_amp_O2=True"],
 }
+TWO_NODES = ["trainer.devices=1", "trainer.num_nodes=2"]
+TWO_RANKS = ["trainer.devices=2"] if torch.cuda.device_count() > 1 else TWO_NODES
 LAYOUTS = {
     "one": ["trainer.devices=1"],
-    "dp2": ["trainer.devices=2"],
-    "tp2": ["trainer.devices=2", "model.tensor_model_parallel_size=2"],
-    "pp2": ["trainer.devices=2", "model.pipeline_model_parallel_size=2"],
+    "dp2": TWO_RANKS,
+    "tp2": [*TWO_RANKS, "model.tensor_model_parallel_size=2"],
+    "pp2": [*TWO_RANKS, "model.pipeline_model_parallel_size=2"],
 }
+
+
+def nodes_that_share_a_gpu() -> list[dict[str, str]]:
+    """NCCL refuses two ranks on one GPU of one host. With different host IDs it connects them through sockets."""
+    shared = {**group_environment(0, free_port()), "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+    return [{**shared, "NODE_RANK": node, "NCCL_HOSTID": f"node{node}"} for node in "01"]
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +82,8 @@ def run_script(workplace: Path, name: str, *overrides: str) -> Path:
         "model.optim.lr=1e-3", "model.optim.sched.warmup_steps=0", "model.optim.sched.constant_steps=0",
         "exp_manager.checkpoint_callback_params.save_top_k=0", "trainer.rs.report=False", *NO_DECAY, *overrides,
     ]  # fmt: skip
-    process = ForkedScript(command, workplace, {**environment(), "NVIDIA_TF32_OVERRIDE": "0"})
+    ranks = nodes_that_share_a_gpu() if TWO_NODES[-1] in overrides else None
+    process = ForkedScript(command, workplace, {**environment(), "NVIDIA_TF32_OVERRIDE": "0"}, ranks=ranks)
     output, errors = process.communicate()
     assert process.returncode == 0, errors[-5000:]
     assert "no CUDA graphs" not in output + errors  # not even with tensor parallelism
@@ -157,7 +166,6 @@ def test_half_a_run_and_the_rest_after_a_restart(workplace, check_losses, first_
     assert (folder / "checkpoints/tiny.nemo").is_file()
 
 
-@needs_two_gpus
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("optimizer", DIFFERENT_ACROSS_RANKS)
 def test_half_a_run_on_two_replicas_goes_on_in_every_layout(workplace, check_losses, optimizer, layout):
@@ -169,10 +177,9 @@ def test_half_a_run_on_two_replicas_goes_on_in_every_layout(workplace, check_los
     check_losses(folder, NUM_STEPS, 1e-5)
 
 
-@needs_two_gpus
 @pytest.mark.parametrize("layout", ["dp2", "tp2", "pp2"])
 @pytest.mark.parametrize("optimizer", DIFFERENT_ACROSS_RANKS)
-def test_bf16_on_two_gpus(workplace, check_losses, first_loss_in_bf16, optimizer, layout):
+def test_bf16_on_two_ranks(workplace, check_losses, first_loss_in_bf16, optimizer, layout):
     folder = run_script(
         workplace, f"{optimizer}_{layout}_bf16_O2", f"trainer.rs.max_steps={NUM_STEPS // 2}",
         f"model.optim.name={optimizer}", *PRECISIONS["bf16_O2"], *LAYOUTS[layout],
@@ -181,7 +188,6 @@ def test_bf16_on_two_gpus(workplace, check_losses, first_loss_in_bf16, optimizer
     check_losses(folder, 1, 0.1, first_loss_in_bf16("engine", "bf16_O2"))
 
 
-@needs_two_gpus
 def test_stages_with_few_slots_generate_what_one_gpu_does(workplace, check_losses):
     """With three slots per stage, a prompt's four rows are split between both stages and leave while others wait."""
     runs = {}
@@ -196,7 +202,7 @@ def test_stages_with_few_slots_generate_what_one_gpu_does(workplace, check_losse
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS[2:])
-@pytest.mark.parametrize("layout", ["one", pytest.param("dp2", marks=needs_two_gpus)])
+@pytest.mark.parametrize("layout", ["one", "dp2"])
 def test_a_state_that_passes_through_the_gpu_gives_the_same_losses(workplace, record_property, optimizer, layout):
     """Also across a save and a restart."""
     settings = [f"model.optim.name={optimizer}", *PRECISIONS["bf16_O2"], *LAYOUTS[layout], *OVERLAP]
@@ -209,7 +215,7 @@ def test_a_state_that_passes_through_the_gpu_gives_the_same_losses(workplace, re
     assert losses(streamed) == losses(resident)
 
 
-@pytest.mark.parametrize("layout", ["one", pytest.param("tp2", marks=needs_two_gpus)])
+@pytest.mark.parametrize("layout", ["one", "tp2"])
 def test_adapters_train_and_generate(workplace, record_property, layout):
     """The engine's graphs with adapters, whose weights change in every step, against NeMo's decoding."""
     found = {}
