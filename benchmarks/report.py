@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[1]
 def hardware() -> dict:
     commit = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, cwd=ROOT)
     found = {"commit": commit.stdout.strip(), "torch": torch.__version__, "date": time.strftime("%Y-%m-%d")}
-    if device.on_cpu():
+    if device.on_cpu() or not torch.cuda.is_available():
         return {**found, "cpu": platform.processor() or platform.machine(), "threads": torch.get_num_threads()}
     query = ["nvidia-smi", "--query-gpu=name,power.limit,driver_version", "--format=csv,noheader"]
     return {**found, "gpu": subprocess.run(query, capture_output=True, text=True).stdout.strip()}

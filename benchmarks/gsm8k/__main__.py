@@ -17,6 +17,7 @@ from pathlib import Path
 
 from benchmarks.gsm8k import summary, task
 from benchmarks.gsm8k.budget import GO, READY
+from benchmarks.turns import wait_for_turn
 
 ADAPTIVE = "model.rs.max_rollouts_per_prompt=4"  # the default with a built-in grader
 MAXRL = "model.rs.selection.method=maxrl model.rs.num_rollouts_per_prompt=16"
@@ -54,6 +55,7 @@ def train(args: argparse.Namespace, jobs: list[tuple[str, str]], seed: int, snap
                 processes[run] = start_module(f"train_{trainer}", run / "log.txt", *arguments)
         while any(process.poll() is None and not (run / READY).exists() for run, process in processes.items()):
             time.sleep(0.5)
+        wait_for_turn()
         for run, process in processes.items():
             (run / GO).touch()
             finish(process)
@@ -96,6 +98,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=180, help="of training in each run")
     parser.add_argument("--snapshots", type=int, default=6, help="points of the greedy accuracy curve")
     parser.add_argument("--samples", type=int, default=8, help="k of pass@k")
+    parser.add_argument("--baseline", action=argparse.BooleanOptionalAction, default=True, help="add TRL's GRPO")
     parser.add_argument("--control", action=argparse.BooleanOptionalAction, default=True, help="add random selection")
     parser.add_argument("--limit", type=int, help="evaluate only this many problems, to rehearse")
     args = parser.parse_args()
@@ -105,12 +108,10 @@ def main() -> None:
     untrained = args.folder / "untrained"
     untrained.mkdir(parents=True, exist_ok=True)
     task.write_splits(args.train, args.test, args.folder)
-    ours, theirs = (getattr(args, trainer) or tune(args, trainer) for trainer in CANDIDATES)
-    pairs = [train(args, [("rs", ours), ("grpo", theirs)], seed) for seed in args.seeds]
-    runs = {
-        "Rejection sampling": [run for run, _ in pairs],
-        "GRPO (TRL)": [run for _, run in pairs],
-    }
+    trainers = {"rs": "Rejection sampling", **({"grpo": "GRPO (TRL)"} if args.baseline else {})}
+    jobs = [(trainer, getattr(args, trainer) or tune(args, trainer)) for trainer in trainers]
+    of_seeds = [train(args, jobs, seed) for seed in args.seeds]
+    runs = {name: [each[number] for each in of_seeds] for number, name in enumerate(trainers.values())}
     if args.control:
         runs["Random selection"] = train(args, [("rs", RANDOM_SELECTION)], args.seeds[0])
     start, *_ = evaluate(args, "test", [untrained, *(run for each in runs.values() for run in each)])

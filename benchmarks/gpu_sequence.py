@@ -1,0 +1,175 @@
+"""The tests and benchmarks to run when a GPU is available, most important first. It needs about 100 GB of GPU memory.
+
+    make gpu-sequence
+    make gpu-sequence ARGS="--only lora hybrid"
+    make gpu-sequence ARGS=--rehearse          # on a CPU, with a tiny model; the figures mean nothing
+
+The benchmarks start up together and then use the GPU one at a time. Each stage writes FOLDER/STAGE.txt while it runs
+and is stopped at its time limit. A failed stage does not stop the others, and one that has passed is not repeated.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+from filelock import FileLock
+
+from benchmarks.report import ROOT, hardware
+from benchmarks.turns import TURN
+from nemo_aligner.new_process import python
+
+PASSED = "passed"
+_GRACE_S = 15  # after SIGINT, in which pytest prints its summary
+
+
+@dataclass(frozen=True)
+class Stage:
+    command: list[object]
+    limit_s: float  # from its turn
+    waits_for_turn: bool = False  # otherwise it starts at its turn, and its start-up is part of the result
+
+
+def stages(args: argparse.Namespace) -> dict[str, Stage]:
+    def in_rehearsal(arguments: str) -> list[str]:
+        return arguments.split() if args.rehearse else []
+
+    def module(name: str, *arguments: object, tiny: str) -> list[object]:
+        return [sys.executable, "-m", name, *arguments, *in_rehearsal(tiny)]
+
+    def benchmark(name: str, *arguments: object, tiny: str) -> Stage:
+        return Stage(module("benchmarks.turns", f"benchmarks.{name}", *arguments, tiny=tiny), 240, waits_for_turn=True)
+
+    readme = [
+        *python("from nemo_aligner.commands.main import app; app()"), "train", args.model, "--prompts", args.train,
+        "--reward", "math", "--max-length", 512, "--output", args.folder / "readme/trained",
+        "--run", args.folder / "readme/run", *in_rehearsal("--max-steps 1 --batch-size 2"),
+    ]  # fmt: skip
+    gsm8k = module(
+        "benchmarks.gsm8k", args.folder / "gsm8k", "--model", args.model, "--train", args.train, "--test", args.test,
+        "--seeds", 1, "--seconds", args.seconds, "--rs", "model.rs.max_rollouts_per_prompt=4", "--no-baseline",
+        "--no-control", tiny="--seconds 1 --snapshots 1 --limit 2 --samples 2",
+    )  # fmt: skip
+    return {
+        "tests": Stage(["make", "test-gpu", f"GPU_PYTHON={sys.executable}", "ARGS="], args.test_seconds),
+        "readme": Stage(readme, 420),
+        "kernels": benchmark("kernel_profile", args.model, args.train, tiny="--prompts 2 --max-length 4"),
+        "gsm8k": Stage(gsm8k, args.seconds + 300, waits_for_turn=True),
+        "lora": benchmark("lora", tiny="--cpu"),
+        "hybrid": benchmark("hybrid_rollouts", tiny="--cpu --rows 8 --tokens 8"),
+        "moe": benchmark("long_rollouts", "--model", "30b-a3b", "--longest", 1024, tiny="--cpu --longest 16"),
+    }
+
+
+class Job:
+    """A stage's processes and its record. Use it as a context manager, which stops them."""
+
+    def __init__(self, stage: Stage, record: Path, machine: str):
+        self._stage, self._record, self._turn = stage, record, record.with_suffix(".turn")
+        self._process: subprocess.Popen | None = None
+        self._turn.unlink(missing_ok=True)
+        shutil.rmtree(record.with_suffix(""), ignore_errors=True)  # a resumed run would measure something else
+        record.write_text(f"{machine}\n{shlex.join(map(str, stage.command))}\n\n")
+        if stage.waits_for_turn:
+            self._start()
+
+    def __enter__(self) -> "Job":
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stop()
+        self._turn.unlink(missing_ok=True)
+
+    def run(self) -> str:
+        """Give the stage its turn. Returns the outcome, which is also the last line of its record."""
+        start = time.monotonic()
+        self._turn.touch()
+        try:
+            code = (self._process or self._start()).wait(self._stage.limit_s)
+            outcome = PASSED if code == 0 else f"FAILED with exit code {code}"
+        except subprocess.TimeoutExpired:
+            outcome = "STOPPED at the time limit"
+        self._stop()
+        outcome += f" after {time.monotonic() - start:.0f} s"
+        with self._record.open("a") as file:
+            print(f"\n{outcome}", file=file)
+        return outcome
+
+    def _start(self) -> subprocess.Popen:
+        variables = {**os.environ, TURN: str(self._turn), "PYTHONUNBUFFERED": "1"}
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+        with self._record.open("a") as file:
+            command = list(map(str, self._stage.command))
+            self._process = subprocess.Popen(command, cwd=ROOT, env=variables, stdout=file, stderr=file)
+        return self._process
+
+    def _stop(self) -> None:
+        if self._process is None or self._process.poll() is not None:
+            return
+        first = psutil.Process(self._process.pid)
+        processes = [first, *first.children(recursive=True)]
+        for number in (signal.SIGINT, signal.SIGKILL):
+            for process in processes:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.send_signal(number)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(_GRACE_S)
+
+
+def has_passed(record: Path) -> bool:
+    return record.exists() and record.read_text(errors="replace").rstrip().rpartition("\n")[2].startswith(PASSED)
+
+
+def run_in_turn(chosen: dict[str, Stage], folder: Path, machine: str) -> bool:
+    """Run the stages that have not passed yet. Returns whether all have passed now."""
+    records = {name: folder / f"{name}.txt" for name in chosen}
+    with contextlib.ExitStack() as stack:
+        waiting = [name for name in chosen if not has_passed(records[name])]
+        jobs = {name: stack.enter_context(Job(chosen[name], records[name], machine)) for name in waiting}
+        with FileLock(folder / "lock"):  # another call may be running other stages
+            for name in chosen:
+                print(f"{name}: ", end="", flush=True)
+                print(f"{jobs[name].run() if name in jobs else 'passed earlier'}; see {records[name]}", flush=True)
+    return all(map(has_passed, records.values()))
+
+
+def main() -> None:
+    def source(name: str) -> str:
+        return str(Path(name).resolve()) if Path(name).exists() else name
+
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--folder", type=Path, default=Path("runs/gpu-sequence"))
+    parser.add_argument("--only", nargs="+", metavar="STAGE")
+    parser.add_argument("--model", type=source, default="HuggingFaceTB/SmolLM2-360M-Instruct")
+    parser.add_argument("--train", type=source, default="openai/gsm8k:main:train", help="dataset name or file")
+    parser.add_argument("--test", type=source, default="openai/gsm8k:main:test", help="dataset name or file")
+    parser.add_argument("--seconds", type=int, default=600, help="of training in the stage gsm8k")
+    parser.add_argument("--test-seconds", type=int, default=900, help="time limit of the stage tests")
+    parser.add_argument("--rehearse", action="store_true", help="replaces the model and the data by tiny ones")
+    args = parser.parse_args()
+    args.folder = args.folder.resolve() / ("rehearsal" if args.rehearse else "")
+    if unknown := set(args.only or ()) - set(stages(args)):
+        parser.error(f"no such stage: {', '.join(sorted(unknown))}; choose from {', '.join(stages(args))}")
+    if "gpu" not in (machine := hardware()) and not args.rehearse:
+        parser.error("no GPU is visible; --rehearse runs the sequence on a CPU")
+    args.folder.mkdir(parents=True, exist_ok=True)
+    if args.rehearse:
+        from benchmarks.gsm8k.rehearsal import write_inputs
+
+        args.model, args.train, args.test = write_inputs(args.folder)
+    chosen = {name: stage for name, stage in stages(args).items() if name in (args.only or [name])}
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that waiting stages are stopped, too
+    sys.exit(0 if run_in_turn(chosen, args.folder, json.dumps(machine)) else 1)
+
+
+if __name__ == "__main__":
+    main()
