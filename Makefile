@@ -117,7 +117,8 @@ gpu-sequence:
 TRITON ?= 3.7.1
 test-kernels: $(INSTALLED)
 	@[ -d .triton/$(TRITON) ] || $(BIN)/python -m pip install -q --no-deps --target .triton/$(TRITON) triton==$(TRITON)
-	$(if $(ARGS),,PYTHONPATH=.triton/$(TRITON) TRITON_INTERPRET=1 $(PYTEST) -n 2 --dist load tests/interpreter)
+	$(if $(ARGS),,PYTHONPATH=.triton/$(TRITON) TRITON_INTERPRET=1 $(PYTEST) -n 2 --dist load \
+		tests/interpreter @tests/interpreter/cases.txt)
 	PYTHONPATH=.triton/$(TRITON) $(BIN)/python -m tests.compile_kernels $(ARGS)
 
 lint: $(INSTALLED)

@@ -5,7 +5,8 @@
     make gpu-sequence ARGS=--rehearse          # on a CPU, with a tiny model; the figures mean nothing
 
 The benchmarks start up together and then use the GPU one at a time. Each stage writes FOLDER/STAGE.txt while it runs
-and is stopped at its time limit. A failed stage does not stop the others, and one that has passed is not repeated.
+and is stopped at its time limit. A failed stage does not stop the others, and one that has passed with the same
+commit, GPU and command is not repeated. A stage that is repeated moves its earlier files to FOLDER/earlier.
 """
 
 import argparse
@@ -13,10 +14,10 @@ import contextlib
 import json
 import os
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,7 +26,7 @@ import psutil
 from filelock import FileLock
 
 from benchmarks.report import ROOT, hardware
-from benchmarks.turns import TURN
+from benchmarks.turns import CALLER, TURN
 from nemo_aligner.new_process import python
 
 PASSED = "passed"
@@ -71,14 +72,16 @@ def stages(args: argparse.Namespace) -> dict[str, Stage]:
 
 
 class Job:
-    """A stage's processes and its record. Use it as a context manager, which stops them."""
+    """A stage's processes and its record. Use it as a context manager, which stops them.
 
-    def __init__(self, stage: Stage, record: Path, machine: str):
-        self._stage, self._record, self._turn = stage, record, record.with_suffix(".turn")
+    Until its turn it writes only to the folder `waiting`, which must be beside the record.
+    """
+
+    def __init__(self, stage: Stage, record: Path, machine: str, waiting: Path):
+        self._stage, self._record = stage, record
+        self._output, self._turn = waiting / record.name, waiting / f"{record.stem}.turn"
         self._process: subprocess.Popen | None = None
-        self._turn.unlink(missing_ok=True)
-        shutil.rmtree(record.with_suffix(""), ignore_errors=True)  # a resumed run would measure something else
-        record.write_text(f"{machine}\n{shlex.join(map(str, stage.command))}\n\n")
+        self._output.write_text(header(stage, machine))
         if stage.waits_for_turn:
             self._start()
 
@@ -87,27 +90,37 @@ class Job:
 
     def __exit__(self, *error: object) -> None:
         self._stop()
-        self._turn.unlink(missing_ok=True)
 
     def run(self) -> str:
         """Give the stage its turn. Returns the outcome, which is also the last line of its record."""
-        start = time.monotonic()
+        self._move_earlier_files()
+        self._output = self._output.rename(self._record)
+        start, outcome = time.monotonic(), "INTERRUPTED"
         self._turn.touch()
         try:
             code = (self._process or self._start()).wait(self._stage.limit_s)
             outcome = PASSED if code == 0 else f"FAILED with exit code {code}"
         except subprocess.TimeoutExpired:
             outcome = "STOPPED at the time limit"
-        self._stop()
-        outcome += f" after {time.monotonic() - start:.0f} s"
-        with self._record.open("a") as file:
-            print(f"\n{outcome}", file=file)
+        finally:
+            self._stop()
+            outcome += f" after {time.monotonic() - start:.0f} s"
+            with self._record.open("a") as file:
+                print(f"\n{outcome}, on {time.strftime('%Y-%m-%d')}", file=file)
         return outcome
 
+    def _move_earlier_files(self) -> None:
+        """A run that resumed from them would measure something else."""
+        if earlier := [path for path in (self._record, self._record.with_suffix("")) if path.exists()]:
+            (archive := self._record.with_name("earlier")).mkdir(exist_ok=True)
+            folder = Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=archive))
+            for path in earlier:
+                path.rename(folder / path.name)
+
     def _start(self) -> subprocess.Popen:
-        variables = {**os.environ, TURN: str(self._turn), "PYTHONUNBUFFERED": "1"}
+        variables = {**os.environ, TURN: str(self._turn), CALLER: str(os.getpid()), "PYTHONUNBUFFERED": "1"}
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-        with self._record.open("a") as file:
+        with self._output.open("a") as file:
             command = list(map(str, self._stage.command))
             self._process = subprocess.Popen(command, cwd=ROOT, env=variables, stdout=file, stderr=file)
         return self._process
@@ -125,21 +138,34 @@ class Job:
                 self._process.wait(_GRACE_S)
 
 
-def has_passed(record: Path) -> bool:
-    return record.exists() and record.read_text(errors="replace").rstrip().rpartition("\n")[2].startswith(PASSED)
+def header(stage: Stage, machine: str) -> str:
+    return f"{machine}\n{shlex.join(map(str, stage.command))}\n\n"
+
+
+def has_passed(record: Path, stage: Stage, machine: str) -> bool:
+    text = record.read_text(errors="replace") if record.exists() else ""
+    return text.startswith(header(stage, machine)) and text.rstrip().rpartition("\n")[2].startswith(PASSED)
 
 
 def run_in_turn(chosen: dict[str, Stage], folder: Path, machine: str) -> bool:
     """Run the stages that have not passed yet. Returns whether all have passed now."""
     records = {name: folder / f"{name}.txt" for name in chosen}
+
+    def is_due(name: str) -> bool:
+        return not has_passed(records[name], chosen[name], machine)
+
     with contextlib.ExitStack() as stack:
-        waiting = [name for name in chosen if not has_passed(records[name])]
-        jobs = {name: stack.enter_context(Job(chosen[name], records[name], machine)) for name in waiting}
-        with FileLock(folder / "lock"):  # another call may be running other stages
+        waiting = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".waiting-", dir=folder)))
+        jobs = {
+            name: stack.enter_context(Job(chosen[name], records[name], machine, waiting))
+            for name in filter(is_due, chosen)
+        }
+        with FileLock(folder / "lock"):  # another call may be running stages
             for name in chosen:
                 print(f"{name}: ", end="", flush=True)
-                print(f"{jobs[name].run() if name in jobs else 'passed earlier'}; see {records[name]}", flush=True)
-    return all(map(has_passed, records.values()))
+                outcome = jobs[name].run() if name in jobs and is_due(name) else "passed earlier"
+                print(f"{outcome}; see {records[name]}", flush=True)
+    return not any(map(is_due, chosen))
 
 
 def main() -> None:
@@ -167,8 +193,14 @@ def main() -> None:
 
         args.model, args.train, args.test = write_inputs(args.folder)
     chosen = {name: stage for name, stage in stages(args).items() if name in (args.only or [name])}
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that waiting stages are stopped, too
-    sys.exit(0 if run_in_turn(chosen, args.folder, json.dumps(machine)) else 1)
+    for number in (signal.SIGTERM, signal.SIGHUP):  # so that the stages are stopped, too
+        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+            signal.signal(number, signal.default_int_handler)
+    del machine["date"]  # a sequence may go on the next day
+    try:
+        sys.exit(0 if run_in_turn(chosen, args.folder, json.dumps(machine)) else 1)
+    except KeyboardInterrupt:
+        sys.exit("interrupted; the same command repeats the stages that have not passed")
 
 
 if __name__ == "__main__":

@@ -9,13 +9,18 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
+
 TURN = "BENCHMARK_TURN"  # the environment variable that names the file to wait for
+CALLER = "BENCHMARK_CALLER"  # and the id of the process that will create it
 
 
 def wait_for_turn() -> None:
     """Return once the file exists; at once if there is none to wait for."""
     if path := os.environ.get(TURN):
         while not Path(path).exists():
+            if not psutil.pid_exists(int(os.environ[CALLER])):
+                sys.exit("the sequence has ended before this benchmark's turn")
             time.sleep(0.1)
 
 

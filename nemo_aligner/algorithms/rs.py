@@ -52,7 +52,7 @@ from nemo_aligner.algorithms.text_watch import TextWatch, remedy_for_hacking, re
 from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saves_in_background, saving_in_background
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.collectives import common_width
-from nemo_aligner.distributed.out_of_memory import OutOfMemory, explaining_out_of_memory, message_for
+from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAllRanks, explaining_out_of_memory
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
 from nemo_aligner.distributed.timers import max_over_ranks
 from nemo_aligner.errors import PromptError
@@ -190,7 +190,7 @@ class RSTrainer(Position):
 
         Raises:
             PromptError, RewardError: if prompts could not be read, or rewards not be had.
-            OutOfMemory: if smaller batches do not help. The model is saved only if all ranks raise it.
+            OutOfMemory: if smaller batches do not help. The model is saved only if it is an `OutOfMemoryOnAllRanks`.
             StopRequested: after SIGTERM or Ctrl-C, which are answered while rollouts are generated or scored, or after
                 the step's training. The model is saved before any of these is raised, and the next start resumes with
                 the rollouts at hand.
@@ -559,7 +559,9 @@ class RSTrainer(Position):
                 else:
                     self._end_early("stopped by an error")
                 raise
-            except OutOfMemory as error:  # a checkpoint needs the other ranks, which wait in a collective
+            except OutOfMemory as error:
+                if torch.distributed.get_world_size() == 1:
+                    advance_save(self.ckpt_callback, wait=True)
                 raise OutOfMemory(f"{error}; {self._place_of_model()}") from error
             finally:
                 self.profile.close()
@@ -575,12 +577,12 @@ class RSTrainer(Position):
                 yield
         except OutOfMemory as error:
             self.consumed_samples = consumed_samples
-            if self._untrained is None:
-                raise
+            is_ahead = self.step > self._saved_step
+            if self._untrained is None or (is_ahead and not isinstance(error, OutOfMemoryOnAllRanks)):
+                raise  # the next start begins at an earlier step, with other weights
             where = self.unscored.save("train", self.step, self._untrained)
-            has_updated = self.rs_optimization_step > num_updates or message_for("the optimizer step") in str(error)
-            if has_updated and self.step > self._saved_step:
-                where += f"; a checkpoint of step {self.step} includes a part of the next step's update"
+            if is_ahead and self.rs_optimization_step > num_updates:
+                where += f"; the checkpoint of step {self.step} includes some of the next step's optimizer steps"
             raise type(error)(f"{error}{where}") from error
 
     def _finish_earlier_start(self) -> None:

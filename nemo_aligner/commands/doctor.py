@@ -6,6 +6,7 @@ import copy
 import importlib.metadata
 import os
 import platform
+import signal
 import subprocess
 import time
 from collections.abc import Iterator
@@ -68,6 +69,7 @@ def report() -> Iterator[str]:
 def run_self_test() -> bool:
     """Print the installation and each check's outcome, as a block for a bug report. Returns whether all passed."""
     start = time.monotonic()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the checks' files are removed
     with waiting("testing this machine; a GPU's first run also compiles the kernels"):
         outcomes = run_checks(checks_for_this_machine())
     lines = [_line("megatron-rs", __version__), _line("system", platform.platform()), *report(), *_gpu_software(), ""]

@@ -25,7 +25,7 @@ from nemo_aligner.rewards.sources import function_sections, reward_sources
 from nemo_aligner.run.combinations import APEX, has_package
 from nemo_aligner.run.launcher import started_layout
 from nemo_aligner.run.memory import GIB, LONGEST_PROMPT, RESERVED
-from nemo_aligner.run.memory_inputs import longest_prompt, reserved_bytes
+from nemo_aligner.run.memory_inputs import longest_prompt, longest_with_answer, reserved_bytes
 from nemo_aligner.run.memory_plan import plan_training
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 
@@ -98,11 +98,16 @@ def for_hardware(stored: DictConfig, cfg: DictConfig, given: Sequence[str], data
 
 
 def _longest_prompt(data: Data, cfg: DictConfig) -> int | None:
-    has_responses, limit = cfg.model.data.data_impl == "rollouts", cfg.model.data.seq_length
-    kind = RolloutFile if has_responses else PromptFile
-    files = [kind(path, RecordForm.of(cfg.model.data)) for path in data.trained]
-    limit -= 0 if has_responses else cfg.model.rs.length_params.max_length
-    return longest_prompt(files, cfg.pretrained_checkpoint.restore_from_path, limit)
+    """A reference answer counts as far as it is longer than a sampled response."""
+    model, form = cfg.pretrained_checkpoint.restore_from_path, RecordForm.of(cfg.model.data)
+    limit, max_length = cfg.model.data.seq_length, cfg.model.rs.length_params.max_length
+    if cfg.model.data.data_impl == "rollouts":
+        return longest_prompt([RolloutFile(path, form) for path in data.trained], model, limit)
+    files = [PromptFile(path, form) for path in data.trained]
+    longest = longest_prompt(files, model, limit - max_length)
+    if data.sft_epochs and (answered := longest_with_answer(files, model, limit)):
+        return max(longest or 1, answered - max_length)
+    return longest
 
 
 def for_machine(stored: DictConfig) -> Choices:

@@ -11,23 +11,27 @@ import torch
 
 from nemo_aligner.distributed.agreement import world_size
 from nemo_aligner.errors import CommandFailed, RewardError
-from nemo_aligner.log import log
+from nemo_aligner.log import log, warn_from_any_rank
 
 T = TypeVar("T")
 
 # CUDA's runtime, Triton, NCCL, cuBLAS and cuDNN allocate outside torch's allocator, and raise plain RuntimeErrors.
 _MESSAGES = re.compile(r"out of memory|_STATUS_ALLOC_FAILED|can't allocate memory")
-_SHORTER = "a lower --max-length (model.rs.length_params.max_length)"
+_SHORTER = "shorter sequences (--max-length, and model.data.seq_length, which leaves out long prompts)"
 _ADVICE = {
-    "sampling": f"set a lower model.rs.generation.max_rows_in_flight, {_SHORTER}, or a higher --tensor-parallel",
-    "training": "set a lower model.rs.training.max_tokens_per_pack or model.micro_batch_size, "
-    f"{_SHORTER}, or a higher model.rs.memory.reserved_gib, with which `megatron-rs train` plans for less memory",
-    "the optimizer step": "set model.rs.training.stream_adam_states=True with model.optim.name=mcore_distributed_optim",
+    "sampling": f"set a lower model.rs.generation.max_rows_in_flight, a higher --tensor-parallel, or {_SHORTER}",
+    "training": "set a lower model.rs.training.max_tokens_per_pack or model.micro_batch_size, a higher "
+    f"model.rs.memory.reserved_gib, with which `megatron-rs train` plans for less memory, or {_SHORTER}",
+    "the optimizer step": "set model.rs.training.stream_adam_states=True, which needs trainer.precision=bf16, "
+    "model.megatron_amp_O2=True and model.optim.name=mcore_distributed_optim; or start a new run with --lora",
 }
 
 
 class OutOfMemory(CommandFailed, torch.OutOfMemoryError):
-    """This rank cannot go on; one line with the setting to change. Other ranks may be waiting in a collective."""
+    """This rank cannot go on; one line with the setting to change.
+
+    No checkpoint can be written: other ranks may be waiting in a collective, or an update is partly applied.
+    """
 
 
 class OutOfMemoryOnAllRanks(OutOfMemory):
@@ -45,7 +49,7 @@ def message_for(activity: str) -> str:
 
 
 @contextlib.contextmanager
-def explaining_out_of_memory(activity: str) -> Iterator[None]:
+def explaining_out_of_memory(activity: str, changes_weights: bool = False) -> Iterator[None]:
     """Context manager that turns an out-of-memory error into `OutOfMemory`; see `message_for`."""
     try:
         yield
@@ -54,7 +58,7 @@ def explaining_out_of_memory(activity: str) -> Iterator[None]:
             raise
         log.info(f"out of memory in {activity}", exc_info=error)
         traceback.clear_frames(error.__traceback__)  # their tensors would leave no memory for saving a checkpoint
-        raise out_of_memory_error(message_for(activity)) from error
+        raise (OutOfMemory if changes_weights else out_of_memory_error)(message_for(activity)) from error
 
 
 def out_of_memory_error(message: str) -> OutOfMemory:
@@ -102,7 +106,7 @@ class Backoff:
     def halve(self, undo: Callable[[], object]) -> None:
         """After an out-of-memory error; see `retry`."""
         if self.num_halvings == 0:
-            log.warning(self._warning)
+            warn_from_any_rank(self._warning)
         self.num_halvings += 1
         undo()
         self._free()

@@ -41,11 +41,13 @@ def end_all_ranks_on_error():
     watch.start()
     try:
         yield
-    except ON_ALL_RANKS:
-        raise
-    except OutOfMemoryOnAllRanks as error:
+    except (RewardError, OutOfMemoryOnAllRanks) as error:
         if _has_peers() and torch.distributed.get_rank() > 0:  # rank 0 reports it
-            raise SystemExit(error.exit_code) from error
+            watch.outlast_rank_0()
+            if isinstance(error, OutOfMemoryOnAllRanks):
+                raise SystemExit(error.exit_code) from error
+        raise
+    except ON_ALL_RANKS:
         raise
     except BaseException as error:
         if not _has_peers() or watch.rank_0_is_done:
@@ -110,6 +112,11 @@ class _Watch(threading.Thread):
             with contextlib.suppress(KeyError, RuntimeError):
                 _connect().set(_key("over"), "yes")
                 time.sleep(2 * POLL_INTERVAL_S)
+
+    def outlast_rank_0(self) -> None:
+        """Give rank 0 the time to report an error: launchers kill it when they see another rank fail."""
+        self.join(6 * ANSWER_S)
+        time.sleep(4 * POLL_INTERVAL_S)
 
     def end_job(self, error: BaseException) -> None:
         """Print the error once the other ranks are silent, and end this process."""

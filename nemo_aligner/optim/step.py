@@ -52,5 +52,6 @@ def optimizer_step(
     with timer("optimizer"), explaining_out_of_memory("the optimizer step"):
         model.finish_training_step()
         grad_norm = clip_gradients(model, max_norm)
-        optimizer.step()
+        with explaining_out_of_memory("the optimizer step", changes_weights=True):
+            optimizer.step()
     return loss, metrics, grad_norm

@@ -1,6 +1,8 @@
 """What the memory plan needs beside the model's config: the memory that rewards take, and the longest prompt."""
 
+import heapq
 import os
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
@@ -12,17 +14,18 @@ from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rewards.graders.classifier import BATCH_TOKENS, RewardModel
 from nemo_aligner.rewards.model_loading import RewardModelFiles
 from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.run.launcher import is_first_process, started_layout
-from nemo_aligner.run.memory import GIB
+from nemo_aligner.run.memory import GIB, LONGEST_PROMPT
 from nemo_aligner.run.pretrained_config import config_and_tokenizer
 
 _CONTEXT = GIB * 3 // 4  # of each process that uses a GPU
 _MEASURED = "NEMO_ALIGNER_USED_GPU_BYTES"  # for the ranks that the first one starts
-_MOST_READ = 50_000  # records of a file, evenly spaced
+_MOST_READ = 500_000  # records of a file, evenly spaced
 _NUM_TOKENIZED, _MOST_TRIED = 32, 1000  # of those with the most characters
 
 
@@ -73,19 +76,36 @@ def longest_prompt(files: Sequence[PromptFile | RolloutFile], model: str, limit:
     Args:
         limit: longer ones are left out by the run, and do not count.
     """
+    return _most_tokens((record for file in files for _, record in _records(file)), model, limit)
+
+
+def longest_with_answer(files: Sequence[PromptFile], model: str, limit: int) -> int | None:
+    """The same for prompts with the answers that `--sft-epochs` trains on."""
+    answered = (
+        {**record, "rollouts": [{"response": file.answer(row)}]} for file in files for row, record in _records(file)
+    )
+    return _most_tokens(answered, model, limit)
+
+
+def _records(file: PromptFile | RolloutFile) -> Iterator[tuple[int, dict]]:
+    rows = range(0, len(file), 1 + len(file) // _MOST_READ)
+    if rows.step > 1:
+        warn_once(
+            f"the memory plan reads {len(rows):,} of a file's {len(file):,} records; if a few of them "
+            f"are much longer than the others, set {LONGEST_PROMPT}"
+        )
+    return zip(rows, file.read(rows) if isinstance(file, PromptFile) else (file[row] for row in rows), strict=True)
+
+
+def _most_tokens(records: Iterable[dict], model: str, limit: int) -> int | None:
     try:
         tokenizer = load_tokenizer(config_and_tokenizer(model))
     except ConfigError:  # as that of a GGUF file, which has to be converted first
         return None
-    sizes = [(_num_characters(file[row]), file, row) for file in files for row in _spread(len(file))]
-    largest = (file[row] for _, file, row in sorted(sizes, key=lambda each: -each[0])[:_MOST_TRIED])
-    return max(
-        islice((count for count in _token_counts(largest, tokenizer) if count <= limit), _NUM_TOKENIZED), default=None
-    )
-
-
-def _spread(count: int) -> range:
-    return range(0, count, 1 + count // _MOST_READ)
+    if hasattr(tokenizer, "tokenizer"):  # or transformers warns of texts that no model is given
+        tokenizer.tokenizer.model_max_length = sys.maxsize
+    counts = _token_counts(heapq.nlargest(_MOST_TRIED, records, key=_num_characters), tokenizer)
+    return max(islice((count for count in counts if count <= limit), _NUM_TOKENIZED), default=None)
 
 
 def _num_characters(record: Mapping) -> int:

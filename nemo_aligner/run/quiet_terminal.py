@@ -9,7 +9,8 @@ from nemo_aligner.terminal import ON_TERMINAL
 def show_only_notes() -> None:
     """From now on the terminal shows, of all logs, our notes, warnings and errors, on the first rank.
 
-    Those of NeMo and Lightning are still written to the files of a run's log folder.
+    Those of NeMo and Lightning are still written to the files of a run's log folder. Other ranks show only
+    `warn_from_any_rank`.
     """
     from nemo.utils import logging as nemo_logging  # here, as commands answer mistakes before they import NeMo
     from nemo.utils.get_rank import is_global_rank_zero
@@ -19,5 +20,6 @@ def show_only_notes() -> None:
     for name in ("pytorch_lightning", "lightning_fabric"):
         logger = logging.getLogger(name)
         logger.handlers = [handler for handler in logger.handlers if type(handler) is not logging.StreamHandler]
-    if is_global_rank_zero():
-        log.addHandler(ON_TERMINAL)
+    if not is_global_rank_zero():
+        ON_TERMINAL.addFilter(lambda record: hasattr(record, "is_of_this_rank"))
+    log.addHandler(ON_TERMINAL)

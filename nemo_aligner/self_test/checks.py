@@ -14,6 +14,7 @@ from nemo_aligner.new_process import python
 from nemo_aligner.workers.service import Service
 
 _REWARD = "def reward(responses):\n    return [response.count('a') for response in responses]\n"
+_FALLBACKS = ("uses plain PyTorch", "no CUDA graphs")  # in the warnings of a run
 _NCCL_TIMEOUT_S = 60
 _NUM_REDUCED = 2**22  # float32 numbers
 
@@ -28,10 +29,13 @@ class Checks(Service):
     """Each check works in an empty folder."""
 
     def compare(self, folder: Path, kind: str, precision: str) -> Outcome:
-        """See `comparison.compare`. The details include warnings, such as that of a kernel that cannot run here."""
+        """See `comparison.compare`. It also fails if a kernel or a CUDA graph was replaced by a slower fallback."""
         import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
         # isort: split
+        import torch
+
+        from nemo_aligner.device import lacks_bf16, triton_problem
         from nemo_aligner.run.converting import convert_apart
         from nemo_aligner.self_test.tiny_models import save_tiny_model
 
@@ -51,8 +55,12 @@ class Checks(Service):
             f"{name} {each.found:.0e}{'' if each.is_ok else f' (limit {each.limit:.0e})'}"
             for name, each in deviations.items()
         ]
-        lines = [f"errors: {', '.join(details)}", *(one_line(each.getMessage()) for each in warnings.buffer)]
-        return Outcome(all(each.is_ok for each in deviations.values()), lines)
+        messages = [one_line(each.getMessage()) for each in warnings.buffer]
+        if torch.cuda.device_count() and not lacks_bf16() and (problem := triton_problem()):
+            messages.insert(0, f"every operation uses plain PyTorch: {problem}")
+        has_fallback = any(words in message for message in messages for words in _FALLBACKS)
+        is_ok = all(each.is_ok for each in deviations.values()) and not has_fallback
+        return Outcome(is_ok, [f"errors: {', '.join(details)}", *messages])
 
     def train(self, folder: Path) -> Outcome:
         """Two steps of `megatron-rs train` on one device, with a checkpoint and an export."""

@@ -37,6 +37,7 @@ def run_checks(checks: dict[str, list[Request]], timeout_s: float = TIMEOUT_S) -
     with tempfile.TemporaryDirectory(prefix="megatron-rs-") as root, contextlib.closing(WorkerPool(Checks())) as pool:
         # The user's model cache may be full, and must not lose a model to these.
         variables, names = {"HF_ASSETS_CACHE": root, "OMP_NUM_THREADS": "1"}, {}
+        variables["SLURM_JOB_NAME"] = "bash"  # for which Lightning ignores the tasks of a SLURM job
         for name, requests in checks.items():
             folder = Path(tempfile.mkdtemp(dir=root))
             for method, *arguments in requests:

@@ -34,5 +34,9 @@ def save_tiny_model(folder: Path, kind: str, **changes: object) -> Path:
     config = transformers.AutoConfig.for_model(**{**KINDS[kind], **_SHARED, **changes})
     torch.manual_seed(0)
     transformers.logging.disable_progress_bar()
-    transformers.AutoModelForCausalLM.from_config(config).bfloat16().float().save_pretrained(folder)
+    model = transformers.AutoModelForCausalLM.from_config(config)
+    for parameter in model.parameters():
+        if parameter.ndim == 1:  # norms start as ones, which would hide a kernel that ignores them
+            parameter.data += 0.2 * torch.randn_like(parameter)
+    model.bfloat16().float().save_pretrained(folder)
     return folder

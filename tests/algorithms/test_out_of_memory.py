@@ -1,6 +1,7 @@
 """An out-of-memory error at any allocation of a step: the step gives the same result, or the run stops cleanly."""
 
 import gc
+import importlib
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,7 @@ from omegaconf import OmegaConf
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.data.nlp.builders import build_dataloader, identity_collate
 from nemo_aligner.distributed import out_of_memory
-from nemo_aligner.distributed.out_of_memory import OutOfMemoryOnAllRanks, is_out_of_memory
+from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAllRanks, is_out_of_memory
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.errors import RewardError
 from nemo_aligner.generation.rollouts import RolloutGenerator
@@ -103,7 +104,7 @@ def check_every_site(step, phases, known=()) -> set:
         failing = Allocations(lambda *now, site=site: now == (site, counting.counts[site] // 2), most=1)
         try:
             assert_same(step.run(failing), expected, site)
-        except OutOfMemoryOnAllRanks as error:
+        except OutOfMemory as error:
             assert site[0] == "other" and "; set " in str(error), site
         assert failing.num_failed == 1, site
     return sites
@@ -145,6 +146,25 @@ def test_a_step_that_never_fits_stops_and_can_be_repeated(step, tmp_path, phase)
     assert_same(step.run(again := Allocations(), tmp_path), expected)
     ran_the_model = any(site[0] == "sampling" and site[1].startswith("ops.py") for site in again.counts)
     assert ran_the_model == (phase == "sampling")
+
+
+@pytest.mark.parametrize(("failing", "num_saves"), [("clip_gradients", 1), ("step", 0)])
+def test_a_partly_applied_update_is_never_saved(step, monkeypatch, failing, num_saves):
+    trainer, saves = step.trainer(), []
+    trainer.max_steps = 2
+    owner = trainer.optimizer if failing == "step" else importlib.import_module("nemo_aligner.optim.step")
+    original = getattr(owner, failing)
+
+    def in_the_second_step(*args):
+        if trainer.step == 1:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return original(*args)
+
+    monkeypatch.setattr(owner, failing, in_the_second_step)
+    monkeypatch.setattr(trainer, "save", lambda **_: saves.append(trainer.step))
+    with pytest.raises(OutOfMemory, match="out of memory in the optimizer step; set") as caught:
+        trainer.fit()
+    assert saves == [1] * num_saves and "includes" not in str(caught.value)
 
 
 def test_gradients_that_a_caller_accumulates_are_never_discarded(step):

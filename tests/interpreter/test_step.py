@@ -1,5 +1,6 @@
 """A step of sampling and training through the Triton kernels and the GPU's scheduler, on a CPU: `make test-kernels`.
 
+That target also runs the tests in `cases.txt`, for branches that a tiny model does not reach, such as sliding windows.
 Triton's interpreter cannot show CUDA graphs, the Gluon kernels in `kernels/hopper`, races between programs, or bf16.
 """
 

@@ -246,6 +246,15 @@ def test_the_longest_prompt_that_is_used_decides(machine):
     assert memory.longest_sequence(cfg) == 1500 + 256 and plan_in_words(cfg) == "activation checkpointing"
 
 
+def test_reference_answers_count_if_they_are_trained_on(machine):
+    machine(1, 80)
+    save_tokenizer(folder_of("Qwen2.5-7B"))
+    with Path("prompts.jsonl").open("a") as file:
+        file.write(json.dumps({"text": "#" * 100, "answer": "#" * 1500}) + "\n")
+    found = [memory.longest_sequence(planned("Qwen2.5-7B", lora=True, sft_epochs=count)) for count in (0, 1)]
+    assert found == [100 + 256, 100 + 1500]
+
+
 def test_top_p_and_nccl_are_planned(machine):
     machine(4, 80)
     configs = (planned("Llama-3.1-8B", lora=True, **flags) for flags in ({"devices": 1}, {"top_p": 0.95}))

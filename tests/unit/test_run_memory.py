@@ -31,6 +31,7 @@ QWEN3_30B_A3B = {
 def run_config(model: dict, folder=".", optimizer="mcore_distributed_optim", **of_training):
     rs = {"length_params": {"max_length": 2048}, "training": {"max_tokens_per_pack": None, **of_training}}
     rs["offload_adam_states"] = True
+    rs["sampling_params"] = {"use_greedy": False, "top_k": 0, "top_p": 1.0, "repetition_penalty": 1.0}
     rs["training"].setdefault("stream_adam_states", False)
     own = {"data": {"seq_length": 8192}, "micro_batch_size": 1, "peft": {"peft_scheme": "none"}, "rs": rs}
     return OmegaConf.create({
