@@ -49,8 +49,8 @@ quickstart: $(INSTALLED)
 # Three processes suit two cores, as tests often wait for others that they start; more threads would only wait for each
 # other. Files start in alphabetical order, as those that take longest come first.
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder
-QUICK_FOLDERS := algorithms chat checkpoint data rewards servers workers
-QUICK_FILES := api_names engine loss packing prompt_forms rs_trainer selection train_settings
+QUICK_FOLDERS := algorithms chat checkpoint data rewards sampling servers workers
+QUICK_FILES := api_names engine loss packing prompt_forms rs_trainer train_settings
 
 test: $(SMOLLM2).nemo
 	$(PYTEST) -m "not slow"

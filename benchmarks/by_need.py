@@ -27,7 +27,7 @@ from benchmarks.report import hardware
 from benchmarks.rollouts import random_actor
 from nemo_aligner.compat import cpu
 from nemo_aligner.generation.engine import Engine
-from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
 
@@ -77,7 +77,7 @@ def sample(engine: Engine, rollouts: Rollouts, num_ids: int, is_by_need: bool) -
             for row in (row for row in ended if row.is_needed):
                 judged[row.index].add(row.number)
                 accepted = sorted(number for number in judged[row.index] if rollouts.passes(row.index, number))[:1]
-                engine.judge(row.need, [row.number], accepted)
+                engine.judge(row.need, Judgement([row.number], len(accepted), accepted[0] + 1 if accepted else None))
     torch.cuda.synchronize()
     seconds = time.perf_counter() - start
     solved = {

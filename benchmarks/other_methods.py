@@ -50,7 +50,7 @@ class ClippedTrainer(RSTrainer):
 if __name__ == "__main__":
     patches = {
         "raft++": mock.patch("nemo_aligner.run.training.RSTrainer", ClippedTrainer),
-        "reinforce_rej": mock.patch("nemo_aligner.algorithms.advantages.advantages", return_value=(1.0, -1.0)),
+        "reinforce_rej": mock.patch("nemo_aligner.sampling.advantages.advantages", return_value=(1.0, -1.0)),
     }
     with patches[sys.argv.pop(1)]:
         app()

@@ -17,8 +17,8 @@ from unittest import mock
 import torch
 
 from nemo_aligner.generation import engine
-from nemo_aligner.generation.need import Need
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.sampling.group import Budget, PromptGroup
 
 MAX_LENGTH = 512
 WEIGHT_BYTES, BYTES_PER_POSITION = 724_000_000, 40_960  # of SmolLM2-360M
@@ -88,7 +88,9 @@ def simulate_phase(
 
     Every reward arrives `reward_s` simulated seconds after its response.
     """
-    needs = {prompt: Need(num_wanted, most) for prompt in pass_rates}
+    budget = Budget(most, lambda scored: accepted(scored, num_wanted), num_wanted, most)
+    groups = {prompt: PromptGroup(prompt, budget) for prompt in pass_rates}
+    needs = {prompt: group.need() for prompt, group in groups.items()}
     stream, order = actor.begin_rollouts([list(needs)], needs), itertools.count()
     due: list[tuple[float, int, Rollout]] = []
     scored: dict[Prompt, list[Rollout]] = defaultdict(list)
@@ -104,7 +106,7 @@ def simulate_phase(
             rollout.reward = float(number < pass_rates[rollout.prompt])
             scored[rollout.prompt].append(rollout)
             if not stream.is_done:
-                stream.judge([(rollout.prompt, [rollout], accepted(scored[rollout.prompt], num_wanted))])
+                stream.judge({rollout.prompt: groups[rollout.prompt].add_scored([rollout])})
     return scored
 
 

@@ -9,6 +9,19 @@ from types import ModuleType
 
 # Old place: new place, both within this package.
 MOVED = {
+    "algorithms.advantages": "sampling.advantages",
+    "algorithms.first_estimate": "sampling.first_estimate",
+    "algorithms.journal": "sampling.journal",
+    "algorithms.legacy_rollouts": "sampling.legacy_rollouts",
+    "algorithms.rollout_lines": "sampling.rollout_lines",
+    "algorithms.rollout_phase": "sampling.phase",
+    "algorithms.rollout_store": "sampling.store",
+    "algorithms.saved_rollout": "sampling.saved_rollout",
+    "algorithms.selection": "sampling.selection",
+    "rewards.chat_client": "endpoints.client",
+    "rewards.chat_options": "endpoints.options",
+    "rewards.chat_service": "endpoints.service",
+    "rewards.refusals": "endpoints.refusals",
     "algorithms.python_reward_server": "rewards.function_server",
     "servers.triton_endpoint": "servers.endpoint",
     "utils.config_checks": "run.config_checks",

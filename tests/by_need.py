@@ -4,15 +4,14 @@ import itertools
 
 import torch
 
-from nemo_aligner.algorithms.judging import Wanted
 from nemo_aligner.algorithms.rollout_log import RolloutLog
-from nemo_aligner.algorithms.rollout_phase import RolloutPhase
-from nemo_aligner.algorithms.selection import Acceptance, Selection
-from nemo_aligner.algorithms.settings import SelectionSettings
-from nemo_aligner.algorithms.step_clock import StepClock
 from nemo_aligner.algorithms.step_store import StepStore, UnscoredRollouts
 from nemo_aligner.distributed.termination import TerminationWatch
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.phase import RolloutPhase
+from nemo_aligner.sampling.selection import Acceptance, Selection
+from nemo_aligner.sampling.settings import SelectionSettings
 
 NUM_WANTED, MAX_ROLLOUTS = 2, 16
 
@@ -50,7 +49,7 @@ class SlowReward:
 def phase_of(model, rm, folder=None, sync=None) -> tuple[RolloutPhase, StepStore]:
     unscored = UnscoredRollouts(folder, 0, {"reward": "slow"})
     log = RolloutLog(folder, model.tokenizer)
-    phase = RolloutPhase(model, rm, sync or TerminationWatch().sync, lambda text: None, StepClock())
+    phase = RolloutPhase(model, rm, sync or TerminationWatch().sync, lambda text: None)
     return phase, StepStore(log, unscored, "train", 0)
 
 
@@ -60,7 +59,7 @@ def selection(num_wanted: int = NUM_WANTED, **settings) -> Selection:
 
 def by_need(stored_phase: tuple, prompts: list[Prompt], accept=None, num_wanted: int = NUM_WANTED) -> list[Rollout]:
     """Prompts are asked for one by one, and scored five at a time."""
-    wanted = Wanted(5, accept or selection(num_wanted).accept_first, num_wanted, MAX_ROLLOUTS)
+    wanted = Budget(5, accept or selection(num_wanted).accept_first, num_wanted, MAX_ROLLOUTS)
     phase, store = stored_phase
     return phase.run([[prompt] for prompt in prompts], wanted, store, step=0)
 

@@ -22,18 +22,17 @@ import torch
 from benchmarks.gsm8k import task
 from benchmarks.report import hardware
 from nemo_aligner import load_policy
-from nemo_aligner.algorithms.judging import Wanted
 from nemo_aligner.algorithms.rollout_log import RolloutLog
-from nemo_aligner.algorithms.rollout_phase import RolloutPhase
-from nemo_aligner.algorithms.selection import Acceptance, Selection
-from nemo_aligner.algorithms.settings import SelectionSettings
-from nemo_aligner.algorithms.step_clock import StepClock
 from nemo_aligner.algorithms.step_store import StepStore, UnscoredRollouts
 from nemo_aligner.models.nlp.gpt.direct_use import tokenized_prompts
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.rollout import Rollout, RolloutBatch
 from nemo_aligner.run.command_line import configuration
+from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.phase import RolloutPhase
+from nemo_aligner.sampling.selection import Acceptance, Selection
+from nemo_aligner.sampling.settings import SelectionSettings
 from nemo_aligner.tensors import gc_frozen
 
 
@@ -60,13 +59,13 @@ def main() -> None:
     policy = load_policy(args.model, f"model.rs.generation.max_rows_in_flight={8 * args.prompts}")
     problems = task.read_split(args.folder, "train")[: args.prompts * (args.turns + 1)]
     prompts = tokenized_prompts(problems, policy.tokenizer)
-    wanted = Wanted(8, Selection(1, Acceptance(1.0), SelectionSettings(), seed=0).accept_first, 1, 32)
+    wanted = Budget(8, Selection(1, Acceptance(1.0), SelectionSettings(), seed=0).accept_first, 1, 32)
     store = StepStore(RolloutLog(None, policy.tokenizer, (), 0), UnscoredRollouts(None, 0, {}), "train", 0)
 
     def sample(reward: object, turn: int) -> tuple[list[Rollout], float]:
         of_step, size = prompts[turn * args.prompts :][: args.prompts], math.gcd(8, args.prompts)
         batches = [of_step[start : start + size] for start in range(0, args.prompts, size)]
-        phase = RolloutPhase(policy, reward, lambda is_done: is_done, lambda progress: None, StepClock())
+        phase = RolloutPhase(policy, reward, lambda is_done: is_done, lambda progress: None)
         with torch.no_grad(), policy.sampling(args.max_length, turn, None, {}):
             start = time.perf_counter()
             return phase.run(batches, wanted, store), time.perf_counter() - start

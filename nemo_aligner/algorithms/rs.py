@@ -13,10 +13,8 @@ from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
 from nemo_aligner.algorithms.distance import StartingPoint
-from nemo_aligner.algorithms.first_estimate import FirstEstimate
-from nemo_aligner.algorithms.health import HealthWatch, gap_metrics, health_metrics
+from nemo_aligner.algorithms.health import HealthWatch, gap_metrics
 from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, Validation
-from nemo_aligner.algorithms.judging import Wanted
 from nemo_aligner.algorithms.kl_penalty import set_log_ratios
 from nemo_aligner.algorithms.optimizer_batches import (
     count_trained_rows,
@@ -32,23 +30,21 @@ from nemo_aligner.algorithms.progress import (
     compute_num_rollout_microbatches,
     count_validated,
 )
+from nemo_aligner.algorithms.prompt_batches import read_prompts
 from nemo_aligner.algorithms.rollout_log import TRAINED_ON, RolloutLog
 from nemo_aligner.algorithms.rollout_metrics import (
-    acceptance_metrics,
     pass_metrics,
     rollout_metrics,
     rollout_table,
-    selection_metrics,
 )
-from nemo_aligner.algorithms.rollout_phase import RolloutPhase, read_prompts
-from nemo_aligner.algorithms.selection import Acceptance, Selection
-from nemo_aligner.algorithms.settings import RSSettings, SelectionSettings
+from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.algorithms.step_clock import StepClock, timed
+from nemo_aligner.algorithms.step_observer import StepFacts, StepObserver
 from nemo_aligner.algorithms.step_profile import StepProfile, traced
 from nemo_aligner.algorithms.step_report import StepReport, table_of
 from nemo_aligner.algorithms.step_store import ENDS_OF_A_RUN, StepStore, UnscoredRollouts
 from nemo_aligner.algorithms.summaries import detectable_change, example, held_out, taught, trained
-from nemo_aligner.algorithms.text_watch import TextWatch, remedy_for_hacking, repetition
+from nemo_aligner.algorithms.text_watch import TextWatch, remedy_for_hacking
 from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saves_in_background, saving_in_background
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.collectives import common_width
@@ -63,6 +59,11 @@ from nemo_aligner.models.settings import ModelSettings
 from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.report.background import BackgroundPage
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.sampling.first_estimate import FirstEstimate
+from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.phase import RolloutPhase
+from nemo_aligner.sampling.selection import Acceptance, Selection
+from nemo_aligner.sampling.settings import SelectionSettings
 from nemo_aligner.tensors import gc_frozen, round_up
 from nemo_aligner.terminal import ProgressLine
 
@@ -203,7 +204,7 @@ class RSTrainer(Position):
             while self.step < self.max_steps and not self._is_time_up:
                 with self._repeatable_step():
                     rollouts = self.generate(self._next_prompts())
-                    kept = self.select(rollouts)
+                    kept = self._select_observed(rollouts)
                     self._keep_first_responses(rollouts, kept)
                     loss, _ = self.run_training(self._optimizer_batches(kept))
                 in_words = taught if self._split == "sft" else trained
@@ -227,17 +228,14 @@ class RSTrainer(Position):
     @timed("rollout_time")
     def generate(self, batches: Sequence[list[Prompt]]) -> list[Rollout]:
         """Roll out the prompts of a step, N times each or as often as needed, and have the responses scored."""
-        phase, wanted = self.rollout_phase, Wanted(self.num_rollouts_per_prompt)
-        if self.is_supervised:
-            phase, wanted = self.given_phase, Wanted(self.num_rollouts_per_prompt if self.has_responses else 1)
-        elif self.max_rollouts_per_prompt is not None:
-            by_need = self.selection.accept_first, self.top_n_rollouts, self.max_rollouts_per_prompt
-            wanted = Wanted(self.num_rollouts_per_prompt, *by_need)
+        phase = self.given_phase if self.is_supervised else self.rollout_phase
         settings = self.selection.settings
         for prompt in (prompt for prompts in batches for prompt in prompts):
             prompt.is_open_ended = settings.train_on_truncated and not self.is_supervised
         with self._inference(TRAINING_STREAM, self.step):
-            rollouts = phase.run(batches, wanted, self._store("train"), self.step, self._prefetch_optimizer_states)
+            rollouts = phase.run(
+                batches, self._budget, self._store("train"), self.step, self._prefetch_optimizer_states
+            )
         self._untrained = [rollout for rollout in rollouts if rollout.reward is not None]
         if settings.kl_penalty:
             self.progress.say("reference policy")
@@ -246,39 +244,12 @@ class RSTrainer(Position):
         self.consumed_samples += self.num_prompts_per_step
         return rollouts
 
-    @timed("rollout_time")
-    @timed("select")
     def select(self, rollouts: list[Rollout]) -> list[Rollout]:
         """The K best rollouts of each prompt, or with `model.rs.accept` those of them that are right."""
-        kept, is_by_need = [], self.max_rollouts_per_prompt is not None and not self.is_supervised
-        scored = [rollout for rollout in rollouts if rollout.reward is not None]
         # of an answer of the data's own there is no second one to choose from
         selection = replace(self.selection, settings=SelectionSettings()) if self._split == "sft" else self.selection
-        try:
-            chosen = selection.choose(scored, self.step, is_by_need)
-            kept = [rollout for rollout in chosen if rollout.weight > 0]  # logs offer these as examples to imitate
-        finally:
-            self.rollout_log.write(self._split, self.step, scored, kept)
-        table = rollout_table(rollouts, kept, self.acceptance)
-        # a hard prompt gets more rollouts by need, but does not weigh more
-        num_comparable = self.top_n_rollouts if is_by_need else self.num_rollouts_per_prompt
-        comparable = table[table.number < num_comparable]
-        metrics = {
-            **rollout_metrics(comparable), **selection_metrics(table[table.kept == 1]),
-            **health_metrics(table, comparable), "tokens": table.response_length.sum(),
-        }  # fmt: skip
-        if self.acceptance is not None:
-            metrics.update(pass_metrics(table, self.max_rollouts_per_prompt or num_comparable, num_comparable))
-            metrics.update(acceptance_metrics(table, self.num_prompts_per_step))
-        if not self.is_supervised:
-            share = repetition([rollout for rollout in scored if rollout.number < num_comparable])
-            metrics.update({} if math.isnan(share) else {"repetition": share})
-            self.health.look_at_truncation(comparable)
-            self.health.look(self.step, metrics, table.reward)
-            self.text.look(self.step, metrics)
-        metrics["consumed_samples"] = self.consumed_samples
-        self.report.log_rollouts(self._split, self.step, metrics, (kept or rollouts)[0])
-        return chosen
+        scored = [rollout for rollout in rollouts if rollout.reward is not None]
+        return selection.choose(scored, self.step, self._budget.is_adaptive)
 
     @traced("training")
     @timed("train_time")
@@ -345,7 +316,7 @@ class RSTrainer(Position):
             prompt.is_padding |= prompt.is_stand_in  # the prompt that it repeats has a row of its own
         with self._inference(VALIDATION_STREAM), self.model.sampling_by(self.model.val_sampling_params):
             rollouts = self.rollout_phase.run(
-                batches, Wanted(num_rollouts), self._store("val"), self.step, kind="validation responses"
+                batches, Budget(num_rollouts), self._store("val"), self.step, kind="validation responses"
             )
             are_sample = SamplingParams.of(self.model.sampling_params).is_plain
         self.rollout_log.write("val", self.step, rollouts)
@@ -429,7 +400,7 @@ class RSTrainer(Position):
     def generate_rollouts(self, dataloader_iter: Iterator, num_microbatches: int) -> tuple[Mapping, dict]:
         """Roll out one step's prompts and keep the best; returns this replica's training rows and metrics."""
         prompts = read_prompts(dataloader_iter, num_microbatches, self.train_dataloader.dataset)
-        kept = RolloutBatch(self.select(self.generate(prompts)), self.model.tokenizer.eos_id)
+        kept = RolloutBatch(self._select_observed(self.generate(prompts)), self.model.tokenizer.eos_id)
         return self.generate_rs_data([kept])[0], self.report.metrics["train"]
 
     def compute_global_rollout_metrics(self, rollout_batches: list[Mapping]) -> dict:
@@ -459,6 +430,29 @@ class RSTrainer(Position):
         }, {}
 
     # Parts of a step
+
+    @property
+    def _budget(self) -> Budget:
+        if self.is_supervised:
+            return Budget(self.num_rollouts_per_prompt if self.has_responses else 1)
+        if self.max_rollouts_per_prompt is None:
+            return Budget(self.num_rollouts_per_prompt)
+        adaptive = self.selection.accept_first, self.top_n_rollouts, self.max_rollouts_per_prompt
+        return Budget(self.num_rollouts_per_prompt, *adaptive)
+
+    @timed("rollout_time")
+    @timed("select")
+    def _select_observed(self, rollouts: list[Rollout]) -> list[Rollout]:
+        observer = StepObserver(self.rollout_log, self.report, self.health, self.text, self.acceptance)
+        with observer.logging_on_error(self._split, self.step, rollouts):
+            chosen = self.select(rollouts)
+        num_comparable = self.top_n_rollouts if self._budget.is_adaptive else self.num_rollouts_per_prompt
+        facts = StepFacts(
+            self._split, self.step, self.num_prompts_per_step, num_comparable,
+            self.max_rollouts_per_prompt or num_comparable, self.consumed_samples, self.is_supervised,
+        )  # fmt: skip
+        observer.observe(facts, rollouts, chosen)
+        return chosen
 
     def _max_tokens_left(self) -> int:
         """Tokens that a replica samples in the rest of the run, with one turn per response, if all are truncated."""

@@ -1,0 +1,1 @@
+"""Chat templates: rendering messages, and parsing reasoning and tool calls."""

@@ -16,6 +16,13 @@ THINK, MISTRAL_THINK = ThinkTags(), ThinkTags("[THINK]", "[/THINK]")
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "reasoning_details")
 REASONING_PARTS = ("reasoning", "thinking", "redacted_thinking")
 _TEXT_KEYS = ("text", "value", "thinking", "reasoning", "content", "summary")
+# Tags that prompts ask for. They stay in a message's content, where a reward may check the format.
+_PROMPTED_TAGS = [ThinkTags(f"<{name}>", f"</{name}>") for name in ("thinking", "thought", "reasoning", "reflection")]
+_OPENING = tuple(each.open.strip() for each in (THINK, MISTRAL_THINK, *_PROMPTED_TAGS))
+_PROMPTED_CLOSING = [each.close for each in _PROMPTED_TAGS]
+_ANY_TAG = re.compile(
+    "|".join(map(re.escape, [*_OPENING, *_PROMPTED_CLOSING, THINK.close.strip(), MISTRAL_THINK.close.strip()]))
+)
 _STRIPPED_HARMONY = re.compile(r"analysis(.*?)assistantfinal(.*)", re.DOTALL)  # decoded without special tokens
 
 
@@ -92,6 +99,28 @@ class Message:
 
     def _with_content(self, content: object) -> dict[str, Any]:
         return {"role": self.fields["role"], "content": content, **self.fields}
+
+
+def without_reasoning(text: str, prompt: str = "") -> str:
+    """What a response states; empty if its reasoning is never closed.
+
+    All that precedes a model's own closing tag is reasoning. A block in tags that a prompt asks for, such as
+    `<reasoning>`, may stand before or after the answer.
+
+    Args:
+        prompt: its end may have opened the reasoning.
+    """
+    stated: list[str] = []
+    is_open, start = prompt.rstrip().endswith(_OPENING), 0
+    for tag in _ANY_TAG.finditer(text):
+        if tag[0] in _OPENING:
+            stated += [] if is_open else [text[start : tag.start()]]
+        elif not (is_open and tag[0] in _PROMPTED_CLOSING):
+            stated = []
+        is_open, start = tag[0] in _OPENING, tag.end()
+    if is_open:
+        return ""
+    return "\n".join([*filter(str.strip, stated), text[start:]]) if start else text
 
 
 def text_of(content: object) -> str:

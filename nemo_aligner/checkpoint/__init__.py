@@ -1,0 +1,1 @@
+"""Reading archives, saving checkpoints, and resuming from them."""

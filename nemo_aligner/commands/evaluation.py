@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
-from nemo_aligner.algorithms.rollout_lines import as_line
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.files.sources import is_data_file
 from nemo_aligner.data.nlp.held_out import content_of
@@ -36,6 +35,7 @@ from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.outputs import Outputs
+from nemo_aligner.sampling.rollout_lines import as_line
 from nemo_aligner.terminal import counting
 
 _FOLDER = Path("runs/evaluation")

@@ -19,7 +19,7 @@ from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules, version_of_jobs
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scored_file import ResponseFile
-from nemo_aligner.offline.settings import OfflineSettings, Selection, is_endpoint
+from nemo_aligner.offline.settings import DatasetSettings, OfflineSettings, is_endpoint
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.run.launcher import is_first_process
@@ -65,7 +65,7 @@ def _sample(job: Job, model: str, sampler: Sampler) -> None:
 
 
 def _claim_released_outputs(
-    owner: JobFolder, sampler: Sampler, selection: Selection, paths: Mapping[str, Path | None]
+    owner: JobFolder, sampler: Sampler, selection: DatasetSettings, paths: Mapping[str, Path | None]
 ) -> None:
     """Versions before 0.6.0 kept no record, so a file is the job's own if its saved work gives the same file."""
     existing = {kind: path for kind, path in paths.items() if path is not None and path.is_file()}
@@ -137,7 +137,7 @@ def _responses_in_words(tally: Tally, settings: OfflineSettings) -> str:
     return ", ".join(parts)
 
 
-def _report_examples(tally: Tally, selection: Selection, output: Path, remedy: str) -> None:
+def _report_examples(tally: Tally, selection: DatasetSettings, output: Path, remedy: str) -> None:
     kind = "SFT examples" if selection.format == "sft" else "preference pairs"
     if tally.num_examples == 0:
         lacking = "an accepted response" if selection.format == "sft" else "both a chosen and a rejected response"

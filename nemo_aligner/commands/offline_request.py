@@ -7,7 +7,7 @@ from typing import Any
 from nemo_aligner.commands.reward_flags import check_environment_weight, sees_of, threshold_of, weights_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.offline.settings import Format, OfflineSettings, Resources, Rewards, Sampling, Selection, Tools
+from nemo_aligner.offline.settings import DatasetSettings, Format, OfflineSettings, Resources, Rewards, Sampling, Tools
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import built_in_threshold, full_target
 from nemo_aligner.run.command_line import mapping
@@ -62,10 +62,10 @@ def evaluate_settings(flags: Mapping[str, Any], samples: bool) -> OfflineSetting
     """As `generate_settings`; `samples` is False if all models are files of responses."""
     rewards = rewards_of(flags)
     check_needs((_VOTE, rewards.is_vote and samples, _FIXED_NUMBER, flags["n"] > 1))
-    return _settings(flags, rewards, Selection(flags["n"]))
+    return _settings(flags, rewards, DatasetSettings(flags["n"]))
 
 
-def _settings(flags: Mapping[str, Any], rewards: Rewards, selection: Selection) -> OfflineSettings:
+def _settings(flags: Mapping[str, Any], rewards: Rewards, selection: DatasetSettings) -> OfflineSettings:
     check_environment_weight(rewards.environment_weight, flags["environment"] is not None, rewards.targets)
     end_strings = list(map(with_escapes_read, flags["end"] or ()))
     extra_body = mapping("--extra-body", flags["extra_body"]) or None
@@ -83,7 +83,7 @@ def _settings(flags: Mapping[str, Any], rewards: Rewards, selection: Selection) 
     )
 
 
-def _selection(flags: Mapping[str, Any], rewards: Rewards, is_n_given: bool, is_file: bool) -> Selection:
+def _selection(flags: Mapping[str, Any], rewards: Rewards, is_n_given: bool, is_file: bool) -> DatasetSettings:
     keep, n = flags["keep"], flags["n"]
     name, threshold = _threshold(flags, rewards, is_file)
     selects = keep is not None or threshold is not None or is_file
@@ -119,7 +119,7 @@ def _selection(flags: Mapping[str, Any], rewards: Rewards, is_n_given: bool, is_
         threshold = 1.0
     elif threshold is None and kind != "rollouts" and len(rewards.targets) == 1 and min(rewards.weights, default=1) > 0:
         threshold = built_in_threshold(rewards.targets[0])
-    return Selection(n, keep, threshold, kind, is_adaptive, name, not flags["no_reasoning"])
+    return DatasetSettings(n, keep, threshold, kind, is_adaptive, name, not flags["no_reasoning"])
 
 
 def _threshold(flags: Mapping[str, Any], rewards: Rewards, is_file: bool) -> tuple[str | None, float | None]:

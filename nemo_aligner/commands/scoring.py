@@ -14,7 +14,6 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 import pandas as pd
 
-from nemo_aligner.algorithms.journal import Journal, digest
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -33,6 +32,7 @@ from nemo_aligner.rewards.arguments import OF_A_RUN
 from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.claim import report_displaced
+from nemo_aligner.sampling.journal import Journal, digest
 from nemo_aligner.terminal import console
 
 _RETRY = 1  # in the journal, the rollout number of a row that is scored again

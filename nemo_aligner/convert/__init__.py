@@ -1,0 +1,1 @@
+"""Import of Hugging Face and GGUF models, and export to Hugging Face."""

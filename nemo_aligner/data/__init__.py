@@ -1,0 +1,1 @@
+"""Reading prompts and responses."""

@@ -1,0 +1,1 @@
+"""What ranks exchange and agree on, including failures and stop requests."""

@@ -1,0 +1,1 @@
+"""Users' tools and environments, and the processes in which they run."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 
 from nemo_aligner.chat.messages import Call
+from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.environments.instance import Instance, as_text, settled
 from nemo_aligner.environments.mcp_tools import McpServer, McpUnavailable, is_mcp
 from nemo_aligner.environments.user_tools import Tool, function_tool, warm_up
@@ -22,7 +23,6 @@ from nemo_aligner.rewards.attribute_use import methods_calling
 from nemo_aligner.rewards.environment_state import EnvironmentState
 from nemo_aligner.rewards.find_function import Source, digest_of_files, find_named
 from nemo_aligner.rewards.live_environment import EnvironmentServer
-from nemo_aligner.rewards.refusals import verdict_on
 from nemo_aligner.workers.failure import Failure, describe, location
 from nemo_aligner.workers.retry import retry
 from nemo_aligner.workers.service import Service

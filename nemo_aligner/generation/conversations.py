@@ -5,7 +5,7 @@ While an episode waits for its environment, its KV cache is kept and other episo
 
 import contextlib
 import functools
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -129,9 +129,9 @@ class ConversationStream(RolloutStream):
         ended, self._ended = self._ended, []
         return ended
 
-    def judge(self, judgements: Collection[Judgement]) -> None:
-        for prompt, judged, accepted in judgements:
-            self._needs[prompt].judge([each.number for each in judged], [each.number for each in accepted])
+    def judge(self, judgements: Mapping[Prompt, Judgement]) -> None:
+        for prompt, judgement in judgements.items():
+            self._needs[prompt].judge(judgement)
         for episode in [each for each in self._under_way.values() if not self._is_needed(each)]:
             self._engine.drop(episode.need)
             self._leave(episode, episode.state.is_end)

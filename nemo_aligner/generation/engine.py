@@ -45,7 +45,7 @@ from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import USABLE_SHARE, num_ranks_of_replica
 from nemo_aligner.generation.micro_batch import Demand, MicroBatch
-from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, any_waiting, shared_prompts
 from nemo_aligner.generation.speculation import Speculation
 from nemo_aligner.generation.stages import Pipeline
@@ -167,12 +167,12 @@ class Engine:
         while not self.is_done:
             yield from self.step()
 
-    def judge(self, need: Need, judged: Collection[int], accepted: list[int]) -> None:
+    def judge(self, need: Need, judgement: Judgement) -> None:
         """See `Need.judge`, for sequences that have ended."""
 
         def apply() -> None:
-            self._speculation.observe(need, judged, accepted)
-            need.judge(judged, accepted)
+            self._speculation.observe(need, judgement)
+            need.judge(judgement)
 
         self._tell(apply)
 

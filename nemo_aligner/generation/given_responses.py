@@ -1,6 +1,6 @@
 """Responses that exist already, as the tokens that the model itself would have generated."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import torch
@@ -146,5 +146,5 @@ class GivenStream(RolloutStream):
         self._is_done = True
         return self._rollouts
 
-    def judge(self, judgements: Collection[Judgement]) -> None:
+    def judge(self, judgements: Mapping[Prompt, Judgement]) -> None:
         """There are no more."""

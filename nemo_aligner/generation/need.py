@@ -1,10 +1,22 @@
-"""How many rollouts a prompt gets: a fixed number, or as many as it takes until enough are accepted."""
+"""The queue from which a source starts a prompt's samples, ahead of their rewards; see `sampling/group.py`."""
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Collection
+from typing import NamedTuple, Protocol
 
-from nemo_aligner.rollout import Prompt, Rollout
+
+class Judgement(NamedTuple):
+    """What a prompt's group has decided after new rewards.
+
+    Attributes:
+        scored: the numbers of the samples that have just been scored.
+        num_accepted: of all scored ones.
+        first_surplus: the number from which samples are not needed; None until enough are accepted.
+    """
+
+    scored: Collection[int]
+    num_accepted: int
+    first_surplus: int | None
 
 
 class Numbered(Protocol):
@@ -15,11 +27,9 @@ class Numbered(Protocol):
 
 
 class Need:
-    """Which rollouts of one prompt are needed: in the order of their numbers, until `num_wanted` are accepted.
+    """The samples of one prompt that may start, in the order of their numbers, until `num_wanted` are accepted.
 
-    A rollout is superfluous only once so many earlier ones are accepted. So in the end the accepted rollouts are those
-    that one would choose after sampling all of them. If instead the first ones to finish were accepted, short responses
-    would be preferred.
+    It follows the decisions of the prompt's group with a delay, so that all pipeline stages apply them in one turn.
 
     How many run ahead of what is known doubles with every failure, like the bounds of an exponential search: hardly
     more than half of the rollouts are superfluous, and a hard prompt does not need many rounds. Where samples are
@@ -45,19 +55,14 @@ class Need:
     def begin(self, new_row: Callable[[int], Numbered]) -> None:
         """`new_row`: makes the rollout with a number."""
         self._new_row = new_row
-        self.judge((), ())
+        self.judge(Judgement((), 0, None))
 
-    def judge(self, numbers: Iterable[int], accepted: Sequence[int]) -> None:
-        """Tell that the rollouts with these numbers have been judged.
-
-        Args:
-            accepted: which of all judged ones are accepted so far, ascending; `num_wanted` at most. Further judgements
-                may only add to them, or put earlier ones in their place.
-        """
-        self._judged |= set(numbers)
-        self.num_accepted = len(accepted)
-        if self.num_accepted == self.num_wanted:
-            self._end = min(self._end, accepted[-1] + 1)
+    def judge(self, judgement: Judgement) -> None:
+        """Drop the rows that have become surplus, and queue more if too few are under way."""
+        self._judged |= set(judgement.scored)
+        self.num_accepted = judgement.num_accepted
+        if judgement.first_surplus is not None:
+            self._end = min(self._end, judgement.first_surplus)
         while self.rows and not self.includes(self.rows[-1].number):
             self.rows.pop()
         self._start_more()
@@ -98,7 +103,3 @@ class Need:
         """Rollouts before the next one that may make it superfluous."""
         is_certain = bool(self.rows) and self.rows[0].number < self.num_wanted
         return 0 if is_certain else self._num_awaited - len(self.rows)
-
-
-# Judged rollouts of a prompt, and which of all its rollouts are accepted so far.
-Judgement = tuple[Prompt, Collection[Rollout], Sequence[Rollout]]

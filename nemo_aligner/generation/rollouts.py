@@ -3,7 +3,7 @@
 import contextlib
 import functools
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import numpy as np
 import torch
@@ -204,7 +204,6 @@ class EngineStream(RolloutStream):
         with self._explaining():
             return [_as_rollout(self._prompts[row.index], row, self._end_strings) for row in self._engine.step()]
 
-    def judge(self, judgements: Collection[Judgement]) -> None:
-        for prompt, judged, accepted in judgements:
-            numbers = ([each.number for each in rollouts] for rollouts in (judged, accepted))
-            self._engine.judge(self._needs[prompt], *numbers)
+    def judge(self, judgements: Mapping[Prompt, Judgement]) -> None:
+        for prompt, judgement in judgements.items():
+            self._engine.judge(self._needs[prompt], judgement)

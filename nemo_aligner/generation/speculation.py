@@ -5,9 +5,9 @@ to start samples that turn out to be surplus. Acceptance goes by sample number, 
 """
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
-from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.need import Judgement, Need
 
 _HISTORY = 0.5  # the weight of the earlier phases, at the start of each new one
 _SAMPLES_PER_EXPECTED = 1.0  # how many samples run ahead, for each that an acceptance is expected to take
@@ -29,13 +29,13 @@ class Speculation:
             self._break_even, self._level = break_even_batch, 0
             self._raise_level()
 
-    def observe(self, need: Need, judged: Collection[int], accepted: Sequence[int]) -> None:
-        """Called with the arguments of `need.judge`, before it."""
+    def observe(self, need: Need, judgement: Judgement) -> None:
+        """Called with the argument of `need.judge`, before it."""
         if need not in self._open:
             return
-        self._num_judged += len(judged)
-        self._num_accepted += len(accepted) - need.num_accepted
-        if len(accepted) == need.num_wanted:
+        self._num_judged += len(judgement.scored)
+        self._num_accepted += judgement.num_accepted - need.num_accepted
+        if judgement.first_surplus is not None:
             del self._open[need]
         self._raise_level()
 

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from nemo_aligner.generation.need import Judgement
 from nemo_aligner.rollout import Prompt, Rollout
@@ -49,7 +49,7 @@ class RolloutStream(ABC):
         """Go on, and return the rollouts that have ended or turned out not to be needed, with their numbers."""
 
     @abstractmethod
-    def judge(self, judgements: Collection[Judgement]) -> None:
+    def judge(self, judgements: Mapping[Prompt, Judgement]) -> None:
         """Tell what is known of rollouts that have ended, on which it depends whether their prompts get more."""
 
     def drain(self) -> Iterator[list[Rollout]]:

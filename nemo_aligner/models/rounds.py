@@ -1,6 +1,6 @@
 """Rollouts of a model that answers whole micro-batches."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -70,8 +70,8 @@ class Rounds(RolloutStream):
             next(self._answers, None)  # so that `answer` reaches its end
         return rollouts
 
-    def judge(self, judgements: Collection[Judgement]) -> None:
-        for prompt, judged, accepted in judgements:
-            self._needs[prompt].judge([each.number for each in judged], [each.number for each in accepted])
+    def judge(self, judgements: Mapping[Prompt, Judgement]) -> None:
+        for prompt, judgement in judgements.items():
+            self._needs[prompt].judge(judgement)
         if self._num_left == 0:
             self._begin_round()

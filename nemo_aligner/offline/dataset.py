@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
 
-from nemo_aligner.algorithms.rollout_lines import as_line
 from nemo_aligner.offline.failures import failure_of, plain_reason
 from nemo_aligner.offline.selecting import examples, identity
-from nemo_aligner.offline.settings import Selection
+from nemo_aligner.offline.settings import DatasetSettings
 from nemo_aligner.offline.writing import Seen, writing
 from nemo_aligner.report.scores import with_error
 from nemo_aligner.rollout import Rollout
+from nemo_aligner.sampling.rollout_lines import as_line
 
 _MOST_REASONS = 5  # a server's messages may all differ
 OUTCOMES = ("written", "unsolved", "truncated", "failed", "left out")
@@ -113,7 +113,7 @@ def sibling(output: Path, kind: str) -> Path:
 
 def write_dataset(
     groups: Iterable[Sequence[Rollout]],
-    selection: Selection,
+    selection: DatasetSettings,
     rollouts: Path | None,
     dataset: Path | None,
     failed: Path | None = None,

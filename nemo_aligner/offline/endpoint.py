@@ -12,6 +12,9 @@ from typing import Any
 
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
+from nemo_aligner.endpoints.client import ChatClient, ChatPrompt
+from nemo_aligner.endpoints.options import Option, extra_options
+from nemo_aligner.endpoints.service import Attempts, ChatService
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.errors import ConfigError, SamplingStopped
 from nemo_aligner.generation.need import Need
@@ -22,9 +25,6 @@ from nemo_aligner.offline.endpoint_episodes import AsyncEnvironments, play, seed
 from nemo_aligner.offline.failures import SAMPLING_FAILED
 from nemo_aligner.offline.request_stream import RequestStream
 from nemo_aligner.offline.settings import Resources, Sampling
-from nemo_aligner.rewards.chat_client import ChatClient, ChatPrompt
-from nemo_aligner.rewards.chat_options import Option, extra_options
-from nemo_aligner.rewards.chat_service import Attempts, ChatService
 from nemo_aligner.rewards.function_process import TimeLimits
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.workers.failure import Failure, failed

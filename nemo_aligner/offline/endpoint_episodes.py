@@ -12,11 +12,11 @@ from nemo_aligner.chat.call_formats import parameters_of
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.endpoints.client import ChatPrompt
 from nemo_aligner.generation.environments import Environments, Opening, opening_messages
 from nemo_aligner.generation.episode_rules import EpisodeState, History, Query, Turn
 from nemo_aligner.generation.need import Need
 from nemo_aligner.offline.chat_protocol import Reply
-from nemo_aligner.rewards.chat_client import ChatPrompt
 from nemo_aligner.rollout import NO_TOKENS, Episode, Prompt, Rollout
 from nemo_aligner.workers.failure import Failure
 

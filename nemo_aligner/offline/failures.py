@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
+from nemo_aligner.endpoints.refusals import NO_RATING, REQUEST_FAILED
 from nemo_aligner.errors import RewardError
 from nemo_aligner.log import log
-from nemo_aligner.rewards.refusals import NO_RATING, REQUEST_FAILED
 from nemo_aligner.rollout import Rollout
 
 TOLERATED_SHARE = 0.01  # of failed prompts, above which the exit code is 1

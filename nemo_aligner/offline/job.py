@@ -193,7 +193,7 @@ class Job(contextlib.ExitStack):
     def _work(self, folder: Path) -> WorkFolder:
         selection, is_vote = self.settings.selection, self.settings.rewards.is_vote
         reward = [*self.rewards.identity, *([selection.num_samples] if is_vote else [])]
-        return WorkFolder(folder, reward, selection, self.tools.environment if self.tools else None, is_vote)
+        return WorkFolder(folder, reward, selection.identity, self.tools.environment if self.tools else None, is_vote)
 
     def sample(self, model: str, sampler: Sampler) -> None:
         """Sample and score what the work folder lacks; the model is loaded only if there is anything."""

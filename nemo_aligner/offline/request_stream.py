@@ -1,7 +1,7 @@
 """Rollouts that coroutines produce concurrently, as a `RolloutStream`."""
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from functools import partial
 
 from nemo_aligner.generation.need import Judgement, Need
@@ -83,10 +83,10 @@ class RequestStream(RolloutStream):
         while self._tasks:
             yield self.step()
 
-    def judge(self, judgements: Collection[Judgement]) -> None:
+    def judge(self, judgements: Mapping[Prompt, Judgement]) -> None:
         self._has_judgements = True
-        for prompt, judged, accepted in judgements:
-            self._needs[prompt].judge([each.number for each in judged], [each.number for each in accepted])
+        for prompt, judgement in judgements.items():
+            self._needs[prompt].judge(judgement)
 
     def _has_room(self) -> bool:
         if self._environments is None:

@@ -7,19 +7,18 @@ from typing import Any
 import torch
 from megatron.core import parallel_state
 
-from nemo_aligner.algorithms.judging import Wanted
-from nemo_aligner.algorithms.rollout_phase import RolloutPhase
-from nemo_aligner.algorithms.step_clock import StepClock
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.distributed.agreement import from_first_process, world_size
 from nemo_aligner.distributed.termination import TerminationWatch
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.selecting import first_wanted, num_wanted, without_surplus
-from nemo_aligner.offline.settings import Selection
+from nemo_aligner.offline.settings import DatasetSettings
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.work_folder import ChunkStore, WorkFolder
 from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
+from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.terminal import ProgressLine
 
 # Large enough that the engine is rarely draining, small enough for the host's memory.
@@ -45,7 +44,7 @@ class Sampler:
         self,
         work: WorkFolder,
         prompts: PromptSet,
-        selection: Selection,
+        selection: DatasetSettings,
         scorer: Scorer | None,
         sampled_with: Mapping[str, object],
     ):
@@ -78,7 +77,7 @@ class Sampler:
         def say(what: str) -> None:
             progress.say(what + status(num_done, len(self._prompts)))
 
-        phase = RolloutPhase(source, self._scorer, termination.sync, say, StepClock())
+        phase = RolloutPhase(source, self._scorer, termination.sync, say, scores_each_once=True)
         with termination.watching(), progress.running(len(self._prompts), num_done):
             for start in range(0, len(self.pending), num_replicas):
                 chunks = self.pending[start : start + num_replicas]
@@ -107,13 +106,12 @@ class Sampler:
         store.save([Rollout.of_text(Prompt(NO_TOKENS, index), Completion.failed(reasons[index])) for index in reasons])
         prompts = [prompt for index, prompt in found.items() if index not in reasons]
         size = max(1, _RESPONSES_PER_REWARD_CALL // self._per_prompt)
-        phase.timer.start()
-        phase.run([prompts[first : first + size] for first in range(0, len(prompts), size)], self._wanted, store)
+        phase.run([prompts[first : first + size] for first in range(0, len(prompts), size)], self._budget, store)
 
     @property
-    def _wanted(self) -> Wanted:
+    def _budget(self) -> Budget:
         selection = self._selection
         if not selection.is_adaptive:
-            return Wanted(selection.num_samples, scores_each_once=True)
+            return Budget(selection.num_samples)
         accept = partial(first_wanted, selection=selection)
-        return Wanted(self._per_prompt, accept, num_wanted(selection), selection.num_samples, True)
+        return Budget(self._per_prompt, accept, num_wanted(selection), selection.num_samples)

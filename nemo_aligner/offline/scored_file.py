@@ -8,7 +8,6 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Any
 
-from nemo_aligner.algorithms.rollout_lines import from_line
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -16,6 +15,7 @@ from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.writing import text_digest
 from nemo_aligner.rollout import NO_TOKENS, PART_PREFIX, Prompt, Rollout
+from nemo_aligner.sampling.rollout_lines import from_line
 from nemo_aligner.terminal import counting
 
 

@@ -8,13 +8,12 @@ from functools import partial
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.arguments import check_records
+from nemo_aligner.rewards.build import build_scorer
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits
 from nemo_aligner.rewards.function_workers import default_num_workers, start_processes
-from nemo_aligner.rewards.python_reward import PythonRewardModel
 from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rewards.sources import RewardSource
-from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.run.command_line import reward_kwargs
 from nemo_aligner.run.user_code import Signatures, UserCode
 
@@ -69,26 +68,26 @@ def running_rewards(
             sources_of(rewards), tools, 1.0 if weight is None else weight, is_added
         )
         functions = {name: user_code.function(source) for name, source in sources.items()}
-        scorers, all_processes = {}, []
-        for name, source in sources.items():
+        all_processes: list[FunctionProcess] = []
+
+        def processes_of(source: RewardSource) -> list[FunctionProcess]:
+            first = user_code.function(source)
             count = rewards.num_workers or default_num_workers(str(source.target), has_local_model)
-            start = partial(source.start, None if signatures is None else functions[name].signature)
-            processes = [functions[name], *start_processes(start, count - 1)]
-            all_processes += processes
-            for process in processes:
+            others = start_processes(partial(source.start, None if signatures is None else first.signature), count - 1)
+            for process in (first, *others):
                 process.is_one_of_several = len(sources) > 1
-            scorers[name] = (
-                source.weight,
-                user_code.enter_context(contextlib.closing(PythonRewardModel(processes, None))),
-            )
+                all_processes.append(user_code.enter_context(contextlib.closing(process)))
+            return [first, *others]
+
+        weights = [source.weight for source in sources.values()]
+        is_weighted, scorer = any(weight != 1 for weight in weights), None
+        if sources:
+            by_name = sources if len(sources) > 1 or is_weighted else {"": next(iter(sources.values()))}
+            scorer = user_code.enter_context(contextlib.closing(build_scorer(by_name, processes_of)))
         if functions:
             named = {f"--reward {sources[name].target}": each.signature for name, each in functions.items()}
             check_records(named, records, given=given)
         identity: list[object] = [(name, function.signature.description) for name, function in functions.items()]
-        weights = [source.weight for source in sources.values()]
-        is_weighted = any(weight != 1 for weight in weights)
-        only = next((scorer for _, scorer in scorers.values()), None)
-        scorer = WeightedSum(scorers) if len(scorers) > 1 or is_weighted else only
         if tools is not None and tools.has_reward and sources and ENVIRONMENT_REWARD not in rewards.targets:
             weight = sources["environment"].weight if len(sources) > len(rewards.targets) else 0.0
         decided = replace(

@@ -4,23 +4,23 @@ import json
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
-from nemo_aligner.algorithms.selection import Acceptance, first_matching, select_rollouts
-from nemo_aligner.offline.settings import Selection
+from nemo_aligner.offline.settings import DatasetSettings
 from nemo_aligner.rollout import Rollout
+from nemo_aligner.sampling.selection import Acceptance, first_matching, select_rollouts
 
 
-def num_wanted(selection: Selection) -> int:
+def num_wanted(selection: DatasetSettings) -> int:
     """The length of `first_wanted` once a prompt needs no more responses."""
     return (selection.keep or 1) * (2 if selection.format == "preference" else 1)
 
 
-def first_wanted(rollouts: Sequence[Rollout], selection: Selection) -> list[Rollout]:
+def first_wanted(rollouts: Sequence[Rollout], selection: DatasetSettings) -> list[Rollout]:
     """The first `keep` distinct accepted responses, and for pairs as many rejected ones, in sampling order."""
     accepted, rejected = _first_of_each_kind(rollouts, selection)
     return sorted([*accepted, *rejected] if selection.format == "preference" else accepted, key=attrgetter("number"))
 
 
-def without_surplus(rollouts: Sequence[Rollout], selection: Selection) -> Sequence[Rollout]:
+def without_surplus(rollouts: Sequence[Rollout], selection: DatasetSettings) -> Sequence[Rollout]:
     """The responses that sampling one at a time would have drawn; which others exist depends on timing."""
     rollouts = [each for each in rollouts if each.number < selection.num_samples]
     wanted = first_wanted(rollouts, selection) if selection.is_adaptive else []
@@ -29,7 +29,7 @@ def without_surplus(rollouts: Sequence[Rollout], selection: Selection) -> Sequen
     return [each for each in rollouts if each.number <= wanted[-1].number]
 
 
-def examples(rollouts: Sequence[Rollout], selection: Selection) -> Iterator[dict]:
+def examples(rollouts: Sequence[Rollout], selection: DatasetSettings) -> Iterator[dict]:
     """The rows of the dataset for the responses to one prompt."""
     choose = _best_and_worst if selection.keep is None else _first_of_each_kind
     accepted, rejected = choose(rollouts, selection)
@@ -52,7 +52,7 @@ def identity(row: dict) -> str:
     return json.dumps(texts, sort_keys=True)
 
 
-def _first_of_each_kind(rollouts: Sequence[Rollout], selection: Selection) -> tuple[list[Rollout], list[Rollout]]:
+def _first_of_each_kind(rollouts: Sequence[Rollout], selection: DatasetSettings) -> tuple[list[Rollout], list[Rollout]]:
     def content(rollout: Rollout) -> str:
         target = rollout.parsed.target(rollout.prompt.record, selection.with_reasoning)
         return identity({"opening": rollout.parsed.opening, "completion": target})
@@ -65,13 +65,13 @@ def _first_of_each_kind(rollouts: Sequence[Rollout], selection: Selection) -> tu
     return accepted, first_matching(rollouts, lambda rollout: not passes(rollout), content, selection.keep)
 
 
-def _best_and_worst(rollouts: Sequence[Rollout], selection: Selection) -> tuple[list[Rollout], list[Rollout]]:
+def _best_and_worst(rollouts: Sequence[Rollout], selection: DatasetSettings) -> tuple[list[Rollout], list[Rollout]]:
     usable, reward = _usable(rollouts), attrgetter("reward")
     best = select_rollouts(usable, 1, _acceptance(selection))
     return best, sorted((each for each in usable if best and reward(each) < reward(best[0])), key=reward)[:1]
 
 
-def _acceptance(selection: Selection) -> Acceptance | None:
+def _acceptance(selection: DatasetSettings) -> Acceptance | None:
     return None if selection.min_reward is None else Acceptance(selection.min_reward, selection.threshold_on)
 
 

@@ -31,7 +31,7 @@ class Sampling:
 
 
 @dataclass(frozen=True)
-class Selection:
+class DatasetSettings:
     """How many responses a prompt gets, and which of them are written.
 
     Attributes:
@@ -50,6 +50,11 @@ class Selection:
     is_adaptive: bool = False
     threshold_on: str | None = None
     with_reasoning: bool = True
+
+    @property
+    def identity(self) -> str:
+        """Part of the names of a work folder's markers, so it must stay as released versions wrote it."""
+        return repr(self).replace(type(self).__name__, "Selection", 1)
 
 
 @dataclass(frozen=True)
@@ -110,7 +115,7 @@ class OfflineSettings:
     prompts: Sequence[str]
     form: RecordForm
     sampling: Sampling = Sampling()
-    selection: Selection = Selection()
+    selection: DatasetSettings = DatasetSettings()
     rewards: Rewards = Rewards()
     tools: Tools = Tools()
     resources: Resources = Resources()

@@ -15,8 +15,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from nemo_aligner.algorithms.journal import Journal, digest
-from nemo_aligner.algorithms.saved_rollout import text_line
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
@@ -24,6 +22,8 @@ from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.outputs import write_atomically
+from nemo_aligner.sampling.journal import Journal, digest, digest_of_text
+from nemo_aligner.sampling.saved_rollout import text_line
 
 JOB = "job.json"
 # Glob patterns
@@ -40,10 +40,10 @@ class WorkFolder:
     """
 
     def __init__(
-        self, path: Path, reward: object, selection: object, environment: Source | None = None, is_vote: bool = False
+        self, path: Path, reward: object, selection: str, environment: Source | None = None, is_vote: bool = False
     ):
         self.environment, self.is_vote = environment, is_vote
-        self.path, self.reward, self._done = path, digest(reward), digest((reward, selection))
+        self.path, self.reward, self._done = path, digest(reward), digest_of_text(f"({reward!r}, {selection})")
         in_0_4 = digest(reward, without=identity_suffix("as_sent"))
         self._reward_in_0_4 = None if in_0_4 == self.reward else in_0_4
 

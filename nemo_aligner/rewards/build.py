@@ -4,11 +4,10 @@ The client of servers is imported when one is configured: it takes half a second
 servers can do without.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from omegaconf import DictConfig
-from pytorch_lightning.utilities import rank_zero_only
 
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.errors import ConfigError
@@ -39,25 +38,42 @@ def build_reward(
         start: returns the first process of a function, such as one that has already been tried.
     """
     sources = reward_sources(cfg) if sources is None else sources
-    end_strings = cfg.model.rs.sampling_params.end_strings
-    rewards = {name: _build(source, tokenizer, end_strings, start) for name, source in sources.items()}
-    if "" in sources and sources[""].weight == 1:
-        return rewards[""]
-    return WeightedSum({name or name_of(each): (each.weight, rewards[name]) for name, each in sources.items()})
+
+    def processes_of(source: RewardSource) -> list[FunctionProcess]:
+        first = start(source)
+        if is_replica_source():
+            return [first, *start_processes(source.start, source.num_workers - 1)]
+        first.close()  # this rank scores nothing
+        return [first]
+
+    return build_scorer(sources, processes_of, tokenizer, cfg.model.rs.sampling_params.end_strings)
 
 
-def _build(source: RewardSource, tokenizer, end_strings, start) -> "PythonRewardModel | RemoteGPTRMClient":
-    if source.target is None:
+def build_scorer(
+    sources: Mapping[str, RewardSource],
+    processes_of: Callable[[RewardSource], list[FunctionProcess]],
+    tokenizer: object = None,
+    end_strings: Sequence[str] = (),
+) -> "PythonRewardModel | RemoteGPTRMClient | WeightedSum":
+    """The reward of every command: the weighted sum of the sources, or a single one named "" with the weight 1.
+
+    Args:
+        processes_of: starts the workers of a function. Closing the result ends them.
+        tokenizer: the policy's; None if the rollouts come with their text.
+    """
+
+    def build(source: RewardSource) -> "PythonRewardModel | RemoteGPTRMClient":
+        if source.target is not None:
+            return PythonRewardModel(processes_of(source), tokenizer, end_strings)
         from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
 
         assert source.remote_rm is not None
         return RemoteGPTRMClient(source.remote_rm)
-    functions = [start(source)]
-    if is_replica_source():
-        functions += start_processes(source.start, source.num_workers - 1)
-    else:
-        functions[0].close()  # this rank scores nothing
-    return PythonRewardModel(functions, tokenizer, end_strings)
+
+    rewards = {name: build(source) for name, source in sources.items()}
+    if "" in sources and sources[""].weight == 1:
+        return rewards[""]
+    return WeightedSum({name or name_of(each): (each.weight, rewards[name]) for name, each in sources.items()})
 
 
 def check_reward_servers(cfg: DictConfig) -> list[str]:
@@ -66,6 +82,8 @@ def check_reward_servers(cfg: DictConfig) -> list[str]:
     Raises:
         ConfigError: if a server is unreachable and the run would not wait for it.
     """
+    from pytorch_lightning.utilities import rank_zero_only  # slow to import, and `score` does without it
+
     sources, warnings = reward_sources(cfg).values(), []
     for source in sources:
         if source.target is not None or source.remote_rm is None:

@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 import torch
 
+from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import RewardError, one_line
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.arguments import OF_A_RUN, OF_TOOLS, RewardFunction, as_list
 from nemo_aligner.rewards.environment_state import EnvironmentState
 from nemo_aligner.rewards.function_process import FunctionProcess
-from nemo_aligner.rewards.refusals import verdict_on
 from nemo_aligner.rewards.texts import Answer
 from nemo_aligner.workers.failure import Failure, failed
 

@@ -1,11 +1,11 @@
 """Runs in a reward function's worker process, which imports neither torch nor NeMo unless the function does."""
 
+from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import one_line
 from nemo_aligner.rewards.arguments import RewardFunction, as_list, load_function
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.live_environment import EnvironmentGone
 from nemo_aligner.rewards.reasoning_view import Sees
-from nemo_aligner.rewards.refusals import verdict_on
 from nemo_aligner.workers.failure import Failure, describe, failed, location
 from nemo_aligner.workers.service import Service
 

@@ -1,0 +1,1 @@
+"""The protocol of reward servers, with its HTTP client and server."""

@@ -1,0 +1,1 @@
+"""Helpers that users' tests import."""

@@ -1,0 +1,1 @@
+"""Only names that NeMo-Aligner scripts import."""

@@ -7,7 +7,7 @@ from collections import Counter
 
 import torch
 
-from nemo_aligner.algorithms.selection import best_rows
+from nemo_aligner.sampling.selection import best_rows
 from nemo_aligner.tensors import masked_mean
 
 

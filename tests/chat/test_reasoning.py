@@ -12,7 +12,6 @@ import pytest
 import tokenizers
 import torch
 
-from nemo_aligner.algorithms.rollout_lines import as_line
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.chat.template import template_of
@@ -25,6 +24,7 @@ from nemo_aligner.generation.need import Need
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.sampling.rollout_lines import as_line
 from tests.chat.templates import END, HARMONY, TEMPLATES, ByteTokenizer, template
 from tests.tiny import save_tokenizer
 

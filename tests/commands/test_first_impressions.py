@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401
 from nemo_aligner import compat, terminal
-from nemo_aligner.algorithms import first_estimate
 from nemo_aligner.commands.main import app
+from nemo_aligner.sampling import first_estimate
 
 
 @pytest.mark.parametrize("command", ["", *typer.main.get_command(app).commands])

@@ -19,7 +19,7 @@ from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
 from nemo_aligner.generation import engine, kv_cache, micro_batch
 from nemo_aligner.generation.device_batch import DeviceBatch
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
-from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from tests.conversing import Echo, converse, prompts
 from tests.distributed.launch import end_layout, run_ranks
@@ -263,8 +263,8 @@ def episodes_of(actor) -> list[tuple]:
     def judge(stream, ended):
         for episode in ended:
             judged.setdefault(episode.prompt, []).append(episode)
-        first = {prompt: min(episodes, key=lambda each: each.number) for prompt, episodes in judged.items()}
-        stream.judge([(prompt, episodes, [first[prompt]]) for prompt, episodes in judged.items()])
+        numbers = {prompt: [each.number for each in episodes] for prompt, episodes in judged.items()}
+        stream.judge({prompt: Judgement(scored, 1, min(scored) + 1) for prompt, scored in numbers.items()})
 
     actor.seed_sampling(1)
     episodes = converse(generating(actor), environments, {prompt: Need(1, 4) for prompt in prompts()}, judge)

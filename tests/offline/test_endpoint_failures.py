@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from nemo_aligner.endpoints import service
 from nemo_aligner.offline import endpoint
 from nemo_aligner.offline.endpoint_episodes import seed_of
-from nemo_aligner.rewards import chat_service
 from nemo_aligner.workers import retry
 from tests.offline.conftest import error, is_control, read, reply, seeded, write
 
@@ -24,7 +24,7 @@ JOB = "--prompts chats.jsonl --output out.jsonl"
 def short_pauses(monkeypatch):
     monkeypatch.setattr(retry, "FIRST_PAUSE_S", 1e-3)
     monkeypatch.setattr(retry, "LONGEST_PAUSE_S", 0.02)
-    monkeypatch.setattr(chat_service, "RATE_WINDOW_S", 0.3)
+    monkeypatch.setattr(service, "RATE_WINDOW_S", 0.3)
 
 
 def prompts(count):
@@ -92,7 +92,7 @@ def test_an_impossible_request_costs_only_its_prompt(cli, server, monkeypatch, s
 
 
 def test_a_request_that_loses_the_race_for_a_rate_limit_is_not_blamed(cli, server, monkeypatch):
-    monkeypatch.setattr(chat_service, "RATE_WINDOW_S", 60)
+    monkeypatch.setattr(service, "RATE_WINDOW_S", 60)
 
     def answer(request):
         is_unlucky = number_of(request) == 0 and len(server.requests) < 4 * retry.MAX_SERVER_ERRORS

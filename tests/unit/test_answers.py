@@ -41,6 +41,22 @@ def test_no_answer_takes_forever(grader, monkeypatch):
     assert function(["3 + 4?"] * 2, responses, records=[{"answer": "7"}] * 2, finished=[True] * 2) == [0, 1]
 
 
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [
+        ("<answer>42</answer><reasoning>6 times 7</reasoning>", 1),
+        ("<answer>42</answer>\n<reflection>Not \\boxed{41}.</reflection>\nI hope this helps.", 1),
+        ("<thinking>\\boxed{41}</thinking><answer>42</answer><thought>or 43</thought>", 1),
+        ("<answer>41</answer><reasoning>\\boxed{42}</reasoning>", 0),
+        ("<reasoning>\\boxed{42}", 0),
+        ("\\boxed{42}<think>no</think>", 0),
+    ],
+)
+def test_an_answer_counts_before_or_after_a_block_that_the_prompt_asks_for(response, expected):
+    grader = load_function(Source("reward", f"nemo_aligner.rewards.graders.{MODULES['MathAnswer']}.MathAnswer"), {})
+    assert grader(["6 * 7?"], [response], records=[{"answer": "42"}], finished=[True]) == [expected]
+
+
 def test_thoughts_that_the_prompt_has_begun():
     for prompt in ("<|User|>6 * 7?<|Assistant|><think>\n", "6 * 7?<think>"):
         assert after_thinking("Is it \\boxed{42}? I doubt", prompt) == ""

@@ -7,7 +7,7 @@ import torch
 from transformers import LlamaForCausalLM
 
 from nemo_aligner.generation.environments import Opening, Outcome
-from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.layers.packing import pack_batch, rows_of
 from nemo_aligner.rollout import RolloutBatch
@@ -116,8 +116,8 @@ def test_episodes_that_are_not_needed_are_broken_off(converse, patience):
     def judge(stream, ended):
         for episode in ended:
             judged.setdefault(episode.prompt, []).append(episode)
-        first = {prompt: min(episodes, key=lambda each: each.number) for prompt, episodes in judged.items()}
-        stream.judge([(prompt, episodes, [first[prompt]]) for prompt, episodes in judged.items()])
+        numbers = {prompt: [each.number for each in episodes] for prompt, episodes in judged.items()}
+        stream.judge({prompt: Judgement(scored, 1, min(scored) + 1) for prompt, scored in numbers.items()})
 
     episodes = converse(environments, needs, on_ended=judge)
     assert {each.prompt.index for each in episodes} == set(range(5)) and len(episodes) < 5 * 8

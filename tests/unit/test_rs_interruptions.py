@@ -11,8 +11,8 @@ import types
 import pytest
 import torch
 
+from nemo_aligner.algorithms.prompt_batches import read_prompts
 from nemo_aligner.algorithms.rollout_log import RolloutLog
-from nemo_aligner.algorithms.rollout_phase import read_prompts
 from nemo_aligner.algorithms.step_store import UnscoredRollouts
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import ConfigError, PromptError

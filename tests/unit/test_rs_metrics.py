@@ -18,10 +18,10 @@ from nemo_aligner.algorithms.health import (
     health_metrics,
 )
 from nemo_aligner.algorithms.rollout_metrics import rollout_table
-from nemo_aligner.algorithms.selection import Acceptance
 from nemo_aligner.algorithms.summaries import held_out
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.sampling.selection import Acceptance
 from nemo_aligner.testing.utils import Utils
 from tests.fake_trainer import EOS, FakeModel, make_trainer
 

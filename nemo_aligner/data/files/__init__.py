@@ -1,0 +1,1 @@
+"""Reads records from JSON, CSV, Parquet and other file formats."""

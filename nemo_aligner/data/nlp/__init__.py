@@ -1,0 +1,1 @@
+"""Turns records into prompts, datasets and data loaders."""

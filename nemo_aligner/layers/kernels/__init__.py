@@ -1,0 +1,1 @@
+"""Triton kernels, with the same names as the operations in `layers` that they replace."""

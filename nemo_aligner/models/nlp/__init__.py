@@ -1,0 +1,1 @@
+"""Language models, at the import path that NeMo-Aligner scripts use."""

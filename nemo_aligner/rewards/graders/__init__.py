@@ -1,0 +1,1 @@
+"""The built-in rewards, such as `math`, `python_tests` and `judge`."""

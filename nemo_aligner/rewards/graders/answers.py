@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from itertools import repeat
 from typing import NamedTuple
 
+from nemo_aligner.chat.reasoning import without_reasoning
 from nemo_aligner.rewards.graders.prose import CORRECTION, HEDGE, first_sentence, with_plain_punctuation
 from nemo_aligner.rewards.texts import Answer
 
-_THOUGHTS = re.compile(r"<(/?)(?:think|thinking|thought|reasoning|reflection)>|\[(/?)THINK\]")
 _BRACES = re.compile(r"\\(?:boxed|fbox)\s?\{|(?<!\\)[{}]")
 # GSM8K's marker. With words in it and more text after it, the line is a Markdown heading.
 _AFTER_HASHES = re.compile(r"^[ \t]*####(?!#)(.+(?=\s*\Z)|[^\w\n]*\d[^A-Za-z\n]*$)", re.MULTILINE)
@@ -90,12 +90,7 @@ def after_thinking(response: str, prompt: str = "") -> str:
 
     Chat templates may have opened the thoughts at the end of the prompt, unless the response is a parsed `Answer`.
     """
-    tags = list(_THOUGHTS.finditer(response))
-    if tags:
-        return response[tags[-1].end() :] if "/" in tags[-1][0] else ""
-    end = "" if isinstance(response, Answer) else prompt[-50:].rstrip()
-    begun = [tag for tag in _THOUGHTS.finditer(end) if tag.end() == len(end)]
-    return "" if begun and "/" not in begun[0][0] else response
+    return without_reasoning(response, "" if isinstance(response, Answer) else prompt)
 
 
 def stated_answers(said: str, is_answer: Callable[[str], object] = bool) -> list[str]:

@@ -12,13 +12,13 @@ from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.chat.reasoning import text_of
+from nemo_aligner.endpoints.client import ChatClient
+from nemo_aligner.endpoints.options import Option, extra_options
+from nemo_aligner.endpoints.refusals import REQUEST_FAILED, RequestFailed
+from nemo_aligner.endpoints.service import Attempts, ChatService
 from nemo_aligner.errors import one_line
-from nemo_aligner.rewards.chat_client import ChatClient
-from nemo_aligner.rewards.chat_options import Option, extra_options
-from nemo_aligner.rewards.chat_service import Attempts, ChatService
 from nemo_aligner.rewards.graders.answers import after_thinking
 from nemo_aligner.rewards.graders.grader import Grader
-from nemo_aligner.rewards.refusals import REQUEST_FAILED, RequestFailed
 from nemo_aligner.workers.failure import Failure
 
 _QUESTION = "How well does the response do what the request asks for?"

@@ -1,0 +1,1 @@
+"""`MegatronGPTRSModel`, the GPT reward model, and their parts."""

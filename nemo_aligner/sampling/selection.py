@@ -8,9 +8,9 @@ from itertools import groupby, islice
 
 import numpy as np
 
-from nemo_aligner.algorithms.advantages import weigh_group
-from nemo_aligner.algorithms.settings import AcceptSettings, SelectionSettings
 from nemo_aligner.rollout import Rollout
+from nemo_aligner.sampling.advantages import weigh_group
+from nemo_aligner.sampling.settings import AcceptSettings, SelectionSettings
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from nemo_aligner.generation.ends import EndStrings
-from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.scheduler import Scheduler
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
@@ -67,7 +67,9 @@ class Simulated:
 
     def judge(self, prompt: int, number: int) -> None:
         self.judged[prompt].add(number)
-        self.needs[prompt].judge([number], self.accepted(prompt))
+        accepted = self.accepted(prompt)
+        first_surplus = accepted[-1] + 1 if len(accepted) == self.num_wanted else None
+        self.needs[prompt].judge(Judgement([number], len(accepted), first_surplus))
 
     def run(self, delay: int = 0) -> None:
         schedule, due = self.schedule, []
@@ -140,15 +142,15 @@ def test_an_impossible_prompt_gets_all_rollouts_and_an_easy_one_hardly_more_than
 
 def test_a_rule_that_takes_an_acceptance_back_does_not_keep_a_run_waiting():
     need = begun(Need(1, MAX_ROLLOUTS))
-    need.judge([1], accepted=[1])
-    need.judge([0], accepted=[])
+    need.judge(Judgement([1], 1, 2))
+    need.judge(Judgement([0], 0, None))
     assert not need.may_grow
 
 
 def test_superfluous_rollouts_of_an_earlier_start_do_not_keep_others_from_beginning():
     """Nobody will judge 6 and 7: once 5 is accepted, only 2 to 4 can matter, which the earlier start had not ended."""
     need = begun(Need(1, MAX_ROLLOUTS, known={0, 1, 5, 6, 7}))
-    need.judge([0, 1, 5], accepted=[5])
+    need.judge(Judgement([0, 1, 5], 1, 6))
     assert [row.number for row in need.rows] == [2, 3] and need.num_undecided == 0
 
 

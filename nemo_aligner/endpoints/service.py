@@ -13,10 +13,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from nemo_aligner.endpoints.client import CHECK_TIMEOUT_S, REQUEST_ERRORS, ChatClient, ChatPrompt, WebPage
+from nemo_aligner.endpoints.options import Option, RequestForm, Unsupported
+from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import one_line
-from nemo_aligner.rewards.chat_client import CHECK_TIMEOUT_S, REQUEST_ERRORS, ChatClient, ChatPrompt, WebPage
-from nemo_aligner.rewards.chat_options import Option, RequestForm, Unsupported
-from nemo_aligner.rewards.refusals import verdict_on
 from nemo_aligner.workers.failure import Failure, describe
 from nemo_aligner.workers.retry import MAX_SERVER_ERRORS
 

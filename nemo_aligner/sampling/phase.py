@@ -1,91 +1,72 @@
-"""Rollouts of one phase: generated and scored side by side, by all replicas together."""
+"""The loop of `train`, `generate` and `evaluate`: samples and scores until every prompt's group is decided."""
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import chain, count, islice
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from itertools import count
+from typing import Protocol
 
 import torch
-from megatron.core import parallel_state
 
-from nemo_aligner.algorithms.first_estimate import FirstEstimate
-from nemo_aligner.algorithms.judging import MOST_LOST, Judging, Wanted, reward_failed
-from nemo_aligner.algorithms.rollout_store import RolloutStore
-from nemo_aligner.algorithms.step_clock import StepClock, timed
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import fail_on_all_ranks
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp, over_ranks
 from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAllRanks, explaining_out_of_memory
-from nemo_aligner.errors import ConfigError, PromptError, RewardError, SamplingStopped
+from nemo_aligner.errors import RewardError, SamplingStopped
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
+from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.rewards.scorer import Adapter, Scorer
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.sampling.first_estimate import FirstEstimate
+from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.scoring_queue import MOST_LOST, Lost, ScoringQueue, reward_failed
+from nemo_aligner.sampling.store import RolloutStore
 
-# With several ranks, asking for judgements is a collective for which the host waits.
+# With several ranks, collecting rewards is a collective for which the host waits.
 STEPS_BETWEEN_JUDGEMENTS = 8
 
 
-def read_prompts(dataloader_iter: Iterator, num_microbatches: int, dataset) -> list[list[Prompt]]:
-    """The prompts of the next `num_microbatches`, or of as many as are left, with their lines of the prompt file.
+class SampleSource(Protocol):
+    """A model, an endpoint, or a file of responses."""
 
-    Raises:
-        PromptError: on every rank of the job, if one of them could not read its prompts.
-        ValueError: if none are left.
-    """
-
-    # for datasets that do not number their prompts; replicas must not share their random streams
-    numbers = count(parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size())
-
-    def read():
-        try:
-            return [_prompts_of(batch, dataset, numbers) for batch in islice(dataloader_iter, num_microbatches)]
-        except (ConfigError, OSError) as error:
-            # What a loader's worker raises arrives as a whole traceback, which ends in the message.
-            message = str(error).rstrip().rpartition("\n")[2]
-            raise PromptError(message.removeprefix(f"{ConfigError.__module__}.{ConfigError.__name__}: ")) from error
-
-    batches = fail_on_all_ranks(read, PromptError)
-    if not batches:
-        raise ValueError(f"{getattr(dataset, 'name', 'the')} prompts make no micro-batch")
-    return batches
-
-
-def _prompts_of(batch, dataset, numbers: Iterator[int]) -> list[Prompt]:
-    """`batch`: a list of a dataset's items, or these collated."""
-    if isinstance(batch, dict):
-        names = [name for name in ("text", "length", "loss_multiplier", "prompt_index", "is_padding") if name in batch]
-        batch = [dict(zip(names, row, strict=True)) for row in zip(*(batch[name] for name in names), strict=True)]
-    has_records = hasattr(dataset, "record")
-    return [
-        Prompt(
-            tokens=item["text"][: int(item["length"])],
-            index=int(item["prompt_index"] if "prompt_index" in item else next(numbers)),
-            record=dataset.record(int(item["prompt_index"])) if has_records and "prompt_index" in item else {},
-            is_stand_in=not item.get("loss_multiplier", True),
-            is_padding=bool(item.get("is_padding", False)),
-        )
-        for item in batch
-    ]
+    def begin_rollouts(
+        self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], check: Callable[[], object], /
+    ) -> RolloutStream:
+        """As `AlignableGenerativeInterface.begin_rollouts`."""
 
 
 class RolloutPhase:
-    """Generates rollouts with `model`, or what takes its place, and has them scored by `rm`, unless that is None.
+    """Samples from `model`, and has the rollouts scored by `rm`, unless that is None.
 
     Args:
+        rm: may also be any object that an `Adapter` takes.
         sync: takes whether this rank is done, and returns whether all are; collective over the job. What it raises ends
             the phase.
         say: is told how far the phase is.
+        timer: measures "rollout" and "score".
+        scores_each_once: see `ScoringQueue`.
 
     Attributes:
         estimate: if set, it observes the sampling speed.
     """
 
-    def __init__(self, model, rm, sync: Callable[[bool], bool], say: Callable[[str], None], timer: StepClock):
+    def __init__(
+        self,
+        model: SampleSource,
+        rm: Scorer | None,
+        sync: Callable[[bool], bool],
+        say: Callable[[str], None],
+        timer: Callable[[str], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
+        scores_each_once: bool = False,
+    ):
         self.model, self.rm, self.sync, self.say, self.timer = model, rm, sync, say, timer
-        self._has_judged = False
+        self._scores_each_once, self._has_judged = scores_each_once, False
         self.estimate: FirstEstimate | None = None
 
     def run(
         self,
         batches: Sequence[list[Prompt]],
-        wanted: Wanted,
+        budget: Budget,
         store: RolloutStore,
         step: int | None = None,
         prefetch: Callable[[bool], object] = lambda beside_rollouts: None,
@@ -108,15 +89,16 @@ class RolloutPhase:
             FloatingPointError: if the model's weights give no finite logits.
         """
         pad_id = self.model.tokenizer.eos_id if hasattr(self.model, "tokenizer") else 0  # an endpoint has no tokens
-        judging = Judging(self.rm, wanted, batches, pad_id, step, store.add_rewards)
-        stored = store.load(list(chain.from_iterable(batches)), wanted.most)
-        with store.guarding(judging.needed), explaining_out_of_memory("sampling"):
+        scorer = None if self.rm is None else Adapter(self.rm)
+        queue = ScoringQueue(scorer, budget, batches, pad_id, step, store.add_rewards, self._scores_each_once)
+        stored = store.load(list(queue.groups), budget.limit)
+        with store.guarding(queue.needed), explaining_out_of_memory("sampling"):
             failure: Exception | None = None
             try:
-                judging.add(stored)
+                queue.add(stored)
                 if batches:
-                    with explaining_out_of_memory("sampling"):
-                        self._generate(batches, judging, store, prefetch, kind)
+                    with self.timer("rollout"), explaining_out_of_memory("sampling"):
+                        self._generate(batches, queue, store, prefetch, kind)
             except RewardError as error:  # the other replicas go on
                 failure = error
             except OutOfMemory as error:
@@ -124,24 +106,24 @@ class RolloutPhase:
                     raise
                 failure = OutOfMemoryOnAllRanks(str(error))
             prefetch(False)
-            self._wait_for_rewards(judging, failure)
-            self._check_rewards(judging.lost, [rollout for rollout in judging.ended if rollout.reward is not None])
-        return _with_logprobs(sorted(judging.ended, key=judging.place))
+            self._wait_for_rewards(queue, failure)
+            self._check_rewards(queue.lost, [rollout for rollout in queue.rollouts() if rollout.reward is not None])
+        return _with_logprobs(queue.rollouts())
 
-    @timed("rollout")
     def _generate(
         self,
         batches: Sequence[list[Prompt]],
-        judging: Judging,
+        queue: ScoringQueue,
         store: RolloutStore,
         prefetch: Callable[[bool], object],
         kind: str,
     ) -> None:
-        """Generate what is wanted and not there yet; it is judged as it ends."""
-        stream = self.model.begin_rollouts(batches, judging.needs(), lambda: self.sync(False))
+        """Sample what the groups lack; rollouts are scored as they end."""
+        needs = {prompt: group.need() for prompt, group in queue.groups.items()}
+        stream = self.model.begin_rollouts(batches, needs, lambda: self.sync(False))
         steps_between_judgements = 1 if num_ranks_of_replica() == 1 else STEPS_BETWEEN_JUDGEMENTS
         has_prefetched = False
-        self.say(f"{judging.progress} {kind}")
+        self.say(f"{queue.progress} {kind}")
         for step in count(1):
             if stream.is_done:
                 return
@@ -151,39 +133,39 @@ class RolloutPhase:
             if ended := stream.step():
                 store.add_responses(ended)
                 with self.timer("score"):
-                    judging.add(ended)
+                    queue.add(ended)
             if self.estimate is not None:
                 self.estimate.observe(stream.tokens_per_step, is_first_step=step == 1)
             if stream.is_waiting or step % stream.steps_between_syncs == 0:
-                self.say(f"{judging.progress} {kind}")
+                self.say(f"{queue.progress} {kind}")
                 self.sync(False)
             if stream.awaits_rewards:
-                judging.score_partial_batches()
+                queue.score_partial_batches()
             is_due = stream.is_waiting or step % steps_between_judgements == 0
-            if stream.awaits_rewards or (judging.is_eager and is_due):
+            if stream.awaits_rewards or (queue.is_eager and is_due):
                 try:
-                    stream.judge(judging.new_judgements(may_wait=stream.is_waiting))
+                    stream.judge(queue.collect(may_wait=stream.is_waiting))
                 except RewardError:
                     for ended in stream.drain():
                         store.add_responses(ended)
                         self.sync(False)
                     raise
 
-    def _wait_for_rewards(self, judging: Judging, failure: Exception | None) -> None:
+    def _wait_for_rewards(self, queue: ScoringQueue, failure: Exception | None) -> None:
         """Until all replicas have theirs, or have failed to get them."""
         while True:
-            is_open = judging.is_open and (failure is None or isinstance(failure, SamplingStopped))
+            is_open = queue.is_open and (failure is None or isinstance(failure, SamplingStopped))
             with self.timer("score" if is_open else "rollout"):
                 if self.sync(not is_open):
                     break
                 if is_open:
                     try:
-                        judging.new_judgements(may_wait=True)
+                        queue.collect(may_wait=True)
                     except RewardError as error:
                         failure = error
         fail_on_all_ranks(lambda: _raise(failure), RewardError, OutOfMemoryOnAllRanks)
 
-    def _check_rewards(self, lost: list[tuple[Rollout, str]], scored: list[Rollout]) -> None:
+    def _check_rewards(self, lost: Lost, scored: list[Rollout]) -> None:
         """Raise `RewardError` on every rank if a step has too few rewards to go on; the next start scores it again.
 
         That is so if the reward failed over too many of the responses, not just some, and if it has not been able to

@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
-from nemo_aligner.algorithms.journal import Key
-from nemo_aligner.algorithms.saved_rollout import SavedRollout, encode_environment, token_line
 from nemo_aligner.rollout import Episode, Prompt, Rollout, RolloutBatch
+from nemo_aligner.sampling.journal import Key
+from nemo_aligner.sampling.saved_rollout import SavedRollout, encode_environment, token_line
 
 _FIELDS = ("response", "is_end", "is_empty", "reward", "parts", "details", "number", "turns")  # not all in 0.2.0
 

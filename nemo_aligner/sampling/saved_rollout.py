@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 
-from nemo_aligner.algorithms.rollout_lines import as_line, from_line, set_scores
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.stored_environments import (
@@ -20,6 +19,7 @@ from nemo_aligner.rewards.stored_environments import (
     environment_from_plain,
 )
 from nemo_aligner.rollout import NO_TOKENS, Episode, Prompt, Rollout
+from nemo_aligner.sampling.rollout_lines import as_line, from_line, set_scores
 
 
 @dataclass(frozen=True)

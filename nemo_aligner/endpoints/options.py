@@ -5,9 +5,9 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from nemo_aligner.endpoints.client import ChatPrompt
 from nemo_aligner.errors import one_line
 from nemo_aligner.log import warn_once
-from nemo_aligner.rewards.chat_client import ChatPrompt
 
 SYSTEM = "the system role"
 _LIMITS = ("max_tokens", "max_completion_tokens")  # OpenAI's reasoning models take only the second

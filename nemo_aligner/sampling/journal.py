@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nemo_aligner.algorithms.saved_rollout import SavedRollout
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.rollout import Rollout
+from nemo_aligner.sampling.saved_rollout import SavedRollout
 
 Key = tuple[int, int]  # a rollout's prompt index and number
 
@@ -24,7 +24,11 @@ _BLOCK = 1 << 16
 
 def digest(value: object, without: str = "") -> str:
     """Of the value's `repr`, with the text `without` removed."""
-    return hashlib.sha256(repr(value).replace(without, "").encode(errors="backslashreplace")).hexdigest()[:12]
+    return digest_of_text(repr(value).replace(without, ""))
+
+
+def digest_of_text(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:12]
 
 
 class Entry(NamedTuple):

@@ -1,4 +1,4 @@
-"""One HTTP request to an OpenAI-compatible server, and the wording of its errors. `chat_service.py` builds on it."""
+"""One HTTP request to an OpenAI-compatible server, and the wording of its errors. `service.py` builds on it."""
 
 import asyncio
 import difflib

@@ -5,7 +5,8 @@ import math
 import pytest
 import torch
 
-from nemo_aligner.algorithms.selection import (
+from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.sampling.selection import (
     Acceptance,
     Selection,
     as_many_at_random,
@@ -14,8 +15,7 @@ from nemo_aligner.algorithms.selection import (
     without_repetitions,
     without_solved_prompts,
 )
-from nemo_aligner.algorithms.settings import AcceptSettings, SelectionSettings
-from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.sampling.settings import AcceptSettings, SelectionSettings
 
 NAN, INF = math.nan, math.inf
 

@@ -1,0 +1,53 @@
+"""Reads a step's prompts from a data loader."""
+
+from collections.abc import Iterator
+from itertools import count, islice
+
+from megatron.core import parallel_state
+
+from nemo_aligner.distributed.agreement import fail_on_all_ranks
+from nemo_aligner.errors import ConfigError, PromptError
+from nemo_aligner.rollout import Prompt
+
+
+def read_prompts(dataloader_iter: Iterator, num_microbatches: int, dataset) -> list[list[Prompt]]:
+    """The prompts of the next `num_microbatches`, or of as many as are left, with their lines of the prompt file.
+
+    Raises:
+        PromptError: on every rank of the job, if one of them could not read its prompts.
+        ValueError: if none are left.
+    """
+
+    # for datasets that do not number their prompts; replicas must not share their random streams
+    numbers = count(parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size())
+
+    def read():
+        try:
+            return [_prompts_of(batch, dataset, numbers) for batch in islice(dataloader_iter, num_microbatches)]
+        except (ConfigError, OSError) as error:
+            # What a loader's worker raises arrives as a whole traceback, which ends in the message.
+            message = str(error).rstrip().rpartition("\n")[2]
+            raise PromptError(message.removeprefix(f"{ConfigError.__module__}.{ConfigError.__name__}: ")) from error
+
+    batches = fail_on_all_ranks(read, PromptError)
+    if not batches:
+        raise ValueError(f"{getattr(dataset, 'name', 'the')} prompts make no micro-batch")
+    return batches
+
+
+def _prompts_of(batch, dataset, numbers: Iterator[int]) -> list[Prompt]:
+    """`batch`: a list of a dataset's items, or these collated."""
+    if isinstance(batch, dict):
+        names = [name for name in ("text", "length", "loss_multiplier", "prompt_index", "is_padding") if name in batch]
+        batch = [dict(zip(names, row, strict=True)) for row in zip(*(batch[name] for name in names), strict=True)]
+    has_records = hasattr(dataset, "record")
+    return [
+        Prompt(
+            tokens=item["text"][: int(item["length"])],
+            index=int(item["prompt_index"] if "prompt_index" in item else next(numbers)),
+            record=dataset.record(int(item["prompt_index"])) if has_records and "prompt_index" in item else {},
+            is_stand_in=not item.get("loss_multiplier", True),
+            is_padding=bool(item.get("is_padding", False)),
+        )
+        for item in batch
+    ]

@@ -1,0 +1,1 @@
+"""The client of OpenAI-compatible servers, for sampling from an endpoint and for the `judge` grader."""

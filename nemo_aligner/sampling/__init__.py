@@ -1,0 +1,1 @@
+"""What all commands share between a source and a reward: the sampling budget, scoring, selection and the journal."""

@@ -1,0 +1,82 @@
+"""The sampling budget: how many samples a prompt gets, and which of them are surplus."""
+
+from bisect import insort
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from operator import attrgetter
+
+from nemo_aligner.generation.need import Judgement, Need
+from nemo_aligner.rollout import Prompt, Rollout
+
+
+@dataclass(frozen=True)
+class Budget:
+    """`num_samples` for each prompt; with `accept`, as many as it takes until `num_accepted` are accepted.
+
+    Attributes:
+        num_samples: with `accept`, it only sizes the reward's requests.
+        accept: is given a prompt's scored rollouts in the order of their numbers, and returns the first
+            `num_accepted` that can be trained on.
+        max_samples: of a prompt, with `accept`.
+    """
+
+    num_samples: int
+    accept: Callable[[list[Rollout]], list[Rollout]] | None = None
+    num_accepted: int = 0
+    max_samples: int = 0
+
+    @property
+    def is_adaptive(self) -> bool:
+        """Whether the number of samples depends on their rewards."""
+        return self.accept is not None
+
+    @property
+    def limit(self) -> int:
+        """The most samples that a prompt gets."""
+        return self.max_samples if self.is_adaptive else self.num_samples
+
+
+class PromptGroup:
+    """One prompt's samples, their rewards, and which of them are accepted.
+
+    A sample is surplus only once enough samples with lower numbers are accepted. The accepted ones are therefore those
+    that one would choose after sampling all of them; accepting the first ones to finish would favor short responses.
+
+    Attributes:
+        rollouts: those that have ended, in the order in which they did.
+        accepted: so far, by number. Empty unless the budget is adaptive.
+    """
+
+    def __init__(self, prompt: Prompt, budget: Budget):
+        self.prompt, self._budget = prompt, budget
+        self.rollouts: list[Rollout] = []
+        self.accepted: list[Rollout] = []
+        self._scored: list[Rollout] = []
+
+    def need(self) -> Need:
+        """A queue of the missing samples, for a source to start them from."""
+        budget, known = self._budget, [each.number for each in self.rollouts]
+        if not budget.is_adaptive:
+            return Need(budget.limit, budget.limit, known)
+        # A stand-in is never trained on, so more samples would not help.
+        return Need(budget.num_accepted, budget.num_accepted if self.prompt.is_stand_in else budget.limit, known)
+
+    def add_scored(self, rollouts: Collection[Rollout]) -> Judgement:
+        """Update the acceptance of an adaptive budget with rollouts that have just got their rewards."""
+        assert self._budget.accept is not None
+        for rollout in rollouts:
+            insort(self._scored, rollout, key=attrgetter("number"))
+        self.accepted = self._budget.accept(self._scored)
+        return Judgement([each.number for each in rollouts], len(self.accepted), self._first_surplus)
+
+    @property
+    def is_solved(self) -> bool:
+        return self._budget.is_adaptive and len(self.accepted) == self._budget.num_accepted
+
+    def is_needed(self, rollout: Rollout) -> bool:
+        """Whether it may still be trained on."""
+        return self._first_surplus is None or rollout.number < self._first_surplus
+
+    @property
+    def _first_surplus(self) -> int | None:
+        return self.accepted[-1].number + 1 if self.is_solved else None

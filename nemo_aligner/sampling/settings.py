@@ -1,0 +1,57 @@
+"""The sections `model.rs.accept` and `model.rs.selection`."""
+
+from typing import Literal
+
+from pydantic import Field
+from pydantic.dataclasses import dataclass
+
+from nemo_aligner.settings import Section
+
+
+@dataclass(frozen=True)
+class AcceptSettings(Section):
+    """`accept`."""
+
+    at_least: float | None = Field(
+        None,
+        description="acceptance threshold: the lowest reward to train on; null: train on each prompt's best responses, "
+        "whatever their reward",
+    )
+    reward: str | list[str] | None = Field(
+        None,
+        description="with several model.rs.rewards: the one that the threshold applies to, or a list with one per task",
+    )
+
+
+@dataclass(frozen=True)
+class SelectionSettings(Section):
+    """`selection`."""
+
+    distinct: bool = Field(False, description="with top_n_rollouts > 1: deduplicate the responses to a prompt")
+    skip_always_solved: bool = Field(
+        False,
+        description="with accept: skip prompts whose responses are all correct, as in DAPO; not with "
+        "max_rollouts_per_prompt",
+    )
+    at_random: bool = Field(
+        False,
+        description="control experiment: train on the same number of randomly chosen responses; not "
+        "with max_rollouts_per_prompt",
+    )
+    method: Literal["raft", "maxrl"] = Field(
+        "raft",
+        description="raft: train on the best or the correct responses; maxrl: also penalize wrong "
+        "responses, which needs accept.at_least and top_n_rollouts of 2 or more",
+    )
+    train_on_truncated: bool = Field(
+        False,
+        description="also train on responses that the length limit truncated; no end token is added, so the model "
+        "does not learn to stop there",
+    )
+    kl_penalty: float = Field(
+        0.0,
+        ge=0,
+        allow_inf_nan=False,
+        description="rank responses by their reward minus this coefficient times their KL from the starting model, "
+        "in nats per response; 0: off",
+    )
