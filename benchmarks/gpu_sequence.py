@@ -13,6 +13,7 @@ import argparse
 import contextlib
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -23,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
-from filelock import FileLock
+from filelock import FileLock, Timeout
 
 from benchmarks.report import ROOT, hardware
 from benchmarks.turns import CALLER, TURN
@@ -74,16 +75,13 @@ def stages(args: argparse.Namespace) -> dict[str, Stage]:
 class Job:
     """A stage's processes and its record. Use it as a context manager, which stops them.
 
-    Until its turn it writes only to the folder `waiting`, which must be beside the record.
+    Args:
+        turn: the file for which the stage waits.
     """
 
-    def __init__(self, stage: Stage, record: Path, machine: str, waiting: Path):
-        self._stage, self._record = stage, record
-        self._output, self._turn = waiting / record.name, waiting / f"{record.stem}.turn"
-        self._process: subprocess.Popen | None = None
-        self._output.write_text(header(stage, machine))
-        if stage.waits_for_turn:
-            self._start()
+    def __init__(self, stage: Stage, record: Path, machine: str, turn: Path):
+        self._stage, self._record, self._machine, self._turn = stage, record, machine, turn
+        self._process = self._start() if stage.waits_for_turn else None
 
     def __enter__(self) -> "Job":
         return self
@@ -93,12 +91,11 @@ class Job:
 
     def run(self) -> str:
         """Give the stage its turn. Returns the outcome, which is also the last line of its record."""
-        self._move_earlier_files()
-        self._output = self._output.rename(self._record)
+        self._process = self._process or self._start()
         start, outcome = time.monotonic(), "INTERRUPTED"
         self._turn.touch()
         try:
-            code = (self._process or self._start()).wait(self._stage.limit_s)
+            code = self._process.wait(self._stage.limit_s)
             outcome = PASSED if code == 0 else f"FAILED with exit code {code}"
         except subprocess.TimeoutExpired:
             outcome = "STOPPED at the time limit"
@@ -120,22 +117,26 @@ class Job:
     def _start(self) -> subprocess.Popen:
         variables = {**os.environ, TURN: str(self._turn), CALLER: str(os.getpid()), "PYTHONUNBUFFERED": "1"}
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-        with self._output.open("a") as file:
+        self._move_earlier_files()
+        self._record.write_text(header(self._stage, self._machine))
+        with self._record.open("a") as file:
             command = list(map(str, self._stage.command))
-            self._process = subprocess.Popen(command, cwd=ROOT, env=variables, stdout=file, stderr=file)
-        return self._process
+            return subprocess.Popen(command, cwd=ROOT, env=variables, stdout=file, stderr=file, start_new_session=True)
 
     def _stop(self) -> None:
-        if self._process is None or self._process.poll() is not None:
+        """The process group has the children of a stage that has ended; other children may have left it."""
+        if self._process is None:
             return
-        first = psutil.Process(self._process.pid)
-        processes = [first, *first.children(recursive=True)]
+        process, self._process = self._process, None
+        children = psutil.Process(process.pid).children(recursive=True) if process.poll() is None else []
         for number in (signal.SIGINT, signal.SIGKILL):
-            for process in processes:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    process.send_signal(number)
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, number)
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(_GRACE_S)
+                process.wait(_GRACE_S)
+        for child in children:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                child.kill()
 
 
 def header(stage: Stage, machine: str) -> str:
@@ -144,27 +145,32 @@ def header(stage: Stage, machine: str) -> str:
 
 def has_passed(record: Path, stage: Stage, machine: str) -> bool:
     text = record.read_text(errors="replace") if record.exists() else ""
-    return text.startswith(header(stage, machine)) and text.rstrip().rpartition("\n")[2].startswith(PASSED)
+    return text.startswith(header(stage, machine)) and bool(re.search(rf"\n{PASSED} after \d+ s, on [\d-]+\n\Z", text))
 
 
 def run_in_turn(chosen: dict[str, Stage], folder: Path, machine: str) -> bool:
-    """Run the stages that have not passed yet. Returns whether all have passed now."""
+    """Run the stages that have not passed yet. Returns whether all have passed now.
+
+    Raises:
+        Timeout: if another call has one of the stages.
+    """
     records = {name: folder / f"{name}.txt" for name in chosen}
 
     def is_due(name: str) -> bool:
         return not has_passed(records[name], chosen[name], machine)
 
     with contextlib.ExitStack() as stack:
-        waiting = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".waiting-", dir=folder)))
+        for name in chosen:
+            stack.enter_context(FileLock(folder / f".{name}.lock", blocking=False))
+        turns = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         jobs = {
-            name: stack.enter_context(Job(chosen[name], records[name], machine, waiting))
+            name: stack.enter_context(Job(chosen[name], records[name], machine, turns / name))
             for name in filter(is_due, chosen)
         }
-        with FileLock(folder / "lock"):  # another call may be running stages
+        with FileLock(folder / ".lock"):  # another call may be running other stages
             for name in chosen:
                 print(f"{name}: ", end="", flush=True)
-                outcome = jobs[name].run() if name in jobs and is_due(name) else "passed earlier"
-                print(f"{outcome}; see {records[name]}", flush=True)
+                print(f"{jobs[name].run() if name in jobs else 'passed earlier'}; see {records[name]}", flush=True)
     return not any(map(is_due, chosen))
 
 
@@ -193,12 +199,14 @@ def main() -> None:
 
         args.model, args.train, args.test = write_inputs(args.folder)
     chosen = {name: stage for name, stage in stages(args).items() if name in (args.only or [name])}
-    for number in (signal.SIGTERM, signal.SIGHUP):  # so that the stages are stopped, too
-        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # so that the stages are stopped, too
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
             signal.signal(number, signal.default_int_handler)
     del machine["date"]  # a sequence may go on the next day
     try:
         sys.exit(0 if run_in_turn(chosen, args.folder, json.dumps(machine)) else 1)
+    except Timeout as error:
+        sys.exit(f"another call holds {error.lock_file}; wait for it, or choose other stages with --only")
     except KeyboardInterrupt:
         sys.exit("interrupted; the same command repeats the stages that have not passed")
 

@@ -109,7 +109,8 @@ class _OnTerminal(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         # the terminal breaks long lines, not we: in a file a message is one line, and a command can be copied
-        console.print(Text(self.format(record), _STYLES.get(record.levelno, "")), soft_wrap=True)
+        shown_on = Console(stderr=True) if hasattr(record, "is_of_this_rank") and console.quiet else console
+        shown_on.print(Text(self.format(record), _STYLES.get(record.levelno, "")), soft_wrap=True)
 
 
 ON_TERMINAL = _OnTerminal(NOTE)

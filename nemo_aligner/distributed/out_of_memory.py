@@ -23,7 +23,8 @@ _ADVICE = {
     "training": "set a lower model.rs.training.max_tokens_per_pack or model.micro_batch_size, a higher "
     f"model.rs.memory.reserved_gib, with which `megatron-rs train` plans for less memory, or {_SHORTER}",
     "the optimizer step": "set model.rs.training.stream_adam_states=True, which needs trainer.precision=bf16, "
-    "model.megatron_amp_O2=True and model.optim.name=mcore_distributed_optim; or start a new run with --lora",
+    "model.megatron_amp_O2=True and model.optim.name=mcore_distributed_optim (changing these takes a new run); or "
+    "start a new run with --lora",
 }
 
 

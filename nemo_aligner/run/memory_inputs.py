@@ -2,9 +2,7 @@
 
 import heapq
 import os
-import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
 from typing import Any
 
 import torch
@@ -102,10 +100,15 @@ def _most_tokens(records: Iterable[dict], model: str, limit: int) -> int | None:
         tokenizer = load_tokenizer(config_and_tokenizer(model))
     except ConfigError:  # as that of a GGUF file, which has to be converted first
         return None
-    if hasattr(tokenizer, "tokenizer"):  # or transformers warns of texts that no model is given
-        tokenizer.tokenizer.model_max_length = sys.maxsize
-    counts = _token_counts(heapq.nlargest(_MOST_TRIED, records, key=_num_characters), tokenizer)
-    return max(islice((count for count in counts if count <= limit), _NUM_TOKENIZED), default=None)
+    fitting, num_over_long = [], 0
+    for count in _token_counts(heapq.nlargest(_MOST_TRIED, records, key=_num_characters), tokenizer):
+        if count > limit:
+            num_over_long += 1
+            continue
+        fitting.append(count)
+        if len(fitting) == _NUM_TOKENIZED:
+            break
+    return max(fitting, default=limit if num_over_long else None)  # a shorter record may just fit
 
 
 def _num_characters(record: Mapping) -> int:

@@ -1,11 +1,15 @@
 """The order, records and time limits of the GPU sequence, with fake stages."""
 
+import contextlib
+import signal
 import sys
 
+import psutil
 import pytest
+from filelock import FileLock, Timeout
 
 from benchmarks import gpu_sequence
-from benchmarks.gpu_sequence import Stage, run_in_turn
+from benchmarks.gpu_sequence import Stage, has_passed, header, run_in_turn
 
 
 def test_stages_start_together_and_a_failure_or_a_hang_stops_no_other(tmp_path, monkeypatch):
@@ -30,7 +34,9 @@ def test_stages_start_together_and_a_failure_or_a_hang_stops_no_other(tmp_path, 
     assert (tmp_path / "started").read_text() == "xx"
 
 
-def test_an_interrupt_is_recorded_and_leaves_the_files_of_later_stages(tmp_path):
+def test_an_interrupt_is_recorded_and_leaves_the_files_of_later_stages(tmp_path, request):
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, before))
     (tmp_path / "later").mkdir()
     (tmp_path / "later.txt").write_text("STOPPED")
     interrupts = "import os, time; time.sleep(0.2); os.kill(os.getppid(), 2); time.sleep(60)"
@@ -39,3 +45,31 @@ def test_an_interrupt_is_recorded_and_leaves_the_files_of_later_stages(tmp_path)
         run_in_turn(stages, tmp_path, "a machine")
     assert "\nINTERRUPTED after" in (tmp_path / "first.txt").read_text()
     assert (tmp_path / "later").is_dir() and (tmp_path / "later.txt").read_text() == "STOPPED"
+
+
+def test_a_stage_keeps_what_it_writes_before_its_turn(tmp_path):
+    own = tmp_path / "waits"
+    own.mkdir()
+    (own / "old").touch()
+    writes = f"mkdir -p {own}; touch {own}/new; until [ -e $BENCHMARK_TURN ]; do sleep 0.05; done"
+    stages = {
+        "first": Stage(["sh", "-c", f"until [ -e {own}/new ]; do sleep 0.05; done"], 60),
+        "waits": Stage(["sh", "-c", writes], 60, waits_for_turn=True),
+    }
+    with FileLock(tmp_path / ".waits.lock"), pytest.raises(Timeout):
+        run_in_turn(stages, tmp_path, "a machine")
+    assert run_in_turn(stages, tmp_path, "a machine")
+    assert [path.name for path in (*own.iterdir(), *tmp_path.glob("earlier/*/waits/*"))] == ["new", "old"]
+
+
+def test_children_end_with_their_stage(tmp_path):
+    assert run_in_turn({"forks": Stage(["sh", "-c", f"sleep 600 & echo $! > {tmp_path}/pid"], 60)}, tmp_path, "")
+    with contextlib.suppress(psutil.NoSuchProcess):
+        child = psutil.Process(int((tmp_path / "pid").read_text()))
+        assert not psutil.wait_procs([child], timeout=5)[1] or child.status() == psutil.STATUS_ZOMBIE
+
+
+def test_the_output_of_a_killed_stage_is_no_outcome(tmp_path):
+    stage, record = Stage(["true"], 1), tmp_path / "stage.txt"
+    record.write_text(header(stage, "") + "passed 3 of 9\n")
+    assert not has_passed(record, stage, "")

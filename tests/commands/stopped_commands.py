@@ -86,8 +86,11 @@ class Command:
         training.join_started_processes = training.check_room = lambda argument: None
         training.check_chat_template = lambda model, records: None
         if self.words[0] == "train":
-            RewardSource.start = lambda source: SimpleNamespace(
-                signature=load_reward_function(source.target, source.kwargs), has_answered=True, close=lambda: None
+            RewardSource.start = lambda source, adopted=None: SimpleNamespace(
+                signature=load_reward_function(source.target, source.kwargs),
+                has_answered=True,
+                load=lambda: None,
+                close=lambda: None,
             )
 
     def _watch_files(self, stop_at):

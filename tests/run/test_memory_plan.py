@@ -246,6 +246,14 @@ def test_the_longest_prompt_that_is_used_decides(machine):
     assert memory.longest_sequence(cfg) == 1500 + 256 and plan_in_words(cfg) == "activation checkpointing"
 
 
+def test_the_limit_is_planned_for_if_the_longest_prompts_all_exceed_it(machine):
+    machine(1, 80)
+    save_tokenizer(folder_of("Qwen2.5-7B"))
+    with Path("prompts.jsonl").open("a") as file:
+        file.writelines(json.dumps({"text": "#" * count, "answer": 1}) + "\n" for count in [700, *range(800, 1900)])
+    assert memory.longest_sequence(planned("Qwen2.5-7B", "model.data.seq_length=1024", lora=True)) == 1024
+
+
 def test_reference_answers_count_if_they_are_trained_on(machine):
     machine(1, 80)
     save_tokenizer(folder_of("Qwen2.5-7B"))

@@ -14,6 +14,9 @@ from pathlib import Path
 import pyte
 import pytest
 
+from nemo_aligner.log import log, warn_from_any_rank
+from nemo_aligner.terminal import ON_TERMINAL, console
+
 ROOT = Path(__file__).parents[2]
 REWARD = """
 import sys
@@ -146,3 +149,12 @@ def test_a_run_in_a_file(command):
     check(lines, num_printed=2 * lines.count("scoring"))
     log = Path("run/nemo_log_globalrank-0_localrank-0.txt").read_text()
     assert "Experiments will be logged at" in log and "step 1/2   reward" in log
+
+
+def test_a_quiet_rank_shows_its_own_warning(monkeypatch, capsys):
+    monkeypatch.setattr(console, "quiet", True)
+    monkeypatch.setattr(log, "handlers", [ON_TERMINAL])
+    monkeypatch.setattr(log, "propagate", False)
+    log.warning("of every rank")
+    warn_from_any_rank("of this rank")
+    assert capsys.readouterr().err == "of this rank\n"

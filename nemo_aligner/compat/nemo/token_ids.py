@@ -19,7 +19,8 @@ def apply() -> None:
 
 
 def _text_to_ids(self, text: str) -> list[int]:
-    return self.tokenizer.encode(text, add_special_tokens=False)
+    # `verbose` warns that a long text will fail in the model, but our callers check lengths themselves.
+    return self.tokenizer.encode(text, add_special_tokens=False, verbose=False)
 
 
 def _ids_to_text(self, ids: list[int]) -> str:
