@@ -26,6 +26,7 @@ BUDGET_32 = [*OF_0_4, "model.rs.max_rollouts_per_prompt=32"]
 BUDGET_4 = ["model.rs.num_rollout_samples=32", "model.rs.max_rollouts_per_prompt=4"]
 FIXED = [*OF_0_4, "model.rs.num_rollouts_per_prompt=8"]
 FOUR_UPDATES = [*FIXED, "model.rs.top_n_rollouts=8", "model.global_batch_size=32"]
+WIDE = ["model.rs.max_rollouts_per_prompt=4", "model.optim.lr=2e-5", "model.global_batch_size=32"]
 MAXRL = [*OF_0_4, "model.rs.selection.method=maxrl"]
 LORA = ["model.peft.peft_scheme=lora", "model.optim.lr=5e-4"]
 METHODS = {
@@ -39,6 +40,7 @@ METHODS = {
     "all_correct": [*FIXED, "model.rs.top_n_rollouts=8"],
     "four_updates": FOUR_UPDATES,
     "raft++": FOUR_UPDATES,
+    **{f"{count}_updates": [*WIDE, f"model.rs.num_rollout_samples={32 * count}"] for count in (1, 2, 4, 8)},
     "maxrl": MAXRL,
     "reinforce_rej": MAXRL,
 }

@@ -2,6 +2,7 @@
 
     python -m benchmarks.scheduling host        # host time per token, with 2,048 sequences
     python -m benchmarks.scheduling adaptive    # simulated time, relative to sampling all responses
+    python -m benchmarks.scheduling wide        # simulated time per update, with several updates per phase
 
 To measure version 0.4.0, copy both files into its checkout.
 """
@@ -27,6 +28,7 @@ from tests.tiny import convert_on_cpu, load_actor, save_tiny_llama
 
 NUM_PROMPTS, MOST, NUM_PHASES = 64, 32, 6
 STEPS = ((128, 4), (NUM_PROMPTS, MOST))  # prompts and budget: the defaults of `train` now, and in version 0.4.0
+UPDATES = (1, 2, 4, 8)  # per sampling phase
 COSTS = {"as measured": (1.5e-3, 7e-6), "at the bandwidth limit": (1.5e-3, 3e-6)}  # seconds per step and per token
 
 
@@ -98,9 +100,22 @@ def adaptive_time(actor: Any, num_prompts: int, most: int) -> None:
             print(f"  pass rate {label:12} {later:.2f} of {everything[-1]:.1f} s; first step {first:.2f}", flush=True)
 
 
+def wide_phase_time(actor: Any) -> None:
+    (per_update, most), dice = STEPS[0], random.Random(0)
+    for name, costs in COSTS.items():
+        print(f"seconds of sampling per update of {per_update} x {most}, {name}")
+        for rate in (0.1, 0.5):
+            seconds = []
+            for updates in UPDATES:
+                rates = {prompt: dice.betavariate(rate, 1 - rate) for prompt in prompts(updates * per_update)}
+                times = seconds_of_phases(actor, Device(*costs), rates, 1, most)
+                seconds.append(f"{updates}: {statistics.mean(times[1:]) / updates:.2f}")
+            print(f"  pass rate {rate:.0%}, uneven; updates per phase {', '.join(seconds)}", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=["host", "adaptive"])
+    parser.add_argument("what", choices=["host", "adaptive", "wide"])
     parser.add_argument("--end", action="append", default=[], help="a stop string")
     args = parser.parse_args()
     cpu.enable()
@@ -109,6 +124,8 @@ def main() -> None:
         actor = tiny_actor(Path(folder), args.end)
         if args.what == "host":
             host_time(actor)
+        elif args.what == "wide":
+            wide_phase_time(actor)
         else:
             for num_prompts, most in STEPS:
                 adaptive_time(actor, num_prompts, most)

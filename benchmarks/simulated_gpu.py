@@ -106,7 +106,7 @@ def simulate_phase(
             rollout.reward = float(number < pass_rates[rollout.prompt])
             scored[rollout.prompt].append(rollout)
             if not stream.is_done:
-                stream.judge({rollout.prompt: groups[rollout.prompt].add_scored([rollout])})
+                stream.judge({rollout.prompt: groups[rollout.prompt].decide([rollout])})
     return scored
 
 

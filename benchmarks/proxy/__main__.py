@@ -16,7 +16,7 @@ import torch
 
 from benchmarks.proxy.methods import METHODS
 from benchmarks.proxy.model import Model
-from benchmarks.proxy.training import NUM_EVALUATIONS, SLIPS, Run, evaluate, fine_tune, pretrain
+from benchmarks.proxy.training import QUARTERS, SLIPS, Run, evaluate, fine_tune, pretrain
 
 RATES, WARMUP, SEEDS = (3e-4, 6e-4, 1.2e-3), 20, range(1, 6)
 WARMED_UP = "first_of_8"  # the method that is also tried with a warm-up
@@ -27,9 +27,9 @@ def train_all(pool: Executor, model: Model, runs: list[Run]) -> pd.DataFrame:
     """A row for each evaluation of each run; `share` is that of the run's sampled tokens."""
     curves = pool.map(fine_tune, [model] * len(runs), runs)
     return pd.DataFrame(
-        {**asdict(run), "share": number / NUM_EVALUATIONS, **scores}
+        {**asdict(run), "share": share, **scores}
         for run, curve in zip(runs, curves, strict=True)
-        for number, scores in enumerate(curve, 1)
+        for share, scores in zip(QUARTERS, curve, strict=True)
     )
 
 

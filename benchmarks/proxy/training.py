@@ -1,17 +1,18 @@
 """Pretraining, one fine-tuning run, and their evaluation."""
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 import torch
 from torch import Tensor
 
-from benchmarks.proxy.methods import METHODS, loss_of, sample
+from benchmarks.proxy.methods import METHODS, Samples, loss_of, sample
 from benchmarks.proxy.model import Model
 from benchmarks.proxy.task import BLANK, has_valid_steps, is_correct, problems, response_mask
 
-NUM_EVALUATED, NUM_EVALUATIONS = 1000, 4
+NUM_EVALUATED, QUARTERS = 1000, (0.25, 0.5, 0.75, 1.0)
 NUM_TOKENS = 512_000  # sampled in a run: about 200 steps of GRPO
 NUM_PROMPTS, PROMPTS_PER_STEP = 4000, 32
 SLIPS = {0.03: 0.45, 0.3: 0.1}  # in the pretraining data, by starting pass rate
@@ -26,6 +27,7 @@ class Run:
     warmup: int
     seed: int
     split: str
+    updates: int = 1  # per sampling phase
 
 
 def _dice(seed: int) -> torch.Generator:
@@ -81,18 +83,22 @@ def _batches(dice: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
             yield prompts[rows], answers[rows]
 
 
-def fine_tune(model: Model, run: Run) -> list[dict[str, float]]:
-    """An evaluation after each equal share of `NUM_TOKENS`.
+def fine_tune(model: Model, run: Run, shares: Sequence[float] = QUARTERS) -> list[dict[str, float]]:
+    """An evaluation after each of these ascending multiples of `NUM_TOKENS`.
 
     `lucky` is the percentage of the positive loss weight so far that went to responses with a wrong or missing step.
     """
     model, dice, method = copy.deepcopy(model), _dice(run.seed), METHODS[run.method]
     optimizer, batches, step, num_tokens, curve = _adamw(model, run.lr), _batches(dice), 0, 0, []
     lucky, reinforced = 0.0, 0.0
-    for share in range(1, NUM_EVALUATIONS + 1):
-        while num_tokens < NUM_TOKENS * share / NUM_EVALUATIONS:
-            prompts, answers = next(batches)
-            samples = sample(model, prompts, answers, method.rounds, dice)
+    phase: list[tuple[Tensor, Samples]] = []
+    for share in shares:
+        while num_tokens < NUM_TOKENS * share:
+            phase = phase or [
+                (prompts, sample(model, prompts, answers, method.rounds, dice))
+                for prompts, answers in islice(batches, run.updates)
+            ]
+            prompts, samples = phase.pop(0)
             step, num_tokens, weights = step + 1, num_tokens + samples.num_tokens, method.weigh(samples.correct)
             optimizer.param_groups[0]["lr"] = run.lr * min(1.0, step / max(1, run.warmup))
             if (loss := loss_of(model, prompts, samples.responses, weights)) is not None:

@@ -1,4 +1,4 @@
-"""Log of every rollout, one JSON object per line, written as soon as those of its step are scored."""
+"""Log of every rollout, one JSON object per line, written at the end of its step."""
 
 import errno
 import json

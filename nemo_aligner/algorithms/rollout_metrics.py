@@ -29,13 +29,13 @@ def rollout_table(
     not judged, or not scored as it was not needed), `kept`, `passes` (NaN without `acceptance`), `log_ratio` (NaN
     without a KL penalty), and each part of a weighted sum as `reward_<name>`. Numbers that a reward returned beside the
     score are in `reward/<name>`, NaN where there is none. Of a model with tools, there are also `turns` and
-    `bad_calls`. The first rollout has been scored.
+    `bad_calls`.
     """
-    kept, parts = set(kept), list(rollouts[0].parts)
+    kept = set(kept)
     # A file of responses may mix transcripts with plain answers.
     has_episodes = any(each.episode is not None for each in rollouts)
     has_tools = bool(over_ranks("MAX", int(has_episodes), parallel_state.get_data_parallel_group()))
-    details = _names_of_details(rollouts)
+    parts, details = _names_of_parts_and_details(rollouts)
     columns = [
         "prompt", "number", "prompt_length", "response_length", "finished", "fit", "repeats", "logprob", "reward",
         "kept", "passes", "log_ratio",
@@ -64,13 +64,15 @@ def rollout_table(
     return pd.DataFrame(everywhere.cpu().numpy(), columns=columns)
 
 
-def _names_of_details(rollouts: Sequence[Rollout]) -> list[str]:
-    """Of the numbers in the details of all replicas."""
-    own = sorted({name for each in rollouts for name, value in each.details.items() if _is_number(value)})
+def _names_of_parts_and_details(rollouts: Sequence[Rollout]) -> tuple[list[str], list[str]]:
+    """Over all replicas; of the details, only numbers count."""
+    parts = next((list(each.parts) for each in rollouts if each.parts), [])
+    details = {name for each in rollouts for name, value in each.details.items() if _is_number(value)}
     group = parallel_state.get_data_parallel_group()
-    everywhere = [None] * group.size()
-    torch.distributed.all_gather_object(everywhere, own, group)
-    return sorted(set(chain(*everywhere)))
+    everywhere = [(parts, details)] * group.size()
+    torch.distributed.all_gather_object(everywhere, (parts, details), group)
+    all_parts, all_details = zip(*everywhere, strict=True)
+    return max(all_parts, key=len), sorted(set(chain(*all_details)))
 
 
 def _is_number(value) -> bool:

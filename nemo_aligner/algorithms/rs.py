@@ -137,7 +137,8 @@ class RSTrainer(Position):
             answers = OwnAnswers(train_dataloader.dataset, model.tokenizer, *sizes)
             self.given_phase = RolloutPhase(answers, *of_phases)
         self._saved_step = 0
-        self._untrained: list[Rollout] | None = None  # of the current step, once they are scored
+        self._untrained: list[Rollout] | None = None  # of the current step, without unscored surplus
+        self._is_in_step = False
         self._dataloader_iter: Iterator | None = None
         self._check_sizes()
 
@@ -203,10 +204,7 @@ class RSTrainer(Position):
             first_step, started_at = self.step, time.monotonic()
             while self.step < self.max_steps and not self._is_time_up:
                 with self._repeatable_step():
-                    rollouts = self.generate(self._next_prompts())
-                    kept = self._select_observed(rollouts)
-                    self._keep_first_responses(rollouts, kept)
-                    loss, _ = self.run_training(self._optimizer_batches(kept))
+                    loss = self._train_one_step()
                 in_words = taught if self._split == "sft" else trained
                 self.step += 1
                 self._fit_time_budget(self.step - first_step, time.monotonic() - started_at)
@@ -224,19 +222,35 @@ class RSTrainer(Position):
                     self.save(self.report.measured(), is_train_end)
                 self.report.end_step(self.step)
 
+    def _train_one_step(self) -> float:
+        """Sample, score, select, train; then logs and metrics, which training does not wait for. Returns the loss."""
+        rollouts = self.generate(self._next_prompts())
+        with self._observer.logging_on_error(self._split, self.step, self._untrained or ()):
+            with self.timer("rollout_time"), self.timer("select"):
+                kept = self.select(rollouts)
+            self._keep_first_responses(kept)
+            loss, _ = self.run_training(self._optimizer_batches(kept))
+        self._observe(rollouts, kept)
+        return loss
+
     @traced("rollouts")
     @timed("rollout_time")
     def generate(self, batches: Sequence[list[Prompt]]) -> list[Rollout]:
-        """Roll out the prompts of a step, N times each or as often as needed, and have the responses scored."""
+        """Roll out the prompts of a step, N times each or as often as needed, and have the responses scored.
+
+        Within `fit`, adaptive sampling leaves responses that cannot be trained on to be scored during training.
+        """
         phase = self.given_phase if self.is_supervised else self.rollout_phase
         settings = self.selection.settings
         for prompt in (prompt for prompts in batches for prompt in prompts):
             prompt.is_open_ended = settings.train_on_truncated and not self.is_supervised
         with self._inference(TRAINING_STREAM, self.step):
             rollouts = phase.run(
-                batches, self._budget, self._store("train"), self.step, self._prefetch_optimizer_states
-            )
-        self._untrained = [rollout for rollout in rollouts if rollout.reward is not None]
+                batches, self._budget, self._store("train"), self.step, self._prefetch_optimizer_states,
+                may_defer=self._is_in_step,
+            )  # fmt: skip
+        pending = set(phase.pending)
+        self._untrained = [rollout for rollout in rollouts if rollout.reward is not None or rollout in pending]
         if settings.kl_penalty:
             self.progress.say("reference policy")
             with self.timer("reference"):
@@ -346,12 +360,13 @@ class RSTrainer(Position):
         is_plain = SamplingParams.of({**self.model.sampling_params, **self.model.val_sampling_params}).is_plain
         return is_plain and self._loop.val_at_start and self._loop.val_check_interval > 0
 
-    def _keep_first_responses(self, rollouts: list[Rollout], kept: list[Rollout]) -> None:
+    def _keep_first_responses(self, kept: list[Rollout]) -> None:
         """Before a start's first update, unless validation does it: responses from which drift is measured."""
         if self._has_first_step or self.is_supervised or self._validation_measures_drift:
             return
         self._has_first_step, in_loss = True, {rollout for rollout in kept if rollout.is_in_loss}
-        others = {each.prompt: each for each in reversed(rollouts) if each.is_judged and each not in in_loss}
+        usable = [each for each in self._untrained or () if each.is_judged or each.reward is None]
+        others = {each.prompt: each for each in reversed(usable) if each not in in_loss}
         with self.timer("reference"), self._inference():
             self._first_step.distance(list(reversed(others.values())), self._loss)
 
@@ -400,8 +415,9 @@ class RSTrainer(Position):
     def generate_rollouts(self, dataloader_iter: Iterator, num_microbatches: int) -> tuple[Mapping, dict]:
         """Roll out one step's prompts and keep the best; returns this replica's training rows and metrics."""
         prompts = read_prompts(dataloader_iter, num_microbatches, self.train_dataloader.dataset)
-        kept = RolloutBatch(self._select_observed(self.generate(prompts)), self.model.tokenizer.eos_id)
-        return self.generate_rs_data([kept])[0], self.report.metrics["train"]
+        rollouts = self.generate(prompts)
+        self._observe(rollouts, kept := self.select(rollouts))
+        return self.generate_rs_data([RolloutBatch(kept, self.model.tokenizer.eos_id)])[0], self.report.metrics["train"]
 
     def compute_global_rollout_metrics(self, rollout_batches: list[Mapping]) -> dict:
         """Means over the rows of all replicas, and one row of this rank under `table`.
@@ -440,19 +456,20 @@ class RSTrainer(Position):
         adaptive = self.selection.accept_first, self.top_n_rollouts, self.max_rollouts_per_prompt
         return Budget(self.num_rollouts_per_prompt, *adaptive)
 
+    @property
+    def _observer(self) -> StepObserver:
+        return StepObserver(self.rollout_log, self.report, self.health, self.text, self.acceptance)
+
     @timed("rollout_time")
     @timed("select")
-    def _select_observed(self, rollouts: list[Rollout]) -> list[Rollout]:
-        observer = StepObserver(self.rollout_log, self.report, self.health, self.text, self.acceptance)
-        with observer.logging_on_error(self._split, self.step, rollouts):
-            chosen = self.select(rollouts)
+    def _observe(self, rollouts: list[Rollout], kept: list[Rollout]) -> None:
+        self.rollout_phase.finish()
         num_comparable = self.top_n_rollouts if self._budget.is_adaptive else self.num_rollouts_per_prompt
         facts = StepFacts(
             self._split, self.step, self.num_prompts_per_step, num_comparable,
             self.max_rollouts_per_prompt or num_comparable, self.consumed_samples, self.is_supervised,
         )  # fmt: skip
-        observer.observe(facts, rollouts, chosen)
-        return chosen
+        self._observer.observe(facts, rollouts, kept)
 
     def _max_tokens_left(self) -> int:
         """Tokens that a replica samples in the rest of the run, with one turn per response, if all are truncated."""
@@ -566,6 +583,7 @@ class RSTrainer(Position):
     def _repeatable_step(self) -> Iterator[None]:
         """Context manager for a step that the next start repeats, with its rollouts, if it runs out of memory."""
         consumed_samples, num_updates, self._untrained = self.consumed_samples, self.rs_optimization_step, None
+        self._is_in_step = True
         try:
             with explaining_out_of_memory("training"):
                 yield
@@ -578,6 +596,8 @@ class RSTrainer(Position):
             if is_ahead and self.rs_optimization_step > num_updates:
                 where += f"; the checkpoint of step {self.step} includes some of the next step's optimizer steps"
             raise type(error)(f"{error}{where}") from error
+        finally:
+            self._is_in_step = False
 
     def _finish_earlier_start(self) -> None:
         """Finish what an earlier start left undone; validate before the first step if configured."""

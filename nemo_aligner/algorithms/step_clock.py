@@ -14,7 +14,7 @@ PHASES = (
     "rollout",  # responses are generated
     "score",  # rewards are requested and awaited; rewards that arrive during generation cost nothing here
     "reference",  # forward passes for a KL penalty, and for the drift of a run without validation
-    "select",  # the best are selected and distributed over the replicas
+    "select",  # the best are selected and distributed over the replicas; logs and metrics
     "offload",  # exposed time of offloading optimizer states from the GPU
     "load_state",  # exposed time of loading them back
     "forward_backward",

@@ -49,7 +49,7 @@ class StepObserver:
 
     def observe(self, facts: StepFacts, rollouts: Sequence[Rollout], chosen: Sequence[Rollout]) -> None:
         """Collective over all ranks. `chosen`: those of this replica's `rollouts` that are in the loss."""
-        scored = [rollout for rollout in rollouts if rollout.reward is not None]
+        scored = [rollout for rollout in rollouts if rollout.reward is not None or "unjudged" in rollout.details]
         kept = [rollout for rollout in chosen if rollout.weight > 0]  # logs offer these as examples to imitate
         self.log.write(facts.split, facts.step, scored, kept)
         table = rollout_table(rollouts, kept, self.acceptance)
@@ -72,9 +72,9 @@ class StepObserver:
 
     @contextlib.contextmanager
     def logging_on_error(self, split: str, step: int, rollouts: Sequence[Rollout]) -> Iterator[None]:
-        """Context manager that logs the scored rollouts if an error prevents `observe`."""
+        """Context manager that logs the rollouts if an error prevents `observe`."""
         try:
             yield
         except BaseException:
-            self.log.write(split, step, [rollout for rollout in rollouts if rollout.reward is not None])
+            self.log.write(split, step, rollouts)
             raise

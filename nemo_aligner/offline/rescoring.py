@@ -1,9 +1,9 @@
-"""Scores the responses of a file in their order, in constant memory."""
+"""Passes the responses of a file through the `ScoringQueue`, in their order and in constant memory."""
 
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from dataclasses import replace
+from itertools import chain, groupby, islice
 
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.errors import ConfigError, RewardError
@@ -12,11 +12,14 @@ from nemo_aligner.offline.scored_file import Row
 from nemo_aligner.offline.scorer import RunningRewards
 from nemo_aligner.offline.writing import text_digest
 from nemo_aligner.rewards.names import GRADERS
-from nemo_aligner.rewards.scorer import ScoresFuture, assign, submit
+from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rollout import Rollout
+from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.scoring_queue import ScoringQueue
 
 # Responses in a call of a reward function: few at first, more as long as a call takes a small part of its time limit.
 _FEWEST, _MOST, _SMALL_PART = 8, 256, 0.05
+_BATCHES_PER_WORKER = 2  # requested together; rewards are saved in order, so an interruption can lose as many
 
 
 class FileCheck:
@@ -54,7 +57,7 @@ class FileCheck:
 def scored(
     rows: Iterable[tuple[Row, Rollout]], rewards: RunningRewards, place: Callable[[int], str]
 ) -> Iterator[list[Rollout]]:
-    """Consecutive batches of the rollouts, with their new rewards. One batch per worker is in flight.
+    """Consecutive batches of the rollouts, with their new rewards.
 
     Args:
         place: of a row's number, for messages.
@@ -66,24 +69,39 @@ def scored(
     functions = rewards.functions.values()
     is_vote = any(each.signature.description.startswith(GRADERS["majority_vote"]) for each in functions)
     quick_s, size = _SMALL_PART * min(each.limits.call for each in functions), _FEWEST
-    in_flight: deque[tuple[float, int, list[Rollout], ScoresFuture]] = deque()
     batches = _batches(rows, lambda: size, is_vote)
-    while True:
-        for first, rollouts in islice(batches, rewards.scorer.num_workers - len(in_flight)):
-            future = submit(rewards.scorer, _answered(rollouts), step=first.fields.get("step"))
-            in_flight.append((time.monotonic(), first.number, rollouts, future))
-        if not in_flight:
-            return
-        started, number, rollouts, future = in_flight.popleft()
-        try:
-            scores = future.scores()
-        except RewardError as error:
-            raise RewardError(f"{error}; rows are counted from 0, starting at {place(number)}") from error.__cause__
-        assign(scores, answered := _answered(rollouts))
-        for row, rollout in enumerate(answered):
-            mark_failed_scoring(rollout, is_lost=row in scores.lost)
-        if time.monotonic() - started < quick_s:
-            size = min(2 * size, _MOST)
+    for step, of_step in groupby(batches, key=lambda batch: batch[0].fields.get("step")):
+        while chunk := list(islice(of_step, _BATCHES_PER_WORKER * rewards.scorer.num_workers)):
+            started = time.monotonic()
+            yield from _scored_chunk(chunk, rewards.scorer, step, place)
+            if time.monotonic() - started < _BATCHES_PER_WORKER * quick_s:
+                size = min(2 * size, _MOST)
+
+
+def _scored_chunk(
+    chunk: list[tuple[Row, list[Rollout]]], scorer: Scorer, step: int | None, place: Callable[[int], str]
+) -> Iterator[list[Rollout]]:
+    """Each batch as soon as it and those before it are scored."""
+    asked = [[each for each in rollouts if not each.parsed.error] for _, rollouts in chunk]
+    for rollout in chain(*asked):  # a group of its own, as the prompts of a file have any number of responses
+        rollout.prompt, rollout.reward = replace(rollout.prompt), None
+    prompts = [[each.prompt for each in batch] for batch in asked]
+    queue = ScoringQueue(scorer, Budget(1), prompts, 0, step, lambda _: None, scores_each_once=True)
+    queue.add(list(chain(*asked)))
+    failure: RewardError | None = None
+    for (_, rollouts), batch in zip(chunk, asked, strict=True):
+        while any(each.reward is None for each in batch):
+            if failure is not None:
+                first, _ = chunk[asked.index(queue.last_collected)]
+                message = f"{failure}; rows are counted from 0, starting at {place(first.number)}"
+                raise RewardError(message) from failure.__cause__
+            try:
+                queue.collect(may_wait=True)
+            except RewardError as error:
+                failure = error
+        lost = {rollout for rollout, _ in queue.lost}
+        for rollout in batch:
+            mark_failed_scoring(rollout, is_lost=rollout in lost)
         yield rollouts
 
 
@@ -102,10 +120,6 @@ def _batches(
         batch.append((row, rollout))
     if batch:
         yield batch[0][0], [each for _, each in batch]
-
-
-def _answered(rollouts: list[Rollout]) -> list[Rollout]:
-    return [each for each in rollouts if not each.parsed.error]
 
 
 def _group_of(row: Row) -> tuple:

@@ -61,11 +61,12 @@ class PromptGroup:
         # A stand-in is never trained on, so more samples would not help.
         return Need(budget.num_accepted, budget.num_accepted if self.prompt.is_stand_in else budget.limit, known)
 
-    def add_scored(self, rollouts: Collection[Rollout]) -> Judgement:
-        """Update the acceptance of an adaptive budget with rollouts that have just got their rewards."""
+    def decide(self, rollouts: Collection[Rollout]) -> Judgement:
+        """Update the acceptance of an adaptive budget. A rollout without a reward is rejected."""
         assert self._budget.accept is not None
         for rollout in rollouts:
-            insort(self._scored, rollout, key=attrgetter("number"))
+            if rollout.reward is not None:
+                insort(self._scored, rollout, key=attrgetter("number"))
         self.accepted = self._budget.accept(self._scored)
         return Judgement([each.number for each in rollouts], len(self.accepted), self._first_surplus)
 

@@ -1,6 +1,7 @@
 """The loop of `train`, `generate` and `evaluate`: samples and scores until every prompt's group is decided."""
 
 import contextlib
+import time
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from typing import Protocol
@@ -8,22 +9,25 @@ from typing import Protocol
 import torch
 
 from nemo_aligner.device import current_device
-from nemo_aligner.distributed.agreement import fail_on_all_ranks
+from nemo_aligner.distributed.agreement import fail_on_all_ranks, share_from_source
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp, over_ranks
 from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAllRanks, explaining_out_of_memory
+from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import RewardError, SamplingStopped
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.log import log
 from nemo_aligner.rewards.scorer import Adapter, Scorer
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.first_estimate import FirstEstimate
 from nemo_aligner.sampling.group import Budget
-from nemo_aligner.sampling.scoring_queue import MOST_LOST, Lost, ScoringQueue, reward_failed
+from nemo_aligner.sampling.scoring_queue import MOST_LOST, ScoringQueue, reward_failed
 from nemo_aligner.sampling.store import RolloutStore
 
 # With several ranks, collecting rewards is a collective for which the host waits.
 STEPS_BETWEEN_JUDGEMENTS = 8
+_GRACE_S = 5.0  # for deferred rewards, after a request to stop
 
 
 class SampleSource(Protocol):
@@ -48,6 +52,7 @@ class RolloutPhase:
 
     Attributes:
         estimate: if set, it observes the sampling speed.
+        pending: the rollouts of the last `run` whose rewards `finish` has yet to collect.
     """
 
     def __init__(
@@ -62,6 +67,9 @@ class RolloutPhase:
         self.model, self.rm, self.sync, self.say, self.timer = model, rm, sync, say, timer
         self._scores_each_once, self._has_judged = scores_each_once, False
         self.estimate: FirstEstimate | None = None
+        self.pending: list[Rollout] = []
+        self._unfinished: ScoringQueue | None = None
+        self._late_failure: RewardError | None = None
 
     def run(
         self,
@@ -71,6 +79,7 @@ class RolloutPhase:
         step: int | None = None,
         prefetch: Callable[[bool], object] = lambda beside_rollouts: None,
         kind: str = "responses",
+        may_defer: bool = False,
     ) -> list[Rollout]:
         """Rollouts for each prompt, in the order of their numbers, with rewards.
 
@@ -80,6 +89,8 @@ class RolloutPhase:
             batches: the prompts, in micro-batches; empty on a replica that only waits for the others.
             step: of the training run, for rewards that ask for it.
             kind: what the responses are called in progress messages.
+            may_defer: return without the rewards on which an adaptive budget does not depend; see `finish`. The first
+                phase never does, so a reward that does not work is reported before any training.
             prefetch: called with True when few rollouts are left to be generated, with False when none is.
 
         Raises:
@@ -90,12 +101,15 @@ class RolloutPhase:
         """
         pad_id = self.model.tokenizer.eos_id if hasattr(self.model, "tokenizer") else 0  # an endpoint has no tokens
         scorer = None if self.rm is None else Adapter(self.rm)
-        queue = ScoringQueue(scorer, budget, batches, pad_id, step, store.add_rewards, self._scores_each_once)
+        defers = may_defer and budget.is_adaptive and self._has_judged
+        queue = ScoringQueue(scorer, budget, batches, pad_id, step, store.add_rewards, self._scores_each_once, defers)
         stored = store.load(list(queue.groups), budget.limit)
         with store.guarding(queue.needed), explaining_out_of_memory("sampling"):
             failure: Exception | None = None
             try:
                 queue.add(stored)
+                late_failure, self._late_failure = self._late_failure, None
+                _raise(late_failure)
                 if batches:
                     with self.timer("rollout"), explaining_out_of_memory("sampling"):
                         self._generate(batches, queue, store, prefetch, kind)
@@ -106,9 +120,36 @@ class RolloutPhase:
                     raise
                 failure = OutOfMemoryOnAllRanks(str(error))
             prefetch(False)
-            self._wait_for_rewards(queue, failure)
-            self._check_rewards(queue.lost, [rollout for rollout in queue.rollouts() if rollout.reward is not None])
+            self._wait_for_rewards(queue, lambda: queue.is_open, failure)
+            self._check_rewards(queue)
+        queue.request_deferred()
+        self.pending, self._unfinished = queue.pending, queue if defers else None
         return _with_logprobs(queue.rollouts())
+
+    def finish(self) -> None:
+        """Give the `pending` rollouts their rewards. Collective over the job.
+
+        The caller has used the phase by now, so an error of the reward is raised by the next `run`, and a request to
+        stop by the next `sync`. Rollouts that are left without a reward say why in `details["unjudged"]`.
+        """
+        queue, self._unfinished = self._unfinished, None
+        if queue is None:
+            return
+        reason = "the run was stopped before the reward arrived"
+        try:
+            self._wait_for_rewards(queue, lambda: bool(queue.pending))
+            self._check_rewards(queue)
+        except RewardError as error:
+            self._late_failure, reason = error, str(error)
+            log.warning(f"the reward failed on responses that are not trained on: {error}")
+        except StopRequested:
+            end = time.monotonic() + _GRACE_S
+            with contextlib.suppress(RewardError):
+                while queue.pending and share_from_source(lambda: time.monotonic() < end):
+                    queue.collect(may_wait=True)
+        for rollout in queue.pending:
+            rollout.details["unjudged"] = reason
+        self.pending = []
 
     def _generate(
         self,
@@ -151,10 +192,12 @@ class RolloutPhase:
                         self.sync(False)
                     raise
 
-    def _wait_for_rewards(self, queue: ScoringQueue, failure: Exception | None) -> None:
+    def _wait_for_rewards(
+        self, queue: ScoringQueue, are_open: Callable[[], bool], failure: Exception | None = None
+    ) -> None:
         """Until all replicas have theirs, or have failed to get them."""
         while True:
-            is_open = queue.is_open and (failure is None or isinstance(failure, SamplingStopped))
+            is_open = are_open() and (failure is None or isinstance(failure, SamplingStopped))
             with self.timer("score" if is_open else "rollout"):
                 if self.sync(not is_open):
                     break
@@ -165,12 +208,13 @@ class RolloutPhase:
                         failure = error
         fail_on_all_ranks(lambda: _raise(failure), RewardError, OutOfMemoryOnAllRanks)
 
-    def _check_rewards(self, lost: Lost, scored: list[Rollout]) -> None:
+    def _check_rewards(self, queue: ScoringQueue) -> None:
         """Raise `RewardError` on every rank if a step has too few rewards to go on; the next start scores it again.
 
         That is so if the reward failed over too many of the responses, not just some, and if it has not been able to
         judge a single one since the run was started: a setting is wrong then. Collective over the job.
         """
+        lost, scored = queue.lost, [*(each for each in queue.rollouts() if each.reward is not None), *queue.pending]
         without = [each for each in scored if not each.is_judged and "unjudged" in each.details]
         unjudged = [(each, str(each.details["unjudged"])) for each in without]
         num_lost, num_unjudged, total = (over_ranks("SUM", len(each)) for each in (lost, unjudged, scored))

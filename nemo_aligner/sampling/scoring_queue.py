@@ -36,6 +36,11 @@ class ScoringQueue:
         on_scored: called with rollouts as soon as they have their rewards.
         scores_each_once: request only missing rewards, and collect them during sampling. Otherwise a micro-batch of a
             fixed budget is scored as a whole, and collected after sampling.
+        defers_unfit: reject rollouts that cannot be trained on, such as truncated ones, as soon as they end. Their
+            rewards only go into logs, so they are requested last, and `is_open` does not wait for them.
+
+    Attributes:
+        last_collected: the rollouts of a request; after an error of the reward, of the one that has failed.
     """
 
     def __init__(
@@ -47,11 +52,13 @@ class ScoringQueue:
         step: int | None,
         on_scored: Callable[[list[Rollout]], object],
         scores_each_once: bool,
+        defers_unfit: bool = False,
     ):
         self._scorer, self._budget, self._pad_id, self._step = scorer, budget, pad_id, step
         self._on_scored, self._scores_each_once = on_scored, scores_each_once
         self.groups = {prompt: PromptGroup(prompt, budget) for prompts in batches for prompt in prompts}
         self.lost: Lost = []
+        self.last_collected: list[Rollout] = []
         self._place_of = {
             prompt: (number, place) for number, prompts in enumerate(batches) for place, prompt in enumerate(prompts)
         }
@@ -62,6 +69,9 @@ class ScoringQueue:
         self._of_batch: dict[int, list[Rollout]] = defaultdict(list)
         self._requested: set[Rollout] = set()
         self._requests: list[tuple[list[Rollout], ScoresFuture]] = []
+        self._defers_unfit = defers_unfit
+        self._deferred: set[Rollout] = set()
+        self._unrequested: list[Rollout] = []  # of the deferred ones
 
     def add(self, ended: Collection[Rollout]) -> None:
         """Take rollouts that have ended. Those of an earlier start may have their rewards already."""
@@ -107,6 +117,16 @@ class ScoringQueue:
         requested = (rollout for rollouts, _ in self._requests for rollout in rollouts)
         return any(map(self._is_awaited, requested)) or any(map(self._is_needed, self._waiting))
 
+    @property
+    def pending(self) -> list[Rollout]:
+        """The needed rollouts whose deferred rewards have not arrived."""
+        return [each for each in self.needed() if each.reward is None and each in self._deferred]
+
+    def request_deferred(self) -> None:
+        """Request all that are left, for the reward to work on while the caller does something else."""
+        while self._unrequested:
+            self._request_some_deferred()
+
     def score_partial_batches(self) -> None:
         """Request the rewards of all rollouts that have ended, unless a request is open already."""
         if not self._requests:
@@ -122,33 +142,48 @@ class ScoringQueue:
         Raises:
             RewardError: on every rank of the replica, if the reward has failed, or has lost too many rollouts.
         """
-        needed = list(filter(self._is_needed, self._waiting))
-        scored = [rollout for rollout in needed if rollout.reward is not None]
-        self._waiting = [rollout for rollout in needed if rollout.reward is None]
+        decided = self._take_decided()
         self._request_waiting()
-        timeout_s = WAIT_S if may_wait and not scored else 0.0
+        timeout_s = WAIT_S if may_wait and not decided else 0.0
         answered = share_from_source(lambda: self._answered(timeout_s))
         for rollouts, future in map(self._requests.__getitem__, answered):
+            self.last_collected = rollouts
             scores = future.scores()
             assign(scores, rollouts)
             self._on_scored([rollout for row, rollout in enumerate(rollouts) if row not in scores.lost])
             self.lost += [(rollouts[row], reason) for row, reason in scores.lost.items()]
-            scored += rollouts
+            decided += [rollout for rollout in rollouts if rollout not in self._deferred]
         self._requests = [request for index, request in enumerate(self._requests) if index not in answered]
         if not self._budget.is_adaptive:  # all rewards get requested anyway, so the phase counts losses at its end
             return {}
         if len(self.lost) > self._most_lost:
             raise reward_failed(self.lost, f"{len(self.lost)}")
         by_prompt = defaultdict(list)
-        for rollout in scored:
+        for rollout in decided:
             by_prompt[rollout.prompt].append(rollout)
-        return {prompt: self.groups[prompt].add_scored(rollouts) for prompt, rollouts in by_prompt.items()}
+        return {prompt: self.groups[prompt].decide(rollouts) for prompt, rollouts in by_prompt.items()}
+
+    def _take_decided(self) -> list[Rollout]:
+        """The waiting rollouts that need no new reward to be accepted or rejected. Surplus ones are dropped."""
+        needed, decided, self._waiting = list(filter(self._is_needed, self._waiting)), [], []
+        for rollout in needed:
+            if rollout.reward is not None:
+                decided.append(rollout)
+            elif self._defers_unfit and not rollout.is_fit and rollout.episode is None:  # its environment will close
+                decided.append(rollout)
+                self._deferred.add(rollout)
+                self._unrequested.append(rollout)
+            else:
+                self._waiting.append(rollout)
+        return decided
 
     def _is_needed(self, rollout: Rollout) -> bool:
         return self.groups[rollout.prompt].is_needed(rollout)
 
     def _is_awaited(self, requested: Rollout) -> bool:
         """A surplus rollout is not, unless its reward will be saved, or may still read an episode's environment."""
+        if requested in self._deferred:
+            return False
         return self._is_needed(requested) or self._scores_each_once or requested.episode is not None
 
     def _request_batch(self, batch: list[Rollout]) -> None:
@@ -160,10 +195,13 @@ class ScoringQueue:
 
     def _request_waiting(self) -> None:
         """Several workers get small requests, and only when they are idle, so a slow response holds up few others."""
-        if self._scorer is None or not self._waiting:
+        if self._scorer is None or not (self._waiting or self._unrequested):
             return
         size, num_idle = self._batch_sizes[0], self._scorer.num_workers - len(self._requests)
-        if self._scorer.num_workers == 1:  # it also gets full requests to queue
+        if not self._waiting:
+            if num_idle >= min(2, self._scorer.num_workers):  # one of several stays free for a reward that decides
+                self._request_some_deferred()
+        elif self._scorer.num_workers == 1:  # it also gets full requests to queue
             while len(self._waiting) >= (size if self._requests else 1):
                 batch, self._waiting = self._waiting[:size], self._waiting[size:]
                 self._request(batch)
@@ -173,6 +211,14 @@ class ScoringQueue:
             for start in range(0, min(len(self._waiting), size * num_idle), size):
                 self._request(self._waiting[start : start + size])
             del self._waiting[: size * num_idle]
+
+    def _request_some_deferred(self) -> None:
+        assert self._scorer is not None
+        needed = list(filter(self._is_needed, self._unrequested))
+        size = min(self._batch_sizes[0], _MOST_PER_WORKER, -(-len(needed) // self._scorer.num_workers))
+        self._unrequested = needed[size:]
+        if needed:
+            self._request(needed[:size])
 
     def _request(self, rollouts: list[Rollout]) -> None:
         assert self._scorer is not None

@@ -17,7 +17,7 @@ def test_the_order_of_rewards_changes_neither_acceptance_nor_surplus():
     for order in itertools.permutations(rollouts):
         group = PromptGroup(prompt, TWO_OF_EIGHT)
         for rollout in order:
-            judgement = group.add_scored([rollout])
+            judgement = group.decide([rollout])
             assert all(map(group.is_needed, rollouts[:3]))
         assert group.accepted == rollouts[1:3] and judgement.first_surplus == 3
         assert not any(map(group.is_needed, rollouts[3:]))
