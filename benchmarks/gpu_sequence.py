@@ -11,6 +11,7 @@ commit, GPU and command is not repeated. A stage that is repeated moves its earl
 
 import argparse
 import contextlib
+import fcntl
 import json
 import os
 import re
@@ -20,8 +21,10 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import IO
 
 import psutil
 from filelock import FileLock, Timeout
@@ -77,9 +80,11 @@ class Job:
 
     Args:
         turn: the file for which the stage waits.
+        lock: from `claim`. The stage inherits it, and so keeps it if this process is killed.
     """
 
-    def __init__(self, stage: Stage, record: Path, machine: str, turn: Path):
+    def __init__(self, stage: Stage, record: Path, machine: str, turn: Path, lock: IO[str]):
+        self._lock = lock
         self._stage, self._record, self._machine, self._turn = stage, record, machine, turn
         self._process = self._start() if stage.waits_for_turn else None
 
@@ -121,7 +126,15 @@ class Job:
         self._record.write_text(header(self._stage, self._machine))
         with self._record.open("a") as file:
             command = list(map(str, self._stage.command))
-            return subprocess.Popen(command, cwd=ROOT, env=variables, stdout=file, stderr=file, start_new_session=True)
+            return subprocess.Popen(
+                command,
+                cwd=ROOT,
+                env=variables,
+                stdout=file,
+                stderr=file,
+                start_new_session=True,
+                pass_fds=[self._lock.fileno()],
+            )
 
     def _stop(self) -> None:
         """The process group has the children of a stage that has ended; other children may have left it."""
@@ -148,6 +161,20 @@ def has_passed(record: Path, stage: Stage, machine: str) -> bool:
     return text.startswith(header(stage, machine)) and bool(re.search(rf"\n{PASSED} after \d+ s, on [\d-]+\n\Z", text))
 
 
+@contextlib.contextmanager
+def claim(path: Path) -> Iterator[IO[str]]:
+    """Context manager that holds a lock whose file a child can inherit. Raises Timeout if it is taken."""
+    with path.open("w") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Timeout(str(path)) from None
+        try:
+            yield file
+        finally:
+            fcntl.flock(file, fcntl.LOCK_UN)
+
+
 def run_in_turn(chosen: dict[str, Stage], folder: Path, machine: str) -> bool:
     """Run the stages that have not passed yet. Returns whether all have passed now.
 
@@ -160,11 +187,10 @@ def run_in_turn(chosen: dict[str, Stage], folder: Path, machine: str) -> bool:
         return not has_passed(records[name], chosen[name], machine)
 
     with contextlib.ExitStack() as stack:
-        for name in chosen:
-            stack.enter_context(FileLock(folder / f".{name}.lock", blocking=False))
+        locks = {name: stack.enter_context(claim(folder / f".{name}.lock")) for name in chosen}
         turns = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         jobs = {
-            name: stack.enter_context(Job(chosen[name], records[name], machine, turns / name))
+            name: stack.enter_context(Job(chosen[name], records[name], machine, turns / name, locks[name]))
             for name in filter(is_due, chosen)
         }
         with FileLock(folder / ".lock"):  # another call may be running other stages
@@ -206,7 +232,7 @@ def main() -> None:
     try:
         sys.exit(0 if run_in_turn(chosen, args.folder, json.dumps(machine)) else 1)
     except Timeout as error:
-        sys.exit(f"another call holds {error.lock_file}; wait for it, or choose other stages with --only")
+        sys.exit(f"another call or its stage holds {error.lock_file}; wait for it, or choose other stages with --only")
     except KeyboardInterrupt:
         sys.exit("interrupted; the same command repeats the stages that have not passed")
 

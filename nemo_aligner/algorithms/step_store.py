@@ -72,7 +72,9 @@ class UnscoredRollouts:
             except OSError as error:
                 log.warning(f"{path} could not be written, its rollouts are lost: {one_line(str(error))}")
                 return ""
-        return f"; the rollouts are in {path}; the same command started again scores them first"
+        are_scored = all(each.reward is not None for each in rollouts) and len(rollouts) > 0
+        action = "continues with them" if are_scored else "scores them first"
+        return f"; the rollouts are in {path}; the same command started again {action}"
 
     def is_pending(self, split: str, step: int) -> bool:
         """Whether an earlier start left this phase unfinished on any replica. Collective over all ranks.

@@ -85,7 +85,7 @@ def train(
     ] = None,
     dry_run: Annotated[
         bool,
-        typer.Option("--dry-run", help="Print the settings, one prompt and the memory estimate; load no weights"),
+        typer.Option("--dry-run", help="Print the settings, one prompt and the memory estimate; load only the reward"),
     ] = False,
     prompts: Annotated[list[str] | None, DATA(callback=options.check_sources, help=options.PROMPTS)] = None,
     rollouts: Annotated[

@@ -20,8 +20,9 @@ _MESSAGES = re.compile(r"out of memory|_STATUS_ALLOC_FAILED|can't allocate memor
 _SHORTER = "shorter sequences (--max-length, and model.data.seq_length, which leaves out long prompts)"
 _ADVICE = {
     "sampling": f"set a lower model.rs.generation.max_rows_in_flight, a higher --tensor-parallel, or {_SHORTER}",
-    "training": "set a lower model.rs.training.max_tokens_per_pack or model.micro_batch_size, a higher "
-    f"model.rs.memory.reserved_gib, with which `megatron-rs train` plans for less memory, or {_SHORTER}",
+    "training": f"set {_SHORTER}, or a higher model.rs.memory.reserved_gib, with which `megatron-rs train` plans for "
+    "less memory; unless a single sequence was too large, a lower model.rs.training.max_tokens_per_pack or "
+    "model.micro_batch_size also helps",
     "the optimizer step": "set model.rs.training.stream_adam_states=True, which needs trainer.precision=bf16, "
     "model.megatron_amp_O2=True and model.optim.name=mcore_distributed_optim (changing these takes a new run); or "
     "start a new run with --lora",
@@ -107,7 +108,8 @@ class Backoff:
     def halve(self, undo: Callable[[], object]) -> None:
         """After an out-of-memory error; see `retry`."""
         if self.num_halvings == 0:
-            warn_from_any_rank(self._warning)
+            place = f" (rank {torch.distributed.get_rank()})" if world_size() > 1 else ""
+            warn_from_any_rank(self._warning + place)
         self.num_halvings += 1
         undo()
         self._free()

@@ -3,6 +3,7 @@
 import heapq
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -24,7 +25,7 @@ from nemo_aligner.run.pretrained_config import config_and_tokenizer
 _CONTEXT = GIB * 3 // 4  # of each process that uses a GPU
 _MEASURED = "NEMO_ALIGNER_USED_GPU_BYTES"  # for the ranks that the first one starts
 _MOST_READ = 500_000  # records of a file, evenly spaced
-_NUM_TOKENIZED, _MOST_TRIED = 32, 1000  # of those with the most characters
+_FEWEST_TOKENIZED, _MOST_TOKENIZED, _MOST_BYTES = 32, 5000, 8_000_000  # of the largest records; about five seconds
 
 
 def reserved_bytes(sources: Iterable[RewardSource], num_nodes: int) -> int:
@@ -100,21 +101,16 @@ def _most_tokens(records: Iterable[dict], model: str, limit: int) -> int | None:
         tokenizer = load_tokenizer(config_and_tokenizer(model))
     except ConfigError:  # as that of a GGUF file, which has to be converted first
         return None
-    fitting, num_over_long = [], 0
-    for count in _token_counts(heapq.nlargest(_MOST_TRIED, records, key=_num_characters), tokenizer):
-        if count > limit:
-            num_over_long += 1
-            continue
-        fitting.append(count)
-        if len(fitting) == _NUM_TOKENIZED:
-            break
-    return max(fitting, default=limit if num_over_long else None)  # a shorter record may just fit
+    largest = heapq.nlargest(_MOST_TOKENIZED, records, key=_num_bytes)
+    totals = accumulate(map(_num_bytes, largest))
+    affordable = max(_FEWEST_TOKENIZED, sum(total <= _MOST_BYTES for total in totals))
+    counts = list(_token_counts(largest[:affordable], tokenizer))
+    return max((count for count in counts if count <= limit), default=limit if counts else None)  # one may just fit
 
 
-def _num_characters(record: Mapping) -> int:
-    return (
-        len(str(record.get("messages") or record.get("text"))) + len(str(record.get("tools"))) + len(_response(record))
-    )
+def _num_bytes(record: Mapping) -> int:
+    text = f"{record.get('messages') or record.get('text')}{record.get('tools')}{_response(record)}"
+    return len(text.encode(errors="replace"))
 
 
 def _response(record: Mapping) -> str:

@@ -20,7 +20,7 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline import layout
 from nemo_aligner.offline.settings import Resources
-from nemo_aligner.run import command_line, memory
+from nemo_aligner.run import command_line, memory, memory_inputs
 from nemo_aligner.run.config import resolve_config
 from nemo_aligner.run.memory import GIB
 from nemo_aligner.run.memory_plan import check_room, plan_in_words
@@ -246,12 +246,22 @@ def test_the_longest_prompt_that_is_used_decides(machine):
     assert memory.longest_sequence(cfg) == 1500 + 256 and plan_in_words(cfg) == "activation checkpointing"
 
 
-def test_the_limit_is_planned_for_if_the_longest_prompts_all_exceed_it(machine):
+def test_the_limit_is_planned_for_if_the_longest_prompts_all_exceed_it(machine, monkeypatch):
     machine(1, 80)
     save_tokenizer(folder_of("Qwen2.5-7B"))
     with Path("prompts.jsonl").open("a") as file:
-        file.writelines(json.dumps({"text": "#" * count, "answer": 1}) + "\n" for count in [700, *range(800, 1900)])
+        file.writelines(json.dumps({"text": "#" * count, "answer": 1}) + "\n" for count in [700, *range(800, 850)])
+    monkeypatch.setattr(memory_inputs, "_MOST_TOKENIZED", 40)
     assert memory.longest_sequence(planned("Qwen2.5-7B", "model.data.seq_length=1024", lora=True)) == 1024
+
+
+def test_a_prompt_with_fewer_characters_may_have_the_most_tokens(machine):
+    machine(1, 80)
+    save_tokenizer(folder_of("Qwen2.5-7B"))
+    with Path("prompts.jsonl").open("a") as file:
+        texts = [*["the quick brown fox " * 50] * 100, "#" * 950]
+        file.writelines(json.dumps({"text": text, "answer": 1}) + "\n" for text in texts)
+    assert memory.longest_sequence(planned("Qwen2.5-7B", lora=True)) == 950 + 256
 
 
 def test_reference_answers_count_if_they_are_trained_on(machine):
