@@ -18,7 +18,7 @@ import torch
 
 from nemo_aligner.generation import engine
 from nemo_aligner.rollout import Prompt, Rollout
-from nemo_aligner.sampling.group import Budget, PromptGroup
+from nemo_aligner.sampling.budget import Budget, PromptGroup
 
 MAX_LENGTH = 512
 WEIGHT_BYTES, BYTES_PER_POSITION = 724_000_000, 40_960  # of SmolLM2-360M

@@ -8,7 +8,7 @@ from nemo_aligner.algorithms.rollout_log import RolloutLog
 from nemo_aligner.algorithms.step_store import StepStore, UnscoredRollouts
 from nemo_aligner.distributed.termination import TerminationWatch
 from nemo_aligner.rollout import Prompt, Rollout
-from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.sampling.selection import Acceptance, Selection
 from nemo_aligner.sampling.settings import SelectionSettings

@@ -29,7 +29,7 @@ from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.rollout import Rollout, RolloutBatch
 from nemo_aligner.run.command_line import configuration
-from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.sampling.selection import Acceptance, Selection
 from nemo_aligner.sampling.settings import SelectionSettings

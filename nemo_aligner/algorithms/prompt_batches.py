@@ -9,8 +9,10 @@ from nemo_aligner.distributed.agreement import fail_on_all_ranks
 from nemo_aligner.errors import ConfigError, PromptError
 from nemo_aligner.rollout import Prompt
 
+_Batch = list[dict] | dict  # a dataset's items, or these collated
 
-def read_prompts(dataloader_iter: Iterator, num_microbatches: int, dataset) -> list[list[Prompt]]:
+
+def read_prompts(dataloader_iter: Iterator[_Batch], num_microbatches: int, dataset: object) -> list[list[Prompt]]:
     """The prompts of the next `num_microbatches`, or of as many as are left, with their lines of the prompt file.
 
     Raises:
@@ -21,7 +23,7 @@ def read_prompts(dataloader_iter: Iterator, num_microbatches: int, dataset) -> l
     # for datasets that do not number their prompts; replicas must not share their random streams
     numbers = count(parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size())
 
-    def read():
+    def read() -> list[list[Prompt]]:
         try:
             return [_prompts_of(batch, dataset, numbers) for batch in islice(dataloader_iter, num_microbatches)]
         except (ConfigError, OSError) as error:
@@ -35,17 +37,16 @@ def read_prompts(dataloader_iter: Iterator, num_microbatches: int, dataset) -> l
     return batches
 
 
-def _prompts_of(batch, dataset, numbers: Iterator[int]) -> list[Prompt]:
-    """`batch`: a list of a dataset's items, or these collated."""
+def _prompts_of(batch: _Batch, dataset: object, numbers: Iterator[int]) -> list[Prompt]:
     if isinstance(batch, dict):
         names = [name for name in ("text", "length", "loss_multiplier", "prompt_index", "is_padding") if name in batch]
         batch = [dict(zip(names, row, strict=True)) for row in zip(*(batch[name] for name in names), strict=True)]
-    has_records = hasattr(dataset, "record")
+    record_of = getattr(dataset, "record", None)
     return [
         Prompt(
             tokens=item["text"][: int(item["length"])],
             index=int(item["prompt_index"] if "prompt_index" in item else next(numbers)),
-            record=dataset.record(int(item["prompt_index"])) if has_records and "prompt_index" in item else {},
+            record=record_of(int(item["prompt_index"])) if record_of and "prompt_index" in item else {},
             is_stand_in=not item.get("loss_multiplier", True),
             is_padding=bool(item.get("is_padding", False)),
         )

@@ -59,8 +59,8 @@ from nemo_aligner.models.settings import ModelSettings
 from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.report.background import BackgroundPage
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.first_estimate import FirstEstimate
-from nemo_aligner.sampling.group import Budget
 from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.sampling.selection import Acceptance, Selection
 from nemo_aligner.sampling.settings import SelectionSettings

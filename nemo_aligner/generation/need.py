@@ -1,4 +1,4 @@
-"""The queue from which a source starts a prompt's samples, ahead of their rewards; see `sampling/group.py`."""
+"""The queue from which a source starts a prompt's samples, ahead of their rewards; see `sampling/budget.py`."""
 
 from collections import deque
 from collections.abc import Callable, Collection

@@ -14,7 +14,7 @@ from nemo_aligner.offline.writing import text_digest
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rollout import Rollout
-from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.scoring_queue import ScoringQueue
 
 # Responses in a call of a reward function: few at first, more as long as a call takes a small part of its time limit.

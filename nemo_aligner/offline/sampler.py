@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
 
 import torch
 from megatron.core import parallel_state
@@ -17,7 +16,7 @@ from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.work_folder import ChunkStore, WorkFolder
 from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
-from nemo_aligner.sampling.group import Budget
+from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.terminal import ProgressLine
 
@@ -101,10 +100,10 @@ class Sampler:
         """A chunk after the last one is empty: its replica only waits for the others."""
         records = self._prompts.read(self._rows(chunk))
         store = ChunkStore(self.work, chunk, not records, source.parse)
-        found: dict[int, Any] = {index: source.prompt(index, record) for index, record in records.items()}
+        found = {index: source.prompt(index, record) for index, record in records.items()}
         reasons = {index: reason for index, reason in found.items() if not isinstance(reason, Prompt)}
         store.save([Rollout.of_text(Prompt(NO_TOKENS, index), Completion.failed(reasons[index])) for index in reasons])
-        prompts = [prompt for index, prompt in found.items() if index not in reasons]
+        prompts = [prompt for prompt in found.values() if isinstance(prompt, Prompt)]
         size = max(1, _RESPONSES_PER_REWARD_CALL // self._per_prompt)
         phase.run([prompts[first : first + size] for first in range(0, len(prompts), size)], self._budget, store)
 

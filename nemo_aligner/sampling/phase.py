@@ -20,8 +20,8 @@ from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.log import log
 from nemo_aligner.rewards.scorer import Adapter, Scorer
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.first_estimate import FirstEstimate
-from nemo_aligner.sampling.group import Budget
 from nemo_aligner.sampling.scoring_queue import MOST_LOST, ScoringQueue, reward_failed
 from nemo_aligner.sampling.store import RolloutStore
 

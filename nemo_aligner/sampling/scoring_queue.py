@@ -10,7 +10,7 @@ from nemo_aligner.errors import RewardError
 from nemo_aligner.generation.need import Judgement
 from nemo_aligner.rewards.scorer import Scorer, ScoresFuture, assign, submit
 from nemo_aligner.rollout import Prompt, Rollout
-from nemo_aligner.sampling.group import Budget, PromptGroup
+from nemo_aligner.sampling.budget import Budget, PromptGroup
 
 # How long an idle replica waits for rewards before it synchronizes with the others: process groups give up on a rank
 # that stays away from a collective for some minutes, and Ctrl-C should be answered soon.
