@@ -38,6 +38,7 @@ _REPLACED_BY = {
     "validation": ("model.data.data_prefix", "model.data.validation_impl", *_SPLIT),
     "reward": ("model.rs.reward.target", "model.rs.reward.kwargs", "model.rs.rewards"),
     "batch_size": (*_BATCHES, _MAX_EPOCHS),
+    "updates": ("model.global_batch_size",),
     "keep": (*_BATCHES, _BUDGET),
     "n": (_BUDGET,),
     "max_steps": (_MAX_EPOCHS,),

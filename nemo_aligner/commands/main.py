@@ -135,7 +135,13 @@ def train(
     ] = None,
     batch_size: Annotated[
         int | None,
-        TRAINING(min=1, help="Prompts per step, over all GPUs (default: 64 to 128 per GPU, 16 to 32 on a CPU)"),
+        TRAINING(
+            min=1, help="Prompts per step, over all GPUs (default: 64 to 128 per GPU and update, 16 to 32 on a CPU)"
+        ),
+    ] = None,
+    updates: Annotated[
+        int | None,
+        TRAINING(min=1, help="Optimizer updates per step (default: 1; up to 4 for adaptive sampling on GPUs)"),
     ] = None,
     kl_penalty: Annotated[
         float | None,

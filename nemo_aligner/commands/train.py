@@ -56,6 +56,7 @@ from nemo_aligner.terminal import console
 PAUSED = 75  # the exit code of a run that has steps left: EX_TEMPFAIL of sysexits.h
 # Chosen from flags that have no key of their own, so a saved file needs them.
 _FROM_FLAGS = ("model.data.data_prefix", "model.data.validation_impl", "model.rs.sft_steps")
+_FROM_UPDATES = ("model.rs.num_rollout_samples", "model.global_batch_size")
 _LENGTH = ("trainer.rs.max_steps", "trainer.rs.max_epochs", "trainer.rs.max_minutes")
 
 
@@ -181,7 +182,7 @@ def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictCo
         chosen |= take([("exp_manager.wandb_logger_kwargs.name", folder.name)], cfg, given)
     undecided = [key for key in _rule_keys(cfg) if OmegaConf.select(cfg, key) in UNDECIDED]
     if continue_settings(cfg, [*given, *KIND_OF_RUN]):
-        chosen |= take(refitted_batches(cfg), cfg, given)
+        chosen |= take(refitted_batches(cfg, data.updates), cfg, given)
     chosen |= take(plan_spare_memory(stored, cfg, earlier).items(), cfg, given)
     checkpoint = newest_complete_checkpoint(folder / "checkpoints", settles=False)
     state = {} if checkpoint is None else read_run_state(checkpoint)
@@ -191,7 +192,8 @@ def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictCo
     if data.sft_epochs and cfg.model.rs.sft_steps == 0:
         raise ConfigError(f"{folder} holds a run that started without --sft-epochs; give another --run")
     chosen |= take(for_epochs(cfg, state), cfg, given)
-    automatic = [key for key, value in chosen.items() if key not in _FROM_FLAGS and OmegaConf.select(cfg, key) == value]
+    from_flags = (*_FROM_FLAGS, *(_FROM_UPDATES if data.updates else ()))
+    automatic = [key for key, value in chosen.items() if key not in from_flags and OmegaConf.select(cfg, key) == value]
     return cfg, state, [*automatic, *(key for key in undecided if OmegaConf.select(cfg, key) not in UNDECIDED)]
 
 

@@ -72,11 +72,13 @@ class Data:
         trained: of prompts, or with `model.data.data_impl=rollouts` of responses.
         validation: of prompts that are all held out; without any, that is a part of `trained`.
         sft_epochs: passes over the prompts in which their own answers are learned first.
+        updates: optimizer steps per sampling phase; None is automatic.
     """
 
     trained: Sequence[str]
     validation: Sequence[str] = ()
     sft_epochs: int = 0
+    updates: int | None = None
 
 
 @dataclass(frozen=True)
@@ -121,6 +123,8 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     for flag, key, _ in of_flags:
         if key in typed:
             raise ConfigError(f"--{flag.replace('_', '-')} and {key} set the same thing; give one of them")
+    if "updates" in flags and "model.global_batch_size" in typed:
+        raise ConfigError("--updates and model.global_batch_size set the same thing; give one of them")
     of_file = read_file(flags["config"], cfg) if "config" in flags else {}
     data = _data(flags, of_file, cfg)
     folder = run_folder(flags, folder)
@@ -268,7 +272,8 @@ def _data(flags: Mapping[str, Any], of_file: dict, cfg: DictConfig) -> Data:
         trained, validation = trained.get("train"), trained.get("validation")
         if validation == trained and select(of_file, "model.data.data_impl") == "rollouts":
             validation = None  # such a run has no validation set, and repeats its training files there
-    return Data(own or _paths(trained), flags.get("validation") or _paths(validation), flags.get("sft_epochs", 0))
+    validation = flags.get("validation") or _paths(validation)
+    return Data(own or _paths(trained), validation, flags.get("sft_epochs", 0), flags.get("updates"))
 
 
 def _paths(files: Iterable[object] | str | None) -> list[str]:

@@ -32,6 +32,8 @@ from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
 _PER_PROMPT = 8  # responses
 _STEPS = 20
+_MOST_UPDATES = 4  # per step; a wider sampling phase keeps a GPU full for longer
+_FEWEST_STEPS_PER_EPOCH = 10  # with several updates, so that the default steps do not repeat a small dataset more
 _STEPS_OF_A_BUDGET = 1_000_000  # more than fit in any time budget
 _USUAL_HELD_OUT = 128
 _VALIDATION_SHARE = 0.1  # of the sampled responses
@@ -54,7 +56,7 @@ def choices(stored: DictConfig, data: Data, cfg: DictConfig, given: Sequence[str
         yield from _for_responses(data, cfg)
     else:
         yield from _for_reward(cfg.model.rs, given)
-        yield from _for_prompts(data, cfg)
+        yield from _for_prompts(data, cfg, given)
 
 
 def is_given(key: str, given: Sequence[str]) -> bool:
@@ -136,7 +138,7 @@ def _for_lora(peft: DictConfig) -> Choices:
         yield "model.peft.lora_tuning.target_modules", ["all"]
 
 
-def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
+def _for_prompts(data: Data, cfg: DictConfig, given: Sequence[str]) -> Choices:
     is_split = cfg.model.data.held_out is not None or cfg.model.data.splits_string is not None
     if data.validation:
         if is_split:
@@ -155,7 +157,7 @@ def _for_prompts(data: Data, cfg: DictConfig) -> Choices:
         yield "model.rs.num_val_rollouts_per_prompt", cfg.model.rs.num_rollouts_per_prompt
     if cfg.model.rs.selection.method != "raft":
         yield "model.rs.top_n_rollouts", min(_PER_PROMPT, cfg.model.rs.num_rollouts_per_prompt)
-    yield from _for_steps(num_trained, cfg)
+    yield from _for_steps(num_trained, cfg, data.updates or _num_updates(num_trained, cfg, given))
     yield "model.rs.sft_steps", data.sft_epochs * (num_trained // cfg.model.rs.num_rollout_samples)
     yield "trainer.rs.max_steps", _STEPS if cfg.trainer.rs.max_minutes is None else _STEPS_OF_A_BUDGET
 
@@ -223,34 +225,53 @@ def _for_responses(data: Data, cfg: DictConfig) -> Choices:
     prompts = list(chain(*(RolloutFile(path, RecordForm.of(cfg.model.data)) for path in data.trained)))
     most = max(len(prompt["rollouts"]) for prompt in prompts)
     yield "model.rs.num_rollouts_per_prompt", max(most, cfg.model.rs.top_n_rollouts)
-    yield from _for_steps(len(prompts), cfg)
+    yield from _for_steps(len(prompts), cfg, data.updates or 1)
 
 
-def _prompts_per_step(cfg: DictConfig) -> int:
-    """Of a large dataset. A small sampling budget gets more prompts, so that a step has as many responses."""
+def _prompts_per_update(cfg: DictConfig) -> int:
+    """Of a large dataset. A small sampling budget gets more prompts, so that an update has as many responses."""
     budget = min(_PER_PROMPT, cfg.model.rs.max_rollouts_per_prompt or _PER_PROMPT)
     return _PER_STEP_AND_REPLICA[cfg.trainer.accelerator] * _num_replicas(cfg) * (_PER_PROMPT // budget)
 
 
-def _for_steps(num_prompts: int, cfg: DictConfig) -> Choices:
-    num_replicas = _num_replicas(cfg)
-    num_steps = -(-num_prompts // _prompts_per_step(cfg))
-    yield "model.rs.num_rollout_samples", max(1, num_prompts // num_steps // num_replicas) * num_replicas
-    yield from _for_batches(cfg)
+def _num_updates(num_prompts: int, cfg: DictConfig, given: Sequence[str]) -> int:
+    """Several only where that was measured: for single-turn adaptive sampling on GPUs, with the default batches."""
+    rs = cfg.model.rs
+    has_sizes = is_given("model.rs.num_rollout_samples", given) or is_given("model.global_batch_size", given)
+    has_tools = rs.environment.target or rs.environment.tools
+    has_small_budget = (rs.max_rollouts_per_prompt or math.inf) <= _PER_PROMPT
+    if cfg.trainer.accelerator != "gpu" or not has_small_budget or has_sizes or has_tools:
+        return 1
+    return max(1, min(_MOST_UPDATES, num_prompts // (_FEWEST_STEPS_PER_EPOCH * _prompts_per_update(cfg))))
 
 
-def _for_batches(cfg: DictConfig) -> Choices:
-    num_replicas = _num_replicas(cfg)
-    yield "model.rs.rollout_micro_batch_size", math.gcd(cfg.model.rs.num_rollout_samples // num_replicas, 8)
-    yield "model.global_batch_size", cfg.model.rs.num_rollout_samples * cfg.model.rs.top_n_rollouts
+def _for_steps(num_prompts: int, cfg: DictConfig, updates: int) -> Choices:
+    unit = _num_replicas(cfg) * updates
+    num_steps = -(-num_prompts // (_prompts_per_update(cfg) * updates))
+    yield "model.rs.num_rollout_samples", max(1, num_prompts // num_steps // unit) * unit
+    yield from _for_batches(cfg, updates)
 
 
-def refitted_batches(cfg: DictConfig) -> Choices:
-    """For a resumed run: those sizes of its checkpoint that do not divide its steps as they are now."""
+def _for_batches(cfg: DictConfig, updates: int) -> Choices:
+    """Raises ConfigError if the updates cannot have equal shares of a step."""
+    rs, num_replicas = cfg.model.rs, _num_replicas(cfg)
+    num_kept = rs.num_rollout_samples * rs.top_n_rollouts
+    if updates > 1 and num_kept % (updates * num_replicas):
+        on_replicas = f" on {num_replicas} replicas" if num_replicas > 1 else ""
+        raise ConfigError(
+            f"--updates {updates}{on_replicas} cannot divide a step of {rs.num_rollout_samples} prompts evenly; "
+            f"give a --batch-size that is a multiple of {updates * num_replicas}"
+        )
+    yield "model.rs.rollout_micro_batch_size", math.gcd(rs.num_rollout_samples // num_replicas, 8)
+    yield "model.global_batch_size", num_kept // updates
+
+
+def refitted_batches(cfg: DictConfig, updates: int | None = None) -> Choices:
+    """For a resumed run: those sizes of its checkpoint that do not fit its steps as they are now, or `updates`."""
     rs = cfg.model.rs
     wholes = rs.num_rollout_samples // _num_replicas(cfg), rs.num_rollout_samples * rs.top_n_rollouts
-    for (key, size), whole in zip(_for_batches(cfg), wholes, strict=True):
-        if whole % OmegaConf.select(cfg, key):
+    for (key, size), whole in zip(_for_batches(cfg, updates or 1), wholes, strict=True):
+        if whole % OmegaConf.select(cfg, key) or (updates and key == "model.global_batch_size"):
             yield key, size
 
 
@@ -292,7 +313,7 @@ def fit_learning_rate(cfg: DictConfig, stored: Mapping | None) -> None:
 
     It was chosen for the steps of a large data set or, when a run resumes, for those that its checkpoint has `stored`.
     """
-    before = _prompts_per_step(cfg)
+    before = _prompts_per_update(cfg)
     if stored is not None:
         before = stored["model.global_batch_size"] / stored["model.rs.top_n_rollouts"]
     now = cfg.model.global_batch_size / cfg.model.rs.top_n_rollouts

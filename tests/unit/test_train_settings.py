@@ -104,3 +104,31 @@ def test_a_resumed_run_keeps_its_rate_for_as_many_prompts():
     assert cfg.model.optim.lr == 1e-5
     fit_learning_rate(cfg, {"model.global_batch_size": 2, "model.rs.top_n_rollouts": 1})
     assert cfg.model.optim.lr == 2e-5
+
+
+@pytest.mark.parametrize(
+    ("num_prompts", "updates", "settings", "expected"),
+    [
+        (7168, None, [], (512, 128)),
+        (2560, None, [], (256, 128)),
+        (1280, None, [], (128, 128)),
+        (7168, 1, [], (128, 128)),
+        (7168, 8, [], (1024, 128)),
+        (7168, None, ["model.rs.num_rollout_samples=256"], (256, 256)),
+        (7168, 2, ["model.rs.num_rollout_samples=256"], (256, 128)),
+        (7168, None, ["model.global_batch_size=32"], (128, 32)),
+        (7168, None, ["model.rs.max_rollouts_per_prompt=null"], (64, 64)),
+        (7168, None, ["trainer.accelerator=cpu"], (32, 32)),
+    ],
+)
+def test_updates_per_step(chosen, monkeypatch, num_prompts, updates, settings, expected):
+    monkeypatch.setattr(train_settings, "for_hardware", lambda *_: [("trainer.devices", 1), ("trainer.num_nodes", 1)])
+    Path("train.jsonl").write_text("".join(f'{{"text": "{number}", "answer": 1}}\n' for number in range(num_prompts)))
+    cfg = chosen(Data(["train.jsonl"], ["val.jsonl"], updates=updates), "model.rs.reward.target=math", *settings)
+    assert (cfg.model.rs.num_rollout_samples, cfg.model.global_batch_size) == expected
+
+
+def test_updates_must_divide_a_step_and_apply_to_a_resumed_run(chosen):
+    with pytest.raises(ConfigError, match="--batch-size that is a multiple of 3"):
+        chosen(Data(["train.jsonl"], updates=3), "model.rs.num_rollout_samples=8")
+    assert dict(refitted_batches(chosen(Data(["train.jsonl"])), updates=2)) == {"model.global_batch_size": 8}
