@@ -343,7 +343,7 @@ class RSTrainer(Position):
                 metrics["distance_from_start"] = self.starting_point.distance(first_ones, self._loss)
         if acceptance is not None:
             metrics.update(pass_metrics(table, num_rollouts))
-        note(f"validation {held_out(metrics, self.held_out.first_reward)}")
+        note(f"validation {held_out(metrics, self.held_out.first_reward, self.acceptance is not None)}")
         if self.step == 0 and (line := detectable_change(metrics, table.prompt.nunique())):
             note(f"{'':11}{line}")
         self.report.log_rollouts("val", self.step, metrics, rollouts[0])

@@ -39,13 +39,13 @@ def taught(metrics: dict, num_prompts: int, loss: float) -> str:
     return "   ".join([*parts, *_unjudged(metrics)])
 
 
-def held_out(metrics: dict, first_reward: float | None) -> str:
+def held_out(metrics: dict, first_reward: float | None, has_threshold: bool) -> str:
     """The score of a validation, its standard error, and how far it is from that of the first one."""
     mean = metrics["global_rewards"]
     line = f"{' ' if mean >= 0 else ''}{with_error(mean, metrics['global_rewards_stderr'])}{_parts(metrics)}"
     if first_reward is not None:
         line += f"   {metrics['global_rewards'] - first_reward:+.3f} since the start"
-    rates = [name for name in metrics if name.startswith("pass@") and not name.endswith("stderr")]
+    rates = [name for name in metrics if has_threshold and name.startswith("pass@") and not name.endswith("stderr")]
     return "   ".join([line, *(f"{name} {metrics[name]:.0%}" for name in rates), *_unjudged(metrics)])
 
 

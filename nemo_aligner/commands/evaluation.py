@@ -28,9 +28,10 @@ from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.writing import writing
-from nemo_aligner.report.evaluation import print_evaluation, read_notes, responses_file
+from nemo_aligner.report.evaluation import THRESHOLD, print_evaluation, read_notes, responses_file
 from nemo_aligner.report.page import write_page
 from nemo_aligner.report.run_files import PAGE
+from nemo_aligner.report.scores import PASSES
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.run.launcher import is_first_process
@@ -44,7 +45,9 @@ _OF_SAMPLING = ("max_length", "end_strings", "temperature", "use_greedy", "top_p
 
 
 @ending_in_one_line()
-def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | None = None) -> None:
+def evaluate(
+    models: Sequence[str], settings: OfflineSettings, output: Path | None = None, threshold: float | None = PASSES
+) -> None:
     """Print scores and differences, and leave the responses and a report in a folder.
 
     Args:
@@ -52,6 +55,7 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
             that all have the same reward. The first model is the baseline.
         output: a new folder, or that of an unfinished evaluation. None: the next free one of `runs/evaluation`,
             `runs/evaluation_2` and so on.
+        threshold: the lowest reward that passes; None reports no pass@k.
     """
     named = _named(models)
     sampled = {name: given for name, given in named.items() if not is_data_file(given)}
@@ -67,6 +71,8 @@ def evaluate(models: Sequence[str], settings: OfflineSettings, output: Path | No
         results = EvaluationFolder(folder, owner, named)
         with Job(settings, list(sampled.values()), rules) as job, contextlib.ExitStack() as stack:
             results.notes = _notes(replace(settings, rewards=job.rewards.settings), bool(sampled))
+            if threshold != PASSES:
+                results.notes = {**results.notes, THRESHOLD: threshold}
             files = {name: Path(given) for name, given in named.items() if name not in sampled}
             kept = {name: _KeptResponses(path, job, bool(sampled)) for name, path in files.items()}
             with job.all_ranks():

@@ -185,7 +185,11 @@ def train(
     flags, settings = _given_flags(context), _settings(context)
     if "=" in model and not Path(model).exists() and context.default_map:  # the model is in the config file
         model, settings = context.default_map["model"], [model, *settings]
-    _check_and_train(model, flags, settings, run, output, dry_run)
+    from nemo_aligner.commands.train_request import flags_by_key
+    from nemo_aligner.flag_names import naming_flags
+
+    with naming_flags(flags_by_key(flags, settings)):
+        _check_and_train(model, flags, settings, run, output, dry_run)
 
 
 def _check_and_train(
@@ -331,6 +335,10 @@ def evaluate(
     reward: options.Reward,
     kwargs: options.Kwargs = None,
     weight: options.Weight = None,
+    min_reward: Annotated[
+        float | None,
+        options.REWARD(help="The lowest reward that passes, for pass@k (default: 1 with a built-in grader)"),
+    ] = None,
     reward_sees: options.RewardSees = None,
     environment_weight: options.EnvironmentWeight = None,
     timeout: options.Timeout = None,
@@ -364,16 +372,17 @@ def evaluate(
     ] = None,
 ) -> None:
     """Score models on the same prompts, and report paired differences with standard errors."""
-    from nemo_aligner.commands.offline_request import evaluate_settings
+    from nemo_aligner.commands.offline_request import evaluate_settings, passing_reward
     from nemo_aligner.data.files.sources import is_data_file
     from nemo_aligner.run.command_line import exit_on_config_error
 
     with exit_on_config_error():
         settings = evaluate_settings(context.params, samples=not all(map(is_data_file, models)))
+        threshold = passing_reward(settings.rewards, min_reward)
     _prepare_sources(models)
     from nemo_aligner.commands import evaluation
 
-    evaluation.evaluate(models, settings, output)
+    evaluation.evaluate(models, settings, output, threshold)
 
 
 @command(epilog="Example: megatron-rs score responses.jsonl --reward exact_match --kwargs '{normalize: true}'")

@@ -65,6 +65,14 @@ def evaluate_settings(flags: Mapping[str, Any], samples: bool) -> OfflineSetting
     return _settings(flags, rewards, DatasetSettings(flags["n"]))
 
 
+def passing_reward(rewards: Rewards, given: float | None) -> float | None:
+    """The threshold of `evaluate`: `--min-reward`, or that of a single, unweighted built-in grader."""
+    if given is not None:
+        return threshold_of(given)[1]
+    is_plain = len(rewards.targets) == 1 and set(rewards.weights) <= {1}
+    return built_in_threshold(rewards.targets[0]) if is_plain else None
+
+
 def _settings(flags: Mapping[str, Any], rewards: Rewards, selection: DatasetSettings) -> OfflineSettings:
     check_environment_weight(rewards.environment_weight, flags["environment"] is not None, rewards.targets)
     end_strings = list(map(with_escapes_read, flags["end"] or ()))

@@ -105,6 +105,10 @@ class _Start(Supervisor):
     automatic: list[str]
     inputs: dict[str, object]
 
+    @property
+    def exports(self) -> bool:
+        return self.folder.output is not None
+
     def lock(self, log_dir: Path) -> None:
         """The folder is claimed already."""
 

@@ -60,6 +60,10 @@ _KEYS = {
     "devices": "trainer.devices",
     "tensor_parallel": "model.tensor_model_parallel_size",
 }
+_NAMED_IN_MESSAGES = (
+    "lr", "max_steps", "max_minutes", "batch_size", "kl_penalty", "max_length", "top_p", "seed", "lora_rank",
+    "system_prompt", "encoding", "delimiter", "max_turns", "tools_timeout", "devices", "tensor_parallel",
+)  # fmt: skip
 _ADD_REWARD = "model.rs.environment.add_reward"
 _OF_EACH_REWARD = {"timeout": "timeout_s", "reward_workers": "num_workers"}
 
@@ -153,6 +157,16 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     targets = [reward.target or "server" for reward in function_sections(cfg.model.rs).values()]
     check_environment_weight(flags.get("environment_weight"), bool(cfg.model.rs.environment.target), targets)
     return request
+
+
+def flags_by_key(flags: Mapping[str, Any], settings: Sequence[str]) -> dict[str, str]:
+    """For `naming_flags`: the flags that do just what a key does, unless the user has written that key or a file."""
+    typed = {setting.lstrip("+~").partition("=")[0] for setting in settings}
+    keys = {**{flag: _KEYS[flag] for flag in _NAMED_IN_MESSAGES}, "run": "exp_manager.explicit_log_dir"}
+    keys["epochs"] = "trainer.rs.max_epochs"
+    if "config" in flags:
+        return {}
+    return {key: f"--{flag.replace('_', '-')}" for flag, key in keys.items() if key not in typed}
 
 
 def run_folder(flags: Mapping[str, Any], default: Path) -> Path:

@@ -14,9 +14,10 @@ from rich.text import Text
 
 from nemo_aligner.report.chats import question_of
 from nemo_aligner.report.run_files import rollout_table, texts_of
-from nemo_aligner.report.scores import comparison
+from nemo_aligner.report.scores import PASSES, comparison
 
 NOTES = "evaluation.yaml"
+THRESHOLD = "min_reward"  # its key in the notes, unless it is `PASSES`
 _NUM_EXAMPLES, _WIDTH = 3, 100
 
 
@@ -47,11 +48,12 @@ def read_evaluation(folder: Path) -> dict[str, pd.DataFrame]:
     return {name: table for name, table in tables.items() if len(table)}
 
 
-def scores(models: Mapping[str, pd.DataFrame]) -> tuple[str, pd.DataFrame]:
+def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.DataFrame]:
     """Title and table, as `changes` has them of a run."""
     num_prompts = len(set().union(*(rollouts.prompt for rollouts in models.values())))
-    title = f"{num_prompts} prompts; means ± standard errors; a response passes with a reward of 1 or more"
-    return title, comparison(models, "difference", has_passes=True)
+    title, threshold = f"{num_prompts} prompts; means ± standard errors", notes.get(THRESHOLD, PASSES)
+    title += "" if threshold is None else f"; a response passes with a reward of {threshold:g} or more"
+    return title, comparison(models, "difference", threshold)
 
 
 def print_evaluation(folder: Path) -> None:
@@ -59,7 +61,7 @@ def print_evaluation(folder: Path) -> None:
     models, console = read_evaluation(folder), Console(highlight=False, markup=False)
     if not models:
         return
-    title, cells = scores(models)
+    title, cells = scores(models, read_notes(folder))
     table = Table("", *(Column(Text(name), overflow="fold") for name in cells), box=None)
     for row in cells.itertuples():
         table.add_row(*map(Text, row))
@@ -69,6 +71,21 @@ def print_evaluation(folder: Path) -> None:
     for name in others:
         for line in _changed(first, models[first], name, models[name]):
             console.print(line, soft_wrap=True)
+
+
+def first_examples(heldout: pd.DataFrame) -> Iterator[str]:
+    """The first validation prompts of a run, each with a response before and after training."""
+    if heldout.empty or heldout.step.nunique() < 2:
+        return
+    before, after = (
+        heldout[heldout.step == step].drop_duplicates("prompt") for step in heldout.step.agg(["min", "max"])
+    )
+    for prompt in before.prompt[before.prompt.isin(after.prompt)][:_NUM_EXAMPLES]:
+        rows = pd.concat([of[of.prompt == prompt] for of in (before, after)])
+        texts = list(texts_of(rows))
+        yield f"example    {_short(question_of(texts[0][0]))}"
+        for name, reward, (_, response, *_) in zip(("before", "after"), rows.reward, texts, strict=True):
+            yield f"  {name:9}{_short(response)}   {'unscored' if pd.isna(reward) else f'reward {reward:.3g}'}"
 
 
 def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame) -> Iterator[str]:

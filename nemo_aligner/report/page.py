@@ -52,7 +52,7 @@ def _of_run(run: Path) -> dict:
     if _has_given_responses(cfg):
         given, sampled = sampled, given
     if given.empty and sampled.empty and heldout.empty:
-        raise ConfigError(f"{run}/rollouts has no rollouts; give the folder of a run (exp_manager.explicit_log_dir)")
+        raise ConfigError(f"{run}/rollouts has no rollouts; give the folder of a run")
     prompts, rule = shown_prompts(sampled, validations(heldout), given)
     splits = (given, sampled), (heldout,)  # each with numbers of its own for its prompts
     drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg))
@@ -77,8 +77,8 @@ def _of_evaluation(folder: Path) -> dict:
     settings = {name: ", ".join(map(str, value)) if isinstance(value, list) else value for name, value in notes.items()}
     return {
         "is_evaluation": True,
-        "settings": {name: value for name, value in settings.items() if name != "models" and value != ""},
-        "scores": scores(models),
+        "settings": {name: value for name, value in settings.items() if name != "models" and value not in ("", None)},
+        "scores": scores(models, notes),
         "prompts": prompts,
         "rule": rule,
         "num_prompts": len(set().union(*(of.prompt for of in models.values()))),

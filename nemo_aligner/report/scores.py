@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+import numpy as np
 import pandas as pd
 
 from nemo_aligner.report.run_files import reward_names
@@ -38,7 +39,7 @@ def changes_in_words(heldout: pd.DataFrame) -> list[str]:
     return [] if found is None else [found[0], *map(str.rstrip, found[1].to_string().splitlines())]
 
 
-def comparison(measured: Mapping[str, pd.DataFrame], difference: str, has_passes: bool = False) -> pd.DataFrame:
+def comparison(measured: Mapping[str, pd.DataFrame], difference: str, threshold: float | None = None) -> pd.DataFrame:
     """A column of texts for each measurement, and for its difference from the first one.
 
     Differences are over the prompts that both have: each is compared with itself, so that how hard prompts are does not
@@ -47,9 +48,9 @@ def comparison(measured: Mapping[str, pd.DataFrame], difference: str, has_passes
     Args:
         measured: rollouts by name, as `read_rollouts` has them.
         difference: what to call one.
-        has_passes: with the shares of passing responses, and of prompts that have one among their N.
+        threshold: the lowest reward that passes; adds pass@1 and pass@N.
     """
-    scores = {name: _of_prompts(rollouts, has_passes) for name, rollouts in measured.items()}
+    scores = {name: _of_prompts(rollouts, threshold) for name, rollouts in measured.items()}
     rows = [*dict.fromkeys(name for of in scores.values() for name in of)]
     first, *others = scores
     table = pd.DataFrame(
@@ -68,12 +69,17 @@ def comparison(measured: Mapping[str, pd.DataFrame], difference: str, has_passes
     return table.reindex([*rows, *(row for row in table.index if row not in rows)]).fillna("")
 
 
-def _of_prompts(rollouts: pd.DataFrame, has_passes: bool) -> pd.DataFrame:
+def _of_prompts(rollouts: pd.DataFrame, threshold: float | None) -> pd.DataFrame:
     """A row for each prompt."""
     of_prompt = rollouts.groupby("prompt")
     scores = {name: of_prompt[name].mean() for name in reward_names(rollouts) if rollouts[name].notna().any()}
-    if has_passes:
-        passes = (rollouts.reward >= PASSES).astype(float).where(rollouts.reward.notna()).groupby(rollouts.prompt)
+    if threshold is not None:
+        passes = (
+            (rollouts.reward.astype("float32") >= np.float32(threshold))
+            .astype(float)
+            .where(rollouts.reward.notna())
+            .groupby(rollouts.prompt)
+        )
         scores |= {"pass@1": passes.mean(), f"pass@{of_prompt.size().max()}": passes.max()}
     return pd.DataFrame(scores)
 

@@ -14,6 +14,7 @@ from hydra.errors import HydraException, MissingConfigException
 from omegaconf import DictConfig, OmegaConf, errors
 
 from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.flag_names import with_flags
 from nemo_aligner.run.interpolations import register_resolvers
 from nemo_aligner.run.typed_text import check_overrides, read_escapes
 from nemo_aligner.settings import leaves
@@ -29,7 +30,7 @@ def exit_on_config_error():
     try:
         yield
     except ConfigError as error:
-        print(f"error: {error}", file=sys.stderr)
+        print(with_flags(f"error: {error}"), file=sys.stderr)
         sys.exit(error.exit_code)
     except yaml.YAMLError as error:  # it names the file, if it was read from one
         place, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None)

@@ -20,6 +20,7 @@ from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.log import log, note
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue
+from nemo_aligner.report.evaluation import first_examples
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.run.memory_plan import plan_in_words
@@ -109,10 +110,10 @@ def _part(number: int, whole: int) -> str:
     return f"{number} of {whole}" if number < whole else str(whole)
 
 
-def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer) -> None:
+def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, is_exported: bool = False) -> None:
     heldout, best = read_rollouts(log_dir, "val"), best_checkpoint(log_dir)
     compared = best_in_words(log_dir, heldout)
-    for line in [*changes_in_words(heldout), *compared]:
+    for line in [*first_examples(heldout), *changes_in_words(heldout), *compared]:
         note(line)
     if trainer.text.suspects_hacking:
         note("caution    the responses degenerated while the reward rose; read some before you use this model")
@@ -141,7 +142,8 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer) -> None:
     original = ""
     if OmegaConf.select(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
         original = f" --original {shlex.quote(OmegaConf.select(trainer.model.cfg, 'hf_base_model.name') or 'MODEL')}"
-    note(f"next       {_command()} convert {model} {log_dir}/hugging_face{original}")
+    if not is_exported:
+        note(f"next       {_command()} convert {model} {log_dir}/hugging_face{original}")
     if settings.model.data.system_prompt:
         note("           The model was trained with a system prompt; use the same one for inference")
 

@@ -63,6 +63,11 @@ from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode, warn_of_hi
 class Supervisor:
     """What the caller of `run` does when a run starts, saves and ends. This one locks the folder, and nothing else."""
 
+    @property
+    def exports(self) -> bool:
+        """Whether the caller exports the trained model."""
+        return False
+
     def lock(self, log_dir: Path) -> None:
         hold_log_dir(log_dir)
 
@@ -200,7 +205,7 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
         supervisor.finished()
-        tell_end(settings, log_dir, rs_trainer)
+        tell_end(settings, log_dir, rs_trainer, supervisor.exports)
     return is_complete
 
 
