@@ -41,7 +41,7 @@ def order(dice: random.Random, part: slice) -> dict:
 
 def main() -> None:
     dice = random.Random(0)
-    for name, part, count in (("train", slice(24), 128), ("validation", slice(24, None), 48)):
+    for name, part, count in (("train", slice(24), 128), ("validation", slice(24, None), 64)):
         lines = [json.dumps(order(dice, part)) + "\n" for _ in range(count)]
         Path(__file__).with_name(f"{name}.jsonl").write_text("".join(lines))
 

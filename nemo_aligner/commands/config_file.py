@@ -12,6 +12,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.names import stored_target
 from nemo_aligner.run.command_line import configuration, read_config_file
 from nemo_aligner.settings import misspelt
+from nemo_aligner.terminal import console
 
 _AUTOMATIC = "automatic"
 _AUTOMATIC_COMMENT = """
@@ -62,6 +63,18 @@ def replaced_keys(content: dict, flags: Mapping[str, Any]) -> list[str]:
             "that you need to a new file"
         )
     return [*(key for flag in flags for key in _REPLACED_BY.get(flag, ())), *_outdated_keys(content, flags)]
+
+
+def warn_of_reset_updates(content: dict, flags: Mapping[str, Any]) -> None:
+    """A file has the size of an update, not their number, and that size is chosen again for another batch."""
+    keys = "model.rs.num_rollout_samples", "model.rs.top_n_rollouts", "model.global_batch_size"
+    prompts, kept, size = sizes = [select(content, key) for key in keys]
+    is_reset = "updates" not in flags and flags.keys() & {"batch_size", "keep"}
+    if is_reset and all(isinstance(each, int) and each > 0 for each in sizes) and prompts * kept > size:
+        updates = prompts * kept // size
+        console.print(
+            f"warning: {flags['config']} has {updates} updates per step; to keep them, pass --updates {updates}"
+        )
 
 
 def _outdated_keys(content: dict, flags: Mapping[str, Any]) -> Iterator[str]:

@@ -17,6 +17,7 @@ from nemo_aligner.commands.config_file import (
     remove,
     replaced_keys,
     select,
+    warn_of_reset_updates,
 )
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.commands.reward_flags import check_environment_weight, sees_of, threshold_of, weights_of
@@ -132,6 +133,8 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     of_file = read_file(flags["config"], cfg) if "config" in flags else {}
     data = _data(flags, of_file, cfg)
     folder = run_folder(flags, folder)
+    if "model.global_batch_size" not in typed:
+        warn_of_reset_updates(of_file, flags)
     has_weight = "environment_weight" in flags or _KEYS["environment_weight"] in typed
     for key in [*typed, *replaced_keys(of_file, flags)]:
         remove(of_file, key)

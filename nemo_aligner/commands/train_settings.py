@@ -247,6 +247,8 @@ def _num_updates(num_prompts: int, cfg: DictConfig, given: Sequence[str]) -> int
 
 def _for_steps(num_prompts: int, cfg: DictConfig, updates: int) -> Choices:
     unit = _num_replicas(cfg) * updates
+    if updates > 1 and num_prompts < unit:
+        raise ConfigError(f"--updates {updates} needs {unit} training prompts, but there are {num_prompts}; lower it")
     num_steps = -(-num_prompts // (_prompts_per_update(cfg) * updates))
     yield "model.rs.num_rollout_samples", max(1, num_prompts // num_steps // unit) * unit
     yield from _for_batches(cfg, updates)

@@ -1,9 +1,10 @@
 """Passes the responses of a file through the `ScoringQueue`, in their order and in constant memory."""
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from itertools import chain, groupby, islice
+from itertools import islice
 
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.errors import ConfigError, RewardError
@@ -19,7 +20,6 @@ from nemo_aligner.sampling.scoring_queue import ScoringQueue
 
 # Responses in a call of a reward function: few at first, more as long as a call takes a small part of its time limit.
 _FEWEST, _MOST, _SMALL_PART = 8, 256, 0.05
-_BATCHES_PER_WORKER = 2  # requested together; rewards are saved in order, so an interruption can lose as many
 
 
 class FileCheck:
@@ -57,7 +57,7 @@ class FileCheck:
 def scored(
     rows: Iterable[tuple[Row, Rollout]], rewards: RunningRewards, place: Callable[[int], str]
 ) -> Iterator[list[Rollout]]:
-    """Consecutive batches of the rollouts, with their new rewards.
+    """Consecutive batches of the rollouts, with their new rewards. One batch per worker is in flight.
 
     Args:
         place: of a row's number, for messages.
@@ -70,39 +70,36 @@ def scored(
     is_vote = any(each.signature.description.startswith(GRADERS["majority_vote"]) for each in functions)
     quick_s, size = _SMALL_PART * min(each.limits.call for each in functions), _FEWEST
     batches = _batches(rows, lambda: size, is_vote)
-    for step, of_step in groupby(batches, key=lambda batch: batch[0].fields.get("step")):
-        while chunk := list(islice(of_step, _BATCHES_PER_WORKER * rewards.scorer.num_workers)):
-            started = time.monotonic()
-            yield from _scored_chunk(chunk, rewards.scorer, step, place)
-            if time.monotonic() - started < _BATCHES_PER_WORKER * quick_s:
-                size = min(2 * size, _MOST)
-
-
-def _scored_chunk(
-    chunk: list[tuple[Row, list[Rollout]]], scorer: Scorer, step: int | None, place: Callable[[int], str]
-) -> Iterator[list[Rollout]]:
-    """Each batch as soon as it and those before it are scored."""
-    asked = [[each for each in rollouts if not each.parsed.error] for _, rollouts in chunk]
-    for rollout in chain(*asked):  # a group of its own, as the prompts of a file have any number of responses
-        rollout.prompt, rollout.reward = replace(rollout.prompt), None
-    prompts = [[each.prompt for each in batch] for batch in asked]
-    queue = ScoringQueue(scorer, Budget(1), prompts, 0, step, lambda _: None, scores_each_once=True)
-    queue.add(list(chain(*asked)))
-    failure: RewardError | None = None
-    for (_, rollouts), batch in zip(chunk, asked, strict=True):
-        while any(each.reward is None for each in batch):
-            if failure is not None:
-                first, _ = chunk[asked.index(queue.last_collected)]
-                message = f"{failure}; rows are counted from 0, starting at {place(first.number)}"
-                raise RewardError(message) from failure.__cause__
-            try:
+    in_flight: deque[tuple[float, int, list[Rollout], ScoringQueue]] = deque()
+    while True:
+        for first, rollouts in islice(batches, rewards.scorer.num_workers - len(in_flight)):
+            queue = _queue_of(rollouts, rewards.scorer, first.fields.get("step"))
+            in_flight.append((time.monotonic(), first.number, rollouts, queue))
+        if not in_flight:
+            return
+        started, number, rollouts, queue = in_flight.popleft()
+        try:
+            while queue.is_open:
                 queue.collect(may_wait=True)
-            except RewardError as error:
-                failure = error
+        except RewardError as error:
+            raise RewardError(f"{error}; rows are counted from 0, starting at {place(number)}") from error.__cause__
         lost = {rollout for rollout, _ in queue.lost}
-        for rollout in batch:
+        for rollout in queue.rollouts():
             mark_failed_scoring(rollout, is_lost=rollout in lost)
+        if time.monotonic() - started < quick_s:
+            size = min(2 * size, _MOST)
         yield rollouts
+
+
+def _queue_of(rollouts: list[Rollout], scorer: Scorer, step: int | None) -> ScoringQueue:
+    """One for each batch, so that batches of several steps are in flight, and a failure spares the earlier ones."""
+    answered = [each for each in rollouts if not each.parsed.error]
+    for rollout in answered:  # a group of its own, as the prompts of a file have any number of responses
+        rollout.prompt, rollout.reward = replace(rollout.prompt), None
+    prompts = [each.prompt for each in answered]
+    queue = ScoringQueue(scorer, Budget(1), [prompts], 0, step, lambda _: None, scores_each_once=True)
+    queue.add(answered)
+    return queue
 
 
 def _batches(

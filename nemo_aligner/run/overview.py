@@ -46,6 +46,8 @@ def tell_beginning(
     else:
         number = rs.num_rollouts_per_prompt if max_rollouts is None else f"up to {max_rollouts}"
         each_step += f" x {number} responses of up to {rs.length_params.max_length} tokens"
+    if (updates := rs.num_rollout_samples * rs.top_n_rollouts // settings.model.global_batch_size) > 1:
+        each_step += f", {updates} updates"
     which = "best" if max_rollouts is None else "first"
     kept = f"the {which} {'response' if rs.top_n_rollouts == 1 else f'{rs.top_n_rollouts} responses'} to each prompt"
     if rs.accept.at_least is not None:

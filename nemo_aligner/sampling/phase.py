@@ -140,7 +140,8 @@ class RolloutPhase:
             self._wait_for_rewards(queue, lambda: bool(queue.pending))
             self._check_rewards(queue)
         except RewardError as error:
-            self._late_failure, reason = error, str(error)
+            reason = str(error)
+            self._late_failure = RewardError(f"{error}; these responses of the last step stay unscored in the log")
             log.warning(f"the reward failed on responses that are not trained on: {error}")
         except StopRequested:
             end = time.monotonic() + _GRACE_S

@@ -38,9 +38,6 @@ class ScoringQueue:
             fixed budget is scored as a whole, and collected after sampling.
         defers_unfit: reject rollouts that cannot be trained on, such as truncated ones, as soon as they end. Their
             rewards only go into logs, so they are requested last, and `is_open` does not wait for them.
-
-    Attributes:
-        last_collected: the rollouts of a request; after an error of the reward, of the one that has failed.
     """
 
     def __init__(
@@ -58,7 +55,6 @@ class ScoringQueue:
         self._on_scored, self._scores_each_once = on_scored, scores_each_once
         self.groups = {prompt: PromptGroup(prompt, budget) for prompts in batches for prompt in prompts}
         self.lost: Lost = []
-        self.last_collected: list[Rollout] = []
         self._place_of = {
             prompt: (number, place) for number, prompts in enumerate(batches) for place, prompt in enumerate(prompts)
         }
@@ -147,7 +143,6 @@ class ScoringQueue:
         timeout_s = WAIT_S if may_wait and not decided else 0.0
         answered = share_from_source(lambda: self._answered(timeout_s))
         for rollouts, future in map(self._requests.__getitem__, answered):
-            self.last_collected = rollouts
             scores = future.scores()
             assign(scores, rollouts)
             self._on_scored([rollout for row, rollout in enumerate(rollouts) if row not in scores.lost])
