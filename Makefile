@@ -39,12 +39,11 @@ $(SMOLLM2).Q4_1.gguf: | $(INSTALLED)
 $(SMOLLM2).nemo: $(SMOLLM2).Q4_1.gguf
 	@PYTHONWARNINGS=ignore $(BIN)/python examples/nlp/gpt/convert_hf_to_nemo.py --input $< --output $@ > models/convert.log
 
-# Other models may need more tokens for the same prompts, so there is room for them.
 quickstart: $(INSTALLED)
-	@mkdir -p $(dir $(RUN))
-	@PYTHONWARNINGS=ignore $(BIN)/python examples/nlp/gpt/train_gpt_rs_actor.py --config-name quickstart \
-		pretrained_checkpoint.restore_from_path=$(MODEL) exp_manager.explicit_log_dir=$(RUN) \
-		model.seed=$(SEED) model.data.seq_length=256
+	$(BIN)/megatron-rs train $(MODEL) \
+	    --prompts examples/orders/train.jsonl --validation examples/orders/validation.jsonl \
+	    --reward examples/orders/reward.py:is_right --keep 1 --max-length 32 \
+	    --batch-size 16 --max-steps 8 --lr 5e-5 --seed $(SEED) --run $(RUN)
 
 # Three processes suit two cores, as tests often wait for others that they start; more threads would only wait for each
 # other. Files start in alphabetical order, as those that take longest come first.
@@ -91,8 +90,12 @@ browser: | $(INSTALLED)
 		|| echo "no newer megatron-core could be fetched: a test will be skipped"
 
 # All commands in docs/ as they stand there; `make test-slow` runs the quick ones.
-test-docs: $(SMOLLM2).nemo
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/unit/test_docs.py --slow-docs
+test-docs: $(SMOLLM2).nemo | .serving
+	PYTHONPATH=$(CURDIR)/.serving OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/unit/test_docs.py --slow-docs
+
+# What `transformers serve` needs, for the distillation recipe.
+.serving: | $(INSTALLED)
+	@$(BIN)/python -m pip install -q --disable-pip-version-check --target $@ fastapi uvicorn
 
 # configs/gpt_rs_actor.yaml and the tables of docs/settings.md, after a change to a setting.
 settings: $(INSTALLED)
@@ -143,4 +146,4 @@ lock: | $(INSTALLED)
 	sed -E "/^(nvidia-|cuda-|triton==|pip==)/d; s/ (;|and) sys_platform == 'linux'$$//" .venv/resolved.txt > requirements.lock
 
 clean:
-	rm -rf .venv .venv-pytriton .megatron .triton models runs
+	rm -rf .venv .venv-pytriton .megatron .serving .triton models runs

@@ -15,22 +15,31 @@ exclude_docs: "*.py"
 nav:
   - index.md
   - first_run.md
-  - install.md
   - your_task.md
-  - reward_model.md
-  - rewards.md
-  - tools.md
-  - prompts.md
-  - models.md
-  - training.md
-  - datasets.md
-  - many_gpus.md
-  - python.md
-  - reference.md
-  - coming_from.md
-  - how_it_works.md
-  - benchmarks.md
-  - hardware.md
-  - settings.md
-  - troubleshooting.md
+  - install.md
+  - Recipes:
+      - recipes/math.md
+      - recipes/reward_model.md
+      - recipes/code.md
+      - recipes/agent.md
+      - recipes/distillation.md
+      - recipes/nemo_aligner.md
+      - recipes/several_gpus.md
+  - Reference:
+      - training.md
+      - rewards.md
+      - prompts.md
+      - tools.md
+      - datasets.md
+      - models.md
+      - many_gpus.md
+      - python.md
+      - reference.md
+      - settings.md
+      - troubleshooting.md
+  - Background:
+      - how_it_works.md
+      - coming_from.md
+      - benchmarks.md
+      - hardware.md
 validation: { omitted_files: warn, unrecognized_links: warn, anchors: warn }

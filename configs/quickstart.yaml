@@ -1,4 +1,4 @@
-# Quickstart: train SmolLM2-135M-Instruct, on a laptop's CPU, to give short and cheerful answers.
+# For the training script: train SmolLM2-135M-Instruct, on a laptop's CPU, to give short and cheerful answers.
 defaults:
   - gpt_rs_actor
   - _self_

@@ -1,4 +1,4 @@
-"""The quickstart's reward: how positive a response sounds, minus a penalty if it was cut off."""
+"""The reward of configs/quickstart.yaml: how positive a response sounds, minus a penalty if it was cut off."""
 
 from functools import cache
 

@@ -115,7 +115,9 @@ class RSSettings(OpenSection):
     )
     sft_steps: NonNegativeInt = Field(0, description="SFT steps on the reference answers, before rejection sampling")
     rollout_micro_batch_size: PositiveInt = Field(
-        exclude=True, examples=[8], description="prompts per generation batch on each replica"
+        exclude=True,
+        examples=[8],
+        description="prompts whose responses are scored together; it does not size the engine's batch",
     )
     forward_micro_batch_size: int | None = Field(
         exclude=True, examples=["${.rollout_micro_batch_size}"], description="has no effect"
@@ -124,7 +126,7 @@ class RSSettings(OpenSection):
         None,
         exclude=True,
         examples=["${.rollout_micro_batch_size}"],
-        description="prompts per validation batch on each replica",
+        description="the same for validation",
     )
     num_val_samples: PositiveInt = Field(
         exclude=True, examples=["${.num_rollout_samples}"], description="prompts per validation"

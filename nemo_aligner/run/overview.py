@@ -84,7 +84,7 @@ def tell_beginning(
     if num_steps < loop.max_steps:
         log.warning(
             f"trainer.rs.max_epochs={loop.max_epochs} ends the run after {max(0, num_steps)} steps, before "
-            f"trainer.rs.max_steps={loop.max_steps}; raise max_epochs to take all of them"
+            f"trainer.rs.max_steps={loop.max_steps}; raise the number of epochs to take all of them"
         )
 
 

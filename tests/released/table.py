@@ -74,7 +74,7 @@ def _sources() -> Iterator[str]:
     for path in REPOSITORY.glob("examples/**/*.ipynb"):
         cells = json.loads(path.read_text())["cells"]
         yield from ("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
-    for path in [REPOSITORY / "README.md", *REPOSITORY.glob("docs/*.md")]:
+    for path in [REPOSITORY / "README.md", *REPOSITORY.glob("docs/**/*.md")]:
         yield from re.findall(r"```python\n(.*?)```", path.read_text(), re.DOTALL)
 
 

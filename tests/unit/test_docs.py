@@ -32,7 +32,8 @@ def script_of(page: Path, with_slow: bool) -> str:
     return script
 
 
-PAGES = [path for path in sorted((REPOSITORY / "docs").glob("*.md")) if script_of(path, with_slow=True)]
+PAGES = [path for path in sorted((REPOSITORY / "docs").rglob("*.md")) if script_of(path, with_slow=True)]
+PAGES.append(REPOSITORY / "README.md")
 
 
 @pytest.mark.slow

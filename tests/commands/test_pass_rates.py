@@ -1,0 +1,22 @@
+"""`evaluate` shows pass@k only for a reward with a threshold."""
+
+import pandas as pd
+import pytest
+
+from nemo_aligner.commands.offline_request import passing_reward
+from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.report.evaluation import THRESHOLD, scores
+
+
+@pytest.mark.parametrize(
+    ("targets", "given", "expected"), [(["math"], None, 1), (["mine.py:f"], None, None), (["mine.py:f"], 0.9, 0.9)]
+)
+def test_threshold(targets, given, expected):
+    assert passing_reward(Rewards(targets), given) == expected
+
+
+@pytest.mark.parametrize(("notes", "expected"), [({}, "0.500"), ({THRESHOLD: 0.9}, "1.000"), ({THRESHOLD: None}, "")])
+def test_pass_rates_follow_the_notes(notes, expected):
+    rollouts = pd.DataFrame({"prompt": [0, 1], "reward": [0.8999999761581421, 1], "num_tokens": 1, "finished": True})
+    _, table = scores({"model": rollouts}, notes)
+    assert table.model.get("pass@1", "")[:5] == expected
