@@ -29,7 +29,7 @@ def test_a_run_that_has_stopped_early_refuses_changed_settings_at_once(invoke, t
     assert "early stopping" in in_a_process(*command, "trainer.rs.stop_at_reward=-2")
     before = files()
     result = invoke(*command, "trainer.rs.stop_at_reward=-1", "--lr", 0.5, "--output", "trained")
-    assert result.exit_code == 2 and "model.optim.lr=0.5 (was" in result.output and files() == before
+    assert result.exit_code == 2 and "--lr 0.5 (was" in result.output and files() == before
     assert "finished   early, after 1 steps" in invoke(*command, "trainer.rs.stop_at_reward=-1").output
 
 
