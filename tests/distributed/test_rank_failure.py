@@ -191,7 +191,7 @@ def test_a_rank_that_stays_out_of_memory_ends_the_run_with_the_setting(workplace
     codes, stderr = start_script("lightning" if saved else "slurm", script, arguments, workplace, FAIL="memory:1")
     assert not saved or stderr.count("continues with smaller packs") == 1, "rank 1 warns on the terminal"
     assert set(codes) == {1} and "Traceback" not in stderr and stderr.count("out of memory in") == 1, stderr[-3000:]
-    assert "out of memory in training; set a lower model.rs.training.max_tokens_per_pack" in stderr.splitlines()[-1]
+    assert "out of memory in training; set shorter sequences" in stderr.splitlines()[-1]
     checkpoint = newest_complete_checkpoint(folder / "checkpoints")
     assert ([] if checkpoint is None else [read_counters(checkpoint)["step"]]) == saved
 
