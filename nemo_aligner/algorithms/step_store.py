@@ -72,8 +72,6 @@ class UnscoredRollouts:
             except OSError as error:
                 log.warning(f"{path} could not be written, its rollouts are lost: {one_line(str(error))}")
                 return ""
-        if not rollouts and torch.distributed.get_world_size() == 1:
-            return "; the same command continues the run"
         are_scored = all(each.reward is not None for each in rollouts)
         action = "continues with them" if are_scored else "scores them first"
         return f"; the rollouts are in {path}; the same command started again {action}"
