@@ -18,7 +18,9 @@ def naming_flags(flag_of: Mapping[str, str]) -> Iterator[None]:
 
 
 def with_flags(message: str) -> str:
-    """`KEY=VALUE` becomes `FLAG VALUE`. A key stays if the message also names its flag."""
+    """`KEY=VALUE` becomes `FLAG VALUE`. A key stays if the message also names its flag, or corrects a misspelled key."""
+    if "did you mean" in message:
+        return message
     for key, flag in _flag_of.items():
         message = re.sub(rf"\({flag}, or {re.escape(key)}\)", f"({flag})", message)
         if not re.search(rf"{flag}(?![\w-])", message):
