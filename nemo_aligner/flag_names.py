@@ -18,7 +18,7 @@ def naming_flags(flag_of: Mapping[str, str]) -> Iterator[None]:
 
 
 def with_flags(message: str) -> str:
-    """`KEY=VALUE` becomes `FLAG VALUE`. A key stays if the message also names its flag, or corrects a misspelled key."""
+    """`KEY=VALUE` becomes `FLAG VALUE`. A key stays beside its flag, and in the correction of a misspelled key."""
     if "did you mean" in message:
         return message
     for key, flag in _flag_of.items():

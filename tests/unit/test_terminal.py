@@ -81,7 +81,8 @@ def check(lines: list[str], num_printed: int) -> None:
     assert re.fullmatch(r"step 1/2   reward  \d\.\d+   selected  \d\.\d+   loss \d\.\d+", shown[first])
     assert re.fullmatch(r"validation  \d\.\d+ ± \d\.\d+   [+-]\d\.\d+ since the start", shown[first + 2])
     assert re.fullmatch(r"text +length \d+ -> \d+   repetition \d+% -> \d+%   drift \S+ nats/token", shown[first + 3])
-    assert shown[first + 4] == "2 validation prompts, steps 0 and 2; means ± standard errors"
+    scores = shown.index("2 validation prompts, steps 0 and 2; means ± standard errors")
+    assert names[first + 4] == "example" and names[first:scores].count("example") == 2  # long responses wrap
     assert "model      run/checkpoints/run.nemo" in shown[first:] and names[-3:] == ["report", "model", "next"]
 
 
