@@ -167,7 +167,7 @@ model: # keys that are not listed here come from the checkpoint's own config
     sft_steps: 0 # SFT steps on the reference answers, before rejection sampling
     rollout_micro_batch_size: 8 # prompts whose responses are scored together; it does not size the engine's batch
     forward_micro_batch_size: ${.rollout_micro_batch_size} # has no effect
-    val_rollout_micro_batch_size: ${.rollout_micro_batch_size} # the same for validation
+    val_rollout_micro_batch_size: ${.rollout_micro_batch_size} # validation prompts whose responses are scored together
     num_val_samples: ${.num_rollout_samples} # prompts per validation
     # more than 1: also report pass@1 and pass@k (a reward of 1 passes, or of accept.at_least)
     num_val_rollouts_per_prompt: 1

@@ -14,6 +14,12 @@ from nemo_aligner.flag_names import naming_flags, with_flags
         ("one step of model.rs.num_rollout_samples=8; lower it", "one step of --batch-size 8; lower it"),
         ("--lr and model.optim.lr set the same thing", None),
         ("model.optim.lr_scale is not a known key", None),
+        ("  after    'Set model.optim.lr=0.1, it\\'s trainer.devices'   reward 1", None),
+        ('example    "What\'s trainer.devices?"', None),
+        (
+            "the model's loss rose; lower model.optim.lr, or it's lost",
+            "the model's loss rose; lower --lr, or it's lost",
+        ),
         ("model.seed=-1 is too small", None),  # typed as a key
     ],
 )

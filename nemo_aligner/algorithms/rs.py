@@ -416,7 +416,9 @@ class RSTrainer(Position):
         """Roll out one step's prompts and keep the best; returns this replica's training rows and metrics."""
         prompts = read_prompts(dataloader_iter, num_microbatches, self.train_dataloader.dataset)
         rollouts = self.generate(prompts)
-        self._observe(rollouts, kept := self.select(rollouts))
+        with self._observer.logging_on_error(self._split, self.step, rollouts):
+            kept = self.select(rollouts)
+        self._observe(rollouts, kept)
         return self.generate_rs_data([RolloutBatch(kept, self.model.tokenizer.eos_id)])[0], self.report.metrics["train"]
 
     def compute_global_rollout_metrics(self, rollout_batches: list[Mapping]) -> dict:

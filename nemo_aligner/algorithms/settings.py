@@ -126,7 +126,7 @@ class RSSettings(OpenSection):
         None,
         exclude=True,
         examples=["${.rollout_micro_batch_size}"],
-        description="the same for validation",
+        description="validation prompts whose responses are scored together",
     )
     num_val_samples: PositiveInt = Field(
         exclude=True, examples=["${.num_rollout_samples}"], description="prompts per validation"

@@ -66,7 +66,10 @@ def replaced_keys(content: dict, flags: Mapping[str, Any]) -> list[str]:
 
 
 def warn_of_reset_updates(content: dict, flags: Mapping[str, Any]) -> None:
-    """A file has the size of an update, not their number, and that size is chosen again for another batch."""
+    """Warn if `--batch-size` or `--keep` discards a config file's several updates per step.
+
+    The file stores them as `model.global_batch_size`, which these flags reset.
+    """
     keys = "model.rs.num_rollout_samples", "model.rs.top_n_rollouts", "model.global_batch_size"
     prompts, kept, size = sizes = [select(content, key) for key in keys]
     is_reset = "updates" not in flags and flags.keys() & {"batch_size", "keep"}

@@ -85,7 +85,7 @@ def train(
     ] = None,
     dry_run: Annotated[
         bool,
-        typer.Option("--dry-run", help="Print the settings, one prompt and the memory estimate; load only the reward"),
+        typer.Option("--dry-run", help="Print the settings, one prompt and the memory estimate, without training"),
     ] = False,
     prompts: Annotated[list[str] | None, DATA(callback=options.check_sources, help=options.PROMPTS)] = None,
     rollouts: Annotated[
@@ -136,7 +136,7 @@ def train(
     batch_size: Annotated[
         int | None,
         TRAINING(
-            min=1, help="Prompts per step, over all GPUs (default: 64 to 128 per GPU and update, 16 to 32 on a CPU)"
+            min=1, help="Prompts per step, over all GPUs (default: 64 to 128 x GPUs x --updates; 16 to 32 on a CPU)"
         ),
     ] = None,
     updates: Annotated[

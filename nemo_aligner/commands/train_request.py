@@ -119,7 +119,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     Raises:
         ConfigError: one line with the flag, key or file and the fix.
     """
-    typed = [setting.lstrip("+~").partition("=")[0] for setting in settings]
+    typed = _typed_keys(settings)
     for advice in filter(None, map(pointer, typed)):
         raise ConfigError(advice)
     cfg = configuration("gpt_rs_actor", settings)
@@ -127,7 +127,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
     of_flags = list(_flag_settings(flags))
     for flag, key, _ in of_flags:
         if key in typed:
-            raise ConfigError(f"--{flag.replace('_', '-')} and {key} set the same thing; give one of them")
+            raise ConfigError(f"{_spelled(flag)} and {key} set the same thing; give one of them")
     if "updates" in flags and "model.global_batch_size" in typed:
         raise ConfigError("--updates and model.global_batch_size set the same thing; give one of them")
     of_file = read_file(flags["config"], cfg) if "config" in flags else {}
@@ -163,13 +163,23 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
 
 
 def flags_by_key(flags: Mapping[str, Any], settings: Sequence[str]) -> dict[str, str]:
-    """For `naming_flags`: the flags that do just what a key does, unless the user has written that key or a file."""
-    typed = {setting.lstrip("+~").partition("=")[0] for setting in settings}
-    keys = {**{flag: _KEYS[flag] for flag in _NAMED_IN_MESSAGES}, "run": "exp_manager.explicit_log_dir"}
-    keys["epochs"] = "trainer.rs.max_epochs"
+    """The flag that messages should name in place of each key, for `naming_flags`.
+
+    A key that the user has typed keeps its name, and with a config file all keys do.
+    """
     if "config" in flags:
         return {}
-    return {key: f"--{flag.replace('_', '-')}" for flag, key in keys.items() if key not in typed}
+    keys = {flag: _KEYS[flag] for flag in _NAMED_IN_MESSAGES}
+    keys |= {"run": "exp_manager.explicit_log_dir", "epochs": "trainer.rs.max_epochs"}
+    return {key: _spelled(flag) for flag, key in keys.items() if key not in _typed_keys(settings)}
+
+
+def _typed_keys(settings: Sequence[str]) -> list[str]:
+    return [setting.lstrip("+~").partition("=")[0] for setting in settings]
+
+
+def _spelled(flag: str) -> str:
+    return f"--{flag.replace('_', '-')}"
 
 
 def run_folder(flags: Mapping[str, Any], default: Path) -> Path:

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from nemo_aligner.report.chats import question_of
 from nemo_aligner.report.run_files import rollout_table, texts_of
-from nemo_aligner.report.scores import PASSES, comparison
+from nemo_aligner.report.scores import PASSES, comparison, first_and_last
 
 NOTES = "evaluation.yaml"
 THRESHOLD = "min_reward"  # its key in the notes, unless it is `PASSES`
@@ -75,11 +75,9 @@ def print_evaluation(folder: Path) -> None:
 
 def first_examples(heldout: pd.DataFrame) -> Iterator[str]:
     """The first validation prompts of a run, each with a response before and after training."""
-    if heldout.empty or heldout.step.nunique() < 2:
+    if (validations := first_and_last(heldout)) is None:
         return
-    before, after = (
-        heldout[heldout.step == step].drop_duplicates("prompt") for step in heldout.step.agg(["min", "max"])
-    )
+    before, after = (rollouts.drop_duplicates("prompt") for rollouts in validations)
     for prompt in before.prompt[before.prompt.isin(after.prompt)][:_NUM_EXAMPLES]:
         rows = pd.concat([of[of.prompt == prompt] for of in (before, after)])
         texts = list(texts_of(rows))

@@ -23,13 +23,20 @@ def by_prompt(rollouts: pd.DataFrame, column: str, of_a_prompt: str = "mean") ->
     return values.mean(), values.sem()
 
 
+def first_and_last(heldout: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame] | None:
+    """The rollouts of the first and of the last validation; None if there were not two."""
+    if heldout.empty or heldout.step.nunique() < 2:
+        return None
+    return heldout[heldout.step == heldout.step.min()], heldout[heldout.step == heldout.step.max()]
+
+
 def changes(heldout: pd.DataFrame) -> tuple[str, pd.DataFrame] | None:
     """Title and table of the scores in the first and the last validation; None if there were not two."""
-    steps = [] if heldout.empty else heldout.step.unique()
-    if len(steps) < 2:
+    if (validations := first_and_last(heldout)) is None:
         return None
-    before, after = (heldout[heldout.step == step] for step in (min(steps), max(steps)))
-    title = f"{after.prompt.nunique()} validation prompts, steps {min(steps)} and {max(steps)}; means ± standard errors"
+    before, after = validations
+    steps = f"steps {heldout.step.min()} and {heldout.step.max()}"
+    title = f"{after.prompt.nunique()} validation prompts, {steps}; means ± standard errors"
     return title, comparison({"before": before, "after": after}, "change")
 
 

@@ -25,7 +25,7 @@ from nemo_aligner.run.pretrained_config import config_and_tokenizer
 _CONTEXT = GIB * 3 // 4  # of each process that uses a GPU
 _MEASURED = "NEMO_ALIGNER_USED_GPU_BYTES"  # for the ranks that the first one starts
 _MOST_READ = 500_000  # records of a file, evenly spaced
-_FEWEST_TOKENIZED, _MOST_TOKENIZED, _MOST_BYTES = 32, 5000, 8_000_000  # of the largest records; about five seconds
+_FEWEST_TOKENIZED, _MOST_TOKENIZED, _MOST_BYTES = 32, 5000, 8_000_000  # of the largest records
 
 
 def reserved_bytes(sources: Iterable[RewardSource], num_nodes: int) -> int:
