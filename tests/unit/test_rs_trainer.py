@@ -287,6 +287,14 @@ def test_the_reward_sees_every_rollout_with_its_record():
             assert len(batch[key]) == 2, key
 
 
+def test_rollouts_are_logged_if_selection_fails(tmp_path):
+    trainer = make_trainer(n=2, rollout_dir=tmp_path)
+    trainer.select = lambda rollouts: 1 / 0
+    with pytest.raises(ZeroDivisionError):
+        trainer.generate_rollouts(iter(trainer.train_dataloader), 2)
+    assert len((tmp_path / "train_rank0.jsonl").read_text().splitlines()) == 4
+
+
 def test_no_surplus_batch_is_drawn():
     trainer = make_trainer()
     batches = iter(list(trainer.train_dataloader))
