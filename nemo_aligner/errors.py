@@ -43,3 +43,8 @@ def one_line(text: str, limit: int = 300) -> str:
     """`text` with runs of whitespace collapsed to one space, truncated to `limit` characters."""
     text = " ".join(text.split())
     return text if len(text) <= limit else text[: limit - 3] + "..."
+
+
+def quoted(text: str, limit: int = 300) -> str:
+    """The user's `text` as a Python literal on one line, with its whitespace, truncated to `limit` characters."""
+    return repr(text if len(text) <= limit else text[: limit - 3] + "...")

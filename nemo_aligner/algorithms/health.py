@@ -63,12 +63,12 @@ class HealthWatch:
     """Says once what keeps a run from learning.
 
     Args:
-        can_train_on_truncated: whether the run could be given `train_on_truncated`.
+        has_tools: whether rollouts are episodes, which have further limits.
     """
 
-    def __init__(self, can_train_on_truncated: bool = True):
+    def __init__(self, has_tools: bool = False):
         self._first: tuple[int, dict[str, float]] | None = None  # step and metrics of this start's first one
-        self._can_train_on_truncated = can_train_on_truncated
+        self._has_tools = has_tools
         self._has_collapsed = self.has_lost_to_truncation = False
 
     def look_at_truncation(self, table: pd.DataFrame) -> None:
@@ -80,11 +80,13 @@ class HealthWatch:
         if self.has_lost_to_truncation or not (is_lost.mean() > _MANY or num_best > _MANY * len(of_lost)):
             return
         self.has_lost_to_truncation = True
-        flag = ", or for open-ended text pass --train-on-truncated" if self._can_train_on_truncated else ""
+        fix = "raise --max-length, give a stop string with --end, or for open-ended text pass --train-on-truncated"
+        if self._has_tools:
+            fix = "an episode's limits are --max-turns, --max-length per turn and model.rs.environment.max_tokens"
         log.warning(
             f"the length limit truncated {is_lost.mean():.0%} of a step's responses, including the best one of "
-            f"{num_best} of {len(of_lost)} prompts, and truncated responses are not trained on; raise --max-length, "
-            f"give a stop string with --end{flag} (shown once; see train_rollouts/fraction_finished)"
+            f"{num_best} of {len(of_lost)} prompts, and truncated responses are not trained on; {fix} (shown once; "
+            "see train_rollouts/fraction_finished)"
         )
 
     def look(self, step: int, metrics: dict[str, float], rewards: pd.Series) -> None:

@@ -121,7 +121,7 @@ class RSTrainer(Position):
         self.rollout_log, self.unscored = self._files_of_rollouts(rollout_dir, rm)
         is_first, has_page = torch.distributed.get_rank() == 0, self._loop.report
         self.page = BackgroundPage(log_dir if is_first and has_page else None)
-        self.health = HealthWatch(can_train_on_truncated=getattr(model, "environments", None) is None)
+        self.health = HealthWatch(has_tools=getattr(model, "environments", None) is not None)
         self.held_out = HeldOutWatch(self._loop.stop_at_reward, self._loop.patience)
         self.text = TextWatch(rollout_dir, remedy_for_hacking(rs))
         self.starting_point = StartingPoint(rollout_dir, cfg.model_gbs)

@@ -49,6 +49,7 @@ _DEFAULTS = {
     if not field.is_required() and not is_dataclass(field.default)
 }
 _ABSENT = object()
+_MIN_LR = "model.optim.sched.min_lr"
 PROMPTS_PER_STEP = "model.rs.num_rollout_samples"
 NUM_PROMPTS = "the number of training prompts"
 PRETRAINED = "pretrained_checkpoint.restore_from_path"
@@ -118,7 +119,15 @@ def changed_settings(stored: dict, own: dict) -> list[str]:
     not_compared |= {
         key for key in filter(is_rule, {**stored, **own}) if stored.get(key) in UNDECIDED or own.get(key) in UNDECIDED
     }
+    if _has_no_schedule(stored) and _has_no_schedule(own):
+        not_compared |= {_MIN_LR, "model.optim.sched.max_steps"}
     return [key for key in {**stored, **own} if key not in not_compared and as_it_was.get(key) != as_it_is.get(key)]
+
+
+def _has_no_schedule(settings: dict) -> bool:
+    """Whether the learning rate is independent of the run's length."""
+    is_flat = settings.get(_MIN_LR) == settings.get("model.optim.lr")
+    return is_flat and not settings.get("model.optim.sched.warmup_ratio")
 
 
 def changes_in_words(keys: list[str], stored: dict, own: dict) -> str:

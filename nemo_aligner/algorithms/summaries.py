@@ -27,7 +27,7 @@ def trained(metrics: dict, num_prompts: int, loss: float) -> str:
         of_some = f" ({count} of {num_prompts} prompts)" if count < num_prompts else ""
         parts.append(f"selected {metrics['selected_rewards_mean']:6.3f}{of_some}")
     if "kl" in metrics:
-        parts.append(f"KL {metrics['kl']:.2f}")
+        parts.append(f"KL {round(metrics['kl'], 2) + 0.0:.2f}")
     return "   ".join([*parts, *_unjudged(metrics), f"loss {loss:.3f}"])
 
 

@@ -113,7 +113,7 @@ class TextWatch:
         if not any(math.isnan(each.repetition) for each in ends):
             parts.append(f"repetition {' -> '.join(f'{each.repetition:.0%}' for each in ends)}")
         if not math.isnan(drift):
-            parts.append(f"drift {drift:.2f} nats/token")
+            parts.append(f"drift {round(drift, 2) + 0.0:.2f} nats/token")  # never -0.00
         return f"text       {'   '.join(parts)}"
 
     def _first_of_run(self, now: StepText) -> StepText:

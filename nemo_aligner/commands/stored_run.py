@@ -34,6 +34,7 @@ from nemo_aligner.terminal import console
 
 _WEIGHT = "model.rs.reward.weight"
 KIND_OF_RUN = ("model.data.data_impl", "model.data.data_prefix", "model.rs.reward.target", _WEIGHT, "model.rs.rewards")
+_IN_WORDS = {PRETRAINED: "model", "model.data.data_prefix": "dataset", "model.rs.reward.target": "reward"}
 _LIMITS = ("timeout_s", "first_timeout_s", "total_timeout_s", "num_workers", "num_at_once")  # they change no result
 # These follow from files, or a run adapts them when it builds its optimizer.
 _NOT_COMPARED = {
@@ -156,7 +157,8 @@ class StoredRun:
 def _another_run(folder: Path, key: str, earlier: DictConfig) -> ConfigError:
     value = OmegaConf.select(earlier, key, default=_identity(earlier, key))
     return ConfigError(
-        f"{folder} holds a run with another {key}, {value}, which this one would continue; give another --run"
+        f"{folder} holds a run with another {_IN_WORDS.get(key, key)}, {value}, which this one would continue; give "
+        "another --run"
     )
 
 

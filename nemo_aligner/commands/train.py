@@ -106,8 +106,8 @@ class _Start(Supervisor):
     inputs: dict[str, object]
 
     @property
-    def exports(self) -> bool:
-        return self.folder.output is not None
+    def output(self) -> Path | None:
+        return self.folder.output
 
     def lock(self, log_dir: Path) -> None:
         """The folder is claimed already."""

@@ -28,6 +28,7 @@ from nemo_aligner.run.memory import GIB, LONGEST_PROMPT, RESERVED
 from nemo_aligner.run.memory_inputs import longest_prompt, longest_with_answer, reserved_bytes
 from nemo_aligner.run.memory_plan import plan_training
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
+from nemo_aligner.settings import check_multiple
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
 _PER_PROMPT = 8  # responses
@@ -257,6 +258,7 @@ def _for_steps(num_prompts: int, cfg: DictConfig, updates: int) -> Choices:
 def _for_batches(cfg: DictConfig, updates: int) -> Choices:
     """Raises ConfigError if the updates cannot have equal shares of a step."""
     rs, num_replicas = cfg.model.rs, _num_replicas(cfg)
+    check_multiple({"model.rs.num_rollout_samples": rs.num_rollout_samples}, {"data-parallel replicas": num_replicas})
     num_kept = rs.num_rollout_samples * rs.top_n_rollouts
     if updates > 1 and num_kept % (updates * num_replicas):
         on_replicas = f" on {num_replicas} replicas" if num_replicas > 1 else ""

@@ -9,7 +9,7 @@ from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.data.nlp.transcripts import is_trained
-from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.response_tokens import response_ids
@@ -125,7 +125,7 @@ def _tokenize(
 
 
 def _place(given: dict) -> str:
-    return given.get("place") or f"the record with the response {one_line(given['response'], 60)!r}"
+    return given.get("place") or f"the record with the response {quoted(given['response'], 60)}"
 
 
 def _reward(given: dict) -> float:

@@ -9,7 +9,7 @@ from nemo_aligner.chat.reasoning import THINK, Message
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.chat.tokens import as_plain_text, encode, end_tokens, model_end_ids
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
-from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.errors import ConfigError, quoted
 
 
 def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool = True) -> list[int]:
@@ -52,7 +52,7 @@ def _continuing(prompt: str, response: str, is_finished: bool, think: ThinkTags)
         return think.close + response if is_finished and think.close.strip() not in response else response
     if think.inside(block):
         raise ConfigError(
-            f"the response {one_line(response, 60)!r} has reasoning, but the chat template turns reasoning off; remove "
+            f"the response {quoted(response, 60)} has reasoning, but the chat template turns reasoning off; remove "
             'the reasoning, or add the column chat_template_kwargs, such as {"enable_thinking": true}'
         )
     return answer

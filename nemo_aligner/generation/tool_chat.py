@@ -23,7 +23,7 @@ from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.chat.template import MARK, QUESTION, has_chat_template, template_of
 from nemo_aligner.chat.tokens import as_plain_text, encode, encode_after, model_end_ids
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
-from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.errors import ConfigError, one_line, quoted
 from nemo_aligner.generation.episode_rules import Turn
 
 
@@ -220,11 +220,11 @@ class ToolChat:
         try:
             thought, read_content, read_calls = self._parse(text, {**self._parameters, **_parameters_in(calls)})
         except ValueError as error:
-            return f"it has a malformed tool call ({error}): {one_line(text, 200)!r}; correct it"
+            return f"it has a malformed tool call ({error}): {quoted(text, 200)}; correct it"
         expected = _comparable(reasoning, content, calls)
         for name, value in _comparable(self._template.think.inside(thought), read_content, read_calls).items():
             if value != expected[name]:
-                return f"it is rendered as {one_line(text, 200)!r}, which parses to different {name}; correct it"
+                return f"it is rendered as {quoted(text, 200)}, which parses to different {name}; correct it"
         return None
 
 

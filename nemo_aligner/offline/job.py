@@ -148,8 +148,10 @@ class Job(contextlib.ExitStack):
     def _check_models_fit(self) -> None:
         with waiting("checking that the model fits"):
             from nemo_aligner.run.pretrained_config import config_and_tokenizer
+            from nemo_aligner.run.quiet_terminal import show_only_notes
             from nemo_aligner.run.template_check import check_chat_template
 
+            show_only_notes()
             for model in self._local_models:
                 self._layouts[model] = self._layout(model)
                 check_chat_template(config_and_tokenizer(model), ((x.place(0), x[0]) for x in self.prompts.files))

@@ -53,10 +53,14 @@ def best_in_words(run: Path, heldout: pd.DataFrame) -> list[str]:
     if best == last:
         return [f"best       step {last}, the last"]
     change, error = difference(*(trained[trained.step == step] for step in (best, last)))
+    start = heldout[heldout.step == 0].reward.mean()
+    caution = "was selected on these prompts, so its score is slightly optimistic"
+    if start >= rewards[best]:
+        caution = f"is no better than the start, {start:.3f}"
     return [
         f"best       step {best} with {rewards[best]:.3f}; the last, {last}, has {rewards[last]:.3f}, "
         f"{with_error(change, error, '+')} on the same prompts",
-        f"           Step {best} was selected on these prompts, so its score is slightly optimistic.",
+        f"           Step {best} {caution}." + (f" To use it, give {run} as the model." if kept else ""),
     ]
 
 

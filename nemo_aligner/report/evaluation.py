@@ -53,6 +53,9 @@ def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.
     num_prompts = len(set().union(*(rollouts.prompt for rollouts in models.values())))
     title, threshold = f"{num_prompts} prompts; means ± standard errors", notes.get(THRESHOLD, PASSES)
     title += "" if threshold is None else f"; a response passes with a reward of {threshold:g} or more"
+    sizes = pd.concat([rollouts.groupby("prompt").size() for rollouts in models.values()])
+    if threshold is not None and sizes.min() < sizes.max():
+        title += f"; prompts have {sizes.min()} to {sizes.max()} responses, and pass@k counts those that they have"
     return title, comparison(models, "difference", threshold)
 
 
@@ -104,6 +107,5 @@ def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame)
 
 def _short(text: str) -> str:
     """In one line, with its beginning and its end."""
-    text = " ".join(text.split())
     half = _WIDTH // 2
     return repr(text if len(text) <= _WIDTH else f"{text[:half]} … {text[-half:]}")

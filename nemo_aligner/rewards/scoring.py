@@ -252,5 +252,4 @@ def _name_row(prompts: list[str], responses: list[str], records: list[dict], key
 
 def _ending(text: str) -> str:
     """As prompts often begin alike."""
-    text = " ".join(text.split())
     return text if len(text) <= 80 else f"...{text[-77:]}"

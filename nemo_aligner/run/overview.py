@@ -59,6 +59,8 @@ def tell_beginning(
         kept = "randomly chosen responses, as a control experiment"
     elif rs.selection.method != "raft":
         kept = f"up to {rs.top_n_rollouts} correct and wrong responses per prompt, weighted by {rs.selection.method}"
+    if trainer.has_responses and (most := rs.num_rollouts_per_prompt) > rs.top_n_rollouts:
+        kept += f"; prompts have up to {most} responses, and --keep {most} trains on all of them"
     if rs.selection.train_on_truncated:
         kept += ", even if truncated"
     machine = f"{current_device().type}, precision {settings.trainer.precision}"
@@ -70,6 +72,9 @@ def tell_beginning(
     if plan := plan_in_words(cfg):
         note(f"memory     {plan}")
     note(f"prompts    {_prompts_in_words(trainer)}")
+    if (left_out := _num_left_out(trainer)) > 0:
+        which = "the last" if settings.model.data.in_order else "a random"
+        note(f"           each epoch skips {which} {left_out} of them, which do not fill a step")
     for line in (*(f"read as    {understood}" for understood in data_in_words(cfg.model.data)), *reward):
         note(textwrap.fill(line, width=80, subsequent_indent=" " * 11, break_on_hyphens=False))
     if trainer.num_sft_steps:
@@ -108,12 +113,20 @@ def _prompts_in_words(trainer: RSTrainer) -> str:
     return f"{words}, {_part(count_validated(trainer.val_dataloader), held_out)} for validation"
 
 
+def _num_left_out(trainer: RSTrainer) -> int:
+    """Training prompts that an epoch drops, if the run reaches the end of one."""
+    total, per_step = trainer.train_dataloader.batch_sampler.total_samples, trainer.num_prompts_per_step
+    at_end = trainer.consumed_samples + max(0, trainer.max_steps - trainer.step) * per_step
+    return total % per_step if at_end > total - per_step else 0
+
+
 def _part(number: int, whole: int) -> str:
     return f"{number} of {whole}" if number < whole else str(whole)
 
 
-def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, is_exported: bool = False) -> None:
-    heldout, best = read_rollouts(log_dir, "val"), best_checkpoint(log_dir)
+def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None = None) -> None:
+    """Print the results and what to do next. `output` is where the caller exports the model, if it does."""
+    heldout = read_rollouts(log_dir, "val")
     compared = best_in_words(log_dir, heldout)
     for line in [*first_examples(heldout), *changes_in_words(heldout), *compared]:
         note(line)
@@ -122,42 +135,49 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, is_export
     elif trainer.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:
             note(f"budget     {settings.trainer.rs.max_minutes:g} minutes are used up; the same command trains further")
-        num_prompts = trainer.num_steps_per_epoch * trainer.num_prompts_per_step
+        num_prompts = trainer.train_dataloader.batch_sampler.total_samples if trainer.epoch == 0 else 0
         if reasons := reasons_to_continue(heldout, trainer.consumed_samples, num_prompts):
             note(f"continue   {'; '.join(reasons)}")
-            note(f"           {_how_to_continue(trainer, log_dir)}")
+            note(f"           {_how_to_continue(settings, trainer, log_dir, output)}")
     if (log_dir / PAGE).exists():
         note(f"report     {log_dir / PAGE}")
     own = log_dir / "checkpoints" / f"{settings.exp_manager.name}.nemo"
     archive = own if own.exists() else next((log_dir / "checkpoints").glob("*.nemo"), None)
     if archive is None:
         return
-    which = ""
+    remarks = ["LoRA adapters only"] if _has_lora(settings) else []
     if len(compared) > 1:  # the best is not the last
-        which = " (the last)" if step_of_archive(archive) is None else " (the best)"
-    note(f"model      {archive}{which}")
-    model = str(archive)
-    if best is not None:
-        model = str(log_dir)  # which stands for the best
-    elif _has_lora(settings):
-        model = f"{settings.pretrained_checkpoint.restore_from_path} --lora {archive}"
-    original = ""
-    if OmegaConf.select(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
-        original = f" --original {shlex.quote(OmegaConf.select(trainer.model.cfg, 'hf_base_model.name') or 'MODEL')}"
-    if not is_exported:
-        note(f"next       {_command()} convert {model} {log_dir}/hugging_face{original}")
+        remarks.append("the last" if step_of_archive(archive) is None else "the best")
+    note(f"model      {archive}{''.join(f' ({remark})' for remark in remarks)}")
+    if output is None:
+        is_best = best_checkpoint(log_dir) is not None and len(compared) <= 1
+        note(f"next       {_how_to_export(settings, trainer, log_dir, log_dir if is_best else archive)}")
     if settings.model.data.system_prompt:
         note("           The model was trained with a system prompt; use the same one for inference")
 
 
-def _how_to_continue(trainer: RSTrainer, log_dir: Path) -> str:
+def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, model: Path) -> str:
+    """`model` is the run's archive, or its folder, which stands for the best checkpoint."""
+    arguments: list[object] = [model]
+    if model != log_dir and _has_lora(settings):
+        arguments = [settings.pretrained_checkpoint.restore_from_path, "--lora", model]
+    arguments.append(log_dir / "hugging_face")
+    if OmegaConf.select(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
+        arguments += ["--original", OmegaConf.select(trainer.model.cfg, "hf_base_model.name") or "MODEL"]
+    return shlex.join([_command(), "convert", *map(str, arguments)])
+
+
+def _how_to_continue(settings: RunSettings, trainer: RSTrainer, log_dir: Path, output: Path | None) -> str:
     """For as long again. A run of `megatron-rs train` has its settings in a file."""
     file, num_steps = saved_settings(log_dir), 2 * trainer.step - trainer.num_sft_steps
+    if not (settings.exp_manager.resume_if_exists and getattr(trainer.ckpt_callback, "save_last", False)):
+        return "a longer run would start over: resuming needs exp_manager's resume_if_exists and save_last"
     if file is None:
         limits = "" if trainer.is_limited_by_time else f", trainer.rs.max_steps={num_steps} and enough max_epochs"
         return f"run the training script with exp_manager.explicit_log_dir={log_dir}{limits}"
-    command = f"{_command()} train --config {shlex.quote(str(file))}"
-    return command if trainer.is_limited_by_time else f"{command} --max-steps {num_steps}"
+    limit = [] if trainer.is_limited_by_time else ["--max-steps", str(num_steps)]
+    export = [] if output is None else ["--output", str(output)]
+    return shlex.join([_command(), "train", "--config", str(file), *limit, *export])
 
 
 def _command() -> str:

@@ -11,6 +11,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 from omegaconf import DictConfig
 
 from nemo_aligner.device import current_device, lacks_bf16
+from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
 from nemo_aligner.run.command_line import configuration
@@ -47,6 +48,7 @@ def load_policy(path: str | Path, *overrides: str) -> MegatronGPTRSModel:
     path = locate(path)
     with contextlib.ExitStack() as stack:
         archive = stack.enter_context(as_archive(path))
+        check_whole_model(archive)
         machine |= context_of(load_checkpoint_model_config(str(archive)))
         policy = _load(archive, _configuration(machine, overrides))
         if archive != path:  # NeMo takes the tokenizer's files from there whenever it saves the policy

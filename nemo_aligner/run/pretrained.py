@@ -76,6 +76,9 @@ def archive_for_run(model: str | Path, run: Path) -> Path:
         return kept
     path = locate(model)
     if is_archive(path):
+        from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
+
+        check_whole_model(path)
         return path
     try:
         kept.parent.mkdir(parents=True, exist_ok=True)

@@ -8,6 +8,7 @@ from nemo_aligner.convert.hf_source import source_config
 from nemo_aligner.convert.hf_to_nemo import padded_vocab_size
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.run.pretrained import is_archive, is_run
 from nemo_aligner.run.trained import beginning_of, model_of_run
@@ -17,7 +18,11 @@ def config_and_tokenizer(model: str) -> Path:
     """Where they are, without downloading weights. A run or a checkpoint has them in the model that it started from."""
     path = local_model(model, needs_weights=False)
     path = model_of_run(path) if is_run(path) else path
-    return beginning_of(path) if (path / "common.pt").exists() else path
+    if (path / "common.pt").exists():
+        return beginning_of(path)
+    if is_archive(path):
+        check_whole_model(path)
+    return path
 
 
 def stored_config(model: Path) -> DictConfig:

@@ -152,7 +152,7 @@ class ActorSettings(ModelSettings):
             raise ValueError(f"data.seq_length={row} must fit into encoder_seq_length={context}")
         if response >= row:
             raise ValueError(
-                f"rs.length_params.max_length={response} must leave room for a prompt in data.seq_length={row}"
+                f"rs.length_params.max_length={response} must leave room for a prompt in model.data.seq_length={row}"
             )
 
 

@@ -1,5 +1,6 @@
 """What a run has trained: which checkpoint its folder stands for, and a checkpoint as a model."""
 
+import functools
 import tempfile
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.report.best_step import best_checkpoint
 from nemo_aligner.run.converting import convert_apart, kept_for
 
+_note_once = functools.cache(note)  # a command looks a run up for its checks, and again to load it
+
 
 def model_of_run(run: Path) -> Path:
     """The checkpoint that was best on held-out prompts or, if none was kept as such, the last model. Says which.
@@ -22,13 +25,13 @@ def model_of_run(run: Path) -> Path:
     """
     best = best_checkpoint(run)
     if best is not None:
-        note(f"model      {run}: its best checkpoint in validation, from step {read_run_state(best)['step']}")
+        _note_once(f"model      {run}: its best checkpoint in validation, from step {read_run_state(best)['step']}")
         return best
     archives = sorted((run / "checkpoints").glob("*.nemo"), key=lambda path: path.stat().st_mtime)
     last = newest_complete_checkpoint(run / "checkpoints", settles=False) or next(reversed(archives), None)
     if last is None:
         raise ConfigError(f"{run}: this run has not saved a model yet")
-    note(f"model      {run}: its last checkpoint, {last.name}; it has no best one")
+    _note_once(f"model      {run}: its last model, as it has no best one")
     return last
 
 

@@ -64,9 +64,9 @@ class Supervisor:
     """What the caller of `run` does when a run starts, saves and ends. This one locks the folder, and nothing else."""
 
     @property
-    def exports(self) -> bool:
-        """Whether the caller exports the trained model."""
-        return False
+    def output(self) -> Path | None:
+        """Where the caller exports the trained model."""
+        return None
 
     def lock(self, log_dir: Path) -> None:
         hold_log_dir(log_dir)
@@ -205,7 +205,7 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
         supervisor.finished()
-        tell_end(settings, log_dir, rs_trainer, supervisor.exports)
+        tell_end(settings, log_dir, rs_trainer, supervisor.output)
     return is_complete
 
 

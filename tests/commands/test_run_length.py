@@ -34,6 +34,24 @@ def test_a_run_that_has_stopped_early_refuses_changed_settings_at_once(invoke, t
 
 
 @pytest.mark.slow
+def test_a_lora_run_names_what_it_skips_and_how_to_export_it(invoke, tiny_nemo):  # noqa: F811
+    printed = in_a_process("train", tiny_nemo, *DATA, "--batch-size", 6, "--max-length", 4, "--run", "my run", "--lora",
+                           "--epochs", 1)  # fmt: skip
+    adapters = "my run/checkpoints/my run.nemo"
+    assert "each epoch skips a random 4 of them" in printed and f"{adapters} (LoRA adapters only)" in printed
+    assert invoke(*shlex.split(re.search(r"megatron-rs (convert .*)", printed)[1])).exit_code == 0
+    assert Path("my run/hugging_face/config.json").exists()
+    for command in ("train", "evaluate"):
+        result = invoke(command, adapters, *DATA)
+        assert result.exit_code == 2 and "only LoRA adapters; give the run's folder my run," in result.output
+
+
+def test_a_batch_that_the_replicas_cannot_share_is_named_by_its_flag(invoke, tiny_nemo):  # noqa: F811
+    result = invoke("train", tiny_nemo, *DATA, "--batch-size", 4, "--devices", 3, "--dry-run")
+    assert result.exit_code == 2 and "--batch-size 4 must be a multiple of data-parallel replicas=3" in result.output
+
+
+@pytest.mark.slow
 def test_the_printed_command_continues_the_run(invoke, tiny_nemo):  # noqa: F811
     def advice(printed):
         return shlex.split(re.search(r"megatron-rs (train --config .*)", printed)[1])
@@ -42,7 +60,7 @@ def test_the_printed_command_continues_the_run(invoke, tiny_nemo):  # noqa: F811
                            "--max-minutes", 0.0001, "--output", "trained.nemo")  # fmt: skip
     assert "step 1/1" in printed and "only 2 of 16 prompts were used" in printed and Path("trained.nemo").exists()
     printed = in_a_process(*advice(printed))
-    assert "step 2/2" in printed
+    assert "step 2/2" in printed and "written    trained.nemo" in printed and "warning" not in printed
     printed = in_a_process(*advice(printed), "--max-minutes", 10, "--max-steps", 4)
     printed = in_a_process(*advice(printed))
     assert "step 5/8" in printed and "step 8/8" in printed and "train --config" not in printed

@@ -135,7 +135,7 @@ def test_a_run_continues_none_of_another_kind_and_overwrites_nothing(run, tiny_n
     Path("b.jsonl").write_text('{"text": "two", "response": " three"}\n')
     in_a_process("train", tiny_nemo, "--rollouts", "a.jsonl", "--run", "run")
     for name, option, problem in (
-        ("b", [], "error: run holds a run with another model.data.data_prefix, {'train': ['a.jsonl']"),
+        ("b", [], "error: run holds a run with another dataset, {'train': ['a.jsonl']"),
         ("a", ["--output", "rewards.py"], "error: rewards.py exists; give another --output"),
     ):
         result = CliRunner().invoke(

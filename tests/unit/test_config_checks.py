@@ -477,7 +477,7 @@ def test_keys_of_a_subclass_are_warned_of(files, monkeypatch):
         (["model.data.seq_length=5000"], ["model.data.seq_length=5000", "encoder_seq_length=4096"]),
         (
             ["model.data.seq_length=100", "model.rs.length_params.max_length=100"],
-            ["model.rs.length_params.max_length=100", "room for a prompt in data.seq_length=100"],
+            ["model.rs.length_params.max_length=100", "room for a prompt in model.data.seq_length=100"],
         ),
         (["model.rs.length_params.max_length=0"], ["max_length=0 must be greater than 0"]),
         (["model.rs.length_params.min_length=3000"], ["min_length=3000 >= max_length=2048"]),

@@ -35,7 +35,8 @@ def test_the_best_step_is_told_with_its_difference_to_the_last(tmp_path):
     heldout = pd.concat(rollouts(*rewards).assign(step=step) for step, rewards in measured.items())
     first, second = best_in_words(tmp_path, heldout)
     assert first == "best       step 4 with 0.500; the last, 8, has 0.300, -0.200 ± 0.153 on the same prompts"
-    assert "Step 4 was selected" in second
+    assert "Step 4 is no better than the start, 1.000" in second
+    assert "Step 4 was selected" in best_in_words(tmp_path, heldout[heldout.step > 0])[1]
     for data in (pd.DataFrame(), heldout[heldout.step < 8]):
         assert best_in_words(tmp_path, data) == []
     (tmp_path / "checkpoints/gpt-step=8-val_global_rewards=0.300").mkdir(parents=True)

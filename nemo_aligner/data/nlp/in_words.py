@@ -9,7 +9,7 @@ from nemo_aligner.data.nlp.prompt_forms import Reading
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm, read
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.data.nlp.transcripts import is_trained
-from nemo_aligner.errors import one_line
+from nemo_aligner.errors import quoted
 
 _NUM_READ = 100
 
@@ -21,7 +21,7 @@ def prompts_in_words(path: str, form: RecordForm) -> str:
     (source, _), *others = sources.most_common()
     record, reading = next(pair for pair in readings if _source(pair[1], form) == source)
     text = record["text"] if "text" in record else record["messages"][-1]["content"]
-    words = f"{source}, such as {one_line(text, 70)!r}; rewards get {_columns(record, reading) or 'no other column'}"
+    words = f"{source}, such as {quoted(text, 70)}; rewards get {_columns(record, reading) or 'no other column'}"
     if others:
         words += f"; {sum(count for _, count in others)} of {len(readings)} prompts are from {others[0][0]}"
     return words + _doubt(record)
@@ -36,10 +36,10 @@ def responses_in_words(path: str, form: RecordForm) -> str:
     names = {*map(str.lower, RecordFile(path, form.encoding, form.delimiter).columns), *dict(form.columns)}
     if not names & {"reward", "score"}:
         reward += " for all lines, as there is no reward column"
-    answer = repr(one_line(given["response"], 70))
+    answer = quoted(given["response"], 70)
     if "reasoning_content" in given:
-        answer += f" after the reasoning {one_line(given['reasoning_content'], 40)!r}"
-    return f"such as {one_line(text, 70)!r}, answered by {answer}, {reward}{_turns(file, form)}"
+        answer += f" after the reasoning {quoted(given['reasoning_content'], 40)}"
+    return f"responses to prompts such as {quoted(text, 70)}, answered by {answer}, {reward}{_turns(file, form)}"
 
 
 def _turns(file: RolloutFile, form: RecordForm) -> str:
@@ -73,7 +73,7 @@ def _columns(record: dict, reading: Reading) -> str:
     if "answer" not in record:
         return ", ".join(names)
     origin = f", from {reading.answer_column}" if reading.answer_column not in ("", "answer") else ""
-    return ", ".join([f"answer ({one_line(str(record['answer']), 40)!r}{origin})", *names])
+    return ", ".join([f"answer ({quoted(str(record['answer']), 40)}{origin})", *names])
 
 
 def _doubt(record: dict) -> str:

@@ -158,9 +158,10 @@ def answer_to_learn(record: dict, reading: Reading) -> str:
     if not isinstance(answer, str) or not answer.strip():
         found = "" if answer is None else f", and the answer is {one_line(repr(answer), 60)}"
         others = [key for key, value in record.items() if isinstance(value, str) and key not in reading.columns]
+        others = [key for key in others if record[key].strip()]
         raise ValueError(
             f'no text under "response" or "answer"{found}; put the target text there, or name its column, such '
-            f"as 'model.data.columns={{answer: {others[0] if others else '...'}}}'"
+            f"as --columns '{{answer: {others[0] if others else '...'}}}' (model.data.columns)"
         )
     return answer
 

@@ -16,7 +16,7 @@ from nemo_aligner.endpoints.client import ChatClient
 from nemo_aligner.endpoints.options import Option, extra_options
 from nemo_aligner.endpoints.refusals import REQUEST_FAILED, RequestFailed
 from nemo_aligner.endpoints.service import Attempts, ChatService
-from nemo_aligner.errors import one_line
+from nemo_aligner.errors import quoted
 from nemo_aligner.rewards.graders.answers import after_thinking
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.workers.failure import Failure
@@ -98,7 +98,7 @@ class ModelJudge(Grader):
         if rating is not None:
             return float(rating[1]) / 10
         text = text or getattr(reply.message, "refusal", None) or ""
-        raise NoRating(f"the judge's reply ends with no rating: {one_line(text[-100:])!r}" if text else "empty reply")
+        raise NoRating(f"the judge's reply ends with no rating: {quoted(text[-100:])}" if text else "empty reply")
 
     async def _ask(self, chat: list[dict], key: tuple[str, str]) -> Any:
         """The reply's first choice. `key` identifies the request across calls, as its text has a random mark."""

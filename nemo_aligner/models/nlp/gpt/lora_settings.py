@@ -75,6 +75,18 @@ def holds_adapters(path: str | Path) -> bool:
         return (OmegaConf.select(archive.config(), "peft.peft_scheme") or "none") != "none"
 
 
+def check_whole_model(path: Path) -> None:
+    """Raise ConfigError if an archive has only the adapters that a LoRA run or policy has saved."""
+    with opened(path, only={CONFIG_FILE}) as archive:
+        cfg = archive.config()
+    # Other tools' archives may have merged weights and still name the scheme; ours have the section `rs`.
+    if "rs" in cfg and (OmegaConf.select(cfg, "peft.peft_scheme") or "none") != "none":
+        run = f"give the run's folder {path.parents[1]}, or " if path.parent.name == "checkpoints" else ""
+        raise ConfigError(
+            f"{path} has only LoRA adapters; {run}merge them first: megatron-rs convert BASE.nemo merged --lora {path}"
+        )
+
+
 def stored_lora_settings(path: str, key: str = PEFT_KEY) -> LoraSettings:
     """The section `lora_tuning` in an archive of adapters. Raises ConfigError as `stored_lora_config` does."""
     return _stored(stored_lora_config(path, key))

@@ -1,0 +1,9 @@
+"""The line that tells how a file was read."""
+
+from nemo_aligner.data.nlp.in_words import prompts_in_words
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+
+
+def test_the_first_prompt_keeps_its_whitespace(tmp_path):
+    (path := tmp_path / "prompts.jsonl").write_text(r'{"text": " Q:  1\nA:"}')
+    assert r"such as ' Q:  1\nA:';" in prompts_in_words(str(path), RecordForm())
