@@ -111,6 +111,6 @@ class HealthWatch:
             if name in first and name in metrics
         ]
         log.warning(
-            f"the policy has collapsed: since step {began + 1}, train_rollouts/{', '.join(changes)}; resume from an "
-            "earlier checkpoint with a lower model.optim.lr"
+            f"the policy has collapsed: since step {began + 1}, train_rollouts/{', '.join(changes)}; start a new "
+            "run with a lower model.optim.lr, from the original model or a checkpoint before the collapse"
         )

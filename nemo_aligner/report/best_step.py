@@ -50,26 +50,29 @@ def best_in_words(run: Path, heldout: pd.DataFrame) -> list[str]:
     rewards, last = trained.groupby("step").reward.mean(), trained.step.max()
     kept = _STEP.search(getattr(best_checkpoint(run), "name", ""))
     best = int(kept[1]) if kept and int(kept[1]) in rewards.index else rewards.idxmax()
-    if best == last:
-        return [f"best       step {last}, the last"]
-    change, error = difference(*(trained[trained.step == step] for step in (best, last)))
     start = heldout[heldout.step == 0].reward.mean()
+    if best == last:
+        return [
+            f"best       step {last}, the last" + (f", but the start had {start:.3f}" if start > rewards[best] else "")
+        ]
+    change, error = difference(*(trained[trained.step == step] for step in (best, last)))
     caution = "was selected on these prompts, so its score is slightly optimistic"
     if start >= rewards[best]:
         caution = f"is no better than the start, {start:.3f}"
     return [
         f"best       step {best} with {rewards[best]:.3f}; the last, {last}, has {rewards[last]:.3f}, "
         f"{with_error(change, error, '+')} on the same prompts",
-        f"           Step {best} {caution}." + (f" To use it, give {run} as the model." if kept else ""),
+        f"           Step {best} {caution}." + (f" Given as a model, {run} means step {best}." if kept else ""),
     ]
 
 
-def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int) -> list[str]:
+def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int = 0) -> list[str]:
     """Why more steps may help, in words; nothing if the model is clearly worse than it has been.
 
     Args:
         heldout: the rollouts of all validations, as `read_rollouts` has them.
         num_seen, num_prompts: prompts that the run has trained on, and those of an epoch.
+        num_sft_steps: their gains are no reason, as more steps are not SFT.
     """
     reasons = []
     if not heldout.empty:
@@ -78,7 +81,7 @@ def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int) 
         change, error = difference(of_step[best], of_step[last])
         if change < -SURE * error:
             return []
-        if middle := max((step for step in of_step if step <= last / 2), default=0):
+        if middle := max((step for step in of_step if step <= (num_sft_steps + last) / 2), default=0):
             change, error = difference(of_step[middle], of_step[last])
             if change > SURE * error:
                 reasons.append(f"still improving, by {with_error(change, error, '+')} since step {middle}")

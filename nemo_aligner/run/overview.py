@@ -64,7 +64,7 @@ def tell_beginning(
     if rs.selection.train_on_truncated:
         kept += ", even if truncated"
     machine = f"{current_device().type}, precision {settings.trainer.precision}"
-    note(f"model      {name}, {size:,.0f} million parameters; {machine}")
+    note(f"model      {name}, {size:,.{0 if size >= 10 else 1}f} million parameters; {machine}")
     if _has_lora(settings):
         lora, trainable = cfg.model.peft.lora_tuning, _millions(x for x in model.parameters() if x.requires_grad)
         targets = ", ".join(lora.target_modules)
@@ -136,7 +136,7 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: P
         if trainer.is_limited_by_time:
             note(f"budget     {settings.trainer.rs.max_minutes:g} minutes are used up; the same command trains further")
         num_prompts = trainer.train_dataloader.batch_sampler.total_samples if trainer.epoch == 0 else 0
-        if reasons := reasons_to_continue(heldout, trainer.consumed_samples, num_prompts):
+        if reasons := reasons_to_continue(heldout, trainer.consumed_samples, num_prompts, trainer.num_sft_steps):
             note(f"continue   {'; '.join(reasons)}")
             note(f"           {_how_to_continue(settings, trainer, log_dir, output)}")
     if (log_dir / PAGE).exists():
@@ -148,7 +148,7 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: P
     remarks = ["LoRA adapters only"] if _has_lora(settings) else []
     if len(compared) > 1:  # the best is not the last
         remarks.append("the last" if step_of_archive(archive) is None else "the best")
-    note(f"model      {archive}{''.join(f' ({remark})' for remark in remarks)}")
+    note(f"model      {archive}" + (f" ({'; '.join(remarks)})" if remarks else ""))
     if output is None:
         is_best = best_checkpoint(log_dir) is not None and len(compared) <= 1
         note(f"next       {_how_to_export(settings, trainer, log_dir, log_dir if is_best else archive)}")
@@ -169,7 +169,7 @@ def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, mod
 
 def _how_to_continue(settings: RunSettings, trainer: RSTrainer, log_dir: Path, output: Path | None) -> str:
     """For as long again. A run of `megatron-rs train` has its settings in a file."""
-    file, num_steps = saved_settings(log_dir), 2 * trainer.step - trainer.num_sft_steps
+    file, num_steps = saved_settings(log_dir), 2 * (trainer.step - trainer.num_sft_steps)
     if not (settings.exp_manager.resume_if_exists and getattr(trainer.ckpt_callback, "save_last", False)):
         return "a longer run would start over: resuming needs exp_manager's resume_if_exists and save_last"
     if file is None:

@@ -17,7 +17,7 @@ from nemo_aligner.run.trained import beginning_of, model_of_run
 def config_and_tokenizer(model: str) -> Path:
     """Where they are, without downloading weights. A run or a checkpoint has them in the model that it started from."""
     path = local_model(model, needs_weights=False)
-    path = model_of_run(path) if is_run(path) else path
+    path = model_of_run(path, quiet=True) if is_run(path) else path
     if (path / "common.pt").exists():
         return beginning_of(path)
     if is_archive(path):

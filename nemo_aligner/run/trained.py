@@ -1,6 +1,5 @@
 """What a run has trained: which checkpoint its folder stands for, and a checkpoint as a model."""
 
-import functools
 import tempfile
 from pathlib import Path
 
@@ -14,24 +13,24 @@ from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.report.best_step import best_checkpoint
 from nemo_aligner.run.converting import convert_apart, kept_for
 
-_note_once = functools.cache(note)  # a command looks a run up for its checks, and again to load it
 
+def model_of_run(run: Path, quiet: bool = False) -> Path:
+    """The checkpoint that was best on held-out prompts or, if none was kept as such, the last model.
 
-def model_of_run(run: Path) -> Path:
-    """The checkpoint that was best on held-out prompts or, if none was kept as such, the last model. Says which.
+    Says which, unless `quiet`.
 
     Raises:
         ConfigError: if there is none yet.
     """
-    best = best_checkpoint(run)
+    best, say = best_checkpoint(run), log.info if quiet else note
     if best is not None:
-        _note_once(f"model      {run}: its best checkpoint in validation, from step {read_run_state(best)['step']}")
+        say(f"model      {run}: its best checkpoint in validation, from step {read_run_state(best)['step']}")
         return best
     archives = sorted((run / "checkpoints").glob("*.nemo"), key=lambda path: path.stat().st_mtime)
     last = newest_complete_checkpoint(run / "checkpoints", settles=False) or next(reversed(archives), None)
     if last is None:
         raise ConfigError(f"{run}: this run has not saved a model yet")
-    _note_once(f"model      {run}: its last model, as it has no best one")
+    say(f"model      {run}: its last model, as it has no best one")
     return last
 
 

@@ -115,6 +115,11 @@ def test_reasons_to_continue(solved, num_seen, expected):
     assert reasons_to_continue(validations(solved), num_seen, 7345) == expected
 
 
+def test_gains_of_the_sft_warm_up_are_no_reason_to_continue():
+    heldout = validations({0: 0, 10: 0, 25: 40, 27: 40})
+    assert reasons_to_continue(heldout, 1, 1) and not reasons_to_continue(heldout, 1, 1, num_sft_steps=25)
+
+
 @pytest.mark.parametrize(
     ("flags", "budget", "num_prompts"),
     [([], 4, 32), (["--keep", 2], 8, 16), (["--keep", 1, "-n", 32], 32, 16), (["-n", 8], None, 16)],

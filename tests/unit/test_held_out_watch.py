@@ -41,7 +41,7 @@ def test_the_best_step_is_told_with_its_difference_to_the_last(tmp_path):
         assert best_in_words(tmp_path, data) == []
     (tmp_path / "checkpoints/gpt-step=8-val_global_rewards=0.300").mkdir(parents=True)
     (tmp_path / "checkpoints/gpt-step=8-val_global_rewards=0.300/metadata.json").touch()
-    assert best_in_words(tmp_path, heldout) == ["best       step 8, the last"]  # the one that was kept
+    assert best_in_words(tmp_path, heldout) == ["best       step 8, the last, but the start had 1.000"]  # it was kept
 
 
 def test_the_best_checkpoint_is_that_of_the_metric_that_the_run_ranks_by(tmp_path):

@@ -389,7 +389,9 @@ def test_an_empty_batch_is_not_sent_to_the_function():
 @pytest.mark.parametrize("value", [float("nan"), -float("inf"), 1e39, 10**60, np.float32("nan")])
 def test_a_value_that_is_not_finite_names_its_row(value):
     message = str(reward_error(lambda prompts, responses, **columns: [0.0, value]))
-    assert "which is not a finite float32, for row 1 of 2, prompt 'two plus two?', record {'answer': 'four'}" in message
+    assert (
+        "which is not a finite float32, for row 1 of 2, prompt 'two plus\\ntwo?', record {'answer': 'four'}" in message
+    )
 
 
 @pytest.mark.parametrize("value", ["1.0", [1.0], {}, 1j, np.array([1.0])])
@@ -421,7 +423,7 @@ def test_an_exception_names_the_row_that_caused_it():
         return [{"two": 1.0}[record["answer"]] for record in records]
 
     error = reward_error(judge)
-    assert "raised KeyError: 'four' for row 1 of 2, prompt 'two plus two?'" in str(error)
+    assert "raised KeyError: 'four' for row 1 of 2, prompt 'two plus\\ntwo?'" in str(error)
     assert isinstance(error.__cause__, KeyError)
 
 

@@ -168,7 +168,7 @@ FIRST = {"global_rewards": 0.2, "global_rewards_stderr": 0.05, "entropy": 1.2, "
     "later, said",
     [
         ({"entropy": 0.2, "global_rewards": 0.05}, "global_rewards from 0.20 to 0.05, entropy from 1.20 to 0.20, fr"),
-        ({"fraction_finished": 0.3}, "fraction_finished from 0.80 to 0.30; resume"),
+        ({"fraction_finished": 0.3}, "fraction_finished from 0.80 to 0.30; start a new run"),
         ({"entropy": 0.2, "global_rewards": 0.21}, None),  # it is sure, and may well be right
         ({"entropy": 0.4, "global_rewards": 0.05}, None),
         ({"global_rewards": 0.0}, None),  # harder prompts

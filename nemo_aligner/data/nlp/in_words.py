@@ -20,8 +20,7 @@ def prompts_in_words(path: str, form: RecordForm) -> str:
     sources = Counter(_source(reading, form) for _, reading in readings)
     (source, _), *others = sources.most_common()
     record, reading = next(pair for pair in readings if _source(pair[1], form) == source)
-    text = record["text"] if "text" in record else record["messages"][-1]["content"]
-    words = f"{source}, such as {quoted(text, 70)}; rewards get {_columns(record, reading) or 'no other column'}"
+    words = f"{source}, such as {_prompt(record)}; rewards get {_columns(record, reading) or 'no other column'}"
     if others:
         words += f"; {sum(count for _, count in others)} of {len(readings)} prompts are from {others[0][0]}"
     return words + _doubt(record)
@@ -31,7 +30,7 @@ def responses_in_words(path: str, form: RecordForm) -> str:
     """The first prompt of a file of responses, with the first of these."""
     file = RolloutFile(path, form)
     first = file[0]
-    text, given = first["text"] if "text" in first else first["messages"][-1]["content"], first["rollouts"][0]
+    given = first["rollouts"][0]
     reward = "no reward" if given["reward"] is None else f"reward {given['reward']:g}"
     names = {*map(str.lower, RecordFile(path, form.encoding, form.delimiter).columns), *dict(form.columns)}
     if not names & {"reward", "score"}:
@@ -39,7 +38,17 @@ def responses_in_words(path: str, form: RecordForm) -> str:
     answer = quoted(given["response"], 70)
     if "reasoning_content" in given:
         answer += f" after the reasoning {quoted(given['reasoning_content'], 40)}"
-    return f"responses to prompts such as {quoted(text, 70)}, answered by {answer}, {reward}{_turns(file, form)}"
+    return f"responses to prompts such as {_prompt(first)}, answered by {answer}, {reward}{_turns(file, form)}"
+
+
+def _prompt(record: dict) -> str:
+    if "text" in record:
+        return quoted(record["text"], 70)
+    first, last = record["messages"][0], record["messages"][-1]
+    has_system = first is not last and first["role"] == "system"
+    return quoted(last["content"], 70) + (
+        f" after the system message {quoted(first['content'], 40)}" if has_system else ""
+    )
 
 
 def _turns(file: RolloutFile, form: RecordForm) -> str:
