@@ -136,6 +136,7 @@ class RSTrainer(Position):
             sizes = model.cfg.data.seq_length, model.length_params["max_length"]
             answers = OwnAnswers(train_dataloader.dataset, model.tokenizer, *sizes)
             self.given_phase = RolloutPhase(answers, *of_phases)
+        self.has_updated: bool | None = None  # whether this start has changed the weights; None before its first step
         self._saved_step = 0
         self._untrained: list[Rollout] | None = None  # of the current step, without unscored surplus
         self._is_in_step = False
@@ -306,6 +307,7 @@ class RSTrainer(Position):
         if loss is None:
             raise ValueError("run_training got no batch: there are no rollouts to train on")
         self._warn_of_empty_batches(trained_rows)
+        self.has_updated = self.has_updated or any(trained_rows)
         with self.timer("optimizer"):
             self.model.finish_training()
             self.optimizer.zero_grad()

@@ -59,6 +59,7 @@ _OURS = {
     "kl_coef": "--kl-penalty",
     "mask_truncated_completions": "nothing, as that is the default; --train-on-truncated turns it off",
 }
+_MAPPINGS = ("--columns", "--extra-body")
 
 
 def pointer(name: str) -> str | None:
@@ -68,13 +69,18 @@ def pointer(name: str) -> str | None:
 
 
 class CommandWithPointers(TyperCommand):
-    """Answers an unknown option that TRL or vLLM has with our name for it."""
+    """Answers an unknown option that TRL or vLLM has with our name for it, and warns of a repeated mapping."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         known = {name for parameter in self.params for name in parameter.opts}
-        for name in (argument.partition("=")[0] for argument in args if argument.startswith("--")):
+        given = [argument.partition("=")[0] for argument in args if argument.startswith("--")]
+        for name in given:
             if name not in known and (advice := pointer(name)):
                 raise typer.BadParameter(advice, ctx)
+        for name in _MAPPINGS:
+            if given.count(name) > 1:
+                warning = f"only the last {name} is used; put all entries in one mapping, as in '{{a: b, c: d}}'"
+                typer.echo(f"warning: {warning}", err=True)
         return super().parse_args(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:

@@ -227,6 +227,12 @@ def _for_responses(data: Data, cfg: DictConfig) -> Choices:
     most = max(len(prompt["rollouts"]) for prompt in prompts)
     yield "model.rs.num_rollouts_per_prompt", max(most, cfg.model.rs.top_n_rollouts)
     yield from _for_steps(len(prompts), cfg, data.updates or 1)
+    if most > 1 and len(prompts) < cfg.model.rs.num_rollout_samples:
+        raise ConfigError(
+            f"{', '.join(data.trained)}: lines with the same prompt form a group, and the {len(prompts)} groups are "
+            f"fewer than model.rs.num_rollout_samples={cfg.model.rs.num_rollout_samples}; lower it. --keep {most} "
+            "trains on all responses of a group"
+        )
 
 
 def _prompts_per_update(cfg: DictConfig) -> int:

@@ -1,6 +1,7 @@
 """Keeps the page of a run up to date while it trains."""
 
 import os
+import signal
 import subprocess
 from pathlib import Path
 
@@ -45,7 +46,7 @@ class BackgroundPage:
         if self._writer is None:
             return
         _, errors = self._writer.communicate()
-        if self._writer.returncode != 0:
+        if self._writer.returncode not in (0, -signal.SIGINT):  # Ctrl-C reaches it too, and `finish` follows
             reason = (errors.strip().splitlines() or ["it was killed"])[-1]
             log.warning(f"{self._run / PAGE} is not up to date: {reason}")
         self._writer = None

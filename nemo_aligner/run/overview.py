@@ -64,6 +64,8 @@ def tell_beginning(
     if rs.selection.train_on_truncated:
         kept += ", even if truncated"
     machine = f"{current_device().type}, precision {settings.trainer.precision}"
+    if (num_ranks := torch.distributed.get_world_size()) > 1:
+        machine += f", {num_ranks} processes"
     note(f"model      {name}, {size:,.{0 if size >= 10 else 1}f} million parameters; {machine}")
     if _has_lora(settings):
         lora, trainable = cfg.model.peft.lora_tuning, _millions(x for x in model.parameters() if x.requires_grad)
@@ -79,6 +81,8 @@ def tell_beginning(
         note(textwrap.fill(line, width=80, subsequent_indent=" " * 11, break_on_hyphens=False))
     if trainer.num_sft_steps:
         note(f"SFT        the first {trainer.num_sft_steps} steps train on the reference answers")
+    if tools := [*filter(None, [rs.environment.target]), *(rs.environment.tools or ())]:
+        note(f"tools      {', '.join(tools)}; up to {rs.environment.max_turns} turns, each with the token limit below")
     note(f"each step  {each_step}")
     note(textwrap.fill(f"trains on  {kept}", width=80, subsequent_indent=" " * 11))
     note(f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}")
@@ -130,7 +134,9 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: P
     compared = best_in_words(log_dir, heldout)
     for line in [*first_examples(heldout), *changes_in_words(heldout), *compared]:
         note(line)
-    if trainer.text.suspects_hacking:
+    if trainer.has_updated is False:
+        note("caution    these steps had no response to train on, and did not change the model")
+    elif trainer.text.suspects_hacking:
         note("caution    the responses degenerated while the reward rose; read some before you use this model")
     elif trainer.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:

@@ -30,7 +30,7 @@ def model_of_run(run: Path, quiet: bool = False) -> Path:
     last = newest_complete_checkpoint(run / "checkpoints", settles=False) or next(reversed(archives), None)
     if last is None:
         raise ConfigError(f"{run}: this run has not saved a model yet")
-    say(f"model      {run}: its last model, as it has no best one")
+    say(f"model      {run}: its last checkpoint, {last.name}; it has no best one")
     return last
 
 

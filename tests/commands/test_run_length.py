@@ -46,6 +46,24 @@ def test_a_lora_run_names_what_it_skips_and_how_to_export_it(invoke, tiny_nemo):
         assert result.exit_code == 2 and "only LoRA adapters; give the run's folder my run," in result.output
 
 
+@pytest.mark.slow
+def test_a_run_that_trained_on_nothing_says_so(invoke, tiny_nemo):  # noqa: F811
+    printed = in_a_process("train", tiny_nemo, *DATA, "--batch-size", 2, "--max-length", 4, "--max-steps", 1,
+                           "--min-reward", 1000)  # fmt: skip
+    assert "did not change the model" in printed and "train --config" not in printed
+
+
+def test_a_repeated_mapping_gets_a_warning(invoke):  # noqa: F811
+    result = invoke("train", "--columns", "{messages: text}", "--columns={answer: code}", "--help")
+    assert "warning: only the last --columns is used" in result.output
+
+
+def test_too_few_groups_of_responses_are_explained(invoke, tiny_nemo):  # noqa: F811
+    Path("two.jsonl").write_text("".join(f'{{"text": "w{row % 2}", "response": "w{row}"}}\n' for row in range(6)))
+    result = invoke("train", tiny_nemo, "--rollouts", "two.jsonl", "--batch-size", 4, "--dry-run")
+    assert result.exit_code == 2 and "the 2 groups are fewer than --batch-size 4" in result.output
+
+
 def test_a_batch_that_the_replicas_cannot_share_is_named_by_its_flag(invoke, tiny_nemo):  # noqa: F811
     result = invoke("train", tiny_nemo, *DATA, "--batch-size", 4, "--devices", 3, "--dry-run")
     assert result.exit_code == 2 and "--batch-size 4 must be a multiple of data-parallel replicas=3" in result.output

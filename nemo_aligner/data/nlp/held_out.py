@@ -14,7 +14,7 @@ from omegaconf import DictConfig
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, TASK_INDEX, RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.settings import DataSettings
-from nemo_aligner.log import log
+from nemo_aligner.log import log, note
 from nemo_aligner.terminal import counting
 
 _VERSIONS = "versions.json"
@@ -136,6 +136,9 @@ class KeptPrompts:
         chosen = [[(file, rows) for rows in split] for file, split in zip(files, splits, strict=True)]
         prompt = DataSettings.view(data).system_prompt
         if not self._has_begun:
+            num_copies = sum(map(len, files)) - sum(len(rows) for split in splits for rows in split)
+            if num_copies > 0 and DataSettings.view(data).held_out is not None:
+                note(f"skipped    {num_copies:,} prompts that duplicate a validation prompt")
             held_out = {
                 _name(split, number): of_file[_SPLITS.index(split)]
                 for number, of_file in enumerate(chosen)

@@ -160,8 +160,8 @@ def answer_to_learn(record: dict, reading: Reading) -> str:
         others = [key for key, value in record.items() if isinstance(value, str) and key not in reading.columns]
         others = [key for key in others if record[key].strip()]
         raise ValueError(
-            f'no text under "response" or "answer"{found}; put the target text there, or name its column, such '
-            f"as --columns '{{answer: {others[0] if others else '...'}}}' (model.data.columns)"
+            f'no text under "response" or "answer"{found}; put the target text there, or name its column: add an '
+            f"entry such as {{answer: {others[0] if others else '...'}}} to the mapping --columns (model.data.columns)"
         )
     return answer
 
