@@ -75,7 +75,7 @@ def test_the_printed_command_continues_the_run(invoke, tiny_nemo):  # noqa: F811
         return shlex.split(re.search(r"megatron-rs (train --config .*)", printed)[1])
 
     printed = in_a_process("train", tiny_nemo, *DATA, "--batch-size", 2, "--max-length", 4, "--run", "my run",
-                           "--max-minutes", 0.0001, "--output", "trained.nemo")  # fmt: skip
+                           "--max-minutes", 0.0001, "--output", "trained.nemo", "--train-on-truncated")  # fmt: skip
     assert "step 1/1" in printed and "only 2 of 16 prompts were used" in printed and Path("trained.nemo").exists()
     printed = in_a_process(*advice(printed))
     assert "step 2/2" in printed and "written    trained.nemo" in printed and "warning" not in printed
