@@ -41,10 +41,13 @@ class BadAnswer(Exception):
 
 def one_line(text: str, limit: int = 300) -> str:
     """`text` with runs of whitespace collapsed to one space, truncated to `limit` characters."""
-    text = " ".join(text.split())
-    return text if len(text) <= limit else text[: limit - 3] + "..."
+    return _truncated(" ".join(text.split()), limit)
 
 
 def quoted(text: str, limit: int = 300) -> str:
     """The user's `text` as a Python literal on one line, with its whitespace, truncated to `limit` characters."""
-    return repr(text if len(text) <= limit else text[: limit - 3] + "...")
+    return repr(_truncated(text, limit))
+
+
+def _truncated(text: str, limit: int) -> str:
+    return text if len(text) <= limit else text[: limit - 3] + "..."

@@ -171,7 +171,8 @@ def flags_by_key(flags: Mapping[str, Any], settings: Sequence[str]) -> dict[str,
         return {}
     keys = {flag: _KEYS[flag] for flag in _NAMED_IN_MESSAGES}
     keys |= {"run": "exp_manager.explicit_log_dir", "epochs": "trainer.rs.max_epochs"}
-    return {key: _spelled(flag) for flag, key in keys.items() if key not in _typed_keys(settings)}
+    typed = _typed_keys(settings)
+    return {key: _spelled(flag) for flag, key in keys.items() if key not in typed}
 
 
 def _typed_keys(settings: Sequence[str]) -> list[str]:

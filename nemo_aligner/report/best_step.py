@@ -62,7 +62,7 @@ def best_in_words(run: Path, heldout: pd.DataFrame) -> list[str]:
     return [
         f"best       step {best} with {rewards[best]:.3f}; the last, {last}, has {rewards[last]:.3f}, "
         f"{with_error(change, error, '+')} on the same prompts",
-        f"           Step {best} {caution}." + (f" Given as a model, {run} means step {best}." if kept else ""),
+        f"           Step {best} {caution}." + (f" Pass {run} as a model to load step {best}." if kept else ""),
     ]
 
 
@@ -72,7 +72,7 @@ def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, 
     Args:
         heldout: the rollouts of all validations, as `read_rollouts` has them.
         num_seen, num_prompts: prompts that the run has trained on, and those of an epoch.
-        num_sft_steps: their gains are no reason, as more steps are not SFT.
+        num_sft_steps: steps of the SFT warm-up. Their gains are ignored, because further steps would not be SFT.
     """
     reasons = []
     if not heldout.empty:

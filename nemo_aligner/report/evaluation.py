@@ -55,7 +55,7 @@ def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.
     title += "" if threshold is None else f"; a response passes with a reward of {threshold:g} or more"
     sizes = pd.concat([rollouts.groupby("prompt").size() for rollouts in models.values()])
     if threshold is not None and sizes.min() < sizes.max():
-        title += f"; prompts have {sizes.min()} to {sizes.max()} responses, and pass@k counts those that they have"
+        title += f"; prompts have {sizes.min()} to {sizes.max()} responses, so k in pass@k varies by prompt"
     return title, comparison(models, "difference", threshold)
 
 

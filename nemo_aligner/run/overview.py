@@ -82,7 +82,7 @@ def tell_beginning(
     if trainer.num_sft_steps:
         note(f"SFT        the first {trainer.num_sft_steps} steps train on the reference answers")
     if tools := [*filter(None, [rs.environment.target]), *(rs.environment.tools or ())]:
-        note(f"tools      {', '.join(tools)}; up to {rs.environment.max_turns} turns, each with the token limit below")
+        note(f"tools      {', '.join(tools)}; up to {rs.environment.max_turns} turns; the token limit is per turn")
     note(f"each step  {each_step}")
     note(textwrap.fill(f"trains on  {kept}", width=80, subsequent_indent=" " * 11))
     note(f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}")
@@ -110,8 +110,7 @@ def _has_lora(settings: RunSettings) -> bool:
 def _prompts_in_words(trainer: RSTrainer) -> str:
     """How many are used, of those that there are."""
     there, held_out = (of.batch_sampler.total_samples for of in (trainer.train_dataloader, trainer.val_dataloader))
-    to_come = max(0, trainer.max_steps - trainer.step) * trainer.num_prompts_per_step
-    words = f"{_part(trainer.consumed_samples + to_come, there)} for training"
+    words = f"{_part(_consumed_at_end(trainer), there)} for training"
     if trainer.cfg.val_check_interval == 0:
         return words
     return f"{words}, {_part(count_validated(trainer.val_dataloader), held_out)} for validation"
@@ -120,8 +119,11 @@ def _prompts_in_words(trainer: RSTrainer) -> str:
 def _num_left_out(trainer: RSTrainer) -> int:
     """Training prompts that an epoch drops, if the run reaches the end of one."""
     total, per_step = trainer.train_dataloader.batch_sampler.total_samples, trainer.num_prompts_per_step
-    at_end = trainer.consumed_samples + max(0, trainer.max_steps - trainer.step) * per_step
-    return total % per_step if at_end > total - per_step else 0
+    return total % per_step if _consumed_at_end(trainer) > total - per_step else 0
+
+
+def _consumed_at_end(trainer: RSTrainer) -> int:
+    return trainer.consumed_samples + max(0, trainer.max_steps - trainer.step) * trainer.num_prompts_per_step
 
 
 def _part(number: int, whole: int) -> str:

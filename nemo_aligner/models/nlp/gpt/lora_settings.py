@@ -72,7 +72,11 @@ def stored_lora_config(path: str, key: str = PEFT_KEY) -> DictConfig:
 def holds_adapters(path: str | Path) -> bool:
     """Whether a complete archive is one of adapters alone."""
     with opened(path, "--input", only={CONFIG_FILE}) as archive:
-        return (OmegaConf.select(archive.config(), "peft.peft_scheme") or "none") != "none"
+        return _names_a_scheme(archive.config())
+
+
+def _names_a_scheme(stored: DictConfig) -> bool:
+    return (OmegaConf.select(stored, "peft.peft_scheme") or "none") != "none"
 
 
 def check_whole_model(path: Path) -> None:
@@ -80,7 +84,7 @@ def check_whole_model(path: Path) -> None:
     with opened(path, only={CONFIG_FILE}) as archive:
         cfg = archive.config()
     # Other tools' archives may have merged weights and still name the scheme; ours have the section `rs`.
-    if "rs" in cfg and (OmegaConf.select(cfg, "peft.peft_scheme") or "none") != "none":
+    if "rs" in cfg and _names_a_scheme(cfg):
         run = f"give the run's folder {path.parents[1]}, or " if path.parent.name == "checkpoints" else ""
         raise ConfigError(
             f"{path} has only LoRA adapters; {run}merge them first: megatron-rs convert BASE.nemo merged --lora {path}"
