@@ -2,7 +2,7 @@
 
 import pytest
 
-NEWEST_RELEASE = "8518ac0"  # its folder in tests/released
+NEWEST_RELEASE = "0a56f50"  # its folder in tests/released
 
 
 def slow_except(cases, *quick):
