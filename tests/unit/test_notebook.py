@@ -2,9 +2,7 @@
 
 from pathlib import Path
 
-import nbformat
 import pytest
-from nbclient import NotebookClient
 
 pytestmark = pytest.mark.slow
 
@@ -12,6 +10,9 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_a_model_learns_by_hand(smollm2, tmp_path):  # which is there, as a download would show its progress
+    import nbformat  # `make test` collects this file without installing Jupyter
+    from nbclient import NotebookClient
+
     for name in ("examples", "runs"):
         (tmp_path / name).mkdir()
     notebook = nbformat.read(ROOT / "examples/by_hand.ipynb", as_version=4)

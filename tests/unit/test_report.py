@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from playwright.sync_api import Page, sync_playwright
 from torch.utils.tensorboard import SummaryWriter
 
 from nemo_aligner.errors import ConfigError
@@ -150,6 +149,8 @@ def test_a_folder_without_rollouts_is_refused(tmp_path):
 
 @pytest.fixture(scope="module")
 def browser():
+    from playwright.sync_api import sync_playwright  # `make test` collects this file without installing it
+
     with sync_playwright() as playwright:
         installed = next(filter(None, map(shutil.which, ("chromium", "google-chrome"))), None)
         if installed is None and not Path(playwright.chromium.executable_path).exists():
@@ -160,7 +161,7 @@ def browser():
 
 
 @pytest.fixture
-def page(run, browser) -> Page:
+def page(run, browser):
     """The run's page in a browser, which has no errors to report and fetches nothing."""
     troubles = []
     page = browser.new_page(viewport={"width": 390, "height": 844})
