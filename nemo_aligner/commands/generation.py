@@ -23,7 +23,7 @@ from nemo_aligner.offline.settings import DatasetSettings, OfflineSettings, is_e
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.outputs import Outputs, checksums
+from nemo_aligner.run.outputs import Outputs, checksums_in
 
 
 @ending_in_one_line()
@@ -74,7 +74,7 @@ def _claim_released_outputs(
         if again:
             write_dataset(sampler.groups(), selection, again.get("rollouts"), again.get("dataset"), again.get("failed"))
         for kind in (kind for kind in again if again[kind].exists()):
-            owner.outputs.adopt(existing[kind], checksums(again[kind]))
+            owner.outputs.adopt(existing[kind], checksums_in(again[kind]))
     for path in filter(None, paths.values()):
         owner.claim_output(path, is_resumed=True)
 

@@ -4,7 +4,6 @@ Callers get a hard link or a copy, so the cache can be deleted at any time.
 """
 
 import contextlib
-import functools
 import hashlib
 import json
 import shutil
@@ -16,8 +15,9 @@ from huggingface_hub.utils import WeakFileLock
 
 from nemo_aligner import convert
 from nemo_aligner.package_info import __version__
+from nemo_aligner.run.checksums import checksums
 from nemo_aligner.run.converting import convert_apart
-from nemo_aligner.run.outputs import checksum, write_atomically
+from nemo_aligner.run.outputs import write_atomically
 
 MAX_MODELS = 4
 # A conversion needs two copies at its peak, and float32 doubles the size of most published weights.
@@ -84,14 +84,7 @@ def _is_intact(entry: Path) -> bool:
 
 
 def _checksums(entry: Path) -> str:
-    files = [(entry / name, (entry / name).stat()) for name in (_ARCHIVE, _WARNINGS)]
-    return " ".join(_checksum(path, (found.st_ino, found.st_size, found.st_ctime_ns)) for path, found in files)
-
-
-@functools.cache
-def _checksum(file: Path, version: tuple[int, ...]) -> str:
-    """A run asks for its entry twice, and reading a large model takes seconds."""
-    return checksum(file)
+    return " ".join(checksums([entry / _ARCHIVE, entry / _WARNINGS]))
 
 
 def _key(files: list[Path], precision: str | None) -> str:

@@ -11,22 +11,14 @@ import itertools
 import json
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.run.checksums import checksums, hashing
 
 _TAKEN = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR)  # errors of linking and renaming
 Checksums = dict[str, str]  # by the path of each file within an output; "." for an output that is a file
-
-
-def checksum(file: Path) -> str:
-    """SHA-256 of a file's content, in hexadecimal."""
-    digest = hashlib.sha256()
-    with open(file, "rb") as content:
-        while block := content.read(1 << 20):
-            digest.update(block)
-    return digest.hexdigest()
 
 
 def write_atomically(file: Path, text: str) -> None:
@@ -86,7 +78,7 @@ class Outputs:
 
     def adopt(self, path: Path, files: Checksums | None = None) -> None:
         """Count these files of `path` as the run's own; by default, all that it has now."""
-        self._written[self._key(path)] = [checksums(path) if files is None else files]
+        self._written[self._key(path)] = [checksums_in(path) if files is None else files]
 
     def disown(self) -> None:
         """For a new run in the folder of another one, whose outputs must stay."""
@@ -104,7 +96,7 @@ class Outputs:
         if self._sources.get(self._key(path)) != source:
             return False
         (files,) = self._written[self._key(path)]
-        return all(_has(path / name, {digest}) for name, digest in files.items())
+        return _present(path, files) == files
 
     @contextlib.contextmanager
     def staging(self, path: Path) -> Iterator[Path]:
@@ -124,20 +116,25 @@ class Outputs:
                 for each in created:
                     each.rmdir()
 
-    def publish(self, staged: Path, path: Path, source: str | None = None) -> Path:
+    def publish(self, staged: Path, path: Path, source: str | None = None, files: Checksums | None = None) -> Path:
         """Move a file or folder to `path` or, if that is taken, to NAME-2, NAME-3 and so on. Returns where it is.
 
         Args:
             staged: from `staging`. If nothing was written there, an earlier version of the output is removed.
             source: identifies what it was made from; see `holds`.
+            files: the checksums of `staged`, if they are known.
         """
         if not staged.exists():
             self.withdraw(path)
             return path
-        files = checksums(staged)
-        for name in files:
-            with open(staged / name, "rb") as file:
-                os.fsync(file.fileno())
+        names = _names_in(staged)
+        if self._record is None:  # no later command will ask whether these files are unchanged
+            files = dict.fromkeys(names, "")
+        with hashing([] if files else [staged / name for name in names]) as result:
+            for name in names:
+                with open(staged / name, "rb") as file:
+                    os.fsync(file.fileno())
+            files = files or dict(zip(names, result(), strict=True))
         place = next(place for place in _places(path, staged.is_dir()) if self._try_place(staged, place, files))
         self._written[self._key(place)], self.has_written = [files], True
         if source is not None:
@@ -192,8 +189,8 @@ class Outputs:
 
     def _own_files(self, path: Path) -> set[str]:
         versions = self._written.get(self._key(path), ())
-        names = {name for files in versions for name in files}
-        return {name for name in names if _has(path / name, {files.get(name) for files in versions})}
+        present = _present(path, {name for files in versions for name in files})
+        return {name for name, digest in present.items() if any(files.get(name) == digest for files in versions)}
 
     def _key(self, path: Path) -> str:
         """Both relative paths between output and record: a project can be moved, but a copy of a run owns nothing."""
@@ -203,17 +200,27 @@ class Outputs:
         return f"{os.path.relpath(parent / path.name, own)} of {os.path.relpath(own, parent)}"
 
 
-def checksums(path: Path) -> Checksums:
+def checksums_in(path: Path) -> Checksums:
+    """The checksums of a file, or of all files in a folder."""
+    return _checksums_of(path, _names_in(path))
+
+
+def _names_in(path: Path) -> list[str]:
     files = filter(Path.is_file, path.rglob("*")) if path.is_dir() else [path]
-    return {str(file.relative_to(path)): checksum(file) for file in files}
+    return [str(file.relative_to(path)) for file in files]
+
+
+def _present(path: Path, names: Collection[str]) -> Checksums:
+    """The checksums of the named files that exist in an output."""
+    return _checksums_of(path, [name for name in names if (path / name).is_file()])
+
+
+def _checksums_of(path: Path, names: list[str]) -> Checksums:
+    return dict(zip(names, checksums([path / name for name in names]), strict=True))
 
 
 def _exists(path: Path) -> bool:
     return os.path.lexists(path)  # a dangling link is someone's, too
-
-
-def _has(file: Path, digests: set[str] | set[str | None]) -> bool:
-    return file.is_file() and checksum(file) in digests
 
 
 def _places(path: Path, is_folder: bool) -> Iterator[Path]:

@@ -25,10 +25,11 @@ from omegaconf.errors import OmegaConfBaseException
 from typing_extensions import Self
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.run.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.run.claim import Claim
 from nemo_aligner.run.converting import kept_for
 from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.outputs import checksum, checksums, write_atomically
+from nemo_aligner.run.outputs import checksums_in, write_atomically
 from nemo_aligner.run.run_lock import LOCK
 
 _STATE = ".megatron-rs"
@@ -81,6 +82,7 @@ class RunFolder(Claim):
         self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"
         self._state, self._copy = folder / _STATE, _copy_of_settings(folder)
         self._files_before: set[Path] = set()
+        self._archive_before = self._archive_version()
 
     def __enter__(self) -> Self:
         super().__enter__()
@@ -143,7 +145,7 @@ class RunFolder(Claim):
         """Whether `output`, if there is one, has the model of `archive`."""
         if self.output is None:
             return True
-        return self.archive.exists() and self.outputs.holds(self.output, checksum(self.archive))
+        return self.archive.exists() and self.outputs.holds(self.output, *checksums([self.archive]))
 
     def export(self, write_folder: Callable[[Path], None]) -> Path | None:
         """Publish the trained model as `output`. Returns where it has gone, or None if there was nothing to write.
@@ -151,11 +153,19 @@ class RunFolder(Claim):
         Args:
             write_folder: writes the model as a Hugging Face folder at a path that does not exist.
         """
-        if self.output is None or self.outputs.holds(self.output, source := checksum(self.archive)):
+        # An archive that this command has written is hashed while it is exported, as it will hardly have an export yet.
+        if self.output is None or (self._archive_version() == self._archive_before and self.is_exported()):
             return None
-        with self.outputs.staging(self.output) as staged:
-            shutil.copyfile(self.archive, staged) if staged.suffix == ".nemo" else write_folder(staged)
-            return self.outputs.publish(staged, self.output, source)
+        is_copy = self.output.suffix == ".nemo"
+        with self.outputs.staging(self.output) as staged, hashing([self.archive]) as result:
+            shutil.copyfile(self.archive, staged) if is_copy else write_folder(staged)
+            (source,) = result()
+            if self.outputs.holds(self.output, source):
+                return None
+            return self.outputs.publish(staged, self.output, source, {".": source} if is_copy else None)
+
+    def _archive_version(self) -> Version | None:
+        return version_of(self.archive) if os.path.isfile(self.archive) else None
 
     def _check_names_are_free(self) -> None:
         """In a folder that has never held a run, these would be taken for an earlier run's and moved away."""
@@ -181,7 +191,7 @@ class RunFolder(Claim):
         """Versions before 0.6.0 recorded an output's modification time, in a file that later starts moved away."""
         for record in (*self.folder.glob("run_*/output.json"), self.folder / "output.json"):
             if output.exists() and _read(record).get(str(output.absolute())) == output.stat().st_mtime_ns:
-                files, written_at = checksums(output), record.stat().st_mtime_ns
+                files, written_at = checksums_in(output), record.stat().st_mtime_ns
                 self.outputs.adopt(
                     output, {x: files[x] for x in files if (output / x).stat().st_mtime_ns <= written_at}
                 )
