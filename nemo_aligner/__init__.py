@@ -2,7 +2,7 @@
 
 from wrapt import when_imported
 
-from nemo_aligner.compat.imports import install_hook
+from nemo_aligner.compat import imports, lazy_imports
 from nemo_aligner.moved import keep_old_places
 from nemo_aligner.package_info import (  # noqa: F401
     __contact_emails__,
@@ -18,7 +18,8 @@ from nemo_aligner.package_info import (  # noqa: F401
     __version__,
 )
 
-install_hook()
+lazy_imports.install_hook()
+imports.install_hook()
 keep_old_places()
 
 
@@ -44,7 +45,7 @@ def _adapt_nemo(_) -> None:
 
 
 def __getattr__(name: str):
-    """`load_policy`, imported when it is asked for: with NeMo, that takes ten seconds."""
+    """`load_policy`, imported when it is asked for: with NeMo, that takes seconds."""
     if name == "load_policy":
         from nemo_aligner.run.policy import load_policy
 

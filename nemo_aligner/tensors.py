@@ -7,12 +7,14 @@ import contextlib
 import functools
 import gc
 import math
+import mmap
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import torch
 
+_LAZY_BYTES = 2**24  # smaller tensors are filled in milliseconds
 _COPIED_BYTES = 2**28
 
 
@@ -93,6 +95,17 @@ def copy_rows_(tensors: Sequence[torch.Tensor], sources: Mapping[int, int]) -> N
 def cpu_dict(dictionary: dict) -> dict:
     """A new dict with tensors moved to the CPU; other values are unchanged."""
     return apply_func_to_dict(functools.partial(move_to_device_if_tensor, "cpu"), dictionary)
+
+
+def lazy_zeros(shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
+    """`torch.zeros` on the CPU, for a large tensor of which the kernel commits and clears only the parts in use."""
+    num_bytes = math.prod(shape) * dtype.itemsize
+    if num_bytes >= _LAZY_BYTES:
+        with contextlib.suppress(OSError):  # without huge pages, or without memory: torch then raises its own error
+            memory = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE)
+            memory.madvise(mmap.MADV_HUGEPAGE)
+            return torch.frombuffer(memory, dtype=dtype).view(*shape)
+    return torch.zeros(*shape, dtype=dtype)
 
 
 @contextlib.contextmanager

@@ -68,6 +68,12 @@ class Position:
         done = f"{self.step} of {self.num_sft_steps} steps of the SFT warm-up"
         return f"paused: the time budget (--max-minutes) is used up after {done}, before any rejection sampling"
 
+    @property
+    def _saves_before_end(self) -> bool:
+        """Whether a checkpoint is due after one of the remaining steps, other than the last."""
+        interval = self._loop.save_interval
+        return interval > 0 and (self.step // interval + 1) * interval < self.max_steps
+
     def _what_is_due(self) -> tuple[bool, bool, bool]:
         """After a step: whether to validate, whether to save, and whether training is over."""
         self._is_time_up = self.run_timer.is_finished() or self._is_warm_up_cut_short

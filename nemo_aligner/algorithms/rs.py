@@ -557,7 +557,7 @@ class RSTrainer(Position):
         self.unscored.drop_later(self.step)
         with (
             self.termination.watching(),
-            saving_in_background(self.ckpt_callback, ENDS_OF_A_RUN),
+            saving_in_background(self.ckpt_callback, ENDS_OF_A_RUN, self._saves_before_end),
             gc_frozen(),
             self.progress.running(self.max_steps if self._loop.max_minutes is None else None, self.step),
         ):

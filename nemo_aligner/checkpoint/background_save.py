@@ -51,6 +51,7 @@ class BackgroundSave:
 
     Attributes:
         is_in_background: training goes on during a save; otherwise the caller waits for its end.
+        is_expected: a save during training is to come, for whose copy of the state memory is allocated in advance.
         has_failed: the last save did not succeed.
         callback_state: what NeMo's callback had recorded of its checkpoints before the last save.
     """
@@ -59,6 +60,7 @@ class BackgroundSave:
         """`best_can_resume`: False leaves the optimizer's state out of the best checkpoints, where there is a last."""
         self.trainer, self._best_can_resume = trainer, best_can_resume
         self.is_pending = self.is_in_background = self.has_failed = False
+        self.is_expected = True
         self.callback_state: dict[str, object] = {}
         self._memory = HostMemory()
         self._caller = DistributedAsyncCaller()
@@ -75,15 +77,18 @@ class BackgroundSave:
 
     def get_memory_ready(self) -> None:
         """Start allocating host memory for the current state, so that the first save need not."""
-        if self.copies:
+        if self.is_expected and self.copies:
             self._memory.begin_to_grow(_num_bytes_copied(self.trainer.lightning_module))
 
-    def start(self, folders: list[Path], obsolete: list[Path], weights_only: bool = False) -> None:
+    def start(
+        self, folders: list[Path], obsolete: list[Path], weights_only: bool = False, is_last: bool = False
+    ) -> None:
         """Start writing the state, or a copy of it if `copies`. The previous save must have ended.
 
         Args:
             folders: final paths of the checkpoint, all with the same parent; they share their files.
             obsolete: checkpoints to remove once it is complete.
+            is_last: training has ended, and the caller waits for the save, so the state need not be copied.
 
         Raises:
             OSError: on every rank, if the disk is too full for it.
@@ -98,7 +103,7 @@ class BackgroundSave:
                 failure = error
         raise_on_all_ranks(failure)
         strategy = self.trainer.strategy
-        memory = self._memory if self.copies else None
+        memory = self._memory if not is_last and self.copies else None
         usual, host = strategy.checkpoint_io, _HostCheckpointIO(strategy.unwrapped_checkpoint_io, memory)
         strategy.checkpoint_io = host
         gc.disable()  # a collection over all the objects that NeMo imports can take longer than the copy

@@ -17,14 +17,19 @@ DISK_IS_FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 @contextlib.contextmanager
-def saving_in_background(callback: Any, known_to_all_ranks: tuple[type[BaseException], ...] = ()) -> Iterator[None]:
+def saving_in_background(
+    callback: Any, known_to_all_ranks: tuple[type[BaseException], ...] = (), is_expected: bool = True
+) -> Iterator[None]:
     """Context manager in which saves block only until the state is copied; the training loop polls `advance_save`.
 
     On exit, waits for a save in flight, also after exceptions of the types in `known_to_all_ranks`, which every rank
     raises. After any other exception, a rank of a multi-rank job must not wait, as the other ranks may not join.
+
+    Args:
+        is_expected: see `BackgroundSave`.
     """
     save = getattr(callback, "background_save", types.SimpleNamespace())
-    save.is_in_background = True
+    save.is_in_background, save.is_expected = True, is_expected
     advance_save(callback)
     try:
         yield

@@ -76,7 +76,7 @@ def custom_save_ckpt_func(
             self._save_last_checkpoint(trainer, {self.monitor: torch.tensor(float("nan")), **monitor_candidates})
     if folders:
         with surviving_a_full_disk(self):
-            save.start(folders, obsolete, self.save_weights_only)
+            save.start(folders, obsolete, self.save_weights_only, is_train_end)
     if is_train_end or not save.is_in_background or not save.copies:
         advance_save(self, wait=True)
     if is_train_end:

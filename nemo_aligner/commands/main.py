@@ -14,6 +14,7 @@ from nemo_aligner.commands.help import GroupWithPlaceholders
 from nemo_aligner.commands.options import DATA, OUTPUT, SAMPLING, TOOLS, TRAINING
 from nemo_aligner.commands.other_names import CommandWithPointers
 from nemo_aligner.package_info import __version__
+from nemo_aligner.run.fast_imports import long_lived_objects
 
 app = typer.Typer(
     help="Rejection-sampling fine-tuning and dataset generation for GPT models, on Megatron-Core.",
@@ -199,7 +200,6 @@ def _check_and_train(
     from nemo_aligner.commands.train_request import run_folder, train_request
     from nemo_aligner.run.claim import explaining_a_full_disk
     from nemo_aligner.run.command_line import exit_on_config_error
-    from nemo_aligner.run.fast_imports import long_lived_objects
     from nemo_aligner.run.first_checks import check_files_and_rewards
     from nemo_aligner.run.pretrained import before_long_preparation, check_model_for_run, is_run, preparing_for_run
     from nemo_aligner.run.run_folder import RunFolder
@@ -317,7 +317,8 @@ def generate(
     with exit_on_config_error():
         settings = generate_settings(context.params, "n" in given, is_file)
     _prepare_sources([model])
-    from nemo_aligner.commands import generation
+    with long_lived_objects():
+        from nemo_aligner.commands import generation
 
     (generation.select if is_file else generation.generate)(model, settings, output)
 
@@ -380,7 +381,8 @@ def evaluate(
         settings = evaluate_settings(context.params, samples=not all(map(is_data_file, models)))
         threshold = passing_reward(settings.rewards, min_reward)
     _prepare_sources(models)
-    from nemo_aligner.commands import evaluation
+    with long_lived_objects():
+        from nemo_aligner.commands import evaluation
 
     evaluation.evaluate(models, settings, output, threshold)
 
@@ -418,7 +420,8 @@ def score(
 
     with exit_on_config_error():
         rewards, form = rewards_of(context.params), form_of(context.params)
-    from nemo_aligner.commands.scoring import score_file
+    with long_lived_objects():
+        from nemo_aligner.commands.scoring import score_file
 
     score_file(rollouts_file, rewards, form, output)
 
@@ -465,7 +468,7 @@ def serve(
 
     with exit_on_config_error():
         given = mapping("--kwargs", kwargs)
-    with waiting("loading"):
+    with waiting("loading"), long_lived_objects():
         from nemo_aligner.commands.serve import serve
 
     serve(reward, tokenizer, settings, given)
@@ -494,7 +497,8 @@ def convert(
     for flag in sorted(_given_flags(context).keys() & {"precision", "tokenizer"}) if original else ():
         raise typer.BadParameter(f"--original keeps the original's precision and tokenizer; leave out --{flag}")
     source, tokenizer = _fetch(source), tokenizer and _fetch(tokenizer, needs_weights=False)
-    from nemo_aligner.commands.convert import convert
+    with long_lived_objects():
+        from nemo_aligner.commands.convert import convert
 
     convert(source, target, precision, tokenizer, lora, original and _fetch(original))
 

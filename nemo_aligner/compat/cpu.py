@@ -9,6 +9,7 @@ Removal: when megatron-core takes its device from the process group instead of f
 """
 
 import contextlib
+import importlib
 import sys
 
 import torch
@@ -31,7 +32,8 @@ def enable() -> None:
             "this process uses a GPU already, and Megatron supports one kind of device per process: build the model "
             "whose trainer has accelerator='cpu' in a process of its own"
         )
-    # First, because megatron-core compiles functions at import, and torch.compile then inspects torch.
+    # First, because these inspect torch.cuda when they are imported.
+    importlib.import_module("torch._dynamo")
     from megatron.core.pipeline_parallel import schedules
     from megatron.core.tensor_parallel import random
 

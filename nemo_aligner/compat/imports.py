@@ -44,7 +44,7 @@ class _Finder(MetaPathFinder):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
-            spec.loader = _Loader(fullname, spec.loader.path)
+            spec.loader = PatchingLoader(fullname, spec.loader.path)
         return spec
 
 
@@ -58,7 +58,9 @@ class _MissingMegatron(MetaPathFinder):
             warnings.warn(MISSING, stacklevel=2)  # NeMo would swallow an ImportError
 
 
-class _Loader(SourceFileLoader):
+class PatchingLoader(SourceFileLoader):
+    """Runs a module with the workarounds in place."""
+
     def get_code(self, fullname: str) -> CodeType | None:
         with warnings.catch_warnings():  # Python 3.12 warns of NeMo's invalid escape sequences when it compiles them
             warnings.simplefilter("ignore", SyntaxWarning)

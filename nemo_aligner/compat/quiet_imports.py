@@ -16,7 +16,5 @@ warnings.filterwarnings("ignore", category=UserWarning, module=r"(megatron|hydra
 warnings.filterwarnings("ignore", message="IProgress not found")  # tqdm's, in a notebook without ipywidgets
 for client in ("httpx", "httpx2"):  # they log each request to the hub at INFO, which Hydra prints
     logging.getLogger(client).setLevel(logging.WARNING)
-# NeMo imports CLIPImageProcessor for its vision models.
-logging.getLogger("transformers.utils.import_utils").addFilter(lambda record: "CLIPImage" not in record.getMessage())
 with warnings.catch_warnings(record=True):  # torch warns of this name, used by megatron-core, despite filters
     import torch.distributed._sharded_tensor  # noqa: F401

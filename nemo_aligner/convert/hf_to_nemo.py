@@ -16,6 +16,7 @@ from pytorch_lightning import Trainer
 from pytorch_lightning.plugins.environments import LightningEnvironment
 from transformers import PreTrainedTokenizerFast
 
+from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
 from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source
@@ -79,7 +80,8 @@ def convert(
         _copy_weights(source, model.get_model_module_list()[0])
         with open_dict(model.cfg):  # these two settings are for the conversion only
             model.cfg.use_cpu_initialization, model.cfg.perform_initialization = False, True
-        model.save_to(str(Path(folder, output_path.name)))
+        with saving_temporary_files():
+            model.save_to(str(Path(folder, output_path.name)))
         Path(folder, output_path.name).replace(output_path)
 
 

@@ -4,6 +4,7 @@ Legend: L layers, P pages, S positions per page, R rows, N pages per row, G key/
 per row, D channels per head.
 """
 
+import functools
 from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
@@ -13,10 +14,11 @@ from megatron.core import parallel_state
 
 from nemo_aligner.cgroup import memory_limits
 from nemo_aligner.device import free_gpu_memory
+from nemo_aligner.distributed.agreement import world_size
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.generation.cuda_graph import pools_in_use
 from nemo_aligner.generation.state_cache import StateCache
-from nemo_aligner.tensors import copy_rows_, to_device_async
+from nemo_aligner.tensors import copy_rows_, lazy_zeros, to_device_async
 
 # The rest is for activations, logits and fragmentation.
 USABLE_SHARE = 0.85
@@ -45,7 +47,10 @@ class KVCache:
         # One allocation: torch's allocator might swap two of equal size when they are allocated again, which would
         # invalidate captured graphs. Zeros: attention multiplies masked positions by 0, which must not meet a NaN.
         shape = (2, num_layers, num_pages + 1, num_groups, page_size, head_dim)
-        self._both_2LPGSD = torch.zeros(shape, dtype=dtype, device=table_RN.device)
+        # Other ranks and micro-batches size their caches by the free memory, so they must see this one as used.
+        is_lazy = table_RN.device.type == "cpu" and world_size() == 1
+        zeros = lazy_zeros if is_lazy else functools.partial(torch.zeros, device=table_RN.device)
+        self._both_2LPGSD = zeros(shape, dtype=dtype)
         self.keys_LPGSD, self.values_LPGSD = self._both_2LPGSD.unbind()
         self.num_pages, self.page_size, self.table_RN = num_pages, page_size, table_RN.fill_(num_pages)
         self.states = states

@@ -29,6 +29,7 @@ from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import is_judge
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.rewards.weighted_sum import WeightedSum
+from nemo_aligner.run.fast_imports import long_lived_objects
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.outputs import Outputs
 from nemo_aligner.run.user_code import Signatures
@@ -117,7 +118,8 @@ class Job(contextlib.ExitStack):
 
     def _join(self, signatures: Signatures | None) -> Signatures:
         """Connect the job's processes. All get the layouts of the first one, and return its signatures."""
-        from nemo_aligner.offline.local_model import join_job
+        with long_lived_objects():
+            from nemo_aligner.offline.local_model import join_job
 
         join_job(self.settings.resources)
         signatures, self._layouts = from_first_process(lambda: (signatures, self._layouts))

@@ -13,7 +13,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.report.best_step import best_in_words
 from nemo_aligner.report.curves import curves
 from nemo_aligner.report.evaluation import read_evaluation, read_notes, scores
-from nemo_aligner.report.run_files import PAGE, read_metrics, read_rollouts
+from nemo_aligner.report.run_files import PAGE, read_metrics, read_rollouts, unfinished_page
 from nemo_aligner.report.scores import changes
 from nemo_aligner.report.shown import shown_prompts, validations
 
@@ -34,14 +34,13 @@ def write_page(folder: Path, into: Path | None = None) -> Path:
         name=folder.resolve().name, plotly=get_plotlyjs(), kinds=[*kinds], **contents
     )
     into = into or folder
-    path, unfinished = into / PAGE, into / f".{os.getpid()}_{PAGE}"
+    path, unfinished = into / PAGE, unfinished_page(into, os.getpid())
     unfinished.write_text(page, encoding="utf-8")
     return unfinished.replace(path)
 
 
 def main() -> None:
-    """Write the page of the run that is named on the command line; other processes go first."""
-    os.nice(10)
+    """Write the page of the run that is named on the command line."""
     write_page(Path(sys.argv[1]))
 
 

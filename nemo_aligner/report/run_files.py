@@ -24,6 +24,11 @@ TEXTS = (
 )
 
 
+def unfinished_page(folder: Path, pid: int) -> Path:
+    """The hidden file in which the process `pid` writes the page, before it renames it to `PAGE`."""
+    return folder / f".{pid}_{PAGE}"
+
+
 def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     """The rollouts of all replicas in the order of steps, prompts and numbers, as `RolloutLog` has written them.
 

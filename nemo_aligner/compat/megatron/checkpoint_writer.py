@@ -9,15 +9,18 @@ alone can share these. Removal: with a megatron-core whose saves neither fork no
 that has `separation_hint`.
 """
 
+import contextlib
 import functools
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import torch
+
+_syncs = True  # whether saves that start now wait until their files are on the disk
 
 
 def apply() -> None:
@@ -35,12 +38,25 @@ def apply() -> None:
     TorchDistSaveShardedStrategy._get_save_and_finalize_callbacks = _make_request
 
 
+@contextlib.contextmanager
+def saving_temporary_files() -> Iterator[None]:
+    """Context manager for saves whose files are packed into an archive and then deleted, and so need no fsync."""
+    global _syncs
+    before, _syncs = _syncs, False
+    try:
+        yield
+    finally:
+        _syncs = before
+
+
 def _make_request(self, writer, planned: tuple):
     """Replaces the request that rank 0 finalizes while the other ranks wait."""
     from megatron.core.dist_checkpointing.strategies.async_utils import AsyncRequest
 
     _, metadata, _ = planned
-    return AsyncRequest(*writer.get_save_function_and_args(), [Finalization(writer, metadata)])
+    function, arguments = writer.get_save_function_and_args()
+    function = function and functools.partial(function, syncs=_syncs)  # None on a rank with nothing to write
+    return AsyncRequest(function, arguments, [Finalization(writer, metadata)])
 
 
 class Finalization:
@@ -151,7 +167,7 @@ def _with_models_apart(split: Callable[[int, list], list[list]]) -> Callable[[in
     return split_each
 
 
-def _write_in_threads(write_buckets: list, all_results: queue.SimpleQueue) -> None:
+def _write_in_threads(write_buckets: list, all_results: queue.SimpleQueue, syncs: bool = True) -> None:
     """Write one file per bucket; put {bucket number: results}, or the first exception, into `all_results`."""
     from megatron.core.dist_checkpointing.strategies.filesystem_async import FileSystemWriterAsync
 
@@ -160,7 +176,7 @@ def _write_in_threads(write_buckets: list, all_results: queue.SimpleQueue) -> No
         for number, (file, key, (objects, tensors)) in enumerate(write_buckets):
             tokens.put(number)
             bucket = (file, key, (objects, ((item, _alone_on_host(data.tensor)) for item, data in tensors)))
-            pool.submit(FileSystemWriterAsync.write_preloaded_data, number, bucket, results, tokens, True)
+            pool.submit(FileSystemWriterAsync.write_preloaded_data, number, bucket, results, tokens, syncs)
     by_bucket = dict(results.get() for _ in write_buckets)
     failures = [result for result in by_bucket.values() if isinstance(result, Exception)]
     all_results.put(failures[0] if failures else by_bucket)

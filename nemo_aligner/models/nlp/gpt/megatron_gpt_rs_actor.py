@@ -25,6 +25,7 @@ from pytorch_lightning.trainer.trainer import Trainer
 
 from nemo_aligner import device
 from nemo_aligner.checkpoint.in_flight import failing_on_all_ranks
+from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.data.nlp.prompt_tokens import beginning_in_words, prompt_ids
 from nemo_aligner.device import current_device
@@ -196,7 +197,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
                     (folder / "room").write_bytes(bytes(2**16))
                     (folder / "room").unlink()
             self._is_saving_archive = True
-            with failing_on_all_ranks():
+            with failing_on_all_ranks(), saving_temporary_files():
                 super().save_to(str(folder / final.name))
         except OSError:
             if is_first_rank:
