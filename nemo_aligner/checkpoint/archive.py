@@ -4,7 +4,9 @@ Nothing outside the target folder is written and no code in an archive is run. N
 """
 
 import contextlib
+import copy
 import errno
+import functools
 import os
 import shutil
 import tarfile
@@ -199,19 +201,23 @@ def _check_end(archive: tarfile.TarFile) -> None:
 
 def _read_config(file: Path) -> dict:
     try:
-        text = file.read_text(encoding="utf-8")
-        depth = 0
-        for event in yaml.parse(text, yaml.SafeLoader):
-            depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
-            # OmegaConf copies what an alias refers to, so a few lines can expand to billions of nodes.
-            if depth > 50 or isinstance(event, yaml.AliasEvent):
-                raise yaml.YAMLError("YAML aliases (*name), or more than 50 levels, are not supported")
-        config = OmegaConf.to_container(OmegaConf.create(text))
+        config = copy.deepcopy(_parsed(file.read_text(encoding="utf-8")))
     except (OmegaConfBaseException, yaml.YAMLError, OSError, UnicodeDecodeError, RecursionError) as error:
         raise ConfigError(f"it cannot be read ({one_line(str(error), 200)})") from error
     if not isinstance(config, dict):
         raise ConfigError("it holds no mapping")
     return config
+
+
+@functools.lru_cache(maxsize=8)  # a run reads its model's config about ten times
+def _parsed(text: str) -> object:
+    depth = 0
+    for event in yaml.parse(text, yaml.SafeLoader):
+        depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+        # OmegaConf copies what an alias refers to, so a few lines can expand to billions of nodes.
+        if depth > 50 or isinstance(event, yaml.AliasEvent):
+            raise yaml.YAMLError("YAML aliases (*name), or more than 50 levels, are not supported")
+    return OmegaConf.to_container(OmegaConf.create(text))
 
 
 def _check_config(config: dict, names: set[str]) -> None:

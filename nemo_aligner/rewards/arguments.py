@@ -17,8 +17,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.attribute_use import attributes_used
 from nemo_aligner.rewards.environment_state import environment_reward
-from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function
-from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function, is_grader_class
 from nemo_aligner.rewards.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
 from nemo_aligner.rewards.texts import as_sent, with_reasoning
 
@@ -48,7 +47,7 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
         ConfigError: one line with the key, its value and the fix.
     """
     function = find_function(source)
-    limits = function.limits if inspect.isclass(function) and issubclass(function, Grader) else ()
+    limits = function.limits if is_grader_class(function) else ()
     decisive = {name: value for name, value in constants.items() if name not in limits}
     description = f"{source.target} {decisive} {digest_of_files(source, function)}"
     mentions = TagMentions.of(source, function, constants)
@@ -60,7 +59,7 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
 
 
 def _instance(source: Source, kind: type, settings: dict) -> Callable:
-    if issubclass(kind, Grader):
+    if is_grader_class(kind):
         return kind.of(settings, f"{source.key}.kwargs")
     try:
         return kind(**settings)
@@ -140,7 +139,7 @@ class RewardFunction:
         self._function, self._constants, self._section = function, constants, source.key
         self._passes_messages, self._sees, self._mentions = completions == "messages", sees, mentions
         self._has_reasoning_column = False
-        self.is_grader = isinstance(function, Grader)
+        self.is_grader = is_grader_class(type(function))
         self.in_words = getattr(function, "in_words", None) if self.is_grader else None
         # Raises a ValueError for a record to which the grader could not grade the responses.
         self._check_record = getattr(function, "check_record", None) if self.is_grader else None

@@ -18,6 +18,8 @@ from typing import Any
 
 from nemo_aligner.errors import ConfigError, one_line
 
+GRADERS = "nemo_aligner.rewards.graders"  # the package of the built-in rewards
+
 
 @dataclass(frozen=True)
 class Source:
@@ -88,6 +90,12 @@ def find_named(source: Source, what: str) -> Any:
     if not hasattr(module, name):
         raise source.error(f"{path} has no attribute {name!r}", f"correct the {what}'s name")
     return getattr(module, name)
+
+
+def is_grader_class(value: object) -> bool:
+    """Whether it derives from `Grader`. Importing that class would double the start-up time of a function's process."""
+    module = sys.modules.get(f"{GRADERS}.grader")
+    return module is not None and inspect.isclass(value) and issubclass(value, module.Grader)
 
 
 def digest_of_files(source: Source, function: Callable) -> str | None:

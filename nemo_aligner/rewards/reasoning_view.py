@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from nemo_aligner.rewards.find_function import Source, files_of
-from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.find_function import GRADERS, Source, files_of
 
 # "auto_0.5" counts comments too. "as_sent" has the reasoning only where its source had it within the text, as in 0.4.0.
 Sees = Literal["auto", "answer", "full", "auto_0.5", "as_sent"]
@@ -38,7 +37,7 @@ class TagMentions:
 
     @classmethod
     def of(cls, source: Source, function: Callable, constants: dict) -> "TagMentions":
-        is_built_in = inspect.isclass(function) and function.__module__.startswith(Grader.__module__.rpartition(".")[0])
+        is_built_in = inspect.isclass(function) and function.__module__.startswith(GRADERS)
         texts = [ascii(constants).encode(), *(() if is_built_in else _texts_of(source, function))]
         found = [text for text in texts if _TAG.search(text.read_bytes() if isinstance(text, Path) else text)]
         in_code = any(isinstance(text, bytes) or _TAG.search(_without_comments(text)) for text in found)
