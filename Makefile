@@ -57,7 +57,7 @@ PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-lo
 QUICK_FOLDERS := algorithms chat checkpoint data rewards sampling servers workers
 QUICK_FILES := api_names engine loss packing prompt_forms rs_trainer train_settings
 
-test: $(INSTALLED)-test $(SMOLLM2).nemo
+test: $(INSTALLED)-test $(SMOLLM2).Q4_1.gguf
 	$(PYTEST) -m "not slow"
 
 test-slow: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron

@@ -10,24 +10,31 @@ import time
 
 import huggingface_hub.constants
 import pytest
-import torch
 
-from nemo_aligner.compat import cpu
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.run.fast_imports import long_lived_objects
 
 _MODEL_CACHE = tempfile.TemporaryDirectory(prefix="model_cache_")  # the tests must not evict the user's models
 os.environ["HF_ASSETS_CACHE"] = huggingface_hub.constants.HF_ASSETS_CACHE = _MODEL_CACHE.name
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
-if not torch.cuda.is_available():
-    os.environ["TORCHDYNAMO_DISABLE"] = "1"  # compiling megatron-core's activations takes longer than running them
-    cpu.enable()
-if importlib.util.find_spec("fla") is not None and "fla" not in sys.modules:
-    # If it can import them, transformers calls these GPU kernels on any device, and our references run on the CPU.
-    sys.modules["fla"] = None
-    for family in ("qwen3_5", "qwen3_5_moe"):
-        importlib.import_module(f"transformers.models.{family}.modeling_{family}")
-    del sys.modules["fla"]
+
+
+def prepare_libraries():
+    import torch
+
+    from nemo_aligner.compat import cpu
+    from tests import shortcuts
+
+    if not torch.cuda.is_available():
+        os.environ["TORCHDYNAMO_DISABLE"] = "1"  # compiling megatron-core's activations takes longer than running them
+        cpu.enable()
+    if importlib.util.find_spec("fla") is not None and "fla" not in sys.modules:
+        # If it can import them, transformers calls these GPU kernels on any device, and our references run on the CPU.
+        sys.modules["fla"] = None
+        for family in ("qwen3_5", "qwen3_5_moe"):
+            importlib.import_module(f"transformers.models.{family}.modeling_{family}")
+        del sys.modules["fla"]
+    shortcuts.apply()
 
 
 def pytest_addoption(parser):
@@ -35,17 +42,18 @@ def pytest_addoption(parser):
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection():
-    """Collecting the tests imports NeMo and transformers."""
+def pytest_collection(session):
+    """Collecting the tests imports NeMo and transformers. The controller of xdist's workers needs neither."""
     with long_lived_objects():
+        if not session.config.pluginmanager.has_plugin("dsession"):
+            prepare_libraries()
         return (yield)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def frozen_heap():
     """Scanning the libraries' objects takes the garbage collector a second each time, a sixth of the suite in all."""
-    if gc.get_freeze_count():  # a trainer unfreezes them when it ends
-        gc.collect()
+    gc.collect()
     gc.freeze()
 
 
@@ -99,6 +107,8 @@ def log_lines(monkeypatch):
 @pytest.fixture(scope="module", autouse=True)
 def leave_no_process_group():
     """Loading a model initializes a process group; destroy it, so that the next module starts without one."""
+    import torch
+
     yield
     if torch.distributed.is_initialized():
         from megatron.core import parallel_state

@@ -1,14 +1,22 @@
 """What the server of `launch.py` imports before it forks the first process: the training script, and so NeMo."""
 
 import gc
+import importlib
 import runpy
 
-import pytest  # noqa: F401  used by all modules of tests
-import torch.utils.tensorboard  # noqa: F401  the script imports it late
-
-from tests.distributed.launch import SCRIPT
-
 gc.disable()  # imports leave little garbage
+
+from tests import shortcuts  # noqa: E402
+from tests.distributed.launch import SCRIPT  # noqa: E402
+
 runpy.run_path(str(SCRIPT), run_name="imports_only")
+# What commands import late, and what the modules of tests import.
+for name in (
+    "nemo_aligner.commands.main", "nemo_aligner.commands.train", "nemo_aligner.offline.local_model",
+    "nemo_aligner.report.page", "pytest", "tests.tiny", "torch.utils.tensorboard",
+):  # fmt: skip
+    importlib.import_module(name)
+shortcuts.apply()
+shortcuts.skip_intermediate_reports()
 gc.freeze()  # a fork's garbage collections then don't touch, and so don't copy, the memory that all forks share
 gc.enable()

@@ -2,9 +2,11 @@
 
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
+from tests.distributed.launch import ForkedScript
 from tests.distributed.test_training_script import G, N, command, environment, rollouts, workplace
 from tests.hurtable_server import HurtableServer
 
@@ -13,26 +15,26 @@ SCRIPT = Path(__file__).parent / "drop_in/train.py"
 PARALLEL = ("++model.tensor_model_parallel_size=1", "++model.pipeline_model_parallel_size=1")
 
 
-def run(workplace, port: int, max_steps: int) -> str:
+def run(workplace, port: int, max_steps: int, start) -> str:
     """Run to `max_steps`, with tiny sizes on the command line; returns what was printed."""
     settings = [each for each in command("drop_in")[2:] if not each.startswith("model.rs.reward.target")]
     overrides = (f"remote_rm.reward_model.port={port}", f"trainer.rs.max_steps={max_steps}", *PARALLEL)
     # the horizon of the learning rate must not move with the limit
     horizon = ("+model.optim.sched.max_steps=6", "trainer.rs.max_epochs=1", "trainer.rs.val_check_interval=1")
-    finished = subprocess.run(
-        [sys.executable, str(SCRIPT), *settings, *overrides, *horizon],
-        cwd=workplace, env=environment(), capture_output=True, text=True, timeout=900,
-    )  # fmt: skip
-    assert finished.returncode == 0, finished.stderr[-3000:]
-    return finished.stdout + finished.stderr
+    process = start([sys.executable, str(SCRIPT), *settings, *overrides, *horizon], cwd=workplace, env=environment())
+    printed = "".join(process.communicate(timeout=900))
+    assert process.returncode == 0, printed[-3000:]
+    return printed
 
 
 def test_an_unmodified_script_runs_and_resumes(workplace, tmp_path):
     with HurtableServer(tmp_path / "log") as server:
-        assert "Resuming training" not in run(workplace, server.port, max_steps=2)
+        assert "Resuming training" not in run(workplace, server.port, 2, ForkedScript)
         checkpoints = workplace / "drop_in/checkpoints"
         assert read_counters(newest_complete_checkpoint(checkpoints))["step"] == 2
-        assert "Resuming training from checkpoint" in run(workplace, server.port, max_steps=3)
+        # A new interpreter has the script's own order of imports; it loads, trains and saves like the first start.
+        interpreter = partial(subprocess.Popen, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        assert "Resuming training from checkpoint" in run(workplace, server.port, 3, interpreter)
     saved = newest_complete_checkpoint(checkpoints)
     assert read_counters(saved) == {"step": 3, "consumed_samples": 3 * G, "epoch": 1, "rs_optimization_step": 6}
     assert (checkpoints / "tiny.nemo").is_file()

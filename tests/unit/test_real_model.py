@@ -12,7 +12,7 @@ import torch
 
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.name_map import hf_names, pack
-from tests.tiny import load_actor, prompt_batch
+from tests.tiny import convert_on_cpu, load_actor, prompt_batch
 
 ROOT = Path(__file__).parents[2]
 GGUF = ROOT / "models/SmolLM2-135M-Instruct.Q4_1.gguf"
@@ -25,9 +25,7 @@ NUM_NEW_TOKENS = 48
 TIMES_ITS_ERROR = 3
 END_ID = 2  # according to the file's metadata; transformers alone would read 1
 
-pytestmark = pytest.mark.skipif(
-    not (GGUF.is_file() and NEMO.is_file()), reason=f"{GGUF.name} or {NEMO.name} is not in models/: run `make model`"
-)
+pytestmark = pytest.mark.skipif(not GGUF.is_file(), reason=f"{GGUF.name} is not in models/: run `make model`")
 
 
 @pytest.fixture(scope="module")
@@ -48,6 +46,8 @@ def exact(reference):
 
 @pytest.fixture(scope="module")
 def actor():
+    if not NEMO.is_file():  # as `make model` does, but without another start of NeMo, and beside other tests
+        convert_on_cpu(GGUF, NEMO)
     rs = {"length_params.max_length": NUM_NEW_TOKENS, "sampling_params.end_strings": ["<|im_end|>"]}
     return load_actor(NEMO, rs=rs, micro_batch_size=2, global_batch_size=4)
 

@@ -1,9 +1,13 @@
 """A configuration that passes the checks, its variations, and what the checks say of those that do not."""
 
+import functools
+import pickle
 from pathlib import Path
 
 import pytest
 from hydra import compose, initialize_config_dir
+from hydra._internal.config_loader_impl import ConfigLoaderImpl
+from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
@@ -25,9 +29,16 @@ WORKING = (
 )  # fmt: skip
 
 
-def config(*overrides: str, name: str = "gpt_rs_actor"):
+@functools.cache
+def _composed(name: str) -> bytes:
+    """Composing takes Hydra ten times as long as applying overrides to the result."""
     with initialize_config_dir(str(CONFIGS), version_base=None):
-        cfg = compose(name, overrides=[*WORKING, *overrides])
+        return pickle.dumps(compose(name, overrides=[*WORKING]))
+
+
+def config(*overrides: str, name: str = "gpt_rs_actor"):
+    cfg = pickle.loads(_composed(name))
+    ConfigLoaderImpl._apply_overrides_to_config(OverridesParser.create().parse_overrides([*overrides]), cfg)
     OmegaConf.resolve(cfg)
     return cfg
 
