@@ -28,6 +28,7 @@ def prepare_libraries():
     if not torch.cuda.is_available():
         os.environ["TORCHDYNAMO_DISABLE"] = "1"  # compiling megatron-core's activations takes longer than running them
         cpu.enable()
+        shortcuts.convert_in_forks()
     if importlib.util.find_spec("fla") is not None and "fla" not in sys.modules:
         # If it can import them, transformers calls these GPU kernels on any device, and our references run on the CPU.
         sys.modules["fla"] = None

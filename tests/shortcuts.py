@@ -10,6 +10,7 @@ import io
 import pickle
 import ssl
 from pathlib import Path
+from types import SimpleNamespace
 
 from omegaconf import OmegaConf
 
@@ -22,6 +23,14 @@ def apply():
     ssl.create_default_context = functools.cache(ssl.create_default_context)
     rs.gc_frozen = contextlib.nullcontext  # the heap is frozen already, and the end of a run would unfreeze it
     importlib.import_module("sympy.physics.units")  # or each forked math grader imports it
+
+
+def convert_in_forks():
+    """For pytest's own process. Commands that run in a fork still start an interpreter for their conversion."""
+    from nemo_aligner.run import converting
+    from tests.distributed.launch import run_forked
+
+    converting.subprocess = SimpleNamespace(run=run_forked)
 
 
 def skip_intermediate_reports():

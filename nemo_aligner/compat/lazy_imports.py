@@ -1,6 +1,6 @@
 """Defers what NeMo 2.0.0, megatron-core 0.9.0 and Lightning import for features that a GPT model does not use.
 
-These are NeMo's other NLP and speech models, all metrics of torchmetrics, scikit-learn, Matplotlib, and torch's
+These are NeMo's other NLP and speech models, all metrics of torchmetrics, scikit-learn, SciPy, and torch's
 compiler: about half of the import time. The modules listed here run without the top-level statements that import them,
 and each name that these would define is imported on first use instead. Removal: with libraries that import lazily.
 """

@@ -91,7 +91,6 @@ def step(tmp_path_factory):
 def like_a_gpu(monkeypatch):
     pace(monkeypatch, steps_per_turn=2)
     monkeypatch.setattr(out_of_memory, "gc", SimpleNamespace(collect=lambda: gc.collect(0)))  # a full one is slow
-    monkeypatch.setattr("nemo_aligner.algorithms.rs.gc_frozen", torch.enable_grad)
 
 
 def check_every_site(step, phases, known=()) -> set:

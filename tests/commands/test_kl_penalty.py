@@ -10,6 +10,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from nemo_aligner.workers.process import environment_outside_the_job
+from tests.distributed.launch import run_forked
 from tests.offline.conftest import read, write
 
 pytestmark = pytest.mark.slow
@@ -35,8 +36,9 @@ def test_a_resumed_run_ranks_by_the_kl_from_its_starting_model(tiny_hf, tmp_path
     ]  # fmt: skip
     # Lightning leaves its ranks in the environment of earlier tests, where they would pass for those of a launcher.
     environment = {name: value for name, value in environment_outside_the_job().items() if name != "NODE_RANK"}
-    for more in (["--max-steps", "1", "--output", "first"], ["--max-steps", "2", *later]):
-        done = subprocess.run([*command, *more], capture_output=True, text=True, env=environment, timeout=300)
+    for start, more in ((run_forked, ["1", "--output", "first"]), (subprocess.run, ["2", *later])):
+        words = [sys.executable, *command, "--max-steps", *more]
+        done = start(words, capture_output=True, text=True, env=environment, timeout=300)
         assert done.returncode == 0, done.stdout + done.stderr
 
     lines = [line for file in Path("run/rollouts").glob("train_rank*") for line in read(file) if line["step"] == 1]

@@ -1,6 +1,6 @@
 """Start processes on this machine: gloo ranks that run a function, and Python scripts.
 
-They are forks of a server process that has imported NeMo, which takes ten seconds, once for all of them. Tests of how a
+They are forks of a server process that has imported NeMo, which takes seconds, once for all of them. Tests of how a
 process starts use `subprocess` instead.
 """
 
@@ -124,8 +124,8 @@ class ForkedScript:
         self, args: list, cwd: Path, env: dict[str, str], log: Path | None = None, ranks: list[dict] | None = None
     ):
         self.args = [str(word) for word in args]
-        folder = tempfile.mkdtemp(dir=cwd)
-        self._outputs = [log or Path(folder, name) for name in ("stdout", "stderr")]
+        self._folder = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+        self._outputs = [log or Path(self._folder.name, name) for name in ("stdout", "stderr")]
         if ranks is None:
             settings = dict(word.split("=", 1) for word in self.args if "=" in word)
             world_size, port = int(settings.get("trainer.devices", 1)), free_port()
@@ -161,12 +161,23 @@ class ForkedScript:
             rank.kill()
 
 
+def run_forked(args: list, env: dict[str, str], cwd: Path | None = None, **_: object) -> subprocess.CompletedProcess:
+    """`subprocess.run` for a Python script or `-c` program, with its output captured as text."""
+    script = ForkedScript(args, cwd or Path.cwd(), env)
+    output, errors = script.communicate()
+    return subprocess.CompletedProcess(script.args, script.returncode, output, errors)
+
+
 def _script_main(arguments: list[str], cwd: Path, env: dict[str, str], outputs: list[Path]) -> None:
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(env)
     for descriptor, path in enumerate(outputs, start=1):
         os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND), descriptor)
+    if arguments[0] == "-c":
+        sys.argv = ["-c", *arguments[2:]]
+        exec(arguments[1], {"__name__": "__main__"})
+        return
     sys.argv = arguments
     sys.path.insert(0, str(Path(arguments[0]).parent))
     runpy.run_path(arguments[0], run_name="__main__")

@@ -17,7 +17,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from nemo_aligner.algorithms.step_clock import OTHER, PHASES, TOTAL
 from nemo_aligner.checkpoint.resuming import extract_value_from_ckpt
 from nemo_aligner.testing.utils import Utils
-from tests.distributed.launch import SCRIPT, ForkedScript, environment
+from tests.distributed.launch import SCRIPT, environment, run_forked
 from tests.tiny import END, load_actor
 
 pytestmark = pytest.mark.slow
@@ -73,9 +73,7 @@ def command(log_dir: str, *overrides: str) -> list[str]:
 
 
 def run_script(workplace: Path, log_dir: str, *overrides: str) -> subprocess.CompletedProcess:
-    script = ForkedScript(command(log_dir, *overrides), workplace, environment())
-    output, errors = script.communicate()
-    return subprocess.CompletedProcess(script.args, script.returncode, output, errors)
+    return run_forked(command(log_dir, *overrides), environment(), workplace)
 
 
 def run_interpreter(workplace: Path, log_dir: str, *overrides: str) -> subprocess.CompletedProcess:

@@ -243,6 +243,22 @@ def test_where_the_host_has_no_room_for_a_copy_a_save_returns_when_it_is_written
     assert save._memory.pieces == []
 
 
+def test_a_run_that_saves_only_at_its_end_does_not_copy_its_state(run, tmp_path, monkeypatch):
+    save = BackgroundSave(run.trainer)
+    monkeypatch.setattr(run.callback, "background_save", save)
+    monkeypatch.setattr(run.callback, "save_nemo_on_train_end", False)
+    saved = [tensor.clone() for tensor in run.state()]
+    with saving_in_background(run.callback, is_expected=False):
+        run.save(val_global_rewards=0.0, is_train_end=True)
+        assert names(tmp_path) == {"1", "1-last"}
+        for tensor in run.state():
+            tensor.add_(1)
+    run.restore()
+    assert all(torch.equal(ours, theirs) for ours, theirs in zip(run.state(), saved, strict=True))
+    save._memory.wait()
+    assert save._memory.pieces == []
+
+
 def test_host_memory_that_is_too_small_grows_once():
     memory = HostMemory()
     memory.begin_to_grow(100)

@@ -3,6 +3,7 @@ import math
 import warnings
 import weakref
 
+import psutil
 import pytest
 import torch
 
@@ -12,6 +13,7 @@ from nemo_aligner.tensors import (
     batch_pad_to_fixed_len,
     cpu_dict,
     gc_frozen,
+    lazy_zeros,
     masked_mean,
     move_to_device_if_tensor,
 )
@@ -163,3 +165,12 @@ def test_what_existed_before_the_context_is_not_looked_through():
         assert before() is None
     finally:
         gc.enable()
+
+
+def test_lazy_zeros_take_memory_only_where_they_are_written():
+    before = psutil.Process().memory_info().rss
+    zeros = lazy_zeros((4, 2**27), torch.bfloat16)  # 1 GiB
+    zeros[1, :3] = 1
+    assert zeros.dtype == torch.bfloat16 and zeros[:2, :4].tolist() == [[0, 0, 0, 0], [1, 1, 1, 0]]
+    assert psutil.Process().memory_info().rss - before < 2**27
+    assert torch.equal(lazy_zeros((2, 3), torch.float32), torch.zeros(2, 3))

@@ -1,0 +1,47 @@
+"""The installer of a clone looks for packages where pip does, and does not depend on uv."""
+
+import runpy
+import subprocess
+from pathlib import Path
+
+import pytest
+
+INSTALLER = runpy.run_path(str(Path(__file__).parents[1] / "scripts/install.py"))
+
+
+def test_uv_gets_the_indexes_of_pip():
+    listed = (
+        ":env:.index-url='https://mirror.example/simple?key=1'\n"
+        "download.no-index='true'\n"
+        "global.index-url='https://other.example/simple'\n"
+        "global.extra-index-url='\\nhttps://a.example\\nhttps://b.example'\n"
+        "global.find-links='/global'\n"
+        "install.find-links='/one /two'\n"
+    )
+    assert INSTALLER["uv_variables"](listed) == {
+        "UV_INDEX_URL": "https://mirror.example/simple?key=1",
+        "UV_EXTRA_INDEX_URL": "https://a.example https://b.example",
+        "UV_FIND_LINKS": "/one,/two",
+        "UV_INDEX_STRATEGY": "unsafe-best-match",
+    }
+
+
+@pytest.mark.parametrize(
+    ("failing", "expected"), [((), ["uv"]), (("uv",), ["uv", "pip"]), (("uv", "pip"), ["uv", "pip", "error"])]
+)
+def test_pip_takes_over_if_uv_fails(monkeypatch, failing, expected):
+    events = []
+
+    def run(command, **options):
+        if "install" in command:
+            assert command[-4:] == ("--constraint", "requirements.lock", "--editable", ".[docs]")
+            events.append(command[2])
+        return subprocess.CompletedProcess(command, int(command[2] in failing), stdout="")
+
+    monkeypatch.setattr(subprocess, "run", run)
+    monkeypatch.setitem(INSTALLER["install_extra"].__globals__, "_installed_version", lambda package: "1")
+    try:
+        INSTALLER["install_extra"]("docs")
+    except SystemExit as error:
+        events.append(error.code.partition(":")[0])
+    assert events == expected
