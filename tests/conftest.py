@@ -12,7 +12,7 @@ import huggingface_hub.constants
 import pytest
 
 from nemo_aligner.log import log, warn_once
-from nemo_aligner.run.fast_imports import long_lived_objects
+from nemo_aligner.run.fast_imports import long_lived_objects, owning_the_process
 
 _MODEL_CACHE = tempfile.TemporaryDirectory(prefix="model_cache_")  # the tests must not evict the user's models
 os.environ["HF_ASSETS_CACHE"] = huggingface_hub.constants.HF_ASSETS_CACHE = _MODEL_CACHE.name
@@ -45,7 +45,7 @@ def pytest_addoption(parser):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session):
     """Collecting the tests imports NeMo and transformers. The controller of xdist's workers needs neither."""
-    with long_lived_objects():
+    with owning_the_process(), long_lived_objects():
         if not session.config.pluginmanager.has_plugin("dsession"):
             prepare_libraries()
         return (yield)

@@ -14,7 +14,7 @@ from nemo_aligner.commands.help import GroupWithPlaceholders
 from nemo_aligner.commands.options import DATA, OUTPUT, SAMPLING, TOOLS, TRAINING
 from nemo_aligner.commands.other_names import CommandWithPointers
 from nemo_aligner.package_info import __version__
-from nemo_aligner.run.fast_imports import long_lived_objects
+from nemo_aligner.run.fast_imports import long_lived_objects, owning_the_process
 
 app = typer.Typer(
     help="Rejection-sampling fine-tuning and dataset generation for GPT models, on Megatron-Core.",
@@ -29,6 +29,12 @@ _APPLY_TO_FILES = {
     "model", "output", "output_format", "keep", "min_reward", "reward", "columns", "system_prompt", "encoding",
     "delimiter", "no_reasoning",
 }  # fmt: skip
+
+
+@owning_the_process()
+def main() -> None:
+    """The entry point of the installed command. Programs call `app`."""
+    app()
 
 
 def _print_version(is_asked: bool) -> None:

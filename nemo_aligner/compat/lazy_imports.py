@@ -8,8 +8,9 @@ and each name that these would define is imported on first use instead. Removal:
 import ast
 import functools
 import importlib.metadata
+import importlib.util
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
@@ -25,17 +26,22 @@ _PACKAGES = (
     f"{_NLP}.models.language_modeling", f"{_NLP}.modules", f"{_NLP}.modules.common",
     f"{_NLP}.modules.common.huggingface",
 )  # fmt: skip
-# Modules that only call what they import from these packages, or read its attributes, and only within functions.
-_CALLERS = {
-    "nemo.collections.common.tokenizers.column_coder": ("sklearn",),
-    f"{_NLP}.modules.common.text_generation_strategy": ("transformers",),
-    f"{_NLP}.parts.utils_funcs": ("sklearn", "matplotlib"),
-    f"{_NLP}.modules.common.huggingface.huggingface_utils": ("transformers", f"{_NLP}.modules.common.huggingface"),
+_ENCODERS = f"{_NLP}.modules.common.huggingface"  # it imports BERT and five other models of transformers
+# Other modules, each with the packages whose names it imports on first use.
+_MODULES: dict[str, str | tuple[str, ...]] = {
+    "nemo.collections.common.tokenizers.column_coder": "sklearn",
+    f"{_ENCODERS}.huggingface_decoder": (_ENCODERS, "transformers"),
+    f"{_ENCODERS}.huggingface_encoder": (_ENCODERS, "transformers"),
+    f"{_NLP}.models.nlp_model": _ENCODERS,
+    f"{_NLP}.modules.common.lm_utils": _ENCODERS,
+    f"{_NLP}.modules.common.text_generation_strategy": "transformers",
+    f"{_NLP}.modules.common.tokenizer_utils": _ENCODERS,
+    f"{_NLP}.parts.utils_funcs": "sklearn",
 }
 _WITH_JIT_FUSER = ("megatron.core.jit", f"{_NLP}.modules.common.megatron.utils")  # their name for `torch.compile`
 _TESTED_TORCHMETRICS = "1.9."  # other versions may have other import cycles
 
-Origins = dict[str, tuple[str, str]]  # for each imported name: its module, and its name there
+Rewrite = Callable[[ModuleType, ast.Module], None]  # changes a module's source, and defines what that then needs
 
 
 def install_hook() -> None:
@@ -55,17 +61,12 @@ class _Finder(MetaPathFinder):
         return spec
 
 
-Rewrite = Callable[[ModuleType, ast.Module], None]  # removes statements, and gives the module their replacements
-
-
 def _rewrite_of(name: str) -> Rewrite | None:
     if name == "torchmetrics" and "nemo" in sys.modules:  # without NeMo, as in a reward, it is imported to be used
         versions = (each.version for each in importlib.metadata.distributions(name=name))
         return _defer_metrics if next(versions, "").startswith(_TESTED_TORCHMETRICS) else None
-    if name in _PACKAGES:
-        return _defer_contents
-    if name in _CALLERS:
-        return _defer_callees
+    if name in _PACKAGES or name in _MODULES:
+        return _defer_imports
     return _defer_compiler if name in _WITH_JIT_FUSER else None
 
 
@@ -85,33 +86,57 @@ class _RewritingLoader(PatchingLoader):
         return self._code or super().get_code(fullname)
 
 
-def _defer_contents(package: ModuleType, source: ast.Module) -> None:
-    used = {node.id for node in ast.walk(source) if isinstance(node, ast.Name)} | {"*"}
-    origins = _remove_imports(source, lambda module, names: used.isdisjoint(names))
+def _defer_imports(module: ModuleType, source: ast.Module) -> None:
+    origins = _remove_imports(module, source)
+    _ThroughGetattr(origins.keys()).visit(source)
 
     def attribute(name: str) -> Any:
-        if name in origins and origins[name][0] != package.__name__:
-            return vars(package).setdefault(name, _imported(*origins[name]))
+        if name in vars(module):
+            return vars(module)[name]
+        if name in origins and origins[name][0] != module.__name__:
+            origin, name_there = origins[name]
+            return vars(module).setdefault(name, getattr(__import__(origin, fromlist=[name_there]), name_there))
         if name == "__all__":  # for `import *`
-            return [each for each in dir(package) if not each.startswith("_")]
-        # The removed imports would have made submodules attributes, too.
-        if name.isidentifier() and not name.startswith("__") and PathFinder.find_spec(name, package.__path__):
-            return importlib.import_module(f"{package.__name__}.{name}")
-        raise AttributeError(f"module {package.__name__!r} has no attribute {name!r}")
+            return [each for each in dir(module) if not each.startswith("_")]
+        # The removed imports would have made a package's submodules its attributes, too.
+        folders = vars(module).get("__path__", [])
+        if name.isidentifier() and not name.startswith("__") and PathFinder.find_spec(name, folders):
+            return importlib.import_module(f"{module.__name__}.{name}")
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
-    vars(package).update(__getattr__=attribute, __dir__=lambda: sorted({*vars(package), *origins}))
+    vars(module).update(__getattr__=attribute, __dir__=lambda: sorted({*vars(module), *origins}))
+
+
+def _remove_imports(module: ModuleType, source: ast.Module) -> dict[str, tuple[str, str]]:
+    """Remove the deferred `from ... import` statements; returns for each name its module, and its name there."""
+    origins: dict[str, tuple[str, str]] = {}
+    for statement in [*source.body]:
+        if isinstance(statement, ast.ImportFrom) and statement.names[0].name != "*":
+            origin = importlib.util.resolve_name("." * statement.level + (statement.module or ""), module.__package__)
+            if origin.startswith(_MODULES.get(module.__name__, "")):
+                origins |= {alias.asname or alias.name: (origin, alias.name) for alias in statement.names}
+                source.body.remove(statement)
+    return origins
+
+
+class _ThroughGetattr(ast.NodeTransformer):
+    """Python calls a module's `__getattr__` only for other modules, so the module's own code has to call it itself."""
+
+    def __init__(self, names: Collection[str]):
+        self._names = names
+
+    def visit_Name(self, node: ast.Name) -> ast.expr:
+        if node.id not in self._names or not isinstance(node.ctx, ast.Load):
+            return node
+        call = ast.Call(ast.Name("__getattr__", ast.Load()), [ast.Constant(node.id)], [])
+        return ast.fix_missing_locations(ast.copy_location(call, node))
 
 
 def _defer_metrics(package: ModuleType, source: ast.Module) -> None:
-    _defer_contents(package, source)
+    _defer_imports(package, source)
     # It patches scipy.signal for a package that only its own tests call.
     source.body = [statement for statement in source.body if "scipy.signal" not in ast.unparse(statement)]
     source.body += ast.parse("__import__('torchmetrics.utilities')").body  # its import cycle works only from this side
-
-
-def _defer_callees(module: ModuleType, source: ast.Module) -> None:
-    origins = _remove_imports(source, lambda origin, names: origin.startswith(_CALLERS[module.__name__]))
-    vars(module).update({name: _Deferred(*origin) for name, origin in origins.items()})
 
 
 def _defer_compiler(module: ModuleType, source: ast.Module) -> None:
@@ -121,37 +146,6 @@ def _defer_compiler(module: ModuleType, source: ast.Module) -> None:
 
 def _assigned_names(statement: ast.stmt) -> Iterator[str]:
     return (node.id for node in ast.walk(statement) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
-
-
-def _remove_imports(source: ast.Module, is_deferred: Callable[[str, Origins], bool]) -> Origins:
-    """Remove the top-level `from module import names` for which `is_deferred(module, names)`; returns their names."""
-    origins: Origins = {}
-    for statement in [*source.body]:
-        if isinstance(statement, ast.ImportFrom) and statement.module is not None and statement.level == 0:
-            names = {alias.asname or alias.name: (statement.module, alias.name) for alias in statement.names}
-            if is_deferred(statement.module, names):
-                origins |= names
-                source.body.remove(statement)
-    return origins
-
-
-def _imported(module: str, name: str) -> Any:
-    return getattr(__import__(module, fromlist=[name]), name)
-
-
-class _Deferred:
-    """Stands for a function, class or module, which is imported when it is called or an attribute of it is read."""
-
-    def __init__(self, module: str, name: str):
-        self._origin = module, name
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # `copy`, `inspect` and others probe all objects for such names
-            raise AttributeError(name)
-        return getattr(_imported(*self._origin), name)
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return _imported(*self._origin)(*args, **kwargs)
 
 
 def _compiled_on_first_call(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.new_process import python
-from nemo_aligner.run.fast_imports import long_lived_objects
+from nemo_aligner.run.fast_imports import long_lived_objects, owning_the_process
 from nemo_aligner.run.quiet_terminal import show_only_notes
 
 
@@ -34,6 +34,7 @@ def convert_apart(source: Path, archive: Path, precision: str | None) -> list[st
     return lines
 
 
+@owning_the_process()
 def convert_here(source: str, archive: str, precision: str) -> None:
     """Write the archive; say on stderr what is lost with it, and nothing else."""
     with long_lived_objects():

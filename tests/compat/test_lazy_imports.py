@@ -1,6 +1,7 @@
 """A run imports nothing that it does not use, and whatever was deferred works when a program asks for it."""
 
 import os
+import sys
 
 import pytest
 
@@ -25,8 +26,10 @@ def use_deferred_names(rank):
     assert star["BertEncoder"] is BertEncoder and "QAModel" in dir(nlp.models)
     assert nlp.models.language_modeling.MegatronRetroModel.__name__ == "MegatronRetroModel"
     assert not hasattr(nlp.models, "NoSuchModel") and not hasattr(nlp.models, "__wrapped__")
-    assert huggingface_utils.HUGGINGFACE_MODELS["BertModel"]["config"](hidden_size=24).hidden_size == 24
+    assert huggingface_utils.HUGGINGFACE_MODELS["BertModel"]["class"] is BertEncoder
     assert utils_funcs.get_classification_report([0, 1], [0, 0], {"a": 0, "b": 1}, output_dict=True)["accuracy"] == 0.5
+    assert utils_funcs.confusion_matrix is sys.modules["sklearn.metrics"].confusion_matrix
+    assert "openai-community/gpt2" in nlp.modules.get_tokenizer_list()
     assert torchmetrics.Accuracy("binary")(torch.tensor([0, 1]), torch.tensor([0, 0])) == 0.5
     assert torchmetrics.__version__ and all(hasattr(torchmetrics, name) for name in torchmetrics.__all__)
 

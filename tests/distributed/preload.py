@@ -6,6 +6,9 @@ import runpy
 
 gc.disable()  # imports leave little garbage
 
+from omegaconf import OmegaConf  # noqa: E402
+
+from nemo_aligner.run.command_line import configuration  # noqa: E402
 from tests import shortcuts  # noqa: E402
 from tests.distributed.launch import SCRIPT  # noqa: E402
 
@@ -18,5 +21,7 @@ for name in (
     importlib.import_module(name)
 shortcuts.apply()
 shortcuts.skip_intermediate_reports()
+# Fills the caches of the YAML file and of the parsers of overrides and interpolations.
+OmegaConf.to_container(configuration("gpt_rs_actor", ["++a={b: [c.d, '1']}", "trainer.rs.max_steps=1"]), resolve=True)
 gc.freeze()  # a fork's garbage collections then don't touch, and so don't copy, the memory that all forks share
 gc.enable()
