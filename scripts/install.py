@@ -9,9 +9,10 @@ the indexes that pip is configured with, and pip takes over if uv fails. Uses on
 
 import ast
 import os
+import shutil
 import subprocess
 import sys
-import tempfile
+import sysconfig
 import time
 from importlib import metadata
 from pathlib import Path
@@ -29,13 +30,17 @@ _STARTED_AT = time.monotonic()
 
 
 def install_library() -> None:
-    _say("fetching uv and torch with pip")
-    has_uv = _succeeds(*PIP, "install", "--quiet", "--no-deps", "--constraint", LOCK, "uv")
+    if not _has_locked_version("uv"):
+        _say("installing uv, a faster installer")
+        _succeeds(*PIP, "install", "--quiet", "--no-deps", "--constraint", LOCK, "uv")
+    downloads = Path(sys.prefix, "downloads")  # /tmp may be too small for a CUDA build
     if not _has_locked_version("torch"):
-        with tempfile.TemporaryDirectory(dir=sys.prefix) as folder:  # /tmp may be too small for a CUDA build
-            _run(*PIP, "download", "--no-deps", "--constraint", LOCK, "--dest", folder, "torch")
-            _install("--no-deps", "--no-index", "--find-links", folder, "torch")
-    _say(f"installing the library's dependencies with {'uv' if has_uv else 'pip'}")
+        _say("installing torch")
+        shutil.rmtree(downloads, ignore_errors=True)  # an interrupted download may have left a part of a wheel
+        _run(*PIP, "download", "--no-deps", "--constraint", LOCK, "--dest", str(downloads), "torch")
+        _install("--no-deps", "--no-index", "--find-links", str(downloads), "torch")
+    shutil.rmtree(downloads, ignore_errors=True)
+    _say("installing the library and its other dependencies")
     _install("--editable", ".")
     _run(str(Path(sys.executable).with_name("megatron-rs")), "install-megatron")
     _say("compiling the modules that a run imports")
@@ -46,6 +51,16 @@ def install_library() -> None:
 def install_extra(name: str) -> None:
     _say(f"installing the extra {name!r}")
     _install("--editable", f".[{name}]")
+
+
+def forget_incomplete_packages(site_packages: Path) -> None:
+    """Make packages whose installation was interrupted count as missing.
+
+    uv creates a package's metadata folder among its other files, and writes INSTALLER into it only after all of them.
+    """
+    for folder in site_packages.glob("*.dist-info"):
+        if not (folder / "INSTALLER").exists():
+            shutil.rmtree(folder)
 
 
 def uv_variables(pip_config: str) -> dict[str, str]:
@@ -94,7 +109,7 @@ def _precompile() -> None:
         for program in programs
     ]
     if any([process.wait() for process in processes]):  # noqa: C419  waits for all of them
-        sys.exit("error: the installed library cannot be imported; see the messages above")
+        sys.exit("error: the installed library cannot be imported (see above); delete .venv and repeat the command")
 
 
 def _has_locked_version(package: str) -> bool:
@@ -122,6 +137,7 @@ def _say(step: str) -> None:
 
 if __name__ == "__main__":
     try:
+        forget_incomplete_packages(Path(sysconfig.get_path("purelib")))
         install_extra(*sys.argv[1:]) if sys.argv[1:] else install_library()
     except KeyboardInterrupt:
         sys.exit(130)

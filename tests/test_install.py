@@ -45,3 +45,12 @@ def test_pip_takes_over_if_uv_fails(monkeypatch, failing, expected):
     except SystemExit as error:
         events.append(error.code.partition(":")[0])
     assert events == expected
+
+
+def test_an_interrupted_package_is_installed_again(tmp_path):
+    for name, files in (("whole", ["METADATA", "INSTALLER"]), ("interrupted", ["METADATA"])):
+        (tmp_path / f"{name}-1.dist-info").mkdir()
+        for file in files:
+            (tmp_path / f"{name}-1.dist-info" / file).touch()
+    INSTALLER["forget_incomplete_packages"](tmp_path)
+    assert [folder.name for folder in tmp_path.iterdir()] == ["whole-1.dist-info"]

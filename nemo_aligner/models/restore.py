@@ -15,7 +15,6 @@ from torch.distributed.checkpoint.api import CheckpointException
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, extract, naming, opened
 from nemo_aligner.checkpoint.weights import check_model, read_weights, reason_of
 from nemo_aligner.compat.megatron import extra_states
-from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.models.misspelt_keys import warn_of_misspelt_keys
@@ -69,8 +68,7 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
 
             is_archive = self.model_extracted_dir is None
             self.model_extracted_dir = str(checkpoint.folder)
-            is_overwritten = bool(weights.shapes) and not self.load_base_model_only and _loads_all(calling_cls, cfg)
-            building = _CheckedAfterBuilding(calling_cls, check, is_overwritten)
+            building = _CheckedAfterBuilding(calling_cls, check)
             try:
                 model = super().restore_from(
                     building, restore_path, cfg, map_location, strict, False, trainer, validate_access_integrity
@@ -96,27 +94,15 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
         return out_folder
 
 
-def _loads_all(model_class: type, cfg: DictConfig) -> bool:
-    """Whether nothing depends on the random initialization of the weights.
-
-    A user's subclass may have layers that it does not load. New LoRA adapters continue the same random stream, so a
-    seed would give other adapters than in earlier versions.
-    """
-    has_adapters = OmegaConf.select(cfg, "peft.peft_scheme") not in (None, "none")
-    return model_class.__module__.startswith(("nemo_aligner.", "nemo.")) and not has_adapters
-
-
 class _CheckedAfterBuilding:
     """Proxy for a model class in NeMo's restore, which has no hook between building a model and loading weights."""
 
-    def __init__(self, model_class, check, skips_initialization: bool):
+    def __init__(self, model_class, check):
         self.model_class, self.check, self.is_done = model_class, check, False
-        self._building = uninitialized_weights if skips_initialization else contextlib.nullcontext
         self._set_model_restore_state = model_class._set_model_restore_state
 
     def from_config_dict(self, config, trainer):
-        with self._building():
-            model = self.model_class.from_config_dict(config=config, trainer=trainer)
+        model = self.model_class.from_config_dict(config=config, trainer=trainer)
         if not parallel_state.is_initialized():  # as NeMo does later
             if trainer.strategy.launcher is not None:
                 trainer.strategy.launcher.launch(lambda: None, trainer=trainer)

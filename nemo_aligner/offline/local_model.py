@@ -11,6 +11,7 @@ from pytorch_lightning import Trainer
 
 from nemo_aligner.chat.template import template_of
 from nemo_aligner.compat import cpu
+from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.device import current_device
 from nemo_aligner.generation.completions import Detokenizer
@@ -62,15 +63,16 @@ def local_model(
         parallel_state.get_pipeline_model_parallel_world_size(),
     ):
         parallel_state.destroy_model_parallel()  # of the previous model
-    policy = load_policy(
-        archive,
-        f"trainer.num_nodes={num_nodes}",
-        f"trainer.devices={per_node}",
-        f"model.tensor_model_parallel_size={sizes[0]}",
-        f"model.pipeline_model_parallel_size={sizes[1]}",
-        f"model.global_batch_size={num_nodes * per_node}",
-        f"model.rs.generation.speculative_samples={may_speculate}",
-    )
+    with uninitialized_weights():
+        policy = load_policy(
+            archive,
+            f"trainer.num_nodes={num_nodes}",
+            f"trainer.devices={per_node}",
+            f"model.tensor_model_parallel_size={sizes[0]}",
+            f"model.pipeline_model_parallel_size={sizes[1]}",
+            f"model.global_batch_size={num_nodes * per_node}",
+            f"model.rs.generation.speculative_samples={may_speculate}",
+        )
     with torch.no_grad(), policy.sampling(sampling.max_length, sampling.seed, tools, sampling.params):
         yield LocalModel(policy, sampling)
 

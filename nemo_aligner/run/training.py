@@ -17,6 +17,7 @@ from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, check_immutable, has_same_data, tracked_settings
 from nemo_aligner.checkpoint.archive import KEY, naming
 from nemo_aligner.checkpoint.resuming import check_can_resume, read_run_state
+from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
 from nemo_aligner.compat.offline_wandb import repeat_curves
 from nemo_aligner.data.nlp.builders import (
     build_dataloader,
@@ -160,7 +161,10 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
         supervisor.lock(log_dir)
     logger = CustomLoggerWrapper(trainer.loggers)
 
-    model = load_from_nemo(MegatronGPTRSModel, for_nemo.model, trainer, strict=True, restore_path=restore_path)
+    # New adapters continue the random stream of the initialization, and a seed has to give the same ones as before.
+    has_adapters = OmegaConf.select(cfg, "model.peft.peft_scheme") not in (None, "none")
+    with nullcontext() if has_adapters else uninitialized_weights():
+        model = load_from_nemo(MegatronGPTRSModel, for_nemo.model, trainer, strict=True, restore_path=restore_path)
     init_peft(model, for_nemo.model)
     resumed_state = retrieve_custom_trainer_state_dict(trainer)
     init_distributed(trainer, model, cfg.model.get("transformer_engine", False))

@@ -488,21 +488,3 @@ def test_names_on_disk_are_those_of_transformer_engine(of_nemo, saved):
     biases = {name.removesuffix("weight") + "bias" for name in llama if "embedding" not in name}
     assert sharded_names(restore(saved[0])) == llama
     assert with_biases == llama | biases | {"model.embedding.position_embeddings.weight"} == names_of_nemo
-
-
-class UsersModel(MegatronGPTRSModel):
-    pass
-
-
-@pytest.mark.parametrize(
-    ("model_class", "scheme", "is_drawn"),
-    [(MegatronGPTRSModel, "none", False), (MegatronGPTRSModel, "lora", True), (UsersModel, "none", True)],
-)
-def test_random_weights_are_drawn_only_if_something_depends_on_them(tiny_nemo, model_class, scheme, is_drawn):
-    cfg = OmegaConf.merge(
-        load_checkpoint_model_config(str(tiny_nemo)), {"rs": rs_config(), "peft": {"peft_scheme": scheme}}
-    )
-    model = load_from_nemo(model_class, cfg, make_trainer(), restore_path=str(tiny_nemo))
-    unused_stream = torch.Generator().manual_seed(cfg.seed).get_state()
-    assert torch.equal(torch.get_rng_state(), unused_stream) != is_drawn
-    assert model.cfg.perform_initialization and model.model.embedding.word_embeddings.weight.tensor_model_parallel

@@ -14,7 +14,11 @@ from megatron.core.tensor_parallel import layers
 
 @contextlib.contextmanager
 def uninitialized_weights() -> Iterator[None]:
-    """Context manager in which linear layers and embeddings that are built on the CPU get arbitrary weights."""
+    """Context manager in which linear layers and embeddings that are built on the CPU get arbitrary weights.
+
+    The caller must load all of them. It also changes which numbers torch's generator draws afterwards, so functions
+    that users' scripts call do not use it.
+    """
     initialize = layers._initialize_affine_weight_cpu
 
     def mark_as_parallel(

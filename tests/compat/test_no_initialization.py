@@ -1,0 +1,17 @@
+"""Commands skip the random weights that a checkpoint overwrites; scripts keep their random stream."""
+
+import torch
+
+from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
+from tests.tiny import load_actor
+
+
+def test_the_model_is_the_same_and_only_scripts_draw_numbers(tiny_nemo):
+    with uninitialized_weights():
+        model = load_actor(tiny_nemo)
+    unused_stream = torch.Generator().manual_seed(model.cfg.seed).get_state()
+    assert torch.equal(torch.get_rng_state(), unused_stream)
+    expected = load_actor(tiny_nemo)
+    assert not torch.equal(torch.get_rng_state(), unused_stream)
+    for found, weight in zip(model.parameters(), expected.parameters(), strict=True):
+        assert torch.equal(found, weight) and vars(found) == vars(weight)
