@@ -10,6 +10,7 @@ import argparse
 import os
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -19,7 +20,7 @@ ORDERS = Path(__file__).resolve().parents[1] / "examples/orders"
 
 
 def time_run(command: str, model: str, cache: Path) -> dict[str, float]:
-    """Seconds to the first line about the model, and from the last validation to the summary and to the exit."""
+    """Seconds to the first line about the model, on to the last validation, and from there to summary and exit."""
     with tempfile.TemporaryDirectory() as folder:
         validation = Path(folder, "validation.jsonl")
         validation.write_text("".join((ORDERS / "validation.jsonl").read_text().splitlines(keepends=True)[:2]))
@@ -39,6 +40,7 @@ def time_run(command: str, model: str, cache: Path) -> dict[str, float]:
         validated = seen["validation"][-1]
         return {
             "start": seen["model"][0] - started,
+            "work": validated - seen["model"][0],
             "summary": seen["report"][0] - validated,
             "exit": time.monotonic() - validated,
         }
@@ -56,6 +58,7 @@ def main() -> None:
             with tempfile.TemporaryDirectory() as cache:
                 for kind in ("first run", "later run"):
                     for phase, value in time_run(command, arguments.model, Path(cache)).items():
+                        print(f"{command}, {kind}: {phase} {value:.1f} s", file=sys.stderr)
                         seconds[f"start, {kind}" if phase == "start" else phase][command].append(value)
     for phase, by_command in seconds.items():
         baseline = statistics.median(by_command[arguments.commands[0]])
