@@ -46,7 +46,8 @@ exp_manager: # the run's folder, logs and checkpoints
   resume_if_exists: true # resume from the last checkpoint in the run's folder
   resume_ignore_no_checkpoint: true # start a new run if there is no checkpoint
   resume_from_checkpoint: null # path of a checkpoint to resume from
-  max_time_per_run: null # save a checkpoint and stop after this time, days:hours:minutes:seconds in quotes
+  # save a checkpoint and stop this long after the process has started, days:hours:minutes:seconds in quotes
+  max_time_per_run: null
   create_wandb_logger: false # also log to Weights & Biases
   log_tflops_per_sec_per_gpu: false # measures Lightning's training loop, which RS does not use
   create_checkpoint_callback: true # false: save no checkpoints and no model
@@ -111,6 +112,8 @@ model: # keys that are not listed here come from the checkpoint's own config
     system_column: true # use a column named system or system_prompt as the system message; false: ordinary data
     assistant_turns: last # which turns of a conversation --rollouts trains on; last: those after the last user message
     allow_empty_prompts: false # accept records without a prompt, for an environment whose reset gives the task
+    # read rows as 0.6.0 did, where prompt with response was raw text; null: if a resumed run began so
+    legacy_reading: null
     encoding: null # encoding of text files that are not UTF-8, such as cp1252
     delimiter: null # CSV delimiter; null: auto-detect
     num_workers: 0 # data loader worker processes

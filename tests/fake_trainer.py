@@ -3,7 +3,7 @@
 import torch
 from omegaconf import OmegaConf
 
-from nemo_aligner.algorithms.health import ALL_EQUAL, NOTHING_SOLVED
+from nemo_aligner.algorithms.health import ALL_EQUAL
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.data.nlp.builders import build_dataloader, collate_with_pad_to_max_batch
 from nemo_aligner.distributed.timers import Timer
@@ -147,8 +147,8 @@ class SecondTokenReward:
 
 
 def noting(messages):
-    """Replaces a logging function; notes all messages but the warnings of equal rewards, which are usual here."""
-    return lambda message, **kwargs: None if message in (ALL_EQUAL, NOTHING_SOLVED) else messages.append(message)
+    """Replaces a logging function; notes all messages but the warning of equal rewards, which is usual here."""
+    return lambda message, **kwargs: None if message == ALL_EQUAL else messages.append(message)
 
 
 class Logger:

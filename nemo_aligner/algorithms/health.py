@@ -13,12 +13,6 @@ ALL_EQUAL = (
 )
 
 
-NOTHING_SOLVED = (
-    "no response of an RS step was correct, so there is nothing to train on; if the dataset has reference answers, "
-    "run SFT first, or for longer: --sft-epochs 3 and another --run (in a script, model.rs.sft_steps; shown once)"
-)
-
-
 OTHER_POLICY = (
     "log-probabilities differ between sampling and training; unless the model has dropout, that is "
     "a bug: set model.rs.generation.backend=nemo and report it (shown once; see train_optim/decoding_gap)"
@@ -59,6 +53,12 @@ def health_metrics(table: pd.DataFrame, comparable: pd.DataFrame) -> dict[str, f
     return {name: value for name, value in metrics.items() if not math.isnan(value)}
 
 
+def truncation_remedy(has_tools: bool) -> str:
+    if has_tools:
+        return "an episode's limits are --max-turns, --max-length per turn and model.rs.environment.max_tokens"
+    return "raise --max-length, give a stop string with --end, or for open-ended text pass --train-on-truncated"
+
+
 class HealthWatch:
     """Says once what keeps a run from learning.
 
@@ -80,9 +80,7 @@ class HealthWatch:
         if self.has_lost_to_truncation or not (is_lost.mean() > _MANY or num_best > _MANY * len(of_lost)):
             return
         self.has_lost_to_truncation = True
-        fix = "raise --max-length, give a stop string with --end, or for open-ended text pass --train-on-truncated"
-        if self._has_tools:
-            fix = "an episode's limits are --max-turns, --max-length per turn and model.rs.environment.max_tokens"
+        fix = truncation_remedy(self._has_tools)
         log.warning(
             f"the length limit truncated {is_lost.mean():.0%} of a step's responses, including the best one of "
             f"{num_best} of {len(of_lost)} prompts, and truncated responses are not trained on; {fix} (shown once; "
@@ -92,9 +90,8 @@ class HealthWatch:
     def look(self, step: int, metrics: dict[str, float], rewards: pd.Series) -> None:
         """`metrics`: of a step; `rewards`: of all its rollouts."""
         are_equal = rewards.max() - rewards.min() <= EQUAL * abs(rewards.mean())
-        if metrics.get("fraction_solved_prompts") == 0:
-            warn_once(NOTHING_SOLVED)
-        elif are_equal and metrics.get("pass@1") != 1:
+        has_trained = metrics.get("trained_prompts") != 0  # otherwise `SelectionWatch` names the cause
+        if are_equal and has_trained and metrics.get("pass@1") != 1:
             warn_once(ALL_EQUAL)
         self._first = self._first or (step, metrics)
         began, first = self._first

@@ -12,13 +12,15 @@ from nemo_aligner.log import log
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.scores import SURE
 
+_COLUMNS = ["prompt", "problem", "reward"]
+
 
 @dataclass(frozen=True)
 class Validation:
     """Rollouts of the model after `step` steps.
 
     Attributes:
-        rollouts: with the columns `prompt` and `reward`.
+        rollouts: with the columns `prompt`, `problem` and `reward`.
         finished: the share that was not cut off.
         entropy: of the policy, in nats per token; NaN if it is not known.
     """
@@ -32,7 +34,7 @@ class Validation:
     def of(cls, step: int, table: pd.DataFrame) -> Self:
         """`table`: from `rollout_table`."""
         entropy = -table.logprob.sum(min_count=1) / table.response_length.sum()
-        return cls(step, table[["prompt", "reward"]], table.finished.mean(), entropy)
+        return cls(step, table.filter(_COLUMNS), table.finished.mean(), entropy)
 
     @property
     def reward(self) -> float:
@@ -41,7 +43,7 @@ class Validation:
 
 def logged_validations(rollouts: pd.DataFrame) -> list[Validation]:
     """From a run's validation log, as `read_rollouts` has it."""
-    return [Validation(step, of[["prompt", "reward"]], of.finished.mean()) for step, of in rollouts.groupby("step")]
+    return [Validation(step, of.filter(_COLUMNS), of.finished.mean()) for step, of in rollouts.groupby("step")]
 
 
 class HeldOutWatch:

@@ -1,10 +1,13 @@
 """Supervised fine-tuning before rejection sampling: the first steps learn the answers that the prompts came with."""
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
+from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.generation.given_responses import GivenStream
+from nemo_aligner.algorithms.settings import RSSettings
+from nemo_aligner.generation.given_responses import GivenRollouts, GivenStream
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.stream import RolloutStream
@@ -40,3 +43,13 @@ class OwnAnswers:
                 "model's own responses are truncated; raise it"
             )
         return Rollout(prompt, torch.tensor(ids, dtype=torch.int64), is_end=fits)
+
+
+def given_responses(model_cfg: DictConfig, dataset: Any, tokenizer: Any) -> GivenRollouts | OwnAnswers | None:
+    """What answers the prompts of a run's supervised steps; None if it has none."""
+    if OmegaConf.select(model_cfg, "data.data_impl") == "rollouts":
+        return GivenRollouts(tokenizer, model_cfg.data.seq_length)
+    if not RSSettings.view(model_cfg.rs).sft_steps:
+        return None
+    max_length = OmegaConf.select(model_cfg, "rs.length_params.max_length", default=model_cfg.data.seq_length)
+    return OwnAnswers(dataset, tokenizer, model_cfg.data.seq_length, max_length)

@@ -12,6 +12,7 @@ from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.log import log
+from nemo_aligner.rewards.trl import Step
 
 
 class Position:
@@ -41,6 +42,10 @@ class Position:
     @property
     def epoch(self) -> int:
         return (self.step + self._num_steps_before) // self.num_steps_per_epoch
+
+    @property
+    def _step_for_rewards(self) -> Step:
+        return Step(self.step, self.max_steps, (self.step + self._num_steps_before) / self.num_steps_per_epoch)
 
     def set_max_steps(self) -> None:
         self.max_steps = self.num_steps_per_epoch * self._loop.max_epochs - self._num_steps_before

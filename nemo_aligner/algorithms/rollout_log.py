@@ -8,10 +8,12 @@ from pathlib import Path
 import pandas as pd
 import torch
 
-from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS
+from nemo_aligner.data.nlp.original_columns import ORIGINAL
+from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, TASK_INDEX
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.log import log
+from nemo_aligner.report.run_files import rollout_table
 from nemo_aligner.rollout import Prompt, Rollout
 
 TRAINED_ON = "trained_on"
@@ -27,8 +29,9 @@ class RolloutLog:
     by itself), `reward` (null if it is unscored), `kept` (among the best of its prompt) and `trained_on` (kept and
     trainable; see `Rollout.is_fit`). If the reward is a sum, each part is under `reward_<name>`. With a KL penalty,
     there is `log_ratio`. `details` has what the reward function returned beside the score, and under `unjudged` why
-    there is none. `record` has the prompt's other columns: all of them beside the first response to a prompt in a
-    step, and beside the others only those that the reward names.
+    there is none. `chat` has the prompt's messages and tools, unless it is a raw text or an episode's. `record` has its
+    other columns: all of them beside the first response to a prompt in a step, and beside the others only those that
+    the reward takes.
 
     Of a model with tools, `response` is its last answer, and `messages` has all that follows the prompt.
 
@@ -54,7 +57,7 @@ class RolloutLog:
         self.tokenizer = tokenizer
         self.end_strings = end_strings
         self.rank = rank
-        self._record_keys = record_keys
+        self._record_keys = {*record_keys, ORIGINAL, TASK_INDEX}
 
     def write(self, split: str, step: int, rollouts: Sequence[Rollout], kept: Collection[Rollout] = ()) -> None:
         """Append rollouts and flush them to disk. A failure, such as a full disk, is only a warning.
@@ -77,14 +80,9 @@ class RolloutLog:
             log.warning(f"rollouts of step {step} are missing in {self._path(split)}: {error}")
 
     def read(self, split: str) -> pd.DataFrame:
-        """The rollouts of a split that are in the log: `step`, `prompt` (its index), `reward` and `finished`."""
-        rows = []
-        for path in [] if self.folder is None else self.folder.glob(f"{split}_rank*.jsonl"):
-            with open(path) as file:
-                lines = map(json.loads, file)
-                rows += [[line[name] for name in ("step", "prompt_index", "reward", "finished")] for line in lines]
-        rollouts = pd.DataFrame(rows, columns=["step", "prompt", "reward", "finished"])
-        return rollouts.astype({"reward": float})  # with NaN for null
+        """The logged rollouts of a split: `step`, `prompt` (its index), `problem`, `reward`, `finished`."""
+        paths = [] if self.folder is None else self.folder.glob(f"{split}_rank*.jsonl")
+        return rollout_table(paths).reindex(columns=["step", "prompt", "problem", "reward", "finished"])
 
     def set_aside(self, split: str, step: int) -> None:
         """Move the lines of `step` and later to the subfolder `repeated`. Rank 0 does it for all ranks."""
@@ -111,7 +109,9 @@ class RolloutLog:
             place = {"step": step, "prompt_index": rollout.prompt.index, "number": rollout.number}
             selected = {"kept": rollout in kept, "trained_on": rollout in kept and rollout.is_fit}
             ratio = {} if rollout.log_ratio is None else {"log_ratio": rollout.log_ratio}
-            lines.append({**place, **fields, **rollout.score_fields(), **ratio, **selected, "record": record})
+            chat = {key: value for key, value in rollout.prompt.record.items() if key in PROMPT_KEYS[1:]}
+            of_prompt = {"record": record, **({"chat": chat} if chat and "messages" not in record else {})}
+            lines.append({**place, **fields, **rollout.score_fields(), **ratio, **selected, **of_prompt})
         return lines
 
     def _logged_record(self, prompt: Prompt, logged: set[Prompt]) -> dict:

@@ -10,6 +10,7 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.distributed.collectives import over_ranks, rebalance_nd_tensor
+from nemo_aligner.report.run_files import problem_id
 from nemo_aligner.report.scores import by_prompt
 from nemo_aligner.rollout import DETAIL_PREFIX, PART_PREFIX, Rollout
 from nemo_aligner.sampling.selection import Acceptance, without_repetitions
@@ -27,7 +28,8 @@ def rollout_table(
     Columns: `prompt` (its index), `number` (that of the rollout), `prompt_length`, `response_length`, `finished`,
     `fit`, `repeats` (an earlier response to the prompt), `logprob` (of the response, NaN: not known), `reward` (NaN:
     not judged, or not scored as it was not needed), `kept`, `passes` (NaN without `acceptance`), `log_ratio` (NaN
-    without a KL penalty), and each part of a weighted sum as `reward_<name>`. Numbers that a reward returned beside the
+    without a KL penalty), `stand_in` and `open_ended` (see `Prompt`), `problem` (see `problem_id`), and each part
+    of a weighted sum as `reward_<name>`. Numbers that a reward returned beside the
     score are in `reward/<name>`, NaN where there is none. Of a model with tools, there are also `turns` and
     `bad_calls`.
     """
@@ -38,7 +40,7 @@ def rollout_table(
     parts, details = _names_of_parts_and_details(rollouts)
     columns = [
         "prompt", "number", "prompt_length", "response_length", "finished", "fit", "repeats", "logprob", "reward",
-        "kept", "passes", "log_ratio",
+        "kept", "passes", "log_ratio", "stand_in", "open_ended", "problem",
     ]  # fmt: skip
     unknown, originals = float("nan"), set(without_repetitions(rollouts))
     rows = [
@@ -46,7 +48,8 @@ def rollout_table(
             each.prompt.index, each.number, each.prompt.tokens.shape[0], each.num_sampled, each.is_end, each.is_fit,
             each not in originals, each.logprob, unknown if each.reward is None else each.reward, each in kept,
             unknown if acceptance is None else each.reward is not None and acceptance.passes(each),
-            unknown if each.log_ratio is None else each.log_ratio,
+            unknown if each.log_ratio is None else each.log_ratio, each.prompt.is_stand_in, each.prompt.is_open_ended,
+            problem_id(each.before.numpy().tobytes(), each.prompt.record),
             *((len(each.own_parts), each.episode.num_bad_calls if each.episode else 0) if has_tools else ()),
             *(each.parts.get(name, unknown) for name in parts),
             *(each.details[name] if _is_number(each.details.get(name)) else unknown for name in details),

@@ -13,6 +13,7 @@ from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
 from nemo_aligner.algorithms.distance import StartingPoint
+from nemo_aligner.algorithms.example_watch import ExampleWatch
 from nemo_aligner.algorithms.health import HealthWatch, gap_metrics
 from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, Validation
 from nemo_aligner.algorithms.kl_penalty import set_log_ratios
@@ -22,7 +23,7 @@ from nemo_aligner.algorithms.optimizer_batches import (
     mean_logprob,
     optimizer_batches,
 )
-from nemo_aligner.algorithms.own_answers import OwnAnswers
+from nemo_aligner.algorithms.own_answers import given_responses
 from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.progress import (
     check_num_prompts,
@@ -37,6 +38,7 @@ from nemo_aligner.algorithms.rollout_metrics import (
     rollout_metrics,
     rollout_table,
 )
+from nemo_aligner.algorithms.selection_watch import SelectionWatch
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.algorithms.step_clock import StepClock, timed
 from nemo_aligner.algorithms.step_observer import StepFacts, StepObserver
@@ -52,7 +54,6 @@ from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAll
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
 from nemo_aligner.distributed.timers import max_over_ranks
 from nemo_aligner.errors import PromptError
-from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.log import log, note
 from nemo_aligner.models.settings import ModelSettings
@@ -121,7 +122,10 @@ class RSTrainer(Position):
         self.rollout_log, self.unscored = self._files_of_rollouts(rollout_dir, rm)
         is_first, has_page = torch.distributed.get_rank() == 0, self._loop.report
         self.page = BackgroundPage(log_dir if is_first and has_page else None)
-        self.health = HealthWatch(has_tools=getattr(model, "environments", None) is not None)
+        has_tools = getattr(model, "environments", None) is not None
+        self.health = HealthWatch(has_tools)
+        self.selection_watch = SelectionWatch(self.acceptance, has_tools, rs.selection.at_random)
+        self.example = ExampleWatch(model.tokenizer, rollout_dir)
         self.held_out = HeldOutWatch(self._loop.stop_at_reward, self._loop.patience)
         self.text = TextWatch(rollout_dir, remedy_for_hacking(rs))
         self.starting_point = StartingPoint(rollout_dir, cfg.model_gbs)
@@ -130,12 +134,9 @@ class RSTrainer(Position):
         self.progress = ProgressLine(is_shown=is_first)
         of_phases = rm, self._sync, self.progress.say, self.timer
         self.rollout_phase = RolloutPhase(model, *of_phases)
-        if self.has_responses:
-            self.given_phase = RolloutPhase(GivenRollouts(model.tokenizer, model.cfg.data.seq_length), *of_phases)
-        elif self.num_sft_steps:
-            sizes = model.cfg.data.seq_length, model.length_params["max_length"]
-            answers = OwnAnswers(train_dataloader.dataset, model.tokenizer, *sizes)
-            self.given_phase = RolloutPhase(answers, *of_phases)
+        self.given_responses = given_responses(model.cfg, train_dataloader.dataset, model.tokenizer)
+        if self.given_responses is not None:
+            self.given_phase = RolloutPhase(self.given_responses, *of_phases)
         self.has_updated: bool | None = None  # whether this start has changed the weights; None before its first step
         self._saved_step = 0
         self._untrained: list[Rollout] | None = None  # of the current step, without unscored surplus
@@ -229,6 +230,7 @@ class RSTrainer(Position):
         with self._observer.logging_on_error(self._split, self.step, self._untrained or ()):
             with self.timer("rollout_time"), self.timer("select"):
                 kept = self.select(rollouts)
+            self.example.look(kept)
             self._keep_first_responses(kept)
             loss, _ = self.run_training(self._optimizer_batches(kept))
         self._observe(rollouts, kept)
@@ -247,7 +249,7 @@ class RSTrainer(Position):
             prompt.is_open_ended = settings.train_on_truncated and not self.is_supervised
         with self._inference(TRAINING_STREAM, self.step):
             rollouts = phase.run(
-                batches, self._budget, self._store("train"), self.step, self._prefetch_optimizer_states,
+                batches, self._budget, self._store("train"), self._step_for_rewards, self._prefetch_optimizer_states,
                 may_defer=self._is_in_step,
             )  # fmt: skip
         pending = set(phase.pending)
@@ -332,7 +334,7 @@ class RSTrainer(Position):
             prompt.is_padding |= prompt.is_stand_in  # the prompt that it repeats has a row of its own
         with self._inference(VALIDATION_STREAM), self.model.sampling_by(self.model.val_sampling_params):
             rollouts = self.rollout_phase.run(
-                batches, Budget(num_rollouts), self._store("val"), self.step, kind="validation responses"
+                batches, Budget(num_rollouts), self._store("val"), self._step_for_rewards, kind="validation responses"
             )
             are_sample = SamplingParams.of(self.model.sampling_params).is_plain
         self.rollout_log.write("val", self.step, rollouts)
@@ -346,7 +348,7 @@ class RSTrainer(Position):
         if acceptance is not None:
             metrics.update(pass_metrics(table, num_rollouts))
         note(f"validation {held_out(metrics, self.held_out.first_reward, self.acceptance is not None)}")
-        if self.step == 0 and (line := detectable_change(metrics, table.prompt.nunique())):
+        if self.step == 0 and (line := detectable_change(metrics, table.problem.nunique())):
             note(f"{'':11}{line}")
         self.report.log_rollouts("val", self.step, metrics, rollouts[0])
         num_passes = self.consumed_samples / self.train_dataloader.batch_sampler.total_samples
@@ -462,7 +464,9 @@ class RSTrainer(Position):
 
     @property
     def _observer(self) -> StepObserver:
-        return StepObserver(self.rollout_log, self.report, self.health, self.text, self.acceptance)
+        return StepObserver(
+            self.rollout_log, self.report, self.health, self.text, self.selection_watch, self.acceptance
+        )
 
     @timed("rollout_time")
     @timed("select")
@@ -534,7 +538,7 @@ class RSTrainer(Position):
         return self.model.get_loss_and_metrics(batch=batch, forward_only=True)[0]
 
     def _warn_of_empty_batches(self, trained_rows: list[int]) -> None:
-        if all(trained_rows):
+        if all(trained_rows) or (self._is_in_step and not any(trained_rows)):  # `SelectionWatch` has the cause
             return
         num_steps, num_rows = len(trained_rows), self.cfg.model_gbs * len(trained_rows)
         reason = f"{sum(trained_rows)} rollouts were accepted"
@@ -563,6 +567,8 @@ class RSTrainer(Position):
         ):
             try:
                 self.run_timer.start_time()
+                if getattr(self.model, "has_time_limit_per_run", False):
+                    self.run_timer.count_from_process_start()
                 with explaining_out_of_memory("training"):
                     yield
                 if self.step < self.max_steps:

@@ -25,7 +25,7 @@ DROPOUTS = ("hidden_dropout", "attention_dropout", "ffn_dropout")
 TRACKED_KEYS = (
     *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
     "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
-    "peft.peft_scheme",
+    "data.legacy_reading", "peft.peft_scheme",
     *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.
@@ -33,6 +33,7 @@ UNTRACKED_KEYS = {f"model.optim.{key}" for key in DISTRIBUTED_OPTIMIZER_KEYS if 
 # Version 0.1.0 had these settings, but did not store them.
 NOT_STORED_BEFORE = {*(f"trainer.{key}" for key in TRACKED_TRAINER_KEYS), *(f"model.{key}" for key in DROPOUTS)}
 SYSTEM_COLUMN = "model.data.system_column"
+LEGACY_READING = "model.data.legacy_reading"
 _ENVIRONMENT = "model.rs.environment"
 _REWARD_WEIGHT = f"{_ENVIRONMENT}.reward_weight"
 ADD_REWARD = f"{_ENVIRONMENT}.add_reward"
@@ -77,6 +78,7 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
             plain = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
             settings.update(leaves(plain, f"model.{key}"))
     settings["model.peft.peft_scheme"] = settings["model.peft.peft_scheme"] or "none"
+    settings[LEGACY_READING] = bool(settings.get(LEGACY_READING))  # its absence marks a run from before 0.7.0
     if settings.get(f"{_ENVIRONMENT}.target"):  # its absence marks a run of version 0.3.0
         settings.setdefault(_REWARD_WEIGHT, _DEFAULTS[_REWARD_WEIGHT])
     targets = settings.get(TARGET_MODULES)
@@ -107,7 +109,11 @@ def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
 
 
 def is_rule(key: str) -> bool:
-    """Whether a dotted key is one of the reward's settings that a run decides itself, unless they are given."""
+    """Whether a dotted key is one of the settings that a run decides itself, unless they are given."""
+    return key == LEGACY_READING or _is_reward_rule(key)
+
+
+def _is_reward_rule(key: str) -> bool:
     return key == ADD_REWARD or (key.startswith("model.rs.reward") and key.endswith(".sees") and ".kwargs." not in key)
 
 
@@ -162,7 +168,7 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
         differences = changes_in_words(changed, stored, own)
         log.warning(f"resuming {ckpt_path} with changed settings, which apply to the steps from here on: {differences}")
     if any(
-        is_rule(key) or key == _REWARD_WEIGHT or re.search(r"^model\.rs\.reward.*\.(kwargs\.|weight$)", key)
+        _is_reward_rule(key) or key == _REWARD_WEIGHT or re.search(r"^model\.rs\.reward.*\.(kwargs\.|weight$)", key)
         for key in changed
     ):
         log.warning(

@@ -14,6 +14,7 @@ from nemo_aligner.algorithms.rollout_metrics import (
     rollout_table,
     selection_metrics,
 )
+from nemo_aligner.algorithms.selection_watch import TRUNCATED, SelectionWatch
 from nemo_aligner.algorithms.step_report import StepReport
 from nemo_aligner.algorithms.text_watch import TextWatch, repetition
 from nemo_aligner.rollout import Rollout
@@ -45,6 +46,7 @@ class StepObserver:
     report: StepReport
     health: HealthWatch
     text: TextWatch
+    selection: SelectionWatch
     acceptance: Acceptance | None
 
     def observe(self, facts: StepFacts, rollouts: Sequence[Rollout], chosen: Sequence[Rollout]) -> None:
@@ -61,7 +63,10 @@ class StepObserver:
         if self.acceptance is not None:
             metrics.update(pass_metrics(table, facts.max_samples, facts.num_comparable))
             metrics.update(acceptance_metrics(table, facts.num_prompts))
+        source = "model" if not facts.is_supervised else "answers" if facts.split == "sft" else "file"
+        self.selection.look(facts.step, table, rollouts, source)
         if not facts.is_supervised:
+            self.health.has_lost_to_truncation |= self.selection.kind == TRUNCATED  # which is said already
             share = repetition([rollout for rollout in scored if rollout.number < facts.num_comparable])
             metrics.update({} if math.isnan(share) else {"repetition": share})
             self.health.look_at_truncation(comparable)

@@ -140,14 +140,14 @@ class Completion:
     def prompt_columns(self, record: Mapping[str, Any]) -> dict[str, Any]:
         """The columns of a dataset that hold the prompt, given its record."""
         record = {**record, **(self.opening or {})}
-        if "messages" not in record:
+        if self._is_raw_text(record):
             return {"prompt": record.get("text", self.prompt)}
         of_template = {key: record[key] for key in ("tools", "chat_template_kwargs") if record.get(key)}
         return {"prompt": record["messages"], **of_template}
 
     def target(self, record: Mapping[str, Any], with_reasoning: bool = True) -> str | list[dict[str, Any]]:
         """What a model should learn, including the stop string: messages after a chat, or text after a raw text."""
-        if "messages" not in record:
+        if self._is_raw_text(record):
             return self._continuation(with_reasoning) + self.stop_string
         messages = list(self.messages)
         if messages and messages[-1].fields["role"] == "assistant" and not messages[-1].fields.get("tool_calls"):
@@ -160,6 +160,13 @@ class Completion:
         if isinstance(target, str):
             return {**row, "completion": target}
         return {"messages": [*row.pop("prompt"), *target], **row}
+
+    def _is_raw_text(self, record: Mapping[str, Any]) -> bool:
+        """Also a question that a local model has read without a chat template."""
+        if "messages" not in record:
+            return True
+        is_bare = self.tokens is not None and self.turns is None and self.prompt == record["messages"][-1]["content"]
+        return is_bare and self.prompt in (value for value in record.values() if isinstance(value, str))
 
     def _field_for(self, message: Message) -> ReasoningField:
         return self.reasoning_field or ("content" if message.block else "reasoning_content")

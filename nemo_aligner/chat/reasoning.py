@@ -10,7 +10,8 @@ from nemo_aligner.chat import harmony
 from nemo_aligner.chat.messages import ThinkTags
 
 # Where a chat template looks for reasoning: in tags within the content, under a key, or in a typed content part.
-ReasoningField = Literal["content", "reasoning_content", "thinking", "parts"]
+# With "opened_content", the template writes the opening tag itself.
+ReasoningField = Literal["content", "reasoning_content", "thinking", "parts", "opened_content"]
 
 THINK, MISTRAL_THINK = ThinkTags(), ThinkTags("[THINK]", "[/THINK]")
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "reasoning_details")
@@ -89,6 +90,8 @@ class Message:
             return self._with_content(self.content)
         if reasoning_field == "content":
             return self._with_content(self.prefill + self.inline)
+        if reasoning_field == "opened_content":
+            return self._with_content((self.prefill + self.inline).lstrip().removeprefix(THINK.open.strip()).lstrip())
         if reasoning_field == "parts":
             answer = [{"type": "text", "text": self.content}] if self.content else []
             return self._with_content([{"type": "thinking", "thinking": self.reasoning}, *answer])

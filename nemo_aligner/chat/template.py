@@ -112,6 +112,21 @@ class ChatTemplate:
         arguments = self._placement(chat, tools) if tools else {"conversation": chat}
         return self._apply({**(options or {}), "tools": None, **arguments}, uses_tools, add_generation_prompt)
 
+    def has_rendered(self, text: str) -> bool:
+        """Whether a text begins like a chat in this template, and has the end of a user's turn."""
+        openings, end_of_question = self._frame
+        return bool(end_of_question) and text.startswith(openings) and end_of_question in text
+
+    @cached_property
+    def _frame(self) -> tuple[tuple[str, ...], str]:
+        """How a rendered chat can begin, and what follows a user's message; control tokens, if there are any."""
+        before, _, after = self._probe([QUESTION], add_generation_prompt=True).partition(QUESTION["content"])
+        before_system = self._probe([{"role": "system", "content": MARK}, QUESTION]).partition(MARK)[0]
+        tokens = [token for token in self._control_tokens if token in before + before_system]
+        openings = tokens or [each.strip() for each in (before, before_system) if each.strip()]
+        ends = [token for token in self._control_tokens if token in after]
+        return tuple(openings), min(ends, key=after.index, default=after.strip())
+
     def as_plain_text(self, message: dict) -> dict:
         """A message from a tool or an environment, marked so that it cannot contain control tokens."""
         return as_plain_text(message, self._control_tokens)
@@ -184,7 +199,7 @@ class ChatTemplate:
         if key not in self._reasoning_fields:
             # Recent transformers renames reasoning_content for templates that read another key; older ones do not.
             keys: tuple[ReasoningField, ...] = ("reasoning_content", "thinking")
-            fields: list[ReasoningField] = [*(key for key in keys if key in self._source), "parts"]
+            fields: list[ReasoningField] = [*(key for key in keys if key in self._source), "parts", "opened_content"]
             # Mistral's own tokenizer reads tags within the content as plain text.
             fields.insert(len(fields) if self.think == MISTRAL_THINK else 0, "content")
             self._reasoning_fields[key] = next((each for each in fields if self._renders(each, options)), None)

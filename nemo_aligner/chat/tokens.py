@@ -58,6 +58,18 @@ def encode(text: str, tokenizer: Any) -> list[int]:
     return [*tokenizer.text_to_ids(first), *(token for part in others for token in encode_after("\n", part, tokenizer))]
 
 
+def decode(ids: list[int], tokenizer: Any) -> str:
+    """The text of token ids, with their special tokens."""
+    own: Any = getattr(tokenizer, "tokenizer", None)
+    if hasattr(own, "added_tokens_decoder"):  # of transformers
+        return own.decode(ids, skip_special_tokens=False, clean_up_tokenization_spaces=False)
+    # Other tokenizers decode a control token to nothing, and these stand only at the ends of a text.
+    first, last = (
+        "" if tokenizer.ids_to_text(end) else "".join(tokenizer.ids_to_tokens(end)) for end in (ids[:1], ids[1:][-1:])
+    )
+    return first + tokenizer.ids_to_text(ids) + last
+
+
 def encode_after(before: str, text: str, tokenizer: Any) -> list[int]:
     """Token ids of `text` where it follows `before`: some tokenizers add a space at the start of a text."""
     start, whole = encode(before, tokenizer), encode(before + text, tokenizer)

@@ -9,6 +9,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.literal_text import escaped
 from nemo_aligner.rewards.names import stored_target
 from nemo_aligner.run.command_line import configuration, read_config_file
 from nemo_aligner.settings import misspelt
@@ -103,7 +104,7 @@ def as_yaml(cfg: DictConfig, automatic: Iterable[str]) -> str:
     """A file for `--config` with all settings, and a list of those that the user has not chosen."""
     content = OmegaConf.to_container(cfg)
     entries = [_entry(content, key) for key in sorted(automatic)]
-    return OmegaConf.to_yaml(cfg) + _AUTOMATIC_COMMENT + OmegaConf.to_yaml({_AUTOMATIC: entries})
+    return OmegaConf.to_yaml(escaped(content)) + _AUTOMATIC_COMMENT + OmegaConf.to_yaml({_AUTOMATIC: entries})
 
 
 def _entry(content: object, key: str) -> str:

@@ -7,18 +7,23 @@ from pathlib import Path
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
+import torch
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.algorithms.example_watch import example_of, first_example
+from nemo_aligner.algorithms.own_answers import given_responses
 from nemo_aligner.commands.config_file import as_yaml
 from nemo_aligner.commands.train import check_responses, complete_settings
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.convert.hf_source import open_source
-from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.builders import build_dataset_generic
+from nemo_aligner.data.nlp.data_files import data_in_words
+from nemo_aligner.data.nlp.datasets import RLHFDataset
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
-from nemo_aligner.data.nlp.prompts import PromptFile
-from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from nemo_aligner.report.example import visible
+from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.config import resolve_config
 from nemo_aligner.run.memory import GIB, RESERVED, memory_of_run, memory_there, num_parameters, tokens_at_a_time
@@ -30,10 +35,12 @@ from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
 
+_LONGEST_TEXT = 2000  # characters
+
 
 @exit_on_config_error()
 def dry_run(request: TrainRequest, user_code: UserCode) -> None:
-    """Print the resolved settings as YAML for `--config`, and as comments a prompt and the memory estimate."""
+    """Print the resolved settings as YAML for `--config`, and as comments an example and the memory estimate."""
     show_only_notes()
     model = config_and_tokenizer(request.model)
     stored = stored_config(model)
@@ -44,7 +51,11 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
     cfg, _, automatic = complete_settings(request, stored)
     resolved = resolve_config(cfg, stored).values
     print(as_yaml(cfg, automatic))
-    for line in [*_derived(cfg), *_prompt(request, resolved, model, user_code.tools(resolved)), *_memory(resolved)]:
+    for line in [
+        *_derived(cfg),
+        *_example(request.data.trained[0], resolved, model, user_code.tools(resolved)),
+        *_memory(resolved),
+    ]:
         print(f"# {line}".rstrip())
     check_user_code(resolved, user_code, str(model))
     for line in user_code.reward_in_words(user_code.reward_sources(resolved), user_code.tools(resolved)):
@@ -62,15 +73,33 @@ def _derived(cfg: DictConfig) -> Iterator[str]:
     yield ""
 
 
-def _prompt(request: TrainRequest, cfg: DictConfig, model: Path, tools: EnvironmentPool | None) -> Iterator[str]:
-    kind = RolloutFile if cfg.model.data.data_impl == "rollouts" else PromptFile
-    record, tokenizer = kind(request.data.trained[0], RecordForm.of(cfg.model.data))[0], load_tokenizer(model)
-    text = text_of_record(record if tools is None else {**record, "tools": list(tools.tools)}, tokenizer)
-    yield f"First prompt, as the model reads it ({len(prompt_ids(text, tokenizer))} tokens):"
-    yield from (f"  | {line}" for line in text.splitlines())
-    if "answer" in record:
+def _example(path: str, cfg: DictConfig, model: Path, tools: EnvironmentPool | None) -> Iterator[str]:
+    tokenizer, data = load_tokenizer(model), cfg.model.data
+    dataset = build_dataset_generic(
+        RLHFDataset, cfg.model, [path], data.data_impl, -1, data.seq_length, cfg.model.seed, tokenizer, "train"
+    )
+    dataset.count_over_long()
+    example = first_example(dataset, tokenizer, given_responses(cfg.model, dataset, tokenizer))
+    record = dataset.record(0)
+    if tools is not None and not example.in_loss:
+        tokens = prompt_ids(text_of_record({**record, "tools": list(tools.tools)}, tokenizer), tokenizer)
+        example = example_of(Rollout(Prompt(torch.tensor(tokens)), NO_TOKENS, is_end=False), tokenizer)
+    yield from (f"Read as: {line}" for line in data_in_words(cfg.model.data))
+    yield f"First prompt, as the model reads it ({example.num_in_prompt} tokens):"
+    yield from _quoted("|", example.prompt)
+    if example.in_loss:
+        yield f"The loss covers these {example.num_in_loss} tokens:"
+        yield from _quoted(">", "\n[...]\n".join(example.in_loss))
+    if "answer" in record and not example.in_loss:
         yield f"Reference answer: {record['answer']!r:.200}"
     yield ""
+
+
+def _quoted(mark: str, text: str) -> Iterator[str]:
+    """Line by line, without the middle of a long text."""
+    if (left_out := len(text) - _LONGEST_TEXT) > 0:
+        text = f"{text[: _LONGEST_TEXT // 2]}\n[... {left_out:,} characters ...]\n{text[-_LONGEST_TEXT // 2 :]}"
+    return (f"  {mark} {visible(line)}" for line in text.removesuffix("\n").split("\n"))
 
 
 def _memory(cfg: DictConfig) -> Iterator[str]:

@@ -146,7 +146,7 @@ class _KeptResponses:
         self._file = ResponseFile(str(path), replace(settings.form, system_prompt=None))  # they have had their own
         self._prompts = [Prompt(NO_TOKENS, row, record) for row, (_, record) in enumerate(job.prompts.with_places())]
         prompts = counting(self._prompts, "indexing the prompts", len(self._prompts))
-        self._contents = [content_of(prompt.record) for prompt in prompts]
+        self._contents = [_content(prompt.record) for prompt in prompts]
         self._rows = {
             content: row for row, content in reversed([*enumerate(self._contents)])
         }  # the first of equal ones
@@ -201,11 +201,18 @@ class _KeptResponses:
 
     def _matches(self, activity: str) -> Iterator[tuple[Row, Prompt]]:
         for row in self._file.rows(activity):
-            content, index = content_of(row.record), row.fields.get("prompt_index")
+            content, index = _content(row.record), row.fields.get("prompt_index")
             if not (isinstance(index, int) and 0 <= index < len(self._contents) and self._contents[index] == content):
                 index = self._rows.get(content)
             if index is not None:
                 yield row, self._prompts[index]
+
+
+def _content(record: dict) -> str:
+    """As `content_of`, but a question equals its bare text, as which a base model has read it."""
+    if "messages" in record:
+        return content_of(record)
+    return content_of({**record, "messages": [{"role": "user", "content": record["text"]}]})
 
 
 def _tell_other_sampling(path: Path, sampling: Mapping[str, object]) -> None:

@@ -137,13 +137,19 @@ def _responses_in_words(tally: Tally, settings: OfflineSettings) -> str:
     return ", ".join(parts)
 
 
+def _why_no_examples(tally: Tally, selection: DatasetSettings, remedy: str) -> str:
+    if 2 * tally.num_truncated > tally.num_responses:
+        return f"{tally.num_truncated:,} of {tally.num_responses:,} responses are truncated; raise --max-length"
+    if 2 * tally.num_unscored > tally.num_responses:
+        return f"{tally.num_unscored:,} of {tally.num_responses:,} responses have no reward; check --reward"
+    lacking = "an accepted response" if selection.format == "sft" else "both a chosen and a rejected response"
+    return f"no prompt has {lacking}; check --reward and --min-reward, or {remedy}"
+
+
 def _report_examples(tally: Tally, selection: DatasetSettings, output: Path, remedy: str) -> None:
     kind = "SFT examples" if selection.format == "sft" else "preference pairs"
     if tally.num_examples == 0:
-        lacking = "an accepted response" if selection.format == "sft" else "both a chosen and a rejected response"
-        raise ConfigError(
-            f"no {kind} were written: no prompt has {lacking}; check --reward and --min-reward, or {remedy}"
-        )
+        raise ConfigError(f"no {kind} were written: {_why_no_examples(tally, selection, remedy)}")
     share = f"{tally.num_solved:,} of {tally.num_prompts:,} prompts"
     threshold = "" if selection.min_reward is None else f", accepted with a reward of {selection.min_reward:g} or more"
     threshold += f" for {selection.threshold_on}" if selection.threshold_on else ""

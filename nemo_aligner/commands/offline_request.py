@@ -37,6 +37,7 @@ def rewards_of(flags: Mapping[str, Any]) -> Rewards:
         weights_of(flags),
         sees_of(flags, len(targets)),
         flags.get("environment_weight"),
+        flags.get("completions") or "text",
     )
 
 

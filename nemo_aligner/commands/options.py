@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -84,6 +84,13 @@ REWARD_SEES = (
 )
 RewardSees = Annotated[
     list[str] | None, REWARD(metavar="answer|full", help=f"{REWARD_SEES}. One for all rewards, or one per --reward")
+]
+Completions = Annotated[
+    Literal["text", "messages"] | None,
+    REWARD(
+        help="How reward functions get chats: as text that can be indexed like messages, or as TRL's lists of "
+        "messages (default: text)"
+    ),
 ]
 EnvironmentWeight = Annotated[
     float | None,

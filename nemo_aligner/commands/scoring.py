@@ -16,6 +16,7 @@ import pandas as pd
 
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.nlp.held_out import content_of
+from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
@@ -51,7 +52,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
     with JobFolder(target.with_name(f".scoring-{target.name}"), saved) as owner:
         owner.outputs.adopt(path) if output is None else owner.claim_output(output)
         rules = JobRules.read(owner.folder, _version_of(saved))
-        rewards = rules.applied_to(rewards, has_environment=False)
+        rewards, form = rules.applied_to(rewards, has_environment=False), rules.reading(form)
         file = ResponseFile(str(path), form, default_reward=1.0)
         survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
         given = OF_A_RUN if "step" in file.records.columns else ()
@@ -121,7 +122,7 @@ class _Survey:
             is_null = row.response["response"] is None
             self.num_null += is_null
             self._prompts.append(None if is_null else int.from_bytes(text_digest(content_of(row.record))[:6], "big"))
-            self._is_sampled &= isinstance(row.fields.get("record"), dict)
+            self._is_sampled &= record_of_line(row.fields) is not None
             self._has_details |= "details" in row.fields
             details = row.fields.get("details")
             self._has_our_details |= isinstance(details, dict) and bool(details.get(SCORING_FAILED))

@@ -13,6 +13,7 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.source_config import text_config
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.literal_text import protected
 from nemo_aligner.rewards.classifier_server import serve_classifier
 from nemo_aligner.rewards.graders.classifier import RewardModel
 from nemo_aligner.rewards.model_inputs import InputOptions
@@ -41,7 +42,7 @@ def serve(reward: str, tokenizer: str | None, settings: Sequence[str], kwargs: M
         cfg = configuration("inference_python_reward", settings)
         cfg.reward.target, cfg.tokenizer = reward, tokenizer  # as Hydra cannot read all paths
         if kwargs:
-            cfg.reward.kwargs = OmegaConf.merge(cfg.reward.kwargs or {}, kwargs)
+            cfg.reward.kwargs = OmegaConf.merge(cfg.reward.kwargs or {}, protected(dict(kwargs)))
         serve_function(cfg)
     elif _needs_transformers(reward, kwargs or {}):
         _serve_with_transformers(reward, settings, kwargs or {})

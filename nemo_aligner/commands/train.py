@@ -14,7 +14,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.algorithms.run_settings import ADD_REWARD
+from nemo_aligner.algorithms.run_settings import ADD_REWARD, LEGACY_READING
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
 from nemo_aligner.commands.config_file import as_yaml
@@ -202,7 +202,7 @@ def complete_settings(request: TrainRequest, stored: DictConfig) -> tuple[DictCo
 
 
 def _rule_keys(cfg: DictConfig) -> list[str]:
-    return [ADD_REWARD, *(f"{key}.sees" for key in function_sections(cfg.model.rs))]
+    return [ADD_REWARD, LEGACY_READING, *(f"{key}.sees" for key in function_sections(cfg.model.rs))]
 
 
 def _keep_adapters(cfg: DictConfig, earlier: DictConfig, given: Sequence[str]) -> list[str]:

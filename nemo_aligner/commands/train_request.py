@@ -23,6 +23,7 @@ from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.commands.reward_flags import check_environment_weight, sees_of, threshold_of, weights_of
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.literal_text import protected
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
 from nemo_aligner.rewards.sources import function_sections
@@ -65,6 +66,7 @@ _NAMED_IN_MESSAGES = (
     "lr", "max_steps", "max_minutes", "batch_size", "kl_penalty", "max_length", "top_p", "seed", "lora_rank",
     "system_prompt", "encoding", "delimiter", "max_turns", "tools_timeout", "devices", "tensor_parallel",
 )  # fmt: skip
+_NAMES = ("model", "prompts", "rollouts", "validation", "reward", "environment", "run", "wandb")
 _ADD_REWARD = "model.rs.environment.add_reward"
 _OF_EACH_REWARD = {"timeout": "timeout_s", "reward_workers": "num_workers"}
 
@@ -120,6 +122,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
         ConfigError: one line with the flag, key or file and the fix.
     """
     typed = _typed_keys(settings)
+    _check_names({"model": model, **flags})
     for advice in filter(None, map(pointer, typed)):
         raise ConfigError(advice)
     cfg = configuration("gpt_rs_actor", settings)
@@ -145,7 +148,7 @@ def train_request(model: str, flags: Mapping[str, Any], settings: Sequence[str],
         cfg.merge_with(of_file)
     fill_null_sections(cfg)
     for _, key, value in of_flags:
-        OmegaConf.update(cfg, key, value, merge=False, force_add=True)
+        OmegaConf.update(cfg, key, protected(value), merge=False, force_add=True)
     for key, value in _implied_settings(flags, cfg, folder):
         if key not in given or (key not in typed and OmegaConf.select(cfg, key) is None):
             OmegaConf.update(cfg, key, value, merge=False, force_add=True)
@@ -173,6 +176,13 @@ def flags_by_key(flags: Mapping[str, Any], settings: Sequence[str]) -> dict[str,
     keys |= {"run": "exp_manager.explicit_log_dir", "epochs": "trainer.rs.max_epochs"}
     typed = _typed_keys(settings)
     return {key: _spelled(flag) for flag, key in keys.items() if key not in typed}
+
+
+def _check_names(flags: Mapping[str, Any]) -> None:
+    """NeMo and other libraries read these values from the config themselves, where `${` begins an interpolation."""
+    for flag in (flag for flag in _NAMES if "${" in str(flags.get(flag))):
+        name = "the model" if flag == "model" else _spelled(flag)
+        raise ConfigError(f"{name} is a name with ${{ in it, and flags are not interpolated; use a name without it")
 
 
 def _typed_keys(settings: Sequence[str]) -> list[str]:
@@ -273,7 +283,7 @@ def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
     kwargs = reward_kwargs(flags.get("kwargs", ()), len(targets))
     weights = weights_of(flags)
     entries = {
-        name: {"target": stored_target(target), **({"kwargs": own} if own else {})}
+        name: {"target": stored_target(target), **({"kwargs": protected(own)} if own else {})}
         for (name, target), own in zip(reward_names(targets).items(), kwargs, strict=True)
     }
     with open_dict(rs):
@@ -286,6 +296,8 @@ def _set_rewards(cfg: DictConfig, flags: Mapping[str, Any]) -> None:
         for reward in function_sections(rs).values():
             reward.merge_with({key: flags[flag] for flag, key in _OF_EACH_REWARD.items() if flag in flags})
         functions = [reward for reward in function_sections(rs).values() if reward.target]
+        for reward in (each for each in functions if "completions" in flags):
+            reward.completions = flags["completions"]
         for reward, sees in zip(functions, sees_of(flags, len(functions)), strict=False):
             reward.sees = sees
 

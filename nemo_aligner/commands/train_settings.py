@@ -18,6 +18,7 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.device import lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_settings
 from nemo_aligner.report.scores import TARGET_ERROR
 from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import built_in_threshold, is_judge, is_majority_vote
@@ -132,11 +133,14 @@ def for_machine(stored: DictConfig) -> Choices:
 
 
 def _for_lora(peft: DictConfig) -> Choices:
-    """Restored adapters keep the targets of the configuration, which they have to match."""
+    """Restored adapters keep their targets, rank and scale."""
     if peft.peft_scheme == "lora" and torch.cuda.device_count() > 0:
         yield "model.optim.name", "mcore_distributed_optim"  # Apex's does not train adapters
     if peft.peft_scheme == "lora" and peft.restore_from_path is None:
         yield "model.peft.lora_tuning.target_modules", ["all"]
+    elif peft.peft_scheme == "lora":
+        stored = stored_lora_settings(peft.restore_from_path)
+        yield from ((f"model.peft.lora_tuning.{name}", getattr(stored, name)) for name in stored.shapes)
 
 
 def _for_prompts(data: Data, cfg: DictConfig, given: Sequence[str]) -> Choices:
@@ -202,8 +206,9 @@ def _affordable_validation(cfg: DictConfig) -> int:
 
 
 def _num_held_out(paths: Sequence[str], cfg: DictConfig) -> int:
-    files, num_replicas = [PromptFile(path, RecordForm.of(cfg.model.data)) for path in paths], _num_replicas(cfg)
-    digests = (digests_of(file, cfg.model.seed, cfg.model.data.system_prompt).tolist() for file in files)
+    form, num_replicas = RecordForm.of(cfg.model.data), _num_replicas(cfg)
+    files = [PromptFile(path, form) for path in paths]
+    digests = (digests_of(file, cfg.model.seed, form.system_prompt).tolist() for file in files)
     num_prompts, num_different = sum(map(len, files)), len(set(chain(*digests)))
     number = _multiple(min(_affordable_validation(cfg), num_different // 5), num_replicas)
     if number == 0:

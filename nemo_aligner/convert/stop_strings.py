@@ -12,6 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 from transformers import AutoConfig, GenerationConfig
 
 from nemo_aligner.generation.ends import ANY_START, END_OF_DOCUMENT
+from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import IDS_OF_STOP_STRINGS
 
@@ -21,7 +22,7 @@ _STRINGS_OF_RUN = "stop_strings_of_run"  # those of `stop_strings` that the mode
 def stop_strings_of(trained: DictConfig) -> list[str]:
     """Those of the run that wrote an archive with this model config, without the defaults."""
     given = OmegaConf.select(trained, "rs.sampling_params.end_strings") or ()
-    return [text for text in given if text not in ("", END_OF_DOCUMENT, ANY_START)]
+    return [unprotected(text) for text in given if text not in ("", END_OF_DOCUMENT, ANY_START)]
 
 
 def add_stop_strings(folder: Path, trained: DictConfig, tokenizer: Any) -> None:

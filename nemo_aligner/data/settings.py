@@ -48,6 +48,10 @@ class DataSettings(OpenSection):
     allow_empty_prompts: bool = Field(
         False, description="accept records without a prompt, for an environment whose reset gives the task"
     )
+    legacy_reading: bool | None = Field(
+        None,
+        description="read rows as 0.6.0 did, where prompt with response was raw text; null: if a resumed run began so",
+    )
     encoding: str | None = Field(None, description="encoding of text files that are not UTF-8, such as cp1252")
     delimiter: str | None = Field(None, description="CSV delimiter; null: auto-detect")
     num_workers: NonNegativeInt = Field(0, description="data loader worker processes")

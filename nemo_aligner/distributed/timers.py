@@ -5,6 +5,7 @@ import math
 import re
 import time
 
+import psutil
 import torch
 
 from nemo_aligner.device import current_device
@@ -15,11 +16,15 @@ class Timer:
 
     def __init__(self, duration: str | None):
         self.limit_s = math.inf if duration is None else _parse_duration(duration)
-        self._started_at = None
+        self._started_at, self._spent_before = None, 0.0
 
     def start_time(self) -> None:
         """Start the clock, or restart it."""
-        self._started_at = time.monotonic()
+        self._started_at, self._spent_before = time.monotonic(), 0.0
+
+    def count_from_process_start(self) -> None:
+        """After `start_time`, have the limit include all that this process has done before, as a cluster's does."""
+        self._spent_before = max(0.0, time.time() - psutil.Process().create_time() - self.get_time_elapsed())
 
     def get_time_elapsed(self) -> float:
         """Seconds since `start_time`.
@@ -33,7 +38,7 @@ class Timer:
 
     def get_time_remaining(self) -> float:
         """Seconds left, negative once the limit has passed, infinite without one."""
-        return self.limit_s - self.get_time_elapsed()
+        return self.limit_s - self._spent_before - self.get_time_elapsed()
 
     def is_finished(self) -> bool:
         """Whether the limit has passed by the clock of global rank 0. Collective over all ranks."""

@@ -9,6 +9,7 @@ from typing import Any
 
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
+from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.environments.user_tools import Tool, function_tool, public_methods
 from nemo_aligner.errors import one_line
 from nemo_aligner.log import log
@@ -80,7 +81,9 @@ class Instance:
 
     def reset(self, record: Mapping) -> str | None:
         """Call `reset` with the columns that it takes. As in TRL, the chat is also passed as `prompt`."""
-        columns = {"prompt": record["messages"], **record} if "messages" in record else record
+        columns = user_columns(record)
+        if "messages" in record:
+            columns["prompt"] = record.get("prompt", record["messages"])
         parameters = inspect.signature(self.environment.reset).parameters
         takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         accepted = {key: value for key, value in columns.items() if takes_all or key in parameters}

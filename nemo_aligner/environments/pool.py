@@ -19,6 +19,7 @@ from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.environments.worker import EnvironmentService
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.environments import Environments, Opening, opening_messages
+from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.environment_state import EnvironmentState
@@ -275,7 +276,7 @@ def pool_of(settings: EnvironmentSettings) -> EnvironmentPool | None:
     if not settings.is_in_use:
         return None
     environment = Source(KEY, settings.target) if settings.target else None
-    return EnvironmentPool(environment, _functions(settings.tools or ()), settings)
+    return EnvironmentPool(environment, _functions(unprotected(settings.tools) or ()), settings)
 
 
 def with_tools(

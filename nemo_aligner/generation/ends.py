@@ -7,6 +7,7 @@ import numpy as np
 
 from nemo_aligner.chat.tokens import model_end_ids
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.literal_text import unprotected
 
 END_OF_DOCUMENT = "<|endoftext|>"  # as an end string, the end token of any tokenizer
 ANY_START = "<extra_id_1>"  # a tokenizer may begin a text with a token of its own, so strings are tokenized after this
@@ -46,7 +47,7 @@ def text_of(tokens: Sequence[int], tokenizer) -> str:
 
 def end_strings_of(texts: Iterable[str], tokenizer) -> "EndStrings":
     """The `EndStrings` of these texts; the same object again for the same arguments, as it learns from each token."""
-    return _end_strings_of(tuple(texts), tokenizer)
+    return _end_strings_of(tuple(map(unprotected, texts)), tokenizer)
 
 
 @functools.lru_cache(maxsize=8)

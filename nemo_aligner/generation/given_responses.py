@@ -7,7 +7,7 @@ import torch
 
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
-from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_text
 from nemo_aligner.data.nlp.transcripts import is_trained
 from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.generation.completions import Detokenizer
@@ -44,10 +44,10 @@ class GivenRollouts:
         """Render the responses in these records of a `RolloutFile`; raises a ConfigError for one that is unusable."""
         for record in records:
             try:
-                text = text_of_record(record, self.tokenizer)
+                read = with_text(record, self.tokenizer)
             except ConfigError as error:
                 raise ConfigError(f"{_place(record['rollouts'][0])}: {error}") from None
-            prompt = Prompt(torch.tensor(prompt_ids(text, self.tokenizer)), record={**record, "text": text})
+            prompt = Prompt(torch.tensor(prompt_ids(read["text"], self.tokenizer)), record=read)
             for number, given in enumerate(record["rollouts"]):
                 self._rollout(prompt, number, given)
 

@@ -1,18 +1,22 @@
 """Writes the responses of a job, or the examples that are selected from them, and counts both."""
 
 import contextlib
-import math
+from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from statistics import fmean
+
+import pandas as pd
 
 from nemo_aligner.offline.failures import failure_of, plain_reason
 from nemo_aligner.offline.selecting import examples, identity
 from nemo_aligner.offline.settings import DatasetSettings
 from nemo_aligner.offline.writing import Seen, writing
-from nemo_aligner.report.scores import with_error
+from nemo_aligner.report.run_files import problem_of_line
+from nemo_aligner.report.scores import mean_and_error, with_error
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.rollout_lines import as_line
 
@@ -44,9 +48,8 @@ class Tally:
     num_unrewarded: int = 0
     skipped: Counter[str] = field(default_factory=Counter)
     outcomes: Counter[str] = field(default_factory=Counter)
-    _num_means: int = 0
-    _sum: float = 0.0
-    _sum_of_squares: float = 0.0
+    _means: array = field(default_factory=partial(array, "d"))  # the mean reward of each prompt that has one
+    _problems: array = field(default_factory=partial(array, "q"))  # and its `problem_id`
 
     def add_responses(self, rollouts: Sequence[Rollout]) -> list[Rollout]:
         """Count the rollouts of one prompt; returns those that are responses."""
@@ -63,9 +66,8 @@ class Tally:
         self.num_unanswered += sum(each.is_blank and each.answer.has_reasoning for each in ended)
         self.num_unscored += len(responses) - len(rewards)
         if rewards:
-            self._num_means += 1
-            self._sum += fmean(rewards)
-            self._sum_of_squares += fmean(rewards) ** 2
+            self._means.append(fmean(rewards))
+            self._problems.append(problem_of_line(as_line(responses[0])))
         return responses
 
     def add_outcome(self, rollouts: Sequence[Rollout], is_written: bool) -> None:
@@ -89,9 +91,7 @@ class Tally:
     @property
     def mean_reward(self) -> str:
         """The mean over prompts, with its standard error."""
-        count = max(1, self._num_means)
-        variance = max(0.0, self._sum_of_squares - self._sum**2 / count) / max(1, count - 1)
-        return with_error(self._sum / count, math.sqrt(round(variance, 12) / count))
+        return with_error(*mean_and_error(pd.Series(self._means), pd.Series(self._problems)))
 
     def skipped_in_words(self) -> Iterator[str]:
         return (f"{count} of {self.num_prompts} prompts {reason}" for reason, count in self.skipped.items())

@@ -60,6 +60,7 @@ class Job(contextlib.ExitStack):
         super().__init__()
         self._layouts: dict[str, tuple[int, int]] = {}  # of the local models; the first process plans them
         self._may_drop_options = rules.version == "0.4"
+        settings = replace(settings, form=rules.reading(settings.form))
         self.settings, self._local_models = settings, [model for model in models if not is_endpoint(model)]
         has_endpoint, needed = any(map(is_endpoint, models)), "an endpoint as the model"
         check_needs(
@@ -185,11 +186,12 @@ class Job(contextlib.ExitStack):
         return Sampler(work, self.prompts, selection, self.rewards.scorer, self._sampled_with(model))
 
     def _sampled_with(self, model: str) -> dict[str, object]:
-        settings, tools = self.settings, self.tools
+        settings, tools, form = self.settings, self.tools, asdict(self.settings.form)
+        del form["legacy_reading"], form["keeps_originals"]  # no flag sets them
         return {
             "prompt file": [file.fingerprint for file in self.prompts.files],
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
-            **{name.replace("_", " "): value for name, value in asdict(settings.form).items()},
+            **{name.replace("_", " "): value for name, value in form.items()},
             **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
             "environment": tools and [tools.description, tools.max_turns],
         }
@@ -235,7 +237,13 @@ class Job(contextlib.ExitStack):
         with waiting(f"loading {model}"):
             may_speculate = not any(map(is_judge, settings.rewards.targets))
             loaded = local_model(
-                archive, settings.sampling, settings.resources, self.tools, may_speculate, self._layouts[model]
+                archive,
+                settings.sampling,
+                settings.resources,
+                self.tools,
+                may_speculate,
+                self._layouts[model],
+                settings.form.legacy_reading,
             )
             source = stack.enter_context(loaded)
             if is_replica_source() and not is_first_process():  # before the KV cache takes the memory

@@ -1,10 +1,11 @@
-"""What a resumed job's rewards see, and the weight of `get_reward`: as before, unless the user says otherwise."""
+"""How a resumed job reads its rows, what its rewards see, and the weight of `get_reward`: as when it began."""
 
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.work_folder import JOB
 from nemo_aligner.rewards.reasoning_view import Sees
@@ -20,20 +21,28 @@ class JobRules:
         version: that began the job, if it is "0.4" or "0.5"; these did not store their rules.
         sees: by the name and target of each reward.
         environment_weight: None if it is not decided.
+        legacy_reading: the job began before 0.7.0; see `DataSettings`.
     """
 
     version: str | None = None
     sees: Mapping[str, Sees] = field(default_factory=dict)
     environment_weight: float | None = None
+    legacy_reading: bool = False
 
     @classmethod
     def read(cls, folder: Path, version: str | None) -> "JobRules":
         """Those in a work folder. Without any, the job is new, or one of this `version`."""
         file = folder / RULES
-        return cls(**json.loads(file.read_text())) if file.exists() else cls(version)
+        if not file.exists():
+            return cls(version, legacy_reading=version is not None)
+        return cls(**{"legacy_reading": True, **json.loads(file.read_text())})
 
     def write(self, folder: Path) -> None:
         write_atomically(folder / RULES, json.dumps(asdict(self), indent=1))
+
+    def reading(self, form: RecordForm) -> RecordForm:
+        """The command's form, with the job's own reading."""
+        return replace(form, legacy_reading=self.legacy_reading)
 
     def applied_to(self, rewards: Rewards, has_environment: bool) -> Rewards:
         """The rewards with these rules in place of those that the command leaves undecided."""
@@ -47,7 +56,7 @@ class JobRules:
     def decided(self, rewards: Rewards) -> "JobRules":
         """These rules, updated to those of `RunningRewards.settings`."""
         sees = {**self.sees, **dict(zip(_keys(rewards), rewards.sees, strict=True))}
-        return JobRules(self.version, sees, rewards.environment_weight)
+        return replace(self, sees=sees, environment_weight=rewards.environment_weight)
 
 
 def version_of_jobs(folders: Iterable[Path]) -> str | None:

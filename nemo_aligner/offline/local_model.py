@@ -12,7 +12,7 @@ from pytorch_lightning import Trainer
 from nemo_aligner.chat.template import template_of
 from nemo_aligner.compat import cpu
 from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
-from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_text
 from nemo_aligner.device import current_device
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.environments import Environments
@@ -51,11 +51,13 @@ def local_model(
     tools: Environments | None,
     may_speculate: bool,
     sizes: tuple[int, int],
+    legacy_reading: bool = False,
 ) -> Iterator["LocalModel"]:
     """Context manager in which the model is loaded and ready to sample. Collective over the job.
 
     Args:
         sizes: from `parallel_sizes`.
+        legacy_reading: see `DataSettings`.
     """
     num_nodes, per_node = layout_of(resources)
     if parallel_state.is_initialized() and sizes != (
@@ -74,23 +76,24 @@ def local_model(
             f"model.rs.generation.speculative_samples={may_speculate}",
         )
     with torch.no_grad(), policy.sampling(sampling.max_length, sampling.seed, tools, sampling.params):
-        yield LocalModel(policy, sampling)
+        yield LocalModel(policy, sampling, legacy_reading)
 
 
 class LocalModel:
     """A `RolloutSource` on a policy that is in inference mode."""
 
-    def __init__(self, policy: MegatronGPTRSModel, sampling: Sampling):
+    def __init__(self, policy: MegatronGPTRSModel, sampling: Sampling, legacy_reading: bool = False):
+        self._legacy_reading = legacy_reading
         self._policy, self._detokenizer = policy, Detokenizer(policy.tokenizer, sampling.end_strings)
         self.tokenizer, self._longest = policy.tokenizer, policy.longest_prompt(sampling.max_length)
         self._needs: Mapping[Prompt, Need] = {}
 
     def prompt(self, index: int, record: dict) -> Prompt | str:
-        text = text_of_record(record, self.tokenizer)
-        tokens = prompt_ids(text, self.tokenizer)
+        record = with_text(record, self.tokenizer, self._legacy_reading)
+        tokens = prompt_ids(record["text"], self.tokenizer)
         if not 1 <= len(tokens) <= self._longest:
             return f"are left out: they are empty, or longer than the {self._longest} tokens that the model can read"
-        return Prompt(torch.tensor(tokens), index, {**record, "text": text})
+        return Prompt(torch.tensor(tokens), index, record)
 
     def begin_rollouts(
         self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], check: Callable[[], object]

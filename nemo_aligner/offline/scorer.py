@@ -100,7 +100,7 @@ def running_rewards(
 
 def sources_of(rewards: Rewards) -> dict[str, RewardSource]:
     """By name, without the environment's reward."""
-    source = RewardSource("reward", "")
+    source = RewardSource("reward", "", completions=rewards.completions)
     if (seconds := rewards.timeout_s) is not None:
         first, total = max(TimeLimits.first_call, seconds), max(TimeLimits.total, 2 * seconds)
         source = replace(source, first_timeout_s=first, timeout_s=seconds, total_timeout_s=total)

@@ -68,6 +68,7 @@ class Rewards:
     weights: Sequence[float] = ()
     sees: Sequence[Sees] = ()
     environment_weight: float | None = None
+    completions: str = "text"
 
     @property
     def by_name(self) -> dict[str, str]:

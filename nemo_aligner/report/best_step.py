@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 import yaml
 
-from nemo_aligner.report.scores import SURE, with_error
+from nemo_aligner.report.scores import SURE, mean_and_error, problems_of, with_error
 
 _STEP = re.compile(r"\bstep=(\d+)")
 
@@ -33,7 +33,7 @@ def difference(before: pd.DataFrame, after: pd.DataFrame) -> tuple[float, float]
     Each prompt is compared with itself, so how hard prompts are does not count towards the error.
     """
     gained = after.groupby("prompt").reward.mean() - before.groupby("prompt").reward.mean()
-    return gained.mean(), gained.sem()
+    return mean_and_error(gained, problems_of(before, after))
 
 
 def best_in_words(run: Path, heldout: pd.DataFrame) -> list[str]:

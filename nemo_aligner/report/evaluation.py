@@ -14,7 +14,7 @@ from rich.text import Text
 
 from nemo_aligner.report.chats import question_of
 from nemo_aligner.report.run_files import rollout_table, texts_of
-from nemo_aligner.report.scores import PASSES, comparison, first_and_last
+from nemo_aligner.report.scores import PASSES, comparison, count_in_words, first_and_last
 
 NOTES = "evaluation.yaml"
 THRESHOLD = "min_reward"  # its key in the notes, unless it is `PASSES`
@@ -50,8 +50,8 @@ def read_evaluation(folder: Path) -> dict[str, pd.DataFrame]:
 
 def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.DataFrame]:
     """Title and table, as `changes` has them of a run."""
-    num_prompts = len(set().union(*(rollouts.prompt for rollouts in models.values())))
-    title, threshold = f"{num_prompts} prompts; means ± standard errors", notes.get(THRESHOLD, PASSES)
+    title = f"{count_in_words('prompts', *models.values())}; means ± standard errors"
+    threshold = notes.get(THRESHOLD, PASSES)
     title += "" if threshold is None else f"; a response passes with a reward of {threshold:g} or more"
     sizes = pd.concat([rollouts.groupby("prompt").size() for rollouts in models.values()])
     if threshold is not None and sizes.min() < sizes.max():

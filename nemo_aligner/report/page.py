@@ -13,6 +13,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.report.best_step import best_in_words
 from nemo_aligner.report.curves import curves
 from nemo_aligner.report.evaluation import read_evaluation, read_notes, scores
+from nemo_aligner.report.example import Example
 from nemo_aligner.report.run_files import PAGE, read_metrics, read_rollouts, unfinished_page
 from nemo_aligner.report.scores import changes
 from nemo_aligner.report.shown import shown_prompts, validations
@@ -57,6 +58,7 @@ def _of_run(run: Path) -> dict:
     drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg))
     return {
         "settings": _settings(cfg),
+        "example": Example.read(run / "rollouts"),
         "scores": changes(heldout),
         "best": best_in_words(run, heldout),
         "figures": [(*texts, figure.to_json()) for *texts, figure in drawn],

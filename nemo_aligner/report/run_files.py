@@ -1,7 +1,8 @@
 """What a run leaves in its folder, as tables: its rollouts and its metrics."""
 
+import hashlib
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import pandas as pd
@@ -17,6 +18,7 @@ TEXTS = (
     "raw_response",
     "response_tokens",
     "record",
+    "chat",
     "details",
     "reasoning_content",
     "reasoning_field",
@@ -27,6 +29,22 @@ TEXTS = (
 def unfinished_page(folder: Path, pid: int) -> Path:
     """The hidden file in which the process `pid` writes the page, before it renames it to `PAGE`."""
     return folder / f".{pid}_{PAGE}"
+
+
+def problem_id(prompt: bytes, record: Mapping) -> int:
+    """A number that repeats of a prompt share, unless an environment makes different tasks of them. Exact as a float.
+
+    Args:
+        prompt: all that the model reads before its response, in any encoding.
+    """
+    task = str(record.get("_task_index")).encode(errors="replace")
+    return int.from_bytes(hashlib.blake2b(prompt + task, digest_size=6).digest(), "big")
+
+
+def problem_of_line(line: Mapping) -> int:
+    """`problem_id` for a line of a rollouts file. From an endpoint, `prompt` is only the chat's last message."""
+    record = {**(line.get("record") or {}), **(line.get("opening") or {})}
+    return problem_id(json.dumps([line.get("prompt"), record.get("messages"), record.get("tools")]).encode(), record)
 
 
 def read_rollouts(run: Path, split: str) -> pd.DataFrame:
@@ -46,8 +64,8 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
 
 
 def rollout_table(paths: Iterable[Path]) -> pd.DataFrame:
-    """The lines of files, without their texts."""
-    rows = []
+    """The lines of files, without their texts, and with the `problem_id` of each under `problem`."""
+    rows, problems = [], {}
     for path in paths:
         offset = 0
         with open(path, "rb") as file:
@@ -57,7 +75,9 @@ def rollout_table(paths: Iterable[Path]) -> pd.DataFrame:
                     rows.append({name: x for name, x in values.items() if name not in TEXTS})
                     of_reward = values.get("details") or {}
                     rows[-1] |= {f"{_DETAIL}{name}": x for name, x in of_reward.items() if isinstance(x, (int, float))}
-                    rows[-1] |= {"path": path, "offset": offset}
+                    if (index := values.get("prompt_index")) not in problems:
+                        problems[index] = problem_of_line(values)
+                    rows[-1] |= {"problem": problems[index], "path": path, "offset": offset}
                 offset += len(line)
     rollouts = pd.DataFrame(rows).rename(columns={"prompt_index": "prompt"})
     numbers = [name for name in rollouts if name == "num_tokens" or name.startswith("reward")]

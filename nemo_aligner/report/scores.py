@@ -1,5 +1,6 @@
 """Scores with their standard errors, and how those of the same prompts differ from one measurement to another."""
 
+import math
 from collections.abc import Mapping
 
 import numpy as np
@@ -20,7 +21,35 @@ def with_error(mean: float, error: float, sign: str = "") -> str:
 def by_prompt(rollouts: pd.DataFrame, column: str, of_a_prompt: str = "mean") -> tuple[float, float]:
     """Mean over the prompts and its standard error, of which prompts are the unit, as rollouts of one are alike."""
     values = rollouts.groupby("prompt")[column].agg(of_a_prompt)
-    return values.mean(), values.sem()
+    return mean_and_error(values, problems_of(rollouts))
+
+
+def problems_of(*tables: pd.DataFrame) -> pd.Series:
+    """For each prompt's index, a number that its repeats share; from the first of the rollout tables that has it."""
+    known = pd.concat([each.assign(problem=each.get("problem", each.prompt))[["prompt", "problem"]] for each in tables])
+    return known.groupby("prompt").problem.first()
+
+
+def mean_and_error(values: pd.Series, problems: pd.Series) -> tuple[float, float]:
+    """The mean of values by prompt, and its standard error, clustered so that repeats of a prompt count as one.
+
+    Args:
+        problems: with the same index, from `problems_of`.
+    """
+    values = values.dropna()
+    residuals = (values - values.mean()).groupby(problems.reindex(values.index)).sum()
+    count = len(residuals)
+    if count < 2 or values.nunique() == 1:
+        return values.mean(), 0.0 if count > 1 else math.nan
+    return values.mean(), math.sqrt(count / (count - 1) * (residuals**2).sum()) / len(values)
+
+
+def count_in_words(noun: str, *tables: pd.DataFrame) -> str:
+    """How many prompts the tables have, and how many different ones if some are repeats."""
+    problems = problems_of(*tables)
+    if problems.is_unique:
+        return f"{len(problems)} {noun}"
+    return f"{len(problems)} {noun} ({problems.nunique()} distinct; repeats count as one in the errors)"
 
 
 def first_and_last(heldout: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame] | None:
@@ -36,7 +65,7 @@ def changes(heldout: pd.DataFrame) -> tuple[str, pd.DataFrame] | None:
         return None
     before, after = validations
     steps = f"steps {heldout.step.min()} and {heldout.step.max()}"
-    title = f"{after.prompt.nunique()} validation prompts, {steps}; means ± standard errors"
+    title = f"{count_in_words('validation prompts', after)}, {steps}; means ± standard errors"
     return title, comparison({"before": before, "after": after}, "change")
 
 
@@ -59,10 +88,10 @@ def comparison(measured: Mapping[str, pd.DataFrame], difference: str, threshold:
     """
     scores = {name: _of_prompts(rollouts, threshold) for name, rollouts in measured.items()}
     rows = [*dict.fromkeys(name for of in scores.values() for name in of)]
-    first, *others = scores
+    (first, *others), problems = scores, problems_of(*measured.values())
     table = pd.DataFrame(
         {
-            name: {**{row: _mean(of[row]) for row in rows if row in of}, **_others(measured[name])}
+            name: {**{row: _mean(of[row], problems) for row in rows if row in of}, **_others(measured[name])}
             for name, of in scores.items()
         }
     )
@@ -72,7 +101,7 @@ def comparison(measured: Mapping[str, pd.DataFrame], difference: str, threshold:
     for name in others:
         gained = scores[name] - scores[first]
         label = difference if len(others) == 1 else f"{difference}, {name}"
-        table[label] = pd.Series({row: _mean(gained[row], "+") for row in rows})
+        table[label] = pd.Series({row: _mean(gained[row], problems, "+") for row in rows})
     return table.reindex([*rows, *(row for row in table.index if row not in rows)]).fillna("")
 
 
@@ -91,8 +120,8 @@ def _of_prompts(rollouts: pd.DataFrame, threshold: float | None) -> pd.DataFrame
     return pd.DataFrame(scores)
 
 
-def _mean(values: pd.Series, sign: str = "") -> str:
-    return "" if pd.isna(values.mean()) else with_error(values.mean(), values.sem(), sign)
+def _mean(values: pd.Series, problems: pd.Series, sign: str = "") -> str:
+    return "" if pd.isna(values.mean()) else with_error(*mean_and_error(values, problems), sign)
 
 
 def _others(rollouts: pd.DataFrame) -> dict[str, str]:

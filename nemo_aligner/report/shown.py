@@ -174,11 +174,11 @@ def _turns(rollout, longest: int) -> list[dict]:
 def _others(record: dict, messages: Sequence[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     """What the prompt's record says beside the prompt, and beside the responses that it may have come with."""
     texts = [text for _, text in messages]
-    for key, value in record.items():
+    for key, value in {**(record.get("_original") or {}), **record}.items():
         words = value.strip() if isinstance(value, str) else ""
         # a few words may be in the prompt by chance
         is_said = words in texts or (len(words.split()) > 3 and any(words in text for text in texts))
-        if key == "answer" or not (is_said or key in ("text", "messages", "rollouts")):
+        if key == "answer" or not (is_said or key in ("text", "messages", "tools", "rollouts", "_original")):
             yield key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 

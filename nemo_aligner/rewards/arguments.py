@@ -9,10 +9,11 @@ import dis
 import functools
 import inspect
 import re
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from inspect import Parameter
 
 from nemo_aligner.data.nlp.columns import likely_column
+from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.attribute_use import attributes_used
@@ -143,7 +144,7 @@ class RewardFunction:
         self.in_words = getattr(function, "in_words", None) if self.is_grader else None
         # Raises a ValueError for a record to which the grader could not grade the responses.
         self._check_record = getattr(function, "check_record", None) if self.is_grader else None
-        parameters = _parameters(source, function)
+        parameters = _parameters(source, function, by_name=self._passes_messages)
         named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
         self._takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters)
         self._takes_one = any(p.name == "solution_str" for p in named)
@@ -173,6 +174,7 @@ class RewardFunction:
             self._rollout_columns |= {name: column for name, column in common_names.items() if column not in passed}
         names_tokens = bool(self.named & {"prompts", "response_tokens"})
         uses_all = self._takes_all and _uses(function, parameters[-1].name)
+        self._reads_all_keys = uses_all or "records" in self.named
         self.reads_tokens = names_tokens or uses_all
         self.is_environment_reward = function is environment_reward
         self.reads_environments = (uses_all or "environments" in self._keys) and not self.is_environment_reward
@@ -229,12 +231,15 @@ class RewardFunction:
         if states is not None and "environments" not in arguments and (self._takes_all or "environments" in self._keys):
             as_objects = self.reads_environments
             arguments["environments"] = [state and state.for_reward() for state in states] if as_objects else states
-        shared = {name: getattr(log, name) for name in self._logs}
-        if "trainer_state" in self._keys and None not in steps:
-            shared["trainer_state"] = trl.TrainerState(max(steps))
+        as_in_trl = self._takes_all and not self._takes_one
+        logs = [name for name in TRL_LOGS if name in self._logs or (as_in_trl and name not in arguments)]
+        shared: dict[str, object] = {name: trl.Log(getattr(log, name), len(prompts)) for name in logs}
+        if (as_in_trl or "trainer_state" in self._keys) and steps and None not in steps:
+            shared["trainer_state"] = trl.TrainerState(steps)
         if not self._takes_one:
             value = self._call({**arguments, **shared})
-            return log.beside(wait_for(value) if inspect.iscoroutine(value) else value)
+            value = wait_for(value) if inspect.iscoroutine(value) else value
+            return log.beside(list(value) if isinstance(value, Iterator) else value)
         values = []
         for row in range(len(prompts)):
             try:
@@ -247,11 +252,12 @@ class RewardFunction:
         """The columns that the function takes, under its own names."""
         records = [self._flat(record) for record in rollouts["records"] or [{}] * len(steps)]
         known = [
-            record if step is None else {"step": step, **record} for step, record in zip(steps, records, strict=True)
+            record if step is None else {"step": int(step), **record}
+            for step, record in zip(steps, records, strict=True)
         ]
         keys = dict.fromkeys(key for record in known for key in record if self._takes_all or key in self._keys)
         arguments = {key: [record.get(key) for record in known] for key in keys}
-        has_column = any(REASONING in record for record in records)
+        has_column = any(REASONING in record for record in rollouts["records"])
         if self._takes_reasoning and not has_column:
             arguments[REASONING] = [getattr(text, "reasoning", "") for text in rollouts["responses"]]
         if (view := self._view(self._sees, has_column)) != "answer":
@@ -271,7 +277,8 @@ class RewardFunction:
         is_about_str = isinstance(error, (TypeError, AttributeError)) and re.search(r"\bstr(ing)?\b", str(error))
         if self._passes_messages or not is_about_str or "completions" not in self._rollout_columns:
             return ""
-        return f"; if it expects lists of messages, as in TRL, set {self._section}.completions=messages"
+        remedy = f"set {self._section}.completions=messages (--completions messages)"
+        return f"; if it expects lists of messages, as in TRL, {remedy}"
 
     def _call(self, arguments: dict):
         arguments = {**arguments, **self._constants}
@@ -291,14 +298,16 @@ class RewardFunction:
 
     @property
     def record_keys(self) -> frozenset[str]:
-        """Those of the prompts' records that its parameters name."""
-        return frozenset([*self._keys, *(["reward_model"] if self._takes_one else [])])
+        """Those of the prompts' records that its parameters name, or that it may read from `**kwargs`."""
+        unnamed = self.optional_keys if self._reads_all_keys and not self.is_grader else ()
+        return frozenset([*self._keys, *unnamed, *(["reward_model"] if self._takes_one else [])])
 
     def __getstate__(self) -> dict:
         return {**vars(self), "_function": None, "on_error": _raise}
 
     def _flat(self, record: dict) -> dict:
-        """verl's records have `ground_truth` within `reward_model`."""
+        """The columns that the function can name. verl's records have `ground_truth` within `reward_model`."""
+        record = user_columns(record)
         nested = record.get("reward_model") if self._takes_one else None
         return {**nested, **record} if isinstance(nested, dict) else record
 
@@ -349,6 +358,7 @@ class RewardFunction:
     def note_optional_keys(self, record: dict) -> None:
         """Add the keys of a prompt to `optional_keys`, so that other prompts can come without them."""
         self._has_reasoning_column |= REASONING in record
+        record = user_columns(record)
         taken = record.keys() if self._takes_all else record.keys() & {*self._keys}
         self.optional_keys |= taken - {*self._needed_keys, *PROMPT_KEYS, "messages"}
 
@@ -407,14 +417,27 @@ def check_records(
         raise error
 
 
-def _parameters(source: Source, function: Callable) -> list[Parameter]:
+def _parameters(source: Source, function: Callable, by_name: bool) -> list[Parameter]:
     try:
         parameters = list(inspect.signature(function).parameters.values())
     except ValueError as error:
         raise source.error("its arguments cannot be inspected", "wrap it in a Python function") from error
     if parameters and parameters[0].kind is Parameter.VAR_POSITIONAL:  # such as a decorator's `*args, **kwargs`
-        parameters[:1] = [Parameter(name, Parameter.POSITIONAL_ONLY) for name in ("prompts", "responses")]
+        takes_names = parameters[-1].kind is Parameter.VAR_KEYWORD
+        if takes_names and (by_name or _wraps_trl_function(function)):
+            parameters[:1] = [Parameter(name, Parameter.KEYWORD_ONLY) for name in ("prompts", "completions")]
+        else:
+            parameters[:1] = [Parameter(name, Parameter.POSITIONAL_ONLY) for name in ("prompts", "responses")]
     return parameters
+
+
+def _wraps_trl_function(wrapper: Callable, depth: int = 4) -> bool:
+    """Whether a decorator without `functools.wraps` holds a function that takes `completions`, which TRL names."""
+    held = inspect.getclosurevars(wrapper).nonlocals.values() if inspect.isfunction(wrapper) and depth else ()
+    return any(
+        "completions" in inspect.signature(each).parameters or _wraps_trl_function(each, depth - 1)
+        for each in filter(inspect.isfunction, held)
+    )
 
 
 def _uses(function: Callable, parameter: str) -> bool:

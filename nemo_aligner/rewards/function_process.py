@@ -9,6 +9,7 @@ from typing import Any
 from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.literal_text import unprotected
 from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.reasoning_view import Sees
@@ -145,4 +146,4 @@ def plain_dict(source: Source, kwargs: Mapping | None) -> dict:
         return {}
     if not isinstance(kwargs, Mapping):
         raise source.error(f"{source.key}.kwargs is {kwargs!r}", "give a mapping of argument names to values")
-    return dict(kwargs)
+    return unprotected(dict(kwargs))

@@ -81,8 +81,9 @@ class RewardModelFiles:
     def model(self, tokenizer: Any, dtype: torch.dtype | str) -> Any:
         """On the CPU, in evaluation mode."""
         with self._loading():
-            if self._adapter is not None and getattr(self.config, "pad_token_id", None) is None:
-                self.config.pad_token_id = tokenizer.pad_token_id  # training sets it, but an adapter does not store it
+            if self._adapter is not None:  # as TRL's trainers do; an adapter does not store it
+                pad_id = tokenizer.eos_token_id if tokenizer.pad_token_id is None else tokenizer.pad_token_id
+                self.config.pad_token_id = self.config.get_text_config().pad_token_id = pad_id
             model, report = transformers.AutoModelForSequenceClassification.from_pretrained(
                 self._base, config=self.config, dtype=dtype, trust_remote_code=False, output_loading_info=True,
                 ignore_mismatched_sizes=True,

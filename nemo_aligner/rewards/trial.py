@@ -12,9 +12,11 @@ from nemo_aligner.log import log
 from nemo_aligner.rewards.arguments import NO_KEYS, OF_A_RUN, check_records
 from nemo_aligner.rewards.environment_state import EnvironmentState
 from nemo_aligner.rewards.function_process import FunctionProcess
+from nemo_aligner.rewards.trl import Step
 from nemo_aligner.workers.failure import Failure
 
 MADE_UP = "This is a made-up answer."
+_FIRST_STEP = Step(0)
 
 Records = Sequence[tuple[str, dict]]  # of prompts, each with its place
 # Of a record and a response the prompt's text and the response's tokens, as the model's tokenizer makes them.
@@ -78,7 +80,7 @@ def try_function(
     function: FunctionProcess,
     records: Iterable[tuple[str, dict]],
     tokenize: Tokenize | None = None,
-    step: int | None = 0,
+    step: int | None = _FIRST_STEP,
     begun: Begun | None = None,
 ) -> None:
     """Have a function of the user's score one of the records that it applies to.

@@ -4,8 +4,7 @@ Imports neither torch nor NeMo, as the function's own process does without them.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 
 
@@ -39,6 +38,9 @@ class _Message(str):
     def __getitem__(self, key):
         return self.message[key] if isinstance(key, str) else super().__getitem__(key)
 
+    def __contains__(self, key: object) -> bool:
+        return key in self.message or (isinstance(key, str) and super().__contains__(key))
+
     def get(self, key: str, default=None):
         return self.message.get(key, default)
 
@@ -60,11 +62,42 @@ def as_messages(text: str, record: Mapping) -> list[dict] | str:
     return list(map(dict, text.messages))
 
 
-@dataclass(frozen=True)
-class TrainerState:
-    """`trainer_state`, as far as it is known here."""
+class Step(int):
+    """The number of steps that a run has done, with what else `trainer_state` says of its progress."""
 
-    global_step: int
+    max_steps: int
+    epoch: float
+
+    def __new__(cls, step: int, max_steps: int = 1, epoch: float = 0.0) -> "Step":
+        self = super().__new__(cls, step)
+        self.max_steps, self.epoch = max_steps, epoch
+        return self
+
+
+class TrainerState(list):
+    """`trainer_state`, as far as it is known here. A file of responses knows only `global_step`.
+
+    Like `Log`, it is also a column with an entry for each response, since a function may treat all of its `**kwargs`
+    as columns.
+    """
+
+    def __init__(self, steps: Sequence[int]):
+        super().__init__(map(int, steps))
+        latest = max(steps)
+        self.global_step = int(latest)
+        if isinstance(latest, Step):
+            self.max_steps, self.epoch = latest.max_steps, latest.epoch
+
+
+class Log(list):
+    """`log_metric` or `log_extra`: calls `function`, and is a column of None."""
+
+    def __init__(self, function: Callable[..., None], num_rows: int):
+        super().__init__([None] * num_rows)
+        self._function = function
+
+    def __call__(self, *args: object, **kwargs: object) -> None:
+        self._function(*args, **kwargs)
 
 
 class CallLog:

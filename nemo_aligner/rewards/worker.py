@@ -1,5 +1,7 @@
 """Runs in a reward function's worker process, which imports neither torch nor NeMo unless the function does."""
 
+import math
+
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import one_line
 from nemo_aligner.rewards.arguments import RewardFunction, as_list, load_function
@@ -58,7 +60,7 @@ def _plain(value):
         if isinstance(score, Failure):
             return score
         return {str(name): _plain(part) for name, part in value.items()} | {"score": score}
-    if getattr(value, "ndim", None) == 0:
+    if hasattr(value, "shape") and math.prod(value.shape) == 1:
         value = value.item()
     is_known = value is None or isinstance(value, (int, float, str, Failure))
     return value if is_known else _Repr(one_line(repr(value), limit=80))

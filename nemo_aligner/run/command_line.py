@@ -15,8 +15,8 @@ from omegaconf import DictConfig, OmegaConf, errors
 
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.flag_names import with_flags
-from nemo_aligner.run.interpolations import register_resolvers
-from nemo_aligner.run.typed_text import check_overrides, read_escapes
+from nemo_aligner.run.interpolations import protect_escapes, register_resolvers
+from nemo_aligner.run.typed_text import check_backslashes, check_overrides, read_escapes
 from nemo_aligner.settings import leaves
 
 OF_THE_USER = r"model\.rs\.rewards|model\.rs\.reward\.kwargs|reward\.kwargs"
@@ -90,6 +90,7 @@ def check_command_line(config_path: str, config_name: str, check: Callable[[Dict
         return
     try:
         cfg = _composed(folder.resolve(), name, arguments.overrides)
+        protect_escapes(cfg)
         OmegaConf.resolve(cfg)
     except (HydraException, errors.OmegaConfBaseException):
         return
@@ -109,6 +110,7 @@ def configuration(name: str, overrides: Sequence[str]) -> DictConfig:
         cfg = _composed(CONFIGS, name, overrides)
     except HydraException as error:
         raise ConfigError(f"Hydra cannot read a setting: {str(error).splitlines()[0]}") from error
+    protect_escapes(cfg)
     for key in END_STRINGS:
         read_escapes(cfg, key, overrides)
     return cfg
@@ -122,6 +124,7 @@ def read_config_file(path: Path) -> dict:
         raise ConfigError(f"{path} is not UTF-8; save it as that") from error
     if not OmegaConf.is_dict(content) or not content:
         raise ConfigError(f"{path} has no settings; they are lines such as `seed: 1234`, in sections")
+    protect_escapes(content)
     return OmegaConf.to_container(content, resolve=False)
 
 
@@ -159,6 +162,7 @@ def describe_unknown_key(key: str, settings: dict) -> str:
 
 def mapping(option: str, text: str | None) -> dict:
     """The value of an option that is a mapping in YAML."""
+    check_backslashes(option, text or "")
     try:
         value = yaml.safe_load(text or "{}")
     except yaml.YAMLError:

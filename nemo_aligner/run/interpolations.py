@@ -7,6 +7,7 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.literal_text import with_escapes_protected
 from nemo_aligner.settings import leaves
 
 _REFERENCE = re.compile(r"\$\{([^${}:]+)\}")  # to a key; references to a function have a colon
@@ -24,6 +25,7 @@ def resolve_interpolations(cfg: DictConfig) -> None:
     Raises:
         ConfigError: one line with a key that cannot be resolved, its interpolation and the reason.
     """
+    protect_escapes(cfg)
     try:
         OmegaConf.resolve(cfg)
     except OmegaConfBaseException as error:  # it does not name the key
@@ -32,6 +34,13 @@ def resolve_interpolations(cfg: DictConfig) -> None:
             raise
         # a value that is not set is the cause of other failures
         raise ConfigError(next((reason for reason in reasons if reason.endswith("not set")), reasons[0])) from error
+
+
+def protect_escapes(cfg: DictConfig) -> None:
+    r"""Have each `\${` stay text however often `cfg` is resolved; in place."""
+    for key, value in leaves(OmegaConf.to_container(cfg, resolve=False), branches=(dict, list)):
+        if isinstance(value, str) and "\\${" in value:
+            OmegaConf.update(cfg, key, with_escapes_protected(value))
 
 
 def _reasons(cfg: DictConfig) -> Iterator[str]:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 import transformers
 
-from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_text
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.errors import ConfigError
@@ -130,6 +130,6 @@ def _response(record: Mapping) -> str:
 def _token_counts(records: Iterable[dict], tokenizer: Any) -> Iterator[int]:
     for record in records:
         try:
-            yield len(prompt_ids(text_of_record(record, tokenizer) + _response(record), tokenizer))
+            yield len(prompt_ids(with_text(record, tokenizer)["text"] + _response(record), tokenizer))
         except ConfigError:  # the run reports it with the record's place
             continue

@@ -12,6 +12,7 @@ import torch
 from megatron.core import parallel_state
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.algorithms.example_watch import first_example
 from nemo_aligner.algorithms.progress import count_validated
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.checkpoint.to_archive import step_of_archive
@@ -87,6 +88,8 @@ def tell_beginning(
     note(textwrap.fill(f"trains on  {kept}", width=80, subsequent_indent=" " * 11))
     note(f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}")
     note(f"folder     {log_dir} (full log, rollouts, checkpoints)")
+    given = trainer.given_responses if trainer.is_supervised else None
+    trainer.example.show(first_example(trainer.train_dataloader.dataset, model.tokenizer, given))
     if model.trainer.ckpt_path is not None:
         note(f"continues  {model.trainer.ckpt_path}")
     loop, num_steps = settings.trainer.rs, trainer.max_steps - trainer.num_sft_steps
@@ -137,7 +140,7 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: P
     for line in [*first_examples(heldout), *changes_in_words(heldout), *compared]:
         note(line)
     if trainer.has_updated is False:
-        note("caution    these steps had no response to train on, and did not change the model")
+        note(f"caution    these steps did not change the model: {trainer.selection_watch.cause}")
     elif trainer.text.suspects_hacking:
         note("caution    the responses degenerated while the reward rose; read some before you use this model")
     elif trainer.held_out.reason_to_stop() is None:

@@ -1,11 +1,11 @@
-"""What a resumed run's rewards see, and whether `get_reward` is added: as before, unless the user says otherwise."""
+"""How a resumed run reads its rows, what its rewards see, and whether `get_reward` is added: as before, by default."""
 
 import json
 from pathlib import Path
 
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.algorithms.run_settings import ADD_REWARD
+from nemo_aligner.algorithms.run_settings import ADD_REWARD, LEGACY_READING
 from nemo_aligner.checkpoint.resuming import read_run_state
 from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.environments.settings import EnvironmentSettings
@@ -24,6 +24,8 @@ def resumed_rules(cfg: DictConfig, checkpoint: Path) -> dict[str, object]:
         if reward and reward.get("target") and reward.get("sees", "auto") == "auto":
             is_same = stored.get(f"{key}.target") == reward.target or version in ("0.4", "0.5")
             rules[f"{key}.sees"] = stored.get(f"{key}.sees", of_version) if is_same else "auto"
+    if OmegaConf.select(cfg, LEGACY_READING) is None and stored.get(LEGACY_READING, True):
+        rules[LEGACY_READING] = True
     environment = EnvironmentSettings.view(rs.get("environment"))
     if environment.target and environment.add_reward is None and environment.reward_weight == 1:
         rules[ADD_REWARD] = stored.get(ADD_REWARD, True if version == "0.4" else None)

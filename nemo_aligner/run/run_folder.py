@@ -28,6 +28,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.run.claim import Claim
 from nemo_aligner.run.converting import kept_for
+from nemo_aligner.run.interpolations import protect_escapes
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.outputs import checksums_in, write_atomically
 from nemo_aligner.run.run_lock import LOCK
@@ -52,6 +53,7 @@ def earlier_settings(folder: Path) -> DictConfig | None:
     with contextlib.suppress(OSError, ValueError, yaml.YAMLError, OmegaConfBaseException):
         cfg = OmegaConf.load(own if own.exists() else _copy_of_settings(folder))  # before 0.6.0, only the latter
         if isinstance(cfg, DictConfig) and OmegaConf.select(cfg, "model.rs.top_n_rollouts") and "trainer" in cfg:
+            protect_escapes(cfg)
             return cfg
     return None
 

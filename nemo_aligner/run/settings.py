@@ -119,7 +119,9 @@ class ExpManagerSettings(OpenSection):
         False, examples=[True], description="start a new run if there is no checkpoint"
     )
     resume_from_checkpoint: str | None = Field(None, description="path of a checkpoint to resume from")
-    max_time_per_run: Duration | None = Field(None, description=f"save a checkpoint and stop after this time, {_DAYS}")
+    max_time_per_run: Duration | None = Field(
+        None, description=f"save a checkpoint and stop this long after the process has started, {_DAYS}"
+    )
     create_wandb_logger: bool | None = Field(False, description="also log to Weights & Biases")
     create_early_stopping_callback: Any = without_effect(False, examples=[])
     log_tflops_per_sec_per_gpu: Any = Field(

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from nemo_aligner.chat.template import has_chat_template
-from nemo_aligner.data.nlp.prompt_tokens import text_of_record
+from nemo_aligner.data.nlp.prompt_tokens import with_text
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 
@@ -24,6 +24,6 @@ def check_chat_template(model: str | Path, records: Iterable[tuple[str, dict]]) 
         return
     if not has_chat_template(tokenizer):
         try:
-            text_of_record(first[1], tokenizer)
+            with_text(first[1], tokenizer)
         except ConfigError as error:
             raise ConfigError(f"{first[0]}: {error}") from None

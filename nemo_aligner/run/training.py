@@ -26,7 +26,7 @@ from nemo_aligner.data.nlp.builders import (
 )
 from nemo_aligner.data.nlp.data_files import first_scored_records
 from nemo_aligner.data.nlp.held_out import KeptPrompts
-from nemo_aligner.data.nlp.prompt_tokens import text_of_record
+from nemo_aligner.data.nlp.prompt_tokens import with_text
 from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.distributed.timers import Timer
@@ -141,7 +141,7 @@ def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = No
 
 
 def _tokenized(tokenizer: Any, record: dict, response: str) -> tuple[str, list[int]]:
-    return text_of_record(record, tokenizer), [*tokenizer.text_to_ids(response), tokenizer.eos_id]
+    return with_text(record, tokenizer)["text"], [*tokenizer.text_to_ids(response), tokenizer.eos_id]
 
 
 def _join_user_code(cfg: DictConfig, user_code: UserCode, tokenizer: Any) -> None:

@@ -9,8 +9,16 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.data.nlp.columns import LATEX_WITH_N
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.log import log
+
+# The first alternative skips texts in single quotes, where a backslash is text.
+_DOUBLE_QUOTED = re.compile(r"""(?:^|(?<=[{\[:,]))\s*(?:'(?:[^']|'')*'|"((?:[^"\\]|\\.)*)")""", re.DOTALL)
+_MEANT_ESCAPE = re.compile(r"""\\(?:[\\"/ntr\n ]|x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8})""")
+_LATEX = re.compile(
+    rf"\\(?:{LATEX_WITH_N}|times|text(?:bf|it|rm|tt)?|theta|tau|tan|tfrac|tilde|triangle|right(?:arrow)?|rho|rangle|rfloor|rceil)"
+)
 
 
 def read_escapes(cfg: DictConfig, key: str, overrides: Sequence[str] | None = None) -> None:
@@ -34,6 +42,17 @@ def read_escapes(cfg: DictConfig, key: str, overrides: Sequence[str] | None = No
 
 def with_escapes_read(text: str) -> str:
     return re.sub(r"\\[n\\]", lambda escape: "\n" if escape[0] == r"\n" else "\\", text)
+
+
+def check_backslashes(option: str, text: str) -> None:
+    """Raise ConfigError if YAML would take a backslash of LaTeX or a regular expression for an escape."""
+    for in_quotes in _DOUBLE_QUOTED.findall(text):
+        for escape in re.finditer(r"\\(?:[\\\"/]|[a-zA-Z]+|.)", in_quotes or ""):
+            if not _MEANT_ESCAPE.match(in_quotes, escape.start()) or _LATEX.fullmatch(escape[0]):
+                raise ConfigError(
+                    f"{option}: within double quotes, YAML reads the backslash of {escape[0]} as an escape; to keep "
+                    f"it, write \\{escape[0]}"
+                )
 
 
 def check_overrides(overrides: Sequence[str], may_sweep: bool = False) -> None:

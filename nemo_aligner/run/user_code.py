@@ -151,5 +151,5 @@ def warn_of_hidden_keys(functions: dict[str, FunctionProcess], records: Records)
     for (name, key), where in hidden.items():
         log.warning(
             f"{name}: the function does not see the prompts' key {key!r} ({where}), because the trainer or kwargs sets "
-            "its argument of that name"
+            f"its argument of that name; rename the column with --columns '{{NEW_NAME: {key}}}'"
         )

@@ -2,8 +2,10 @@
 
 import time
 
+import psutil
 import pytest
 
+from nemo_aligner.distributed.timers import Timer
 from tests.fake_trainer import make_trainer
 from tests.unit.conftest import one_process  # noqa: F401
 
@@ -33,3 +35,13 @@ def test_a_run_pauses_instead_of_finishing_within_its_warm_up(monkeypatch, secon
     trainer._fit_time_budget(1, 1.0)
     _, saves, is_train_end = trainer._what_is_due()
     assert (trainer.max_steps, trainer._is_time_up) == expected and saves == expected[1] and not is_train_end
+
+
+@pytest.mark.usefixtures("one_process")
+@pytest.mark.parametrize("is_per_run, num_steps", [(True, 1), (False, 2)])
+def test_the_limit_per_run_includes_the_start_of_the_process(monkeypatch, is_per_run, num_steps):
+    monkeypatch.setattr(psutil.Process, "create_time", lambda _: time.time() - 3601)
+    trainer = make_trainer(run_timer=Timer("00:01:00:00"))
+    trainer.model.has_time_limit_per_run = is_per_run
+    trainer.fit()
+    assert trainer.step == num_steps and trainer.run_timer.get_time_elapsed() < 3600  # which --max-minutes counts

@@ -38,6 +38,9 @@ FORMATS = {
     "opened by the model": TEMPLATES["Qwen3"],
     "opened by the prompt": TEMPLATES["Qwen3.5"],
     "verbatim": template(prefill=OPENED),
+    "opened by the template": template(prefill=OPENED).replace(
+        "{{ m.content }}", "{{ '<think>\\n' if m.role == 'assistant' }}{{ m.content }}", 1
+    ),
     "unknown to the template": TEMPLATES["SmolLM2"],
     "special tokens": template().replace("{{ m.content }}", _PARTS, 1),
     "channels": HARMONY.replace("<|start|>{{ m.role }}", _ANALYSIS + "<|start|>{{ m.role }}"),

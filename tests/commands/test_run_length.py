@@ -161,3 +161,10 @@ def test_a_resumed_run_keeps_its_samples_per_kept_response(tmp_path, keep, expec
     (tmp_path / "run.yaml").write_text("{trainer: {}, model: {rs: {max_rollouts_per_prompt: 32, top_n_rollouts: 1}}}")
     flags = {"prompts": [str(tmp_path / "prompts.jsonl")], "reward": ["math"], "keep": keep}
     assert train_request("model", flags, [], tmp_path / "run").cfg.model.rs.max_rollouts_per_prompt == expected
+
+
+@pytest.mark.slow
+def test_a_lora_run_starts_from_the_adapters_of_another(invoke, dry_run, tiny_nemo):  # noqa: F811
+    in_a_process("train", tiny_nemo, *DATA, "--lora-rank", 4, "--max-length", 4, "--max-steps", 1, "--run", "first")
+    cfg, _ = dry_run(tiny_nemo, *DATA, "--lora", "model.peft.restore_from_path=first/checkpoints/first.nemo")
+    assert (cfg.model.peft.lora_tuning.adapter_dim, cfg.model.peft.lora_tuning.target_modules) == (4, ["all"])

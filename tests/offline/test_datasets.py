@@ -31,7 +31,7 @@ SCORED = [
     ],
 )
 def test_selection_from_a_file(cli, flags, expected):
-    write("scored.jsonl", [dict(zip(("prompt", "response", "reward", "finished"), row, strict=True)) for row in SCORED])
+    write("scored.jsonl", [dict(zip(("text", "response", "reward", "finished"), row, strict=True)) for row in SCORED])
     said = cli("generate scored.jsonl --output out.jsonl", flags)
     assert [tuple(value for value in row.values() if isinstance(value, str)) for row in read("out.jsonl")] == expected
     assert ("reward of 0 or less" in said) == (flags == "")
@@ -40,7 +40,7 @@ def test_selection_from_a_file(cli, flags, expected):
 def test_lines_without_a_reward_are_not_examples(cli):
     write("mixed.jsonl", [{"prompt": "a", "response": "b"}, {"prompt": "c", "response": "d", "reward": 1}])
     assert "1 without a reward" in cli("generate mixed.jsonl --keep 1 --output out.jsonl")
-    assert [row["completion"] for row in read("out.jsonl")] == ["d"]
+    assert [row["messages"][-1]["content"] for row in read("out.jsonl")] == ["d"]
 
 
 @pytest.mark.slow

@@ -284,8 +284,18 @@ def save_adapter(folder, **lora):
     return model
 
 
-def test_an_adapter_scores_as_it_was_trained(tmp_path):
+def test_outputs_that_are_named_by_numbers(tmp_path):
+    folder = str(save_decoder(tmp_path, TURNS, num_labels=3, id2label={0: "1", 1: "2", 2: "3"}))
+    assert [RewardModel(folder, label)._output for label in ("1", 1, 3)] == [0, 1, 2]
+    assert "a number is an index" in RewardModel(folder, 1).in_words
+    with pytest.raises(ValueError, match='label: "3"'):
+        RewardModel(folder, 4)
+
+
+@pytest.mark.parametrize("pad_of_base", [None, 5])
+def test_an_adapter_scores_as_it_was_trained(tmp_path, pad_of_base):
     trained = save_adapter(tmp_path, task_type="SEQ_CLS")
+    edit(tmp_path / "base/config.json", pad_token_id=pad_of_base)
     expected = by_transformers(tmp_path / "base", without_template_bos, trained)
     assert_only_rounding(by_name(tmp_path / "adapter"), expected, TINY_FORWARD)
 

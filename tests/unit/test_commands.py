@@ -364,7 +364,7 @@ def test_the_report_of_a_run(run):
             {
                 "step": step,
                 "prompt_index": row,
-                "prompt": "a",
+                "prompt": f"a{row}",
                 "response": "b",
                 "num_tokens": 2 + step,
                 "finished": True,

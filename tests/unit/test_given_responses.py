@@ -30,7 +30,8 @@ def read(tmp_path):
 @pytest.mark.parametrize(
     ("line", "prompt"),
     [
-        ({"prompt": "one?", "response": "1"}, {"text": "one?"}),
+        ({"prompt": "one?", "response": "1"}, {"messages": [QUESTION], "prompt": "one?"}),
+        ({"prompt": "one?", "completion": "1"}, {"text": "one?", "prompt": "one?"}),
         ({"text": "one?", "completion": "1"}, {"text": "one?"}),
         ({"messages": "one?", "response": "1"}, {"messages": [QUESTION]}),
         ({"messages": [QUESTION, {"role": "assistant", "content": "1"}]}, {"messages": [QUESTION]}),

@@ -118,6 +118,6 @@ def test_a_log_is_read_as_it_was_written(tmp_path):
     lines = [dict(zip(("step", "prompt_index", "reward", "finished"), row, strict=True)) for row in rows]
     (tmp_path / "val_rank0.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     table = RolloutLog(tmp_path, None).read("val")
-    assert table.drop(columns="reward").values.tolist() == [[0, 3, True], [2, 3, False]]
+    assert table.drop(columns=["reward", "problem"]).values.tolist() == [[0, 3, True], [2, 3, False]]
     assert math.isnan(table.reward[0]) and table.reward[1] == 1.0
     assert RolloutLog(None, None).read("val").empty

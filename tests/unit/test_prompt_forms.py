@@ -124,6 +124,9 @@ def test_roles_in_any_spelling(role, ours):
     assert with_prompt({"messages": chat})["messages"][0] == {"role": ours, "content": "x"}
 
 
+NO_PARAMETERS = {"type": "object", "properties": {}}
+
+
 def test_calls_of_tools_are_as_templates_expect_them():
     """Tables have null for what a message lacks, services have the arguments as JSON text."""
     call = {"id": "1", "type": "function", "function": {"name": "f", "arguments": '{"x": 1}'}}
@@ -140,7 +143,7 @@ def test_calls_of_tools_are_as_templates_expect_them():
     parsed = {**call, "function": {"name": "f", "arguments": {"x": 1}}}
     assert with_prompt(record) == {
         "messages": [Q, {"role": "assistant", "content": "", "tool_calls": [parsed]}, {"role": "tool", "content": "2"}],
-        "tools": [TOOL],
+        "tools": [{**TOOL, "function": {"name": "f", "description": "", "parameters": NO_PARAMETERS}}],
         "chat_template_kwargs": {"enable_thinking": False},
     }
 

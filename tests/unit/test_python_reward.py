@@ -105,6 +105,7 @@ def test_function_with_open_keywords_gets_everything(reward_file):
     (rest,) = function._function.__globals__["seen"]
     expected = {**COLUMNS, "completion_ids": COLUMNS["response_tokens"], "responses": RESPONSES}
     expected |= {"completions": RESPONSES, "text": PROMPTS, "answer": ["two", "four"], "scale": 1}
+    expected |= {"log_metric": [None, None], "log_extra": [None, None]}  # which are columns, too
     assert rest == expected
 
 

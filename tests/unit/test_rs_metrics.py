@@ -11,7 +11,6 @@ import torch
 
 from nemo_aligner.algorithms.health import (
     ALL_EQUAL,
-    NOTHING_SOLVED,
     OTHER_POLICY,
     HealthWatch,
     gap_metrics,
@@ -188,11 +187,6 @@ def test_a_collapse_is_said_once(later, said, caplog):
 def test_equal_rewards_are_said_unless_all_responses_are_right(metrics, is_said, log_lines):
     HealthWatch().look(0, metrics, pd.Series([1.0, 1.0]))
     assert (ALL_EQUAL in log_lines) == is_said
-
-
-def test_a_step_without_a_right_response_is_told_where_to_begin(log_lines):
-    HealthWatch().look(0, {**FIRST, "pass@1": 0.0, "fraction_solved_prompts": 0.0}, pd.Series([0.0, 0.0]))
-    assert log_lines == [NOTHING_SOLVED]
 
 
 def test_rollouts_that_are_not_of_the_trained_policy_are_said(log_lines):

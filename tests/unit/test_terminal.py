@@ -76,7 +76,7 @@ def check(lines: list[str], num_printed: int) -> None:
     first = next(number for number, name in enumerate(names) if name.startswith("step"))
     assert names[:first] == [
         "settings", "model", "prompts", "read as", "reward", "each step", "trains on", "optimizer", "folder",
-        "validation",
+        "model sees", "validation", "loss on",
     ]  # fmt: skip
     assert re.fullmatch(r"step 1/2   reward  \d\.\d+   selected  \d\.\d+   loss \d\.\d+", shown[first])
     assert re.fullmatch(r"validation  \d\.\d+ ± \d\.\d+   [+-]\d\.\d+ since the start", shown[first + 2])

@@ -9,11 +9,14 @@ from string import Formatter
 
 MISSING = object()
 _MOST_NAMED = 30
+# LaTeX commands that begin like a line break, and whose other letters are no word
+LATEX_WITH_N = "neq|nabla|notin|not|newline|nleq|ngeq|nmid|nonumber|noindent"
+_LINE_BREAK = re.compile(rf"\\\\n|\\(?!(?:{LATEX_WITH_N})(?![a-zA-Z]))n")
 
 
 def value_of(record: dict, name: str, key: str):
     """What `name` stands for in `record`: a key, a path such as `reward_model.ground_truth`, or a template such as
-    "{context}\\n\\n{question}", in which `\\n` may be typed as two characters.
+    "{context}\\n\\n{question}", in which `\\n` may be typed as two characters. Doubling its backslash keeps it.
 
     Args:
         key: of `model.data.columns` that has the name, for messages.
@@ -27,6 +30,13 @@ def value_of(record: dict, name: str, key: str):
     if "{" in name:
         return _filled_in(record, name, key)
     raise ValueError(f"no {name!r} among the keys {names_in(record)}; correct model.data.columns.{key}")
+
+
+def fills(text: object, template: str, name: str) -> bool:
+    """Whether `text` is what a template gives for some value of its only column, `name`."""
+    before, field, after = _with_line_breaks(template).partition(f"{{{name}}}")
+    before, after = (part.replace("{{", "{").replace("}}", "}") for part in (before, after))
+    return bool(field) and isinstance(text, str) and text.startswith(before) and text.endswith(after)
 
 
 def has(record: dict, name: str) -> bool:
@@ -93,10 +103,14 @@ def _named(record: dict) -> Iterator[tuple[str, object]]:
             yield key, value
 
 
+def _with_line_breaks(template: str) -> str:
+    return _LINE_BREAK.sub(lambda found: "\n" if len(found[0]) == 2 else "\\n", template)
+
+
 def _filled_in(record: dict, template: str, key: str) -> str:
     setting = f"model.data.columns.{key}"
     try:
-        pieces = list(Formatter().parse(template.replace("\\n", "\n")))
+        pieces = list(Formatter().parse(_with_line_breaks(template)))
     except ValueError as error:
         raise ValueError(f"{setting}={template!r} is not a valid template ({error}); write {{{{ for a brace") from None
     text = ""
@@ -108,6 +122,9 @@ def _filled_in(record: dict, template: str, key: str) -> str:
         value = value_of(record, name, key) if name else MISSING
         if value is MISSING or isinstance(value, (dict, list)):
             what = "an empty name" if value is MISSING else f"{name!r}, which is a {type(value).__name__}"
-            raise ValueError(f"{setting} joins {what}; name texts or numbers, such as {{{names_in(record)[0]}}}")
+            raise ValueError(
+                f"{setting} joins {what}; name texts or numbers, such as {{{names_in(record)[0]}}}, and write {{{{ "
+                "and }} for braces"
+            )
         text += "" if value is None else str(value)
     return text

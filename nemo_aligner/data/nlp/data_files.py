@@ -37,7 +37,8 @@ def data_in_words(data: DictConfig) -> list[str]:
     paths = [path for _, path in _weights_and_paths(files)]
     in_words = responses_in_words if data.data_impl == "rollouts" else prompts_in_words
     shown = [] if data.data_impl == "mmap" else paths[:_MOST_SHOWN]
-    lines = [in_words(path, RecordForm.of(data)) for path in shown]
+    # The run shows an example of its first file by itself.
+    lines = [in_words(path, RecordForm.of(data), with_example=number > 0) for number, path in enumerate(shown)]
     return lines if len(paths) == 1 else [f"{path}: {line}" for path, line in zip(shown, lines, strict=True)]
 
 

@@ -9,7 +9,7 @@ import torch
 from omegaconf import OmegaConf
 from torch.utils.data import Dataset
 
-from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_known_text, with_text
 from nemo_aligner.data.nlp.samplers import PaddingRow
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
@@ -65,6 +65,7 @@ class RLHFDataset(Dataset):
         self.apply_ftfy = cfg.data.get("apply_ftfy", False)
         if self.apply_ftfy and importlib.util.find_spec("ftfy") is None:
             raise ValueError("model.data.apply_ftfy needs the package ftfy; install it or set the switch to False")
+        self._legacy_reading = bool(cfg.data.get("legacy_reading"))
         self.max_prompt_length = _longest_prompt(cfg, seq_length)
         self._stand_ins: dict[int, int] = {}
         self._kept: dict[int, tuple[str | None, list[int]]] = {}
@@ -95,7 +96,7 @@ class RLHFDataset(Dataset):
         text, ids = self._prompt(row)
         if text is None:
             return {"text": self.tokenizer.ids_to_text(ids)}
-        return {"text": text, **self.data[self.documents[row]]}
+        return with_known_text(self.data[self.documents[row]], text)
 
     def answer(self, index: int) -> str:
         """The text that a `PromptFile` has as the answer to that prompt."""
@@ -150,7 +151,8 @@ class RLHFDataset(Dataset):
             if len(self._kept) >= NUM_KEPT:
                 self._kept.clear()
             content = self.data[self.documents[row]]
-            text = text_of_record(content, self.tokenizer) if isinstance(content, dict) else None
+            is_record = isinstance(content, dict)
+            text = with_text(content, self.tokenizer, self._legacy_reading)["text"] if is_record else None
             self._kept[row] = (text, content.tolist() if text is None else self.encode(text)[0])
         return self._kept[row]
 

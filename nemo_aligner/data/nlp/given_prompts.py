@@ -8,7 +8,7 @@ from nemo_aligner.data.files.json_values import as_in_json
 from nemo_aligner.data.nlp.columns import names_in
 from nemo_aligner.data.nlp.prompt_forms import has_prompt, lack_of_prompt
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
-from nemo_aligner.data.nlp.prompt_tokens import has_chat_template, text_of_record
+from nemo_aligner.data.nlp.prompt_tokens import has_chat_template, with_text
 from nemo_aligner.errors import ConfigError
 
 
@@ -86,4 +86,4 @@ def _record(prompt, tokenizer) -> dict:
     else:
         may_be_empty = has_prompt(prompt) or not prompt or "environment" in prompt
         record = with_prompt(prompt, RecordForm(allow_empty_prompts=may_be_empty))
-    return {"text": text_of_record(record, tokenizer), **record}
+    return with_text(record, tokenizer)

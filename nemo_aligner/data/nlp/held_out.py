@@ -64,7 +64,7 @@ def split_files(files: Sequence, data: DictConfig, splits_string: str | None, se
         raise ValueError(
             f"model.data.held_out={held_out} and splits_string={splits_string} exclude each other; set one"
         )
-    return _sample_held_out(files, held_out, seed, DataSettings.view(data).system_prompt)
+    return _sample_held_out(files, held_out, seed, RecordForm.of(data).system_prompt)
 
 
 def _sample_held_out(files: Sequence, count: int, seed: int, system_prompt: str | None) -> list[Split]:
@@ -134,7 +134,8 @@ class KeptPrompts:
                 "did not record the validation set, which may now be trained on; restore the files, or start a new run"
             )
         chosen = [[(file, rows) for rows in split] for file, split in zip(files, splits, strict=True)]
-        prompt = DataSettings.view(data).system_prompt
+        form = RecordForm.of(data)
+        prompt = form.system_prompt
         if not self._has_begun:
             num_copies = sum(map(len, files)) - sum(len(rows) for split in splits for rows in split)
             if num_copies > 0 and DataSettings.view(data).held_out is not None:
@@ -146,7 +147,7 @@ class KeptPrompts:
             }
             self._write(held_out, prompt)
             return chosen
-        kept = [[self._kept(_name(split, number), prompt) for split in _SPLITS[1:]] for number in range(len(files))]
+        kept = [[self._kept(_name(split, number), form) for split in _SPLITS[1:]] for number in range(len(files))]
         before = [_digests(file, 0, prompt).tolist() for of_file in kept for file in of_file]
         now = [_digests(file.read(rows), 0, prompt).tolist() for of_file in chosen for file, rows in of_file[1:]]
         if before == now:
@@ -170,7 +171,8 @@ class KeptPrompts:
         Files that are trained on, too, are not held out.
         """
         whole = {name: [(file, np.arange(len(file))) for file in of_split] for name, of_split in files.items()}
-        trained, prompt = {file.path for file in files["train"]}, DataSettings.view(data).system_prompt
+        trained, form = {file.path for file in files["train"]}, RecordForm.of(data)
+        prompt = form.system_prompt
         held_out = {
             _name(name, number): (name, number)
             for name, of_split in files.items()
@@ -193,7 +195,7 @@ class KeptPrompts:
         )
         digests = [np.empty(0, np.uint64)]
         for key, (name, number) in held_out.items():
-            kept = self._kept(key, prompt)
+            kept = self._kept(key, form)
             whole[name][number] = kept, np.arange(len(kept))
             digests.append(_digests(kept, 0, prompt))
         whole["train"] = [
@@ -226,10 +228,15 @@ class KeptPrompts:
             (partial / _VERSIONS).write_text(json.dumps(versions))
         partial.rename(self._folder)
 
-    def _kept(self, name: str, system_prompt: str | None) -> Sequence[dict]:
+    def _kept(self, name: str, of_run: RecordForm) -> Sequence[dict]:
         path, note = self._folder / name, self._folder / _SYSTEM_PROMPT
         before = json.loads(note.read_text()) if note.exists() else None  # earlier versions left it out
-        form = RecordForm(system_prompt=system_prompt, replaced_system_prompt=before)
+        form = RecordForm(
+            system_prompt=of_run.system_prompt,
+            replaced_system_prompt=before,
+            legacy_reading=of_run.legacy_reading,
+            keeps_originals=True,
+        )
         return PromptFile(str(path), form) if path.exists() else []
 
 

@@ -5,6 +5,7 @@ from itertools import islice
 
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import as_chat
+from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_forms import Reading
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm, read
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
@@ -14,20 +15,21 @@ from nemo_aligner.errors import quoted
 _NUM_READ = 100
 
 
-def prompts_in_words(path: str, form: RecordForm) -> str:
+def prompts_in_words(path: str, form: RecordForm, with_example: bool = True) -> str:
     """The columns that make the prompt, those that rewards get, and an example, of a file that can be read."""
     readings = [read(record, form) for record in islice(RecordFile(path, form.encoding, form.delimiter), _NUM_READ)]
     sources = Counter(_source(reading, form) for _, reading in readings)
     (source, _), *others = sources.most_common()
     record, reading = next(pair for pair in readings if _source(pair[1], form) == source)
-    words = f"{source}, such as {_prompt(record)}; rewards get {_columns(record, reading) or 'no other column'}"
+    example = f", such as {_prompt(record)}" if with_example else ""
+    words = f"{source}{example}; rewards get {_columns(record, reading) or 'no other column'}"
     if others:
         words += f"; {sum(count for _, count in others)} of {len(readings)} prompts are from {others[0][0]}"
     return words + _doubt(record)
 
 
-def responses_in_words(path: str, form: RecordForm) -> str:
-    """The first prompt of a file of responses, with the first of these."""
+def responses_in_words(path: str, form: RecordForm, with_example: bool = True) -> str:
+    """How a file of responses is read, judging by its first prompt and the first response to it."""
     file = RolloutFile(path, form)
     first = file[0]
     given = first["rollouts"][0]
@@ -35,10 +37,13 @@ def responses_in_words(path: str, form: RecordForm) -> str:
     names = {*map(str.lower, RecordFile(path, form.encoding, form.delimiter).columns), *dict(form.columns)}
     if not names & {"reward", "score"}:
         reward += " for all lines, as there is no reward column"
+    kind = "chats" if "messages" in first else "raw texts, without a chat template"
+    if not with_example:
+        return f"responses to {kind}; {reward}{_turns(file, form)}"
     answer = quoted(given["response"], 70)
     if "reasoning_content" in given:
         answer += f" after the reasoning {quoted(given['reasoning_content'], 40)}"
-    return f"responses to prompts such as {_prompt(first)}, answered by {answer}, {reward}{_turns(file, form)}"
+    return f"responses to {kind}, such as {_prompt(first)}, answered by {answer}, {reward}{_turns(file, form)}"
 
 
 def _prompt(record: dict) -> str:
@@ -78,7 +83,7 @@ def _source(reading: Reading, form: RecordForm) -> str:
 
 
 def _columns(record: dict, reading: Reading) -> str:
-    names = [key for key in record if key not in ("answer", *PROMPT_KEYS)]
+    names = [key for key in user_columns(record) if key not in ("answer", *PROMPT_KEYS)]
     if "answer" not in record:
         return ", ".join(names)
     origin = f", from {reading.answer_column}" if reading.answer_column not in ("", "answer") else ""

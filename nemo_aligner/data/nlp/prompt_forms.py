@@ -3,7 +3,7 @@
 import functools
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_chat_in_json, is_valid_chat
 from nemo_aligner.data.nlp.choices import options_of, right_option, with_options
@@ -30,6 +30,12 @@ _TURN_OF_MODEL = re.compile(
     r"<start_of_turn>model\n|<\|assistant\|>\n?|### ?(?:Assistant|Response):|\bASSISTANT:"
 )
 _ENDS_A_TURN = re.compile(r"</s>|<\|(?:im_end|eot_id|end|endoftext|end_of_text)\|>|<end_of_turn>|<eos>")
+# A rendered chat begins with a control token, and has another one.
+_CONTROL_TOKEN = r"<[|\uff5c][^|\uff5c<>\s]+[|\uff5c]>|\[\|\w+\|\]|\[/?INST\]|<(?:start|end)_of_turn>"
+_RENDERED = re.compile(
+    rf"\s*(?:<s>|<bos>|<BOS_TOKEN>|\[gMASK\]<sop>)?\s*(?:{_CONTROL_TOKEN}).*?(?:{_CONTROL_TOKEN})", re.DOTALL
+)
+_LAST_MESSAGE, _END_OF_TEXT = "the last message", 'the end of "text"'
 _TEXT_ENDS = re.compile(r"(?:\s|</s>|<\|[^|<>]*\|>|<end_of_turn>|<eos>)*$")
 
 
@@ -60,6 +66,11 @@ class Reading:
     response: object = MISSING
     ends_in_call: bool = False
 
+    @property
+    def answer_is_response(self) -> bool:
+        """Whether the row has no column with a reference answer that takes precedence over its response."""
+        return self.answer_column.lower() in (*RESPONSES, _LAST_MESSAGE, _END_OF_TEXT)
+
 
 def read_form(record: dict) -> Reading:
     """Read a record of a published data set, or one that was written for this library.
@@ -80,8 +91,16 @@ def read_form(record: dict) -> Reading:
             as_chat(damaged)  # raises the more specific error
         raise ValueError(lack_of_prompt(record))
     if question == "prompt" and isinstance(known.get("completion"), str):  # TRL's, of texts that are continued
-        return Reading(known["prompt"], ("prompt",), *_first(known, ("completion",)), known["completion"])
+        return Reading(known["prompt"], ("prompt",), *_first(known, (*_ANSWERS, "completion")), known["completion"])
     return _of_question(known, question)
+
+
+def without_second_template(reading: Reading, record: dict) -> Reading:
+    """A question that is a whole chat in some model's template, as the raw text that it is."""
+    for column in () if isinstance(reading.prompt, str) else reading.columns:
+        if isinstance(text := record.get(column), str) and _RENDERED.match(text):
+            return _without_end(replace(reading, prompt=text, columns=(column,)))
+    return reading
 
 
 def chat_column(record: dict) -> str | None:
@@ -113,7 +132,11 @@ def _with_nested_question(known: dict) -> dict:
 def as_it_is(record: dict) -> Reading:
     if not isinstance(record["text"], str):
         raise ValueError(lack_of_prompt(record))
-    return _without_end(Reading(record["text"], ("text",)))
+    answer, response = (
+        _first({**record, "chosen": None}, _ANSWERS + RESPONSES + _SOLUTIONS),
+        _first(record, RESPONSES)[0],
+    )
+    return _without_end(Reading(record["text"], ("text",), *answer, response))
 
 
 def is_prompt(key: str, value) -> bool:
@@ -149,7 +172,7 @@ def _of_chat(known: dict, key: str) -> Reading:
     messages, last = _without_answer(messages)
     answer, column = _first(known, _ANSWERS)
     if answer is MISSING and last is not MISSING:
-        answer, column = last, "the last message"
+        answer, column = last, _LAST_MESSAGE
     if answer is MISSING:
         answer, column = _first({**known, key: None}, RESPONSES + _SOLUTIONS)
     return Reading(messages, (key,), answer, column, last, ends_in_call)
@@ -220,6 +243,11 @@ def whole_answer(record: dict) -> object:
     return _first({key: value for key, value in record.items() if value is not None}, RESPONSES + _SOLUTIONS)[0]
 
 
+def answer_beside_response(record: dict) -> object:
+    """A reference answer or a solution, which a response can be graded against; `MISSING` if there is none."""
+    return _first({**record, chat_column(record) or "": None}, _ANSWERS + _SOLUTIONS)[0]
+
+
 def _without_end(reading: Reading) -> Reading:
     """A text that ends with the model's whole answer, as for training on both, up to that."""
     begins = list(_TURN_OF_MODEL.finditer(reading.prompt))
@@ -230,7 +258,9 @@ def _without_end(reading: Reading) -> Reading:
     is_whole, goes_on = _ENDS_A_TURN.search(last), _ENDS_A_TURN.search(answer)
     if not is_whole or goes_on or not answer.strip():
         return reading
-    return Reading(prompt, reading.columns, answer.strip(), 'the end of "text"', answer.strip())
+    if reading.answer_column and reading.answer_column.lower() in _ANSWERS:
+        return replace(reading, prompt=prompt, response=answer.strip())
+    return Reading(prompt, reading.columns, answer.strip(), _END_OF_TEXT, answer.strip())
 
 
 def _is_answered(text, known: dict, question: str) -> bool:

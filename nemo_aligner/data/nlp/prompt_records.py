@@ -1,17 +1,20 @@
-"""The prompt in a record of a file.
+"""The one reading of a row: its prompt, its reference answer and the columns that rewards get.
 
 All raise ValueError with the problem and its fix, without the place.
 """
 
 import json
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
 
 from omegaconf import DictConfig
 
 from nemo_aligner.data.nlp.chats import is_chat, without_nulls
 from nemo_aligner.data.nlp.choices import may_be_option
-from nemo_aligner.data.nlp.columns import MISSING, parsed, value_of
+from nemo_aligner.data.nlp.columns import MISSING, fills, parsed, value_of
+from nemo_aligner.data.nlp.original_columns import ORIGINAL, keeping_originals, originals_of
+from nemo_aligner.data.nlp.own_rows import EXAMPLE_MARKS, LINE_KEYS, is_example, record_of_line
 from nemo_aligner.data.nlp.prompt_forms import (
     CHATS,
     KNOWN,
@@ -21,15 +24,21 @@ from nemo_aligner.data.nlp.prompt_forms import (
     is_prompt,
     read_form,
     whole_answer,
+    without_second_template,
 )
+from nemo_aligner.data.nlp.tool_datasets import with_standard_prompt
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.literal_text import unprotected
+from nemo_aligner.log import warn_once
 
 LONGEST = 10_000_000  # characters of a prompt
 _SYSTEM = ("system", "system_prompt")
 _OF_TEMPLATE = ("tools", "chat_template_kwargs")  # columns that chat templates ask for
 PROMPT_KEYS = ("text", "messages", *_OF_TEMPLATE)  # what determines the prompt
+RESPONSE_KEYS = ("response", "completion", "response_tokens", "finished", "reward", "score")
 TASK_INDEX = "_task_index"  # tells apart equal prompts for which an environment makes different tasks
+_ESCAPED_BY_MISTAKE = re.compile(r"[\a\b\f\v]")  # as by \alpha, \boxed, \frac and \vec in YAML's double quotes
 
 
 @dataclass(frozen=True)
@@ -41,7 +50,8 @@ class RecordForm:
         system_prompt: begins chats that have no system message; `model.data.system_prompt`.
         encoding, delimiter: of the file; see `RecordFile`.
         replaced_system_prompt: one that chats have got before, which gives way to this one.
-        system_column, allow_empty_prompts, assistant_turns: see `DataSettings`.
+        system_column, allow_empty_prompts, assistant_turns, legacy_reading: see `DataSettings`.
+        keeps_originals: records have the key `ORIGINAL` where they need it, as in all commands.
     """
 
     columns: tuple[tuple[str, str], ...] = ()
@@ -52,6 +62,9 @@ class RecordForm:
     system_column: bool = True
     allow_empty_prompts: bool = False
     assistant_turns: str = "last"
+    # The repr identifies saved rewards, and so has only the fields of 0.6.0.
+    legacy_reading: bool = field(default=False, repr=False)
+    keeps_originals: bool = field(default=False, repr=False)
 
     @classmethod
     def of(cls, data: DictConfig) -> "RecordForm":
@@ -63,33 +76,88 @@ class RecordForm:
                 f"model.data.columns={columns!r} is a text; without quotes around the braces it is a mapping: "
                 f"'model.data.columns={columns}'"
             )
-        pairs = tuple(columns.items())
+        pairs = tuple((key, unprotected(name)) for key, name in columns.items())
+        for key, text in (("system_prompt", settings.system_prompt), *((f"columns.{k}", x) for k, x in pairs)):
+            if found := _ESCAPED_BY_MISTAKE.search(str(text)):
+                warn_once(
+                    f"model.data.{key} has the control character {found[0]!r}; for a backslash, write two of them "
+                    "within YAML's double quotes"
+                )
         return cls(
             pairs,
-            settings.system_prompt,
+            unprotected(settings.system_prompt),
             settings.encoding,
             settings.delimiter,
             system_column=settings.system_column,
             allow_empty_prompts=settings.allow_empty_prompts,
             assistant_turns=settings.assistant_turns,
+            legacy_reading=bool(settings.legacy_reading),
+            keeps_originals=True,
         )
 
-    def renamed(self, record: dict) -> dict:
-        """The record with our keys. What has a key of its own is moved, a part of something else is copied."""
-        if not self.columns:
-            return record
-        named = {key: value_of(record, name, key) for key, name in self.columns}
-        moved = {*named, *dict(self.columns).values()}
-        if "messages" in named and is_chat(record.get("prompt")):
-            moved.add("prompt")  # which would be the chat otherwise
-        return {**named, **{key: value for key, value in record.items() if key not in moved}}
+    def mapped(self, row: dict) -> dict:
+        """The fields of a row's prompt under our names.
+
+        Our own outputs lack some of the prompt file's columns, so entries of `columns` that they have been through
+        already are left out.
+        """
+        if (record := record_of_line(row)) is None:
+            fields = _renamed(row, _unapplied(row, self.columns) if is_example(row) else self.columns)
+            if self.legacy_reading:
+                return fields
+            before = {**fields, "tools": without_nulls(parsed(fields.get("tools")))}
+            return keeping_originals(before if fields.get("tools") else fields, with_standard_prompt(fields), ["tools"])
+        if ("text", "prompt") in self.columns and isinstance(row.get("prompt"), str):
+            record = {**{key: record[key] for key in record if key != "messages"}, "text": row["prompt"]}
+        may_lack = {*record, *PROMPT_KEYS, *RESPONSE_KEYS, *(dict(self.columns) if "step" in row else ())}
+        pairs = [(key, name) for key, name in self.columns if key not in may_lack or _can_map(record, key, name)]
+        return _renamed(record, [pair for pair in pairs if pair != ("text", "prompt")])
+
+
+def _renamed(record: dict, columns: Sequence[tuple[str, str]]) -> dict:
+    """What has a key of its own is moved, a part of something else is copied."""
+    if not columns:
+        return record
+    source = {**record, **originals_of(record)}
+    named = {key: value_of(source, name, key) for key, name in columns}
+    names = [name for _, name in columns]
+    moved = {*named, *names}
+    if "messages" in named and is_chat(record.get("prompt")):
+        moved.add("prompt")  # which would be the chat otherwise
+    renamed = {**named, **{key: value for key, value in record.items() if key not in moved}}
+    return keeping_originals(record, renamed, [key for key in named if key in "".join(names)])
+
+
+def _can_map(record: dict, key: str, name: str) -> bool:
+    try:
+        value_of({**record, **originals_of(record)}, name, key)
+    except ValueError:
+        return False
+    return True
+
+
+def _unapplied(example: dict, columns: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
+    """The entries that name the example's own columns, and whose template its prompt is not in already."""
+    usable = [(key, name) for key, name in columns if _can_map(example, key, name)]
+    return [(key, name) for key, name in usable if not (key == "text" and fills(example.get("prompt"), name, "prompt"))]
 
 
 def columns_to_check(names: Iterable[str], form: RecordForm) -> set[str]:
     """Those that may have a part in the prompt, and that records may have besides the ones that are given."""
     used = "".join(name for _, name in form.columns)
     given = {name for name in names if name.lower() in KNOWN or may_be_option(name) or name in used}
-    return {*given, *KNOWN, *_SYSTEM, *_OF_TEMPLATE, TASK_INDEX}
+    return {
+        *given,
+        *KNOWN,
+        *_SYSTEM,
+        *_OF_TEMPLATE,
+        *LINE_KEYS,
+        *EXAMPLE_MARKS,
+        "traj",
+        "functions",
+        ORIGINAL,
+        TASK_INDEX,
+    }
 
 
 def with_prompt(record: dict, form: RecordForm = RecordForm()) -> dict:
@@ -106,14 +174,17 @@ def with_prompt(record: dict, form: RecordForm = RecordForm()) -> dict:
 
 def read(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     """`with_prompt`, and what it understood."""
-    own_answer = dict(form.columns).get("answer")
-    of_answer = {own_answer: record[own_answer]} if own_answer in record.keys() - {*CHATS, *PROMPT_KEYS} else {}
+    return read_mapped(form.mapped(record), form)
+
+
+def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
+    """As `read`, for the result of `RecordForm.mapped`."""
     try:
-        record = form.renamed(record)
         if form.allow_empty_prompts and not has_prompt(record):
             record = {**record, "messages": [{"role": "user", "content": ""}]}
-        is_text = any(key == "text" for key, _ in form.columns)
+        is_text = "text" in record and any(key == "text" for key, _ in form.columns)
         reading = as_it_is(record) if is_text else read_form(record)
+        reading = reading if form.legacy_reading else without_second_template(reading, record)
         tools = {key: without_nulls(parsed(record[key])) for key in _OF_TEMPLATE if record.get(key)}
     except RecursionError:
         raise ValueError("a chat nested too deeply to be read; flatten it") from None
@@ -121,10 +192,17 @@ def read(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     texts = [prompt] if isinstance(prompt, str) else [message["content"] for message in prompt]
     _check_texts("text" if isinstance(prompt, str) else "messages", texts)
     others = {key: record[key] for key in record if not _is_prompt(key, record[key], reading)}
-    others |= of_answer  # a reward may ask for it by its own name, too
-    others |= _tests_of(record)
+    others = _with_answer(others | _tests_of(record), reading)
+    # Rewards get the prompt in any case, and the record of a chat gets its rendered `text` later.
+    read_as_prompt = {"prompt", "messages", *(["text"] if isinstance(prompt, str) else [])}
+    others = keeping_originals({key: record[key] for key in record if key not in read_as_prompt}, others)
+    originals = others.pop(ORIGINAL, {})
+    if (name := dict(form.columns).get("answer")) in originals.keys() - {*others, *CHATS, *PROMPT_KEYS}:
+        others[name] = originals.pop(name)  # scripts find it in records under its own name
+    others |= {ORIGINAL: originals} if originals and form.keeps_originals else {}
     if isinstance(prompt, str):
-        return {"text": prompt, **_with_answer(others, reading)}, reading
+        warn_of_unused_system_prompt(form.system_prompt, prompt)
+        return {"text": prompt, **others}, reading
     if not prompt[-1]["content"].strip() and prompt[-1]["role"] == "user" and not form.allow_empty_prompts:
         raise ValueError("the question is empty; write it, or remove the record")
     if form.replaced_system_prompt and prompt[0] == {"role": "system", "content": form.replaced_system_prompt}:
@@ -136,7 +214,13 @@ def read(record: dict, form: RecordForm) -> tuple[dict, Reading]:
         reading = replace(
             reading, columns=(*(key for key in system_keys if record.get(key) == system), *reading.columns)
         )
-    return {"messages": prompt, **_with_answer(others, reading), **tools}, reading
+    return {"messages": prompt, **others, **tools}, reading
+
+
+def warn_of_unused_system_prompt(system_prompt: str | None, text: str) -> None:
+    """For a prompt that reaches the model as this raw text."""
+    if system_prompt and system_prompt.strip() not in text:
+        warn_once("the system prompt is not added to prompts that are raw text or in a chat template already")
 
 
 def answer_to_learn(record: dict, reading: Reading) -> str:

@@ -1,6 +1,7 @@
 """From a prompt's text to its tokens, which begin as the model's own tokenizer begins a text."""
 
 import functools
+from typing import Any
 
 import torch
 from sentencepiece import SentencePieceProcessor
@@ -9,8 +10,11 @@ from transformers import PreTrainedTokenizerBase
 from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.chat.tokens import encode
+from nemo_aligner.data.nlp.original_columns import user_columns
+from nemo_aligner.data.nlp.prompt_records import warn_of_unused_system_prompt
 from nemo_aligner.device import current_device
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import warn_once
 
 # A SentencePiece model does not say whether a text begins with its begin token. These vocabularies, identified by the
 # tokens of "Hello world", are of models that expect it.
@@ -26,6 +30,41 @@ def prompt_ids(text: str, tokenizer) -> list[int]:
     ids, begin_ids = encode(text, tokenizer), _begin_ids(tokenizer)
     has_begun = ids[: len(begin_ids)] == begin_ids
     return ids if has_begun or not ids else [*begin_ids, *ids]
+
+
+def with_text(record: dict, tokenizer: Any, legacy_reading: bool = False) -> dict:
+    """A record from `with_prompt`, with all that this model reads under `text`. Raises as `text_of_record` does.
+
+    A question loses its `messages` if it is in the model's chat template already, or if it is from the column `prompt`
+    and the model has no template.
+    """
+    if "messages" in record and not legacy_reading and _is_whole_prompt(record, tokenizer):
+        *before, last = record["messages"]
+        warn_of_unused_system_prompt(before[0]["content"] if before else None, last["content"])
+        return with_known_text(record, last["content"])
+    return with_known_text(record, text_of_record(record, tokenizer))
+
+
+def with_known_text(record: dict, text: str) -> dict:
+    """`with_text`, given the `text` that it has found for this record before."""
+    is_bare = "messages" in record and record["messages"][-1]["content"] == text
+    return {"text": text, **{key: value for key, value in record.items() if not (is_bare and key == "messages")}}
+
+
+def _is_whole_prompt(record: dict, tokenizer: Any) -> bool:
+    *before, last = record["messages"]
+    is_question = all(message["role"] == "system" for message in before)
+    if not has_chat_template(tokenizer):
+        return is_question and isinstance(record.get("prompt"), str) and record["prompt"] in last["content"]
+    if not template_of(tokenizer).has_rendered(last["content"]):
+        return False
+    if is_question and last["content"] in (each for each in user_columns(record).values() if isinstance(each, str)):
+        return True
+    warn_once(
+        "a message is in the model's chat template already, and is put into it again; to use a column as it is, pass "
+        "--columns '{text: NAME}'"
+    )
+    return False
 
 
 def text_of_record(record: dict, tokenizer) -> str:

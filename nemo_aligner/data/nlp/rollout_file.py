@@ -9,8 +9,16 @@ from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import as_chat, is_chat
 from nemo_aligner.data.nlp.columns import MISSING, has, parsed, value_of
-from nemo_aligner.data.nlp.prompt_forms import RESPONSES, answer_text, chat_column, has_reference_answer
-from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm, answer_to_learn, read
+from nemo_aligner.data.nlp.original_columns import keeping_originals
+from nemo_aligner.data.nlp.own_rows import record_of_line
+from nemo_aligner.data.nlp.prompt_forms import (
+    RESPONSES,
+    answer_beside_response,
+    answer_text,
+    chat_column,
+    has_reference_answer,
+)
+from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RESPONSE_KEYS, RecordForm, answer_to_learn, read_mapped
 from nemo_aligner.data.nlp.response_columns import ends_in_null, is_finished, reasoning_in, unwrap
 from nemo_aligner.data.nlp.tool_datasets import with_standard_columns
 from nemo_aligner.data.nlp.transcripts import Transcript, split_transcript
@@ -18,7 +26,6 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import warn_once
 
 _LARGEST = 3.4e38  # of float32
-_OF_A_RESPONSE = ("response", "completion", "response_tokens", "finished", "reward", "score")
 _OF_OUR_LINES = ("opening", "well_formed", "stop_string", "reasoning_field")
 _NUMBER = re.compile(r"\s*[-+]?(\d+[.,]?\d*|[.,]\d+)(e[-+]?\d+)?\s*", re.IGNORECASE)
 _IN_WORDS = {"true": True, "false": False}
@@ -28,9 +35,8 @@ class RolloutFile:
     """The prompts of a file by number: records as in a `PromptFile`, with a list of responses under `rollouts`.
 
     A line of the file has a response under `response` or `completion`, as the last message of its chat, or as the
-    solution or answer that a data set has beside its question. The prompt is a record under `record`, or the line
-    itself, where a string under `prompt` is the whole text before the response. Lines with equal prompts belong
-    together. Optional are `reward` or `score` (default 1; null: could not be judged),
+    solution or answer that a data set has beside its question. The prompt is read as in a `PromptFile`. Lines with
+    equal prompts belong together. Optional are `reward` or `score` (default 1; null: could not be judged),
     `finished` (default true) and `response_tokens`. `model.data.columns` may give each of them another name.
     `response_columns` has the conventions of other tools. Lines whose response is null are skipped with a warning.
 
@@ -105,7 +111,7 @@ def read_response(
     Raises:
         ValueError: with the fix, without the place.
     """
-    is_sampled = isinstance(fields.get("record"), dict)
+    is_sampled = record_of_line(fields) is not None
     own = {key: fields[key] for key in _OF_OUR_LINES if is_sampled and fields.get(key) is not None}
     sampled_turns, line = fields.get("messages") if is_sampled else None, fields
     fields, of_response = _apart(fields, form)
@@ -118,28 +124,32 @@ def read_response(
     }
     # In a table with both chats and raw texts, each row has nulls in the columns of the other kind.
     fields = {key: value for key, value in fields.items() if value is not None or key not in (*PROMPT_KEYS, "prompt")}
-    form = replace(form, columns=(), allow_empty_prompts=form.allow_empty_prompts or is_sampled)
-    fields = fields if is_sampled else with_standard_columns(fields)
+    form = replace(form, allow_empty_prompts=form.allow_empty_prompts or is_sampled)
+    fields = fields if is_sampled else keeping_originals(fields, with_standard_columns(fields))
     is_text = isinstance(fields.get("prompt"), str) and not is_chat(fields["prompt"])
+    is_text = is_text and (form.legacy_reading or not fields["prompt"].strip())  # an empty one is no question
     if is_text and not {"text", "messages"} & fields.keys():
         fields["text"] = fields.pop("prompt")
     if response is None and ends_in_null(fields.get(chat_column(fields) or "")):
-        return read(fields, form)[0], _null_response()
+        return read_mapped(fields, form)[0], _null_response()
     transcript = _transcript(fields, sampled_turns or response, form.assistant_turns == "all", is_sampled)
     if transcript is not None:
         others = {key: value for key, value in fields.items() if key not in (chat_column(fields), "tools")}
-        fields = {**others, "messages": transcript.prompt, **({"tools": transcript.tools} if transcript.tools else {})}
+        split = {**others, "messages": transcript.prompt, **({"tools": transcript.tools} if transcript.tools else {})}
+        fields = keeping_originals({key: fields[key] for key in fields if key != "prompt"}, split)
         if not isinstance(response, str):
             response = answer_text(next(each for each in reversed(transcript.turns) if each["role"] == "assistant"))
-    record, reading = read(fields, form)
+    record, reading = read_mapped(fields, form)
+    is_from_row = response is None and not of_reply
+    if reading.answer_is_response and not is_sampled and (is_from_row or reading.response == response):
+        record = _without_own_response(record, fields)
+    record = record if is_sampled else {key: value for key, value in record.items() if key != "completion"}
     has_failed = bool(columns.get("error")) and not _NUMBER.fullmatch(str(columns["error"]))  # else a tolerance
     has_failed &= may_have_failed
-    if response is None and not of_reply:
+    if is_from_row:
         response = None if reading.response is MISSING else reading.response
         if response is None and may_be_answer and not ({"response", "completion"} & of_response.keys() or has_failed):
             response = answer_to_learn(record, reading)
-        if "answer" not in fields:
-            record.pop("answer", None)  # which is that of this line alone
     is_transcript = transcript is not None and (bool(sampled_turns) or not transcript.is_plain_answer)
     if response is None and (columns.keys() & {*RESPONSES} or has_failed):
         return record, _null_response()
@@ -162,6 +172,12 @@ def read_response(
         **({"is_sampled": True} if reasoning and is_sampled else {}),
         **own,
     }
+
+
+def _without_own_response(record: dict, fields: dict) -> dict:
+    """A response is not its own reference answer; the row may have another one."""
+    answer, others = answer_beside_response(fields), {key: record[key] for key in record if key != "answer"}
+    return others if answer is MISSING else {**others, "answer": answer}
 
 
 def _null_response() -> dict:
@@ -187,22 +203,24 @@ def _transcript(fields: dict, response: object, all_turns: bool, is_sampled: boo
 
 def _apart(fields: dict, form: RecordForm) -> tuple[dict, dict]:
     """The prompt's fields of a line, and those of the response, all with our keys."""
-    record = fields.get("record")
-    if not isinstance(record, dict):
-        fields = form.renamed(fields)
+    if record_of_line(fields) is None:
+        fields = form.mapped(fields)
         of_response = _given(fields)
-        return {key: value for key, value in fields.items() if key.lower() not in of_response}, of_response
-    if not {"text", "messages"} & record.keys():  # as in the log of a run, where the prompt has a key of its own
-        record = {**record, "text": fields.get("prompt")}
-    # the record has our keys already, unless it was written without them
-    own = [(key, name) for key, name in form.columns if has(record, name) or key not in {*record, *_OF_A_RESPONSE}]
-    named = {key: value_of(fields, name, key) for key, name in form.columns if key in _OF_A_RESPONSE}
-    return replace(form, columns=tuple(own)).renamed(record), {**_given(fields), **named}
+        kept = {"completion"} if isinstance(fields.get("completion"), str) else set()  # it makes `prompt` a raw text
+        return {key: fields[key] for key in fields if key in kept or key.lower() not in of_response}, of_response
+    # The response was sampled for the prompt that the line has.
+    columns = tuple(pair for pair in form.columns if pair[0] not in PROMPT_KEYS or pair == ("text", "prompt"))
+    record = replace(form, columns=columns).mapped(fields)
+    # An entry that names a column of the record was for the prompt file.
+    of_line = [
+        (key, name) for key, name in form.columns if key in RESPONSE_KEYS and (has(fields, name) or key not in record)
+    ]
+    return record, {**_given(fields), **{key: value_of(fields, name, key) for key, name in of_line}}
 
 
 def _given(fields: dict) -> dict:
     """What a line says of its response, whatever the spelling of the keys."""
-    return {key.lower(): fields[key] for key in sorted(fields) if key.lower() in _OF_A_RESPONSE}  # ours after capitals
+    return {key.lower(): fields[key] for key in sorted(fields) if key.lower() in RESPONSE_KEYS}  # ours after capitals
 
 
 def _reward(fields: dict, default: float | None) -> float | None:

@@ -12,6 +12,7 @@ from nemo_aligner.chat.call_formats import HERMES
 from nemo_aligner.chat.messages import Call, ThinkTags, as_call, assistant_message
 from nemo_aligner.data.nlp.chats import is_valid_chat, literal, without_nulls
 from nemo_aligner.data.nlp.columns import parsed
+from nemo_aligner.data.nlp.prompt_forms import chat_column
 
 _GLAIVE_ROLES = {"USER": "user", "ASSISTANT": "assistant", "FUNCTION RESPONSE": "tool"}
 _GLAIVE_TURN = re.compile(rf"(?:^|\n)({'|'.join(_GLAIVE_ROLES)}):")
@@ -30,16 +31,20 @@ _PYTHON_TYPES = {
 
 
 def with_standard_columns(fields: dict) -> dict:
+    """As `with_standard_prompt`, and with xLAM's calls as the assistant's message."""
+    if isinstance(fields.get("query"), str) and fields.get("tools") and _are_calls(parsed(fields.get("answers"))):
+        answer = assistant_message("", [as_call(call) for call in parsed(fields["answers"])])
+        fields = {**fields, "messages": [{"role": "user", "content": fields["query"]}, answer]}
+    return with_standard_prompt(fields)
+
+
+def with_standard_prompt(fields: dict) -> dict:
     """A line of tau-bench, Glaive, xLAM or OpenAI's legacy format with standard columns; any other line unchanged."""
     if "messages" not in fields and is_valid_chat(fields.get("traj")):
         fields = {**_without(fields, "traj"), "messages": fields["traj"]}
     elif isinstance(fields.get("chat"), str) and _GLAIVE_TURN.match(fields["chat"].lstrip()):
         fields = {**_without(fields, "chat", "system"), **_from_glaive(fields.get("system") or "", fields["chat"])}
-    elif isinstance(fields.get("query"), str) and fields.get("tools") and _are_calls(parsed(fields.get("answers"))):
-        answer = assistant_message("", [as_call(call) for call in parsed(fields["answers"])])
-        question = {"role": "user", "content": fields["query"]}
-        fields = {**_without(fields, "query", "answers"), "messages": [question, answer]}
-    if not fields.get("tools") and _are_functions(parsed(fields.get("functions"))):
+    if not fields.get("tools") and _are_functions(parsed(fields.get("functions"))) and chat_column(fields):
         fields = {**_without(fields, "functions"), "tools": fields["functions"]}
     if _are_functions(tools := parsed(fields.get("tools"))):
         fields = {**fields, "tools": [_tool(tool) for tool in without_nulls(tools)]}

@@ -1,6 +1,7 @@
 """A Hugging Face sequence classifier as the reward: best-of-N with a reward model."""
 
 import functools
+import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -56,7 +57,13 @@ class RewardModel(Grader):
 
     @property
     def in_words(self) -> str:
-        return self._inputs.in_words
+        labels = self._files.config.id2label
+        if len(labels) == 1:
+            return self._inputs.in_words
+        chosen = f"its output named {labels[self._output]!r}"
+        if str(self.label) != labels[self._output] and str(self.label) in labels.values():
+            chosen += f', as a number is an index; for the name, write {{label: "{self.label}"}}'
+        return f"{self._inputs.in_words}; the reward is {chosen}"
 
     def rewards_of(self, texts: Iterable[tuple[Chat | None, str, str]]) -> list[float | ValueError]:
         """For each tuple of arguments of `ModelInputs.encode`, the reward, or an error that says why there is none."""
@@ -125,11 +132,13 @@ class RewardModel(Grader):
         for index, name in labels.items():
             if self.label in (index, name):
                 return index
-        if str(self.label).isdecimal() and int(str(self.label)) in labels:
-            return int(str(self.label))
+        for index, name in labels.items():
+            if str(self.label) in (str(index), name):
+                return index
+        last = labels[len(labels) - 1]
         raise ValueError(
             f"label={self.label}: {self.model} has the outputs {', '.join(labels.values())}; choose one with "
-            f"--kwargs '{{label: {labels[len(labels) - 1]}}}'"
+            f"--kwargs '{{label: {json.dumps(last) if last.isdecimal() else last}}}'"
         )
 
     @functools.cached_property

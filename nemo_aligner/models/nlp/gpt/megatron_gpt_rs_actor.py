@@ -20,6 +20,7 @@ from nemo.collections.nlp.models.language_modeling.megatron_gpt_model import Meg
 from nemo.collections.nlp.modules.common.lm_utils import pad_batch
 from nemo.collections.nlp.modules.common.text_generation_utils import get_default_length_params
 from nemo.collections.nlp.parts.mixins.nlp_adapter_mixins import NLPAdapterModelMixin
+from nemo.utils.exp_manager import StatelessTimer
 from omegaconf import DictConfig, OmegaConf, open_dict
 from pytorch_lightning.trainer.trainer import Trainer
 
@@ -110,6 +111,11 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     @property
     def _settings(self) -> ModelSettings:
         return ModelSettings.view(self.cfg)
+
+    @property
+    def has_time_limit_per_run(self) -> bool:
+        """Whether NeMo's exp_manager was given `max_time_per_run`."""
+        return any(isinstance(each, StatelessTimer) for each in getattr(self._trainer, "callbacks", ()))
 
     def _build_tokenizer(self):
         if self.cfg.tokenizer.get("files") is None:

@@ -1,0 +1,34 @@
+"""Recognizes the rows that this library has written, whose prompts have already been through `--columns`."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from nemo_aligner.data.nlp.prompt_forms import has_prompt
+
+LINE_KEYS = ("record", "chat", "prompt_index", "step")
+_OF_EXAMPLES = ("messages", "prompt", "completion", "chosen", "rejected", "tools", "chat_template_kwargs")
+EXAMPLE_MARKS = ("reward", "chosen_reward", "rejected_reward", "step")
+
+
+def record_of_line(row: Mapping[str, Any]) -> dict[str, Any] | None:
+    """The prompt's record in a line of a rollouts file or a run's log; None for any other row.
+
+    The line's `prompt` is the text that the model read, and becomes `text` if the record has no prompt.
+    """
+    record = row.get("record")
+    if record is None and row.get("step") is not None and row.get("prompt_index") is not None:
+        record = {}  # version 0.1.0 logged none
+    if not isinstance(record, dict):
+        return None
+    if has_prompt(dict(row)) and not row.keys() & {"prompt_index", "response", "completion"}:
+        return None
+    if isinstance(row.get("chat"), dict):  # of a log
+        record = {**row["chat"], **record}
+    if record.get("text") is not None or record.get("messages") is not None:
+        return record
+    return {**record, "text": row["prompt"]} if isinstance(row.get("prompt"), str) else None
+
+
+def is_example(row: Mapping[str, Any]) -> bool:
+    """Whether it has exactly the columns of an SFT or preference dataset of ours, and so none of the prompt file's."""
+    return row.keys() <= {*_OF_EXAMPLES, *EXAMPLE_MARKS} and not row.keys().isdisjoint(EXAMPLE_MARKS)

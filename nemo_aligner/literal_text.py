@@ -1,0 +1,49 @@
+r"""Keeps a user's text from being interpolated while it is in a config.
+
+OmegaConf's escape, `\${`, lasts for one resolution, and NeMo resolves a config several times. So within a config,
+an invisible character separates `$` from `{`. YAML files for users have the escape instead.
+
+Each function takes a string, or lists and dicts with strings among their values, and returns a copy.
+"""
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+_JOINER = "\u2060"
+_START, _PROTECTED_START = "${", f"${_JOINER}{{"
+_MISSING, _PROTECTED_MISSING = "???", f"?{_JOINER}??"  # OmegaConf's value for a setting that is not set
+
+
+def protected(value: Any) -> Any:
+    """For a config, from text that is meant as it is."""
+    return _each_text(value, lambda x: _PROTECTED_MISSING if x == _MISSING else x.replace(_START, _PROTECTED_START))
+
+
+def unprotected(value: Any) -> Any:
+    """The inverse of `protected`."""
+    return _each_text(value, lambda x: _MISSING if x == _PROTECTED_MISSING else x.replace(_PROTECTED_START, _START))
+
+
+def escaped(value: Any) -> Any:
+    """For a YAML file, from a config that is not resolved. Backslashes before an escape are doubled."""
+    pattern = rf"(\\*){re.escape(_PROTECTED_START)}"
+    return _each_text(value, lambda text: re.sub(pattern, lambda found: f"{2 * found[1]}\\{_START}", text))
+
+
+def with_escapes_protected(value: Any) -> Any:
+    """The inverse of `escaped`; interpolations stay."""
+
+    def replacement(found: re.Match[str]) -> str:
+        count = len(found[1])
+        return "\\" * (count // 2) + _PROTECTED_START if count % 2 else found[0]
+
+    return _each_text(value, lambda text: re.sub(r"(\\+)\$\{", replacement, text))
+
+
+def _each_text(value: Any, change: Callable[[str], str]) -> Any:
+    if isinstance(value, dict):
+        return {key: _each_text(part, change) for key, part in value.items()}
+    if isinstance(value, list):
+        return [_each_text(part, change) for part in value]
+    return change(value) if isinstance(value, str) else value

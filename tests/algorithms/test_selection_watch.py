@@ -1,0 +1,47 @@
+"""What a run says when it trains on nothing, or on wrong answers."""
+
+import pytest
+
+from tests.fake_trainer import EOS, make_trainer
+from tests.unit.conftest import one_process  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+REMEDIES = ("--max-length", "--min-reward", "--sft-epochs", "raise -n", "details", "seq_length", "model.rs.selection")
+THRESHOLD = {"accept": {"at_least": 1.0}}
+
+
+def warnings_of(log_lines, *answers, **options) -> list[str]:
+    make_trainer(answers=dict.fromkeys(range(4), answers), **options).fit()
+    return log_lines
+
+
+@pytest.mark.parametrize(
+    "answer, options, cause, remedies",
+    [
+        ([1, 7], {"rs": THRESHOLD}, "truncated 4 of 4 correct responses", ["--max-length"]),
+        ([0, 7], {"rs": THRESHOLD}, "truncated 4 of 4 responses", ["--max-length"]),
+        ([5, 7], {}, "truncated 4 of 4 responses", ["--max-length"]),
+        ([99, EOS], {}, "4 of 4 responses have no reward", ["details"]),
+        ([0, EOS], {"rs": THRESHOLD}, "no response was correct", ["raise -n"]),
+        ([3, EOS], {"rs": {"accept": {"at_least": 4.0}}}, "the highest reward was 3, below", ["--min-reward"]),
+        ([5, EOS], {"replaced": range(4)}, "prompts are too long", ["--max-length", "seq_length"]),
+        ([1, EOS], {"rs": {**THRESHOLD, "selection": {"skip_always_solved": True}}}, "only correct", REMEDIES[-1:]),
+    ],
+)
+def test_the_cause_is_named_once_with_only_its_remedy(log_lines, answer, options, cause, remedies):
+    (line,) = warnings_of(log_lines, answer, **options)
+    assert line.startswith("step 1 trained on nothing") and cause in line
+    assert [each for each in REMEDIES if each in line] == list(remedies)
+
+
+def test_wrong_answers_of_a_pass_or_fail_reward_are_said_once(log_lines):
+    make_trainer(answers={0: ([1, EOS],), 1: ([0, EOS],), 2: ([1, EOS],), 3: ([1, EOS],)}, g=4, max_epochs=2).fit()
+    (line,) = log_lines
+    assert line.startswith("1 of the 4 responses") and "--min-reward 1" in line
+
+
+@pytest.mark.parametrize("best, options", [(2, {}), (1, {"rs": THRESHOLD})])
+def test_a_graded_reward_or_a_threshold_gets_no_such_warning(log_lines, best, options):
+    make_trainer(answers={0: ([best, EOS],), **dict.fromkeys((1, 2, 3), ([0, EOS],))}, g=4, gbs=4, **options).fit()
+    assert log_lines == []

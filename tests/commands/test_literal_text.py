@@ -1,0 +1,69 @@
+"""The text of a flag reaches the model and the reward as it was typed."""
+
+import json
+from pathlib import Path
+
+import pytest
+from omegaconf import OmegaConf
+
+from nemo_aligner.data.nlp.columns import value_of
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.literal_text import escaped, protected, unprotected, with_escapes_protected
+from nemo_aligner.run.command_line import mapping
+from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
+from tests.unit.test_commands import in_a_process
+
+TEXTS = ["${oc.env:HOME}", "a \\${b} \\\\${c", "$${x}}", "???", "cost: $5 {a}\\"]
+
+
+@pytest.mark.parametrize("text", TEXTS)
+def test_a_text_survives_resolutions_and_yaml(text):
+    cfg = OmegaConf.create(protected({"key": [text]}))
+    for _ in range(3):
+        cfg = OmegaConf.create(OmegaConf.to_container(cfg, resolve=True))
+    saved = OmegaConf.create(OmegaConf.to_yaml(escaped(OmegaConf.to_container(cfg))))
+    assert unprotected(saved.key[0]) == text  # as OmegaConf itself reads the file
+    assert unprotected(with_escapes_protected(OmegaConf.to_container(saved))) == {"key": [text]}
+
+
+def test_only_settings_are_interpolated_also_from_a_saved_file(dry_run, tiny_nemo):  # noqa: F811
+    _, text = dry_run(tiny_nemo, *DATA, "--columns", '{text: "${text} ${answer}"}')
+    Path("saved.yaml").write_text(text)
+    assert "#   | $fox 0 $0" in text and "#   | $fox 0 $0" in dry_run("--config", "saved.yaml")[1]
+    assert (
+        "#   | 7 fox 0" in dry_run(tiny_nemo, *DATA, "--seed", 7, "model.data.columns.text='${model.seed} {text}'")[1]
+    )
+
+
+def test_a_name_with_an_interpolation_is_refused(invoke, tiny_nemo):  # noqa: F811
+    result = invoke("train", tiny_nemo, *DATA, "--run", "${oc.env:HOME}/run")
+    assert result.exit_code == 2 and "--run is a name with ${" in result.output
+
+
+@pytest.mark.slow
+def test_a_resumed_run_has_the_same_texts(invoke, tiny_nemo):  # noqa: F811
+    Path("echo.py").write_text(
+        "def reward(responses, word):\n    assert word == '${nothing}'\n    return [1] * len(responses)\n"
+    )
+    flags = "--reward", "echo.py:reward", "--kwargs", "{word: '${nothing}'}", "--end", "${end}", "--max-length", "4"
+    data = "--prompts", "prompts.jsonl", "--columns", '{text: "${text}"}', "--batch-size", "2"
+    in_a_process("train", str(tiny_nemo), *data, *flags, "--train-on-truncated", "--max-steps", "1", "--run", "run")
+    assert "changed settings" not in in_a_process(
+        "train", "--config", "run.yaml", "--max-steps", "2", "--output", "out"
+    )
+    lines = map(json.loads, Path("run/rollouts/train_rank0.jsonl").read_text().splitlines())
+    assert {(line["step"], line["prompt"][:4]) for line in lines} == {(0, "$fox"), (1, "$fox")}
+    assert json.loads(Path("out/generation_config.json").read_text())["stop_strings"] == ["${end}"]
+
+
+@pytest.mark.parametrize("command", ["boxed", "frac", "times", "neq", "right", "alpha", "sqrt", "d"])
+def test_a_backslash_that_yaml_would_take_is_refused_with_its_spelling(command):
+    with pytest.raises(ConfigError, match=rf"write \\\\{command}$"):
+        mapping("--columns", f'{{messages: "{{q}}\\n\\{command}(x)"}}')
+    for text in (f'{{messages: "{{q}}\\n\\\\{command}(x)"}}', f"{{messages: '{{q}}\\n\\{command}(x)'}}"):
+        assert value_of({"q": "?"}, mapping("--columns", text)["messages"], "messages") == f"?\n\\{command}(x)"
+
+
+def test_escapes_that_are_meant_stay():
+    assert mapping("--kwargs", r'{"a": "1\tb\nnext \u00e9\"", b: it\b}') == {"a": '1\tb\nnext é"', "b": "it\\b"}
+    assert value_of({"q": "?"}, r"{q}\nnothing \\nu", "text") == "?\nnothing \\nu"

@@ -1,0 +1,31 @@
+"""The example that a run shows."""
+
+import pytest
+import torch
+
+from nemo_aligner.algorithms.example_watch import example_of
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from nemo_aligner.report.example import Example
+from nemo_aligner.rollout import Prompt, Rollout
+from tests.tiny import END
+
+
+def test_only_the_models_own_turns_are_in_the_loss(tiny_hf):
+    tokenizer = load_tokenizer(tiny_hf)
+    prompt, first, result, last = map(tokenizer.text_to_ids, (f"{END}one\n", "call", " 東京", f"two{END}"))
+    turns = [(0, len(first)), (len(first + result), len(first + result + last))]
+    rollout = Rollout(Prompt(torch.tensor(prompt)), torch.tensor(first + result + last), True, turns=turns)
+    example = example_of(rollout, tokenizer)
+    assert example.pieces == [(f"{END}one\n", False), ("call", True), (" 東京", False), (f"two{END}", True)]
+    assert (example.num_in_prompt, example.num_in_loss) == (len(prompt), rollout.loss_mask().sum())
+
+
+@pytest.mark.parametrize("length", [0, 40, 120, 170, 100_000])
+def test_a_few_lines_have_both_ends(length, tmp_path):
+    example = Example([(f"<s>\b{'x' * length}\n<go>", False), ("y" * length + "</s>", True)], 12_345, 7)
+    lines = example.lines()
+    text = "".join(line[11:] for line in lines)
+    assert len(lines) <= 5 and max(map(len, lines)) <= 80
+    assert text.startswith("'<s>\\x08") and "\\n<go>'" in text and "</s>'" in text
+    example.save(tmp_path)
+    assert Example.read(tmp_path) == example
