@@ -14,19 +14,24 @@ from nemo_aligner.generation.need import Need
 from nemo_aligner.log import note
 from nemo_aligner.report.example import Example
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
+from nemo_aligner.sampling.selection import Acceptance
 
 _NUM_TRIED = 100  # prompts, to find one with a response that can be trained on
 
 
-def first_example(dataset: Any, tokenizer: Any, responses: GivenRollouts | OwnAnswers | None) -> Example:
-    """The first usable prompt of a training set; with its best response, if the run begins with given `responses`."""
+def first_example(
+    dataset: Any, tokenizer: Any, responses: GivenRollouts | OwnAnswers | None, acceptance: Acceptance | None
+) -> Example:
+    """The first prompt of a training set or, with given `responses`, the first that has one to train on."""
     for index in range(min(len(dataset), _NUM_TRIED)):
         item = dataset[index]
         prompt = Prompt(item["text"], index, dataset.record(index), is_stand_in=not item["loss_multiplier"])
         if responses is None:
             break
         given = responses.begin_rollouts([[prompt]], {prompt: Need(1, 1)}).step()
-        if usable := [each for each in given if each.is_fit]:
+        # Reference answers have no reward yet.
+        accepted = [each for each in given if acceptance is None or each.reward is None or acceptance.passes(each)]
+        if usable := [each for each in accepted if each.is_fit]:
             return example_of(max(usable, key=lambda each: each.reward or 0.0), tokenizer)
     return example_of(Rollout(prompt, NO_TOKENS, is_end=False), tokenizer)
 

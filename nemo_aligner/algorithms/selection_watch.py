@@ -84,9 +84,8 @@ class SelectionWatch:
         if kind == "long prompt":
             return "its prompts are too long; raise model.data.seq_length, or lower --max-length"
         if kind == "unscored":
-            return f"{share} have no reward; " + (
-                "add it with `megatron-rs score`" if source == "file" else "the rollout log says why, under `details`"
-            )
+            of_function = "the reward returned None, or failed as the rollout log says under `details`"
+            return f"{share} have no reward; {'add it with `megatron-rs score`' if source == 'file' else of_function}"
         if kind == TRUNCATED and source != "model":
             marked = ", or are marked as truncated" if source == "file" else ""
             return f"{share} exceed model.data.seq_length with their prompts{marked}; raise it if they are complete"

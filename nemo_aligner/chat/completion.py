@@ -141,7 +141,10 @@ class Completion:
         """The columns of a dataset that hold the prompt, given its record."""
         record = {**record, **(self.opening or {})}
         if self._is_raw_text(record):
-            return {"prompt": record.get("text", self.prompt)}
+            text, own = record.get("text", self.prompt), {**record, **(record.get("_original") or {})}.get("prompt")
+            # Otherwise a template of `--columns` around the column `prompt` would be applied to the dataset again.
+            is_framed = isinstance(own, str) and own != text and own in text
+            return {"prompt": text, **({"_original": {"prompt": own}} if is_framed else {})}
         of_template = {key: record[key] for key in ("tools", "chat_template_kwargs") if record.get(key)}
         return {"prompt": record["messages"], **of_template}
 
@@ -165,8 +168,7 @@ class Completion:
         """Also a question that a local model has read without a chat template."""
         if "messages" not in record:
             return True
-        is_bare = self.tokens is not None and self.turns is None and self.prompt == record["messages"][-1]["content"]
-        return is_bare and self.prompt in (value for value in record.values() if isinstance(value, str))
+        return self.tokens is not None and self.turns is None and self.prompt == record["messages"][-1]["content"]
 
     def _field_for(self, message: Message) -> ReasoningField:
         return self.reasoning_field or ("content" if message.block else "reasoning_content")

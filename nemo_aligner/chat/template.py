@@ -112,6 +112,10 @@ class ChatTemplate:
         arguments = self._placement(chat, tools) if tools else {"conversation": chat}
         return self._apply({**(options or {}), "tools": None, **arguments}, uses_tools, add_generation_prompt)
 
+    def writes(self, token: str) -> bool:
+        """Whether the template, or the tokenizer as one of its control tokens, has this text."""
+        return token in self._source or token in self._control_tokens or any(token in each for each in self._frame[0])
+
     def has_rendered(self, text: str) -> bool:
         """Whether a text begins like a chat in this template, and has the end of a user's turn."""
         openings, end_of_question = self._frame

@@ -12,6 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.example_watch import example_of, first_example
 from nemo_aligner.algorithms.own_answers import given_responses
+from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.commands.config_file import as_yaml
 from nemo_aligner.commands.train import check_responses, complete_settings
 from nemo_aligner.commands.train_request import TrainRequest
@@ -33,6 +34,7 @@ from nemo_aligner.run.pretrained_config import config_and_tokenizer, stored_conf
 from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.user_code import UserCode
+from nemo_aligner.sampling.selection import Acceptance
 from nemo_aligner.settings import leaves
 
 _LONGEST_TEXT = 2000  # characters
@@ -79,7 +81,8 @@ def _example(path: str, cfg: DictConfig, model: Path, tools: EnvironmentPool | N
         RLHFDataset, cfg.model, [path], data.data_impl, -1, data.seq_length, cfg.model.seed, tokenizer, "train"
     )
     dataset.count_over_long()
-    example = first_example(dataset, tokenizer, given_responses(cfg.model, dataset, tokenizer))
+    acceptance = Acceptance.of(RSSettings.view(cfg.model.rs).accept)
+    example = first_example(dataset, tokenizer, given_responses(cfg.model, dataset, tokenizer), acceptance)
     record = dataset.record(0)
     if tools is not None and not example.in_loss:
         tokens = prompt_ids(text_of_record({**record, "tools": list(tools.tools)}, tokenizer), tokenizer)

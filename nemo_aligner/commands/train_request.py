@@ -310,7 +310,8 @@ def _data(flags: Mapping[str, Any], of_file: dict, cfg: DictConfig) -> Data:
     validation = None
     if isinstance(trained, Mapping):
         trained, validation = trained.get("train"), trained.get("validation")
-        if validation == trained and select(of_file, "model.data.data_impl") == "rollouts":
+        section = select(of_file, "model.data") or {}
+        if validation == trained and section.get("data_impl") == "rollouts" and not section.get("validation_impl"):
             validation = None  # such a run has no validation set, and repeats its training files there
     validation = flags.get("validation") or _paths(validation)
     return Data(own or _paths(trained), validation, flags.get("sft_epochs", 0), flags.get("updates"))

@@ -299,7 +299,7 @@ class RewardFunction:
     @property
     def record_keys(self) -> frozenset[str]:
         """Those of the prompts' records that its parameters name, or that it may read from `**kwargs`."""
-        unnamed = self.optional_keys if self._reads_all_keys and not self.is_grader else ()
+        unnamed = (*self.optional_keys, "prompt") if self._reads_all_keys and not self.is_grader else ()
         return frozenset([*self._keys, *unnamed, *(["reward_model"] if self._takes_one else [])])
 
     def __getstate__(self) -> dict:

@@ -89,7 +89,7 @@ def tell_beginning(
     note(f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}")
     note(f"folder     {log_dir} (full log, rollouts, checkpoints)")
     given = trainer.given_responses if trainer.is_supervised else None
-    trainer.example.show(first_example(trainer.train_dataloader.dataset, model.tokenizer, given))
+    trainer.example.show(first_example(trainer.train_dataloader.dataset, model.tokenizer, given, trainer.acceptance))
     if model.trainer.ckpt_path is not None:
         note(f"continues  {model.trainer.ckpt_path}")
     loop, num_steps = settings.trainer.rs, trainer.max_steps - trainer.num_sft_steps

@@ -56,7 +56,7 @@ def test_a_resumed_run_has_the_same_texts(invoke, tiny_nemo):  # noqa: F811
     assert json.loads(Path("out/generation_config.json").read_text())["stop_strings"] == ["${end}"]
 
 
-@pytest.mark.parametrize("command", ["boxed", "frac", "times", "neq", "right", "alpha", "sqrt", "d"])
+@pytest.mark.parametrize("command", ["boxed", "frac", "times", "neq", "nu", "right", "alpha", "sqrt", "d"])
 def test_a_backslash_that_yaml_would_take_is_refused_with_its_spelling(command):
     with pytest.raises(ConfigError, match=rf"write \\\\{command}$"):
         mapping("--columns", f'{{messages: "{{q}}\\n\\{command}(x)"}}')
@@ -66,4 +66,4 @@ def test_a_backslash_that_yaml_would_take_is_refused_with_its_spelling(command):
 
 def test_escapes_that_are_meant_stay():
     assert mapping("--kwargs", r'{"a": "1\tb\nnext \u00e9\"", b: it\b}') == {"a": '1\tb\nnext é"', "b": "it\\b"}
-    assert value_of({"q": "?"}, r"{q}\nnothing \\nu", "text") == "?\nnothing \\nu"
+    assert value_of({"q": "?"}, r"{q}\nnothing\ne) \\nx", "text") == "?\nnothing\ne) \\nx"

@@ -63,3 +63,10 @@ def test_the_wandb_name_follows_the_folder(dry_run, tiny_nemo, monkeypatch):  # 
     monkeypatch.setattr(combinations, "has_package", lambda name: name == "wandb")
     Path("saved.yaml").write_text(dry_run(tiny_nemo, *DATA, "--wandb", "project", "--run", "first")[1])
     assert dry_run("--config", "saved.yaml", "--run", "second")[0].exp_manager.wandb_logger_kwargs.name == "second"
+
+
+def test_sft_that_validates_on_its_own_file_is_repeated_from_its_yaml(dry_run, tiny_nemo):  # noqa: F811
+    data = "--rollouts", "prompts.jsonl", "--validation", "prompts.jsonl", "--reward", "mine.py:length"
+    first, text = dry_run(tiny_nemo, *data)
+    Path("run.yaml").write_text(text)
+    assert dry_run("--config", "run.yaml")[0] == first

@@ -279,7 +279,8 @@ def test_a_prompt_in_an_unusual_template_is_not_wrapped_again(chat_model, log_li
 
 
 @pytest.mark.parametrize(
-    "question", ["<s>old</s> or new?", "What is <|im_start|> before <|im_end|>?", "<|x|> is what?"]
+    "question",
+    ["<s>old</s> or new?", "What is <|im_start|> before <|im_end|>?", "<|x|> is <|y|>?", "[INST] and [/INST]: why?"],
 )
 def test_a_question_about_tags_stays_a_question(question):
     assert with_prompt({"prompt": question})["messages"] == user(question)
@@ -302,3 +303,26 @@ def test_a_response_is_not_its_own_reference_answer():
     row = {"question": "one?", "output": "1"}
     assert "answer" not in read_response(row, RecordForm())[0]
     assert read_response({**row, "solution": "2"}, RecordForm())[0]["answer"] == "2"
+
+
+def test_a_file_that_looks_like_a_generated_dataset_gets_its_template_or_a_warning(log_lines):
+    row = {"prompt": "Solve it", "completion": "1", "reward": 1}
+    assert with_prompt(row, RecordForm((("text", "Solve {prompt}"),)))["text"] == "Solve Solve it" and not log_lines
+    assert with_prompt(row, RecordForm((("messages", "promt"),)))["text"] == "Solve it" and "promt" in log_lines[0]
+
+
+def test_a_prompt_in_another_models_template_gets_a_warning(tokenizer, log_lines):
+    write("table.jsonl", [{"prompt": rendered("one")}, {"prompt": "[INST] one [/INST]"}])
+    dataset = dataset_of("table.jsonl", {}, tokenizer, "jsonl")
+    assert dataset.record(0)["text"] == rendered("one") and not log_lines
+    assert dataset.record(1)["text"] == "[INST] one [/INST]" and "another model's chat template" in log_lines[0]
+
+
+def test_a_dry_run_shows_a_response_that_is_trained_on(chat_model):
+    write(
+        "table.jsonl",
+        [{"question": "B?", "response": "no", "reward": 0}, {"question": "A?", "response": "yes", "reward": 1}],
+    )
+    flags = "--validation", "table.jsonl", "--reward", "exact_match", "--min-reward", 1, "--dry-run"
+    said = command("train", chat_model, "--rollouts", "table.jsonl", *flags)
+    assert "#   | A?<|im_end|>" in said and "#   > yes" in said

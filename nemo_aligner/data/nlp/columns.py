@@ -10,7 +10,10 @@ from string import Formatter
 MISSING = object()
 _MOST_NAMED = 30
 # LaTeX commands that begin like a line break, and whose other letters are no word
-LATEX_WITH_N = "neq|nabla|notin|not|newline|nleq|ngeq|nmid|nonumber|noindent"
+LATEX_WITH_N = (
+    "nabla|natural|ncong|nearrow|neq|newcommand|newline|newpage|nexists|ngeq|ngtr|nleq|nless|nmid|noindent|nolimits|"
+    "nonumber|not|notag|notin|nparallel|nsim|nsubset|nsubseteq|n(?:e|eg|i|u)(?![.:)])"
+)
 _LINE_BREAK = re.compile(rf"\\\\n|\\(?!(?:{LATEX_WITH_N})(?![a-zA-Z]))n")
 
 
@@ -30,13 +33,6 @@ def value_of(record: dict, name: str, key: str):
     if "{" in name:
         return _filled_in(record, name, key)
     raise ValueError(f"no {name!r} among the keys {names_in(record)}; correct model.data.columns.{key}")
-
-
-def fills(text: object, template: str, name: str) -> bool:
-    """Whether `text` is what a template gives for some value of its only column, `name`."""
-    before, field, after = _with_line_breaks(template).partition(f"{{{name}}}")
-    before, after = (part.replace("{{", "{").replace("}}", "}") for part in (before, after))
-    return bool(field) and isinstance(text, str) and text.startswith(before) and text.endswith(after)
 
 
 def has(record: dict, name: str) -> bool:

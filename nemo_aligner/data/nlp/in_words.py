@@ -37,6 +37,8 @@ def responses_in_words(path: str, form: RecordForm, with_example: bool = True) -
     names = {*map(str.lower, RecordFile(path, form.encoding, form.delimiter).columns), *dict(form.columns)}
     if not names & {"reward", "score"}:
         reward += " for all lines, as there is no reward column"
+    elif not with_example:
+        reward = "with the file's rewards"
     kind = "chats" if "messages" in first else "raw texts, without a chat template"
     if not with_example:
         return f"responses to {kind}; {reward}{_turns(file, form)}"

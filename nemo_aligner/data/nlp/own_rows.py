@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from nemo_aligner.data.nlp.original_columns import ORIGINAL
 from nemo_aligner.data.nlp.prompt_forms import has_prompt
 
 LINE_KEYS = ("record", "chat", "prompt_index", "step")
@@ -31,4 +32,4 @@ def record_of_line(row: Mapping[str, Any]) -> dict[str, Any] | None:
 
 def is_example(row: Mapping[str, Any]) -> bool:
     """Whether it has exactly the columns of an SFT or preference dataset of ours, and so none of the prompt file's."""
-    return row.keys() <= {*_OF_EXAMPLES, *EXAMPLE_MARKS} and not row.keys().isdisjoint(EXAMPLE_MARKS)
+    return row.keys() <= {*_OF_EXAMPLES, *EXAMPLE_MARKS, ORIGINAL} and not row.keys().isdisjoint(EXAMPLE_MARKS)

@@ -30,11 +30,10 @@ _TURN_OF_MODEL = re.compile(
     r"<start_of_turn>model\n|<\|assistant\|>\n?|### ?(?:Assistant|Response):|\bASSISTANT:"
 )
 _ENDS_A_TURN = re.compile(r"</s>|<\|(?:im_end|eot_id|end|endoftext|end_of_text)\|>|<end_of_turn>|<eos>")
-# A rendered chat begins with a control token, and has another one.
-_CONTROL_TOKEN = r"<[|\uff5c][^|\uff5c<>\s]+[|\uff5c]>|\[\|\w+\|\]|\[/?INST\]|<(?:start|end)_of_turn>"
-_RENDERED = re.compile(
-    rf"\s*(?:<s>|<bos>|<BOS_TOKEN>|\[gMASK\]<sop>)?\s*(?:{_CONTROL_TOKEN}).*?(?:{_CONTROL_TOKEN})", re.DOTALL
-)
+# A rendered chat begins with a control token, and has the header of an assistant's turn.
+_CONTROL_TOKEN = r"<[|\uff5c][^|\uff5c<>\s]+[|\uff5c]>|\[\|\w+\|\]|\[INST\]|<start_of_turn>"
+_HEADER = rf"(?:{_CONTROL_TOKEN})(?:assistant|model)\b|[|\uff5c](?:[Aa]ssistant|CHATBOT_TOKEN)[|\uff5c]|\[/INST\](?!\S)"
+_RENDERED = re.compile(rf"\s*(?:<s>|<bos>|<BOS_TOKEN>|\[gMASK\]<sop>)?\s*({_CONTROL_TOKEN}).*?(?:{_HEADER})", re.DOTALL)
 _LAST_MESSAGE, _END_OF_TEXT = "the last message", 'the end of "text"'
 _TEXT_ENDS = re.compile(r"(?:\s|</s>|<\|[^|<>]*\|>|<end_of_turn>|<eos>)*$")
 
@@ -95,10 +94,15 @@ def read_form(record: dict) -> Reading:
     return _of_question(known, question)
 
 
+def opening_token(text: str) -> str | None:
+    """The control token with which a text begins, if it is a chat in one of the usual templates."""
+    return found[1] if (found := _RENDERED.match(text)) else None
+
+
 def without_second_template(reading: Reading, record: dict) -> Reading:
     """A question that is a whole chat in some model's template, as the raw text that it is."""
     for column in () if isinstance(reading.prompt, str) else reading.columns:
-        if isinstance(text := record.get(column), str) and _RENDERED.match(text):
+        if isinstance(text := record.get(column), str) and opening_token(text):
             return _without_end(replace(reading, prompt=text, columns=(column,)))
     return reading
 

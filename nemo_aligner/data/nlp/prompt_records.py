@@ -12,7 +12,7 @@ from omegaconf import DictConfig
 
 from nemo_aligner.data.nlp.chats import is_chat, without_nulls
 from nemo_aligner.data.nlp.choices import may_be_option
-from nemo_aligner.data.nlp.columns import MISSING, fills, parsed, value_of
+from nemo_aligner.data.nlp.columns import MISSING, parsed, value_of
 from nemo_aligner.data.nlp.original_columns import ORIGINAL, keeping_originals, originals_of
 from nemo_aligner.data.nlp.own_rows import EXAMPLE_MARKS, LINE_KEYS, is_example, record_of_line
 from nemo_aligner.data.nlp.prompt_forms import (
@@ -102,7 +102,7 @@ class RecordForm:
         already are left out.
         """
         if (record := record_of_line(row)) is None:
-            fields = _renamed(row, _unapplied(row, self.columns) if is_example(row) else self.columns)
+            fields = _renamed(row, _applicable(row, self.columns) if is_example(row) else self.columns)
             if self.legacy_reading:
                 return fields
             before = {**fields, "tools": without_nulls(parsed(fields.get("tools")))}
@@ -136,10 +136,15 @@ def _can_map(record: dict, key: str, name: str) -> bool:
     return True
 
 
-def _unapplied(example: dict, columns: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
-    """The entries that name the example's own columns, and whose template its prompt is not in already."""
+def _applicable(example: dict, columns: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
+    """The entries whose columns a row of a generated dataset has. Warns of the others, which may be typos."""
     usable = [(key, name) for key, name in columns if _can_map(example, key, name)]
-    return [(key, name) for key, name in usable if not (key == "text" and fills(example.get("prompt"), name, "prompt"))]
+    if unused := {key: name for key, name in columns if (key, name) not in usable}:
+        warn_once(
+            f"--columns {unused} is not applied to rows that lack these columns and have only those of a generated "
+            f"dataset, {sorted(example.keys() - {ORIGINAL})}; if that is a file of yours, correct the names"
+        )
+    return usable
 
 
 def columns_to_check(names: Iterable[str], form: RecordForm) -> set[str]:

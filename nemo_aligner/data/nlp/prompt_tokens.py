@@ -11,6 +11,7 @@ from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.chat.tokens import encode
 from nemo_aligner.data.nlp.original_columns import user_columns
+from nemo_aligner.data.nlp.prompt_forms import opening_token
 from nemo_aligner.data.nlp.prompt_records import warn_of_unused_system_prompt
 from nemo_aligner.device import current_device
 from nemo_aligner.errors import ConfigError
@@ -42,6 +43,12 @@ def with_text(record: dict, tokenizer: Any, legacy_reading: bool = False) -> dic
         *before, last = record["messages"]
         warn_of_unused_system_prompt(before[0]["content"] if before else None, last["content"])
         return with_known_text(record, last["content"])
+    token = None if "messages" in record else opening_token(record["text"])
+    if token and has_chat_template(tokenizer) and not template_of(tokenizer).writes(token):
+        warn_once(
+            f"prompts that begin with {token} are in another model's chat template, and are used as they are; give "
+            "them as lists of messages to have this model's template"
+        )
     return with_known_text(record, text_of_record(record, tokenizer))
 
 
