@@ -14,6 +14,7 @@ from nemo_aligner.report.run_files import problem_id
 from nemo_aligner.report.scores import by_prompt
 from nemo_aligner.rollout import DETAIL_PREFIX, PART_PREFIX, Rollout
 from nemo_aligner.sampling.selection import Acceptance, without_repetitions
+from nemo_aligner.workers.failure import Failure
 
 # Rewards that differ by less than this part of their mean are equal up to rounding.
 EQUAL = 1e-6
@@ -28,8 +29,8 @@ def rollout_table(
     Columns: `prompt` (its index), `number` (that of the rollout), `prompt_length`, `response_length`, `finished`,
     `fit`, `repeats` (an earlier response to the prompt), `logprob` (of the response, NaN: not known), `reward` (NaN:
     not judged, or not scored as it was not needed), `kept`, `passes` (NaN without `acceptance`), `log_ratio` (NaN
-    without a KL penalty), `stand_in` and `open_ended` (see `Prompt`), `problem` (see `problem_id`), and each part
-    of a weighted sum as `reward_<name>`. Numbers that a reward returned beside the
+    without a KL penalty), `stand_in` and `open_ended` (see `Prompt`), `problem` (see `problem_id`),
+    `environment_failed`, and each part of a weighted sum as `reward_<name>`. Numbers that a reward returned beside the
     score are in `reward/<name>`, NaN where there is none. Of a model with tools, there are also `turns` and
     `bad_calls`.
     """
@@ -40,7 +41,7 @@ def rollout_table(
     parts, details = _names_of_parts_and_details(rollouts)
     columns = [
         "prompt", "number", "prompt_length", "response_length", "finished", "fit", "repeats", "logprob", "reward",
-        "kept", "passes", "log_ratio", "stand_in", "open_ended", "problem",
+        "kept", "passes", "log_ratio", "stand_in", "open_ended", "problem", "environment_failed",
     ]  # fmt: skip
     unknown, originals = float("nan"), set(without_repetitions(rollouts))
     rows = [
@@ -50,6 +51,7 @@ def rollout_table(
             unknown if acceptance is None else each.reward is not None and acceptance.passes(each),
             unknown if each.log_ratio is None else each.log_ratio, each.prompt.is_stand_in, each.prompt.is_open_ended,
             problem_id(each.before.numpy().tobytes(), each.prompt.record),
+            each.episode is not None and isinstance(each.episode.environment, Failure),
             *((len(each.own_parts), each.episode.num_bad_calls if each.episode else 0) if has_tools else ()),
             *(each.parts.get(name, unknown) for name in parts),
             *(each.details[name] if _is_number(each.details.get(name)) else unknown for name in details),

@@ -70,6 +70,7 @@ class SelectionWatch:
         rows, which = (passing, "correct responses") if len(passing) else (table, "responses")
         obstacles = {
             "long prompt": rows.stand_in == 1,
+            "environment": rows.environment_failed == 1,
             TRUNCATED: (rows.finished == 0) & (rows.fit == 0) & (rows.open_ended == 0),
             "unscored": rows.reward.isna(),
             "empty": rows.fit == 0,
@@ -83,6 +84,8 @@ class SelectionWatch:
     def _obstacle_in_words(self, kind: str, share: str, source: str) -> str:
         if kind == "long prompt":
             return "its prompts are too long; raise model.data.seq_length, or lower --max-length"
+        if kind == "environment":
+            return f"the environment failed in {share}; the rollout log has its errors under `details`"
         if kind == "unscored":
             of_function = "the reward returned None, or failed as the rollout log says under `details`"
             return f"{share} have no reward; {'add it with `megatron-rs score`' if source == 'file' else of_function}"

@@ -10,6 +10,7 @@ from typing import Any
 
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
+from nemo_aligner.data.nlp.log_lines import with_whole_record
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.errors import ConfigError
@@ -67,13 +68,7 @@ class ResponseFile:
 
     def rows(self, activity: str) -> Iterator[Row]:
         """All rows in order; `activity` is shown with the progress."""
-        whole: dict[str, dict] = {}
-        for row in counting(self._read(range(len(self))), f"{activity} {self.records.source}", len(self)):
-            if "step" in row.fields:  # the log of a run has a prompt's whole record once
-                row = Row(
-                    row.number, row.fields, {**whole.setdefault(row.prompt, row.record), **row.record}, row.response
-                )
-            yield row
+        yield from counting(self._read(range(len(self))), f"{activity} {self.records.source}", len(self))
 
     def groups(self) -> Iterator[list[Rollout]]:
         """The rollouts of each prompt, in the order of the prompts' first rows. The index spills to disk."""
@@ -89,7 +84,8 @@ class ResponseFile:
     def _read(self, numbers: Iterable[int]) -> Iterator[Row]:
         for number, fields in zip(numbers, self.records.read(numbers), strict=True):
             try:
-                record, response = read_response(dict(fields), self._form, default_reward=self._default_reward)
+                line = dict(with_whole_record(fields, self.records))
+                record, response = read_response(line, self._form, default_reward=self._default_reward)
             except ValueError as error:
                 raise ConfigError(f"{self.records.place(number)}: {error}") from None
             yield Row(number, fields, record, response)

@@ -234,7 +234,8 @@ class RewardFunction:
         as_in_trl = self._takes_all and not self._takes_one
         logs = [name for name in TRL_LOGS if name in self._logs or (as_in_trl and name not in arguments)]
         shared: dict[str, object] = {name: trl.Log(getattr(log, name), len(prompts)) for name in logs}
-        if (as_in_trl or "trainer_state" in self._keys) and steps and None not in steps:
+        is_training = bool(steps) and isinstance(steps[0], trl.Step)
+        if ((as_in_trl and is_training) or "trainer_state" in self._keys) and steps and None not in steps:
             shared["trainer_state"] = trl.TrainerState(steps)
         if not self._takes_one:
             value = self._call({**arguments, **shared})

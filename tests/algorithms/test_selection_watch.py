@@ -1,7 +1,9 @@
 """What a run says when it trains on nothing, or on wrong answers."""
 
+import pandas as pd
 import pytest
 
+from nemo_aligner.algorithms.selection_watch import SelectionWatch
 from tests.fake_trainer import EOS, make_trainer
 from tests.unit.conftest import one_process  # noqa: F401
 
@@ -45,3 +47,10 @@ def test_wrong_answers_of_a_pass_or_fail_reward_are_said_once(log_lines):
 def test_a_graded_reward_or_a_threshold_gets_no_such_warning(log_lines, best, options):
     make_trainer(answers={0: ([best, EOS],), **dict.fromkeys((1, 2, 3), ([0, EOS],))}, g=4, gbs=4, **options).fit()
     assert log_lines == []
+
+
+def test_a_failed_environment_is_not_taken_for_the_length_limit():
+    columns = {"kept": 1, "fit": 0, "finished": 0, "passes": 0, "stand_in": 0, "open_ended": 0, "reward": None}
+    watch = SelectionWatch(None, has_tools=True)
+    watch.look(0, pd.DataFrame([{**columns, "environment_failed": 1}] * 4), [], "model")
+    assert watch.cause.startswith("the environment failed in 4 of 4") and "--max-length" not in watch.cause

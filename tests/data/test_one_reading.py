@@ -20,6 +20,7 @@ from typer.testing import CliRunner
 
 from nemo_aligner.commands.main import app
 from nemo_aligner.data.nlp.builders import build_dataset_generic
+from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.data.nlp.datasets import RLHFDataset
 from nemo_aligner.data.nlp.held_out import KeptPrompts
 from nemo_aligner.data.nlp.original_columns import user_columns
@@ -28,6 +29,7 @@ from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile, read_response
 from nemo_aligner.literal_text import protected
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from nemo_aligner.offline.scored_file import ResponseFile
 from tests.offline.conftest import read, reply, server, write  # noqa: F401
 from tests.unit.test_commands import in_a_process
 
@@ -326,3 +328,26 @@ def test_a_dry_run_shows_a_response_that_is_trained_on(chat_model):
     flags = "--validation", "table.jsonl", "--reward", "exact_match", "--min-reward", 1, "--dry-run"
     said = command("train", chat_model, "--rollouts", "table.jsonl", *flags)
     assert "#   | A?<|im_end|>" in said and "#   > yes" in said
+
+
+@pytest.mark.parametrize("path", ["log.jsonl", "log.parquet"])
+def test_each_line_of_a_log_has_the_columns_that_only_its_first_has(path):
+    line = {"step": 0, "prompt": "<user>q", "chat": {"messages": user("q")}, "response": "r"}
+    save(path, [
+        {**line, "prompt_index": index, "record": {"kind": "a", **({} if number else {"gold": f"g{index}"})}}
+        for index in range(2) for number in range(3)
+    ])  # fmt: skip
+    expected = ["g0"] * 3 + ["g1"] * 3
+    assert [record["gold"] for record in PromptFile(path, RecordForm())] == expected
+    assert [row.record["gold"] for row in ResponseFile(path, RecordForm()).rows("reading")] == expected
+    assert PromptFile(path, RecordForm((("answer", "gold"),))).answer(5) == "g1"
+
+
+def test_a_null_chat_does_not_replace_the_prompt():
+    assert with_prompt({"question": "q", "messages": None}) == {"messages": user("q"), "question": "q"}
+    assert with_prompt({"text": "q", "messages": None}) == {"text": "q"}
+
+
+def test_advice_names_no_internal_column():
+    record = with_prompt({"conversations": [{"from": "human", "value": "q"}]}, RecordForm(keeps_originals=True))
+    assert likely_column(record, "answer") == "COLUMN"

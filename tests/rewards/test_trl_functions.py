@@ -165,3 +165,15 @@ def treats_all_as_columns(responses, **columns):
 
 def test_trls_further_arguments_are_columns_too():
     assert as_here("treats_all_as_columns", "text") == [True] * 3
+
+
+def progress_if_known(completions, **kwargs):
+    state = kwargs.get("trainer_state")
+    return [state.global_step / state.max_steps if state else 1.0] * len(completions)
+
+
+@pytest.mark.parametrize("step, expected", [(Step(3, 12), 0.25), (3, 1.0), (None, 1.0)])
+def test_only_training_has_a_trainer_state(step, expected):
+    function = load_function(Source("reward", f"{__name__}.progress_if_known"), {}, "text")
+    columns = {"response_tokens": [[1]], "raw_responses": ["a"], "finished": [True], "step": [step]}
+    assert function(["q"], ["a"], records=[{"text": "q"}], **columns) == [expected]

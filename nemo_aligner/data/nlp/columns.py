@@ -7,6 +7,8 @@ from difflib import get_close_matches
 from itertools import islice
 from string import Formatter
 
+from nemo_aligner.data.nlp.original_columns import ORIGINAL
+
 MISSING = object()
 _MOST_NAMED = 30
 # LaTeX commands that begin like a line break, and whose other letters are no word
@@ -91,6 +93,8 @@ def likely_column(record: dict, key: str) -> str:
 
 def _named(record: dict) -> Iterator[tuple[str, object]]:
     for key, value in record.items():
+        if key == ORIGINAL:
+            continue
         if isinstance(value, dict) and value:
             yield from ((f"{key}.{inner}", of) for inner, of in value.items())
         elif isinstance(value, list) and value and isinstance(value[0], str):

@@ -202,7 +202,7 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     read_as_prompt = {"prompt", "messages", *(["text"] if isinstance(prompt, str) else [])}
     others = keeping_originals({key: record[key] for key in record if key not in read_as_prompt}, others)
     originals = others.pop(ORIGINAL, {})
-    if (name := dict(form.columns).get("answer")) in originals.keys() - {*others, *CHATS, *PROMPT_KEYS}:
+    if (name := dict(form.columns).get("answer", "")) in originals.keys() - {*others, *CHATS, *PROMPT_KEYS}:
         others[name] = originals.pop(name)  # scripts find it in records under its own name
     others |= {ORIGINAL: originals} if originals and form.keeps_originals else {}
     if isinstance(prompt, str):
@@ -259,6 +259,8 @@ def _is_prompt(key: str, value, reading: Reading) -> bool:
     """Whether it has become the prompt, or would be taken for it when the record is read again."""
     if key not in CHATS:
         return key == "text"
+    if key == "messages" and value is None:  # in a table that has chats in other rows
+        return True
     return (key in reading.columns and not isinstance(value, str)) or (value is not None and is_prompt(key, value))
 
 
