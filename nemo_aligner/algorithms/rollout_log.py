@@ -29,7 +29,7 @@ class RolloutLog:
     by itself), `reward` (null if it is unscored), `kept` (among the best of its prompt) and `trained_on` (kept and
     trainable; see `Rollout.is_fit`). If the reward is a sum, each part is under `reward_<name>`. With a KL penalty,
     there is `log_ratio`. `details` has what the reward function returned beside the score, and under `unjudged` why
-    there is none. `chat` has the prompt's messages and tools, unless it is a raw text or an episode's. `record` has its
+    there is none. `chat` has the prompt's messages and tools, as the dataset gives them. `record` has its
     other columns: all of them beside the first response to a prompt in a step, and beside the others only those that
     the reward takes.
 
@@ -110,7 +110,7 @@ class RolloutLog:
             selected = {"kept": rollout in kept, "trained_on": rollout in kept and rollout.is_fit}
             ratio = {} if rollout.log_ratio is None else {"log_ratio": rollout.log_ratio}
             chat = {key: value for key, value in rollout.prompt.record.items() if key in PROMPT_KEYS[1:]}
-            of_prompt = {"record": record, **({"chat": chat} if chat and "messages" not in record else {})}
+            of_prompt = {"record": record, **({"chat": chat} if chat else {})}
             lines.append({**place, **fields, **rollout.score_fields(), **ratio, **selected, **of_prompt})
         return lines
 

@@ -41,7 +41,7 @@ class ActiveEpisode:
         last_turn = first + (history.turns[-1][0] if history.turns else 0)
         opening, response = (torch.tensor(ids, dtype=torch.int64) for ids in (tokens[:first], tokens[first:]))
         episode = Episode(
-            opening,
+            opening if tokens else self.prompt.tokens,  # if `reset` has failed, it still fills a row of the batch
             list(history.messages),
             list(self.state.opening.tools),
             environment,

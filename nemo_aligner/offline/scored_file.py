@@ -84,7 +84,7 @@ class ResponseFile:
     def _read(self, numbers: Iterable[int]) -> Iterator[Row]:
         for number, fields in zip(numbers, self.records.read(numbers), strict=True):
             try:
-                line = dict(with_whole_record(fields, self.records))
+                line = dict(with_whole_record(fields, self.records, number))
                 record, response = read_response(line, self._form, default_reward=self._default_reward)
             except ValueError as error:
                 raise ConfigError(f"{self.records.place(number)}: {error}") from None

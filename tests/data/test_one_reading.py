@@ -334,8 +334,8 @@ def test_a_dry_run_shows_a_response_that_is_trained_on(chat_model):
 def test_each_line_of_a_log_has_the_columns_that_only_its_first_has(path):
     line = {"step": 0, "prompt": "<user>q", "chat": {"messages": user("q")}, "response": "r"}
     save(path, [
-        {**line, "prompt_index": index, "record": {"kind": "a", **({} if number else {"gold": f"g{index}"})}}
-        for index in range(2) for number in range(3)
+        {**line, "prompt_index": index, "number": n, "record": {"kind": "a", **({} if n else {"gold": f"g{index}"})}}
+        for index in range(2) for n in range(3)
     ])  # fmt: skip
     expected = ["g0"] * 3 + ["g1"] * 3
     assert [record["gold"] for record in PromptFile(path, RecordForm())] == expected
@@ -351,3 +351,26 @@ def test_a_null_chat_does_not_replace_the_prompt():
 def test_advice_names_no_internal_column():
     record = with_prompt({"conversations": [{"from": "human", "value": "q"}]}, RecordForm(keeps_originals=True))
     assert likely_column(record, "answer") == "COLUMN"
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected", "warns"),
+    [
+        ([(1, None), (0, "a")], ["a", "a"], False),
+        ([(0, "a"), (1, None), (0, "b"), (1, None)], ["a", "a", "b", "b"], False),
+        ([(1, None), (2, None)], [None, None], True),
+    ],
+    ids=["reordered", "joined", "filtered"],
+)
+def test_a_rearranged_log(log_lines, lines, expected, warns):
+    line = {"step": 0, "prompt_index": 0, "prompt": "q", "response": "r"}
+    save("log.parquet", [{**line, "number": number, "record": {"gold": gold}} for number, gold in lines])
+    assert [row.record["gold"] for row in ResponseFile("log.parquet", RecordForm()).rows("reading")] == expected
+    assert any("lacks the first response" in each for each in log_lines) == warns
+
+
+def test_an_episodes_line_gives_the_prompt_before_reset_but_the_response_after_it():
+    line = {"step": 0, "prompt_index": 0, "prompt": "<user>q", "response": "r", "chat": {"messages": user("q")}}
+    line["record"] = {"messages": user("q, with a hint"), "tools": []}
+    assert with_prompt(line) == {"messages": user("q")}
+    assert read_response(line, RecordForm())[0]["messages"] == user("q, with a hint")

@@ -190,3 +190,10 @@ def test_a_batch_trains_on_the_models_own_tokens(converse, actor):
     assert len(pack.targets_R) == int(batch["mask"].sum()) == sum(each.num_sampled for each in episodes)
     own = [token for each in episodes for start, end in each.turns for token in each.response[start:end].tolist()]
     assert sorted(pack.targets_R.tolist()) == sorted(own)
+
+
+def test_an_episode_whose_reset_failed_is_a_row_without_loss(converse):
+    environments = Echo()
+    environments.begin = lambda episode, *_: environments._ask(episode, Failure("error", "raised KeyError"))
+    for episode in converse(environments, needs_of(prompts())):
+        assert episode.loss_mask().tolist() == [0.0] * (len(episode.prompt.tokens) - 1)

@@ -86,7 +86,7 @@ def likely_column(record: dict, key: str) -> str:
     """The column that most likely holds what a reward calls `key`; for messages."""
     prompt = str(record.get("text") or find(record, "messages.-1.content"))
     unused = [name for name, value in _named(record) if name not in ("text", "messages") and value != prompt]
-    names = [name.removesuffix(".0") for name in unused if not re.search(r"(?i)(?:^|[_.])(?:id|idx|index)$", name)]
+    names = [name.removesuffix(".0") for name in unused if not re.search(r"(?i)(?:^|[_.])(?:id|idx|index|step)$", name)]
     similar = [name for name in names if key[:4] in name.lower()] or get_close_matches(key, names)
     return (similar or names[::-1] or ["COLUMN"])[0]
 

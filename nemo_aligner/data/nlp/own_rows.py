@@ -6,7 +6,7 @@ from typing import Any
 from nemo_aligner.data.nlp.original_columns import ORIGINAL
 from nemo_aligner.data.nlp.prompt_forms import has_prompt
 
-LINE_KEYS = ("record", "chat", "prompt_index", "step")
+LINE_KEYS = ("record", "chat", "prompt_index", "step", "number")
 _OF_EXAMPLES = ("messages", "prompt", "completion", "chosen", "rejected", "tools", "chat_template_kwargs")
 EXAMPLE_MARKS = ("reward", "chosen_reward", "rejected_reward", "step")
 
@@ -23,8 +23,8 @@ def record_of_line(row: Mapping[str, Any]) -> dict[str, Any] | None:
         return None
     if has_prompt(dict(row)) and not row.keys() & {"prompt_index", "response", "completion"}:
         return None
-    if isinstance(row.get("chat"), dict):  # of a log
-        record = {**row["chat"], **record}
+    if isinstance(row.get("chat"), dict):  # of a log, in which an episode's record has what `reset` has added
+        record = {**{key: record[key] for key in record if key not in ("messages", "tools")}, **row["chat"]}
     if record.get("text") is not None or record.get("messages") is not None:
         return record
     return {**record, "text": row["prompt"]} if isinstance(row.get("prompt"), str) else None

@@ -82,7 +82,7 @@ class PromptFile:
 
     def _answer(self, row: int, record: dict) -> str:
         try:
-            return answer_to_learn(*read(with_whole_record(record, self._records), self._form))
+            return answer_to_learn(*read(with_whole_record(record, self._records, row), self._form))
         except ValueError as error:
             raise ConfigError(f"{self.place(row)}: {error}") from None
 
@@ -112,7 +112,7 @@ def _check(records: RecordFile, form: RecordForm) -> None:
     rows, without_answer = records.sample(), []
     for row, record in zip(rows, _of_prompts(records, form).read(rows), strict=True):
         try:
-            answer = with_prompt(with_whole_record(record, records), form).get("answer")
+            answer = with_prompt(with_whole_record(record, records, row), form).get("answer")
         except ValueError:
             answer = _prompt(records[row], records, row, form).get("answer")  # whose message has all columns
         if answer is None or answer != answer or not str(answer).strip():  # NaN is pandas' word for a missing one
@@ -131,7 +131,7 @@ def _of_prompts(records: RecordFile, form: RecordForm) -> RecordFile:
 
 def _prompt(record: dict, records: RecordFile, row: int, form: RecordForm) -> dict:
     try:
-        return with_prompt(with_whole_record(record, records), form)
+        return with_prompt(with_whole_record(record, records, row), form)
     except ValueError as error:
         raise ConfigError(f"{records.place(row)}: {error}") from None
 

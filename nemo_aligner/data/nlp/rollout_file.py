@@ -210,7 +210,8 @@ def _apart(fields: dict, form: RecordForm) -> tuple[dict, dict]:
         return {key: fields[key] for key in fields if key in kept or key.lower() not in of_response}, of_response
     # The response was sampled for the prompt that the line has.
     columns = tuple(pair for pair in form.columns if pair[0] not in PROMPT_KEYS or pair == ("text", "prompt"))
-    record = replace(form, columns=columns).mapped(fields)
+    is_episode = bool((fields.get("record") or {}).get("messages"))
+    record = replace(form, columns=columns).mapped({**fields, "chat": None} if is_episode else fields)
     # An entry that names a column of the record was for the prompt file.
     of_line = [
         (key, name) for key, name in form.columns if key in RESPONSE_KEYS and (has(fields, name) or key not in record)
