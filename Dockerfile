@@ -6,6 +6,8 @@ FROM nvcr.io/nvidia/pytorch:26.06-py3
 WORKDIR /opt/megatron-rs-aligner
 COPY . .
 # The image's pip constraints could pin packages that we need in other versions.
-RUN export PIP_CONSTRAINT= && pip install --no-cache-dir -e '.[dev]' && megatron-rs install-megatron
+# Its Pygments is from apt: too old for the tests' packages, and pip cannot uninstall it.
+RUN export PIP_CONSTRAINT= && pip install --no-cache-dir --ignore-installed pygments \
+    && pip install --no-cache-dir -e '.[dev]' && megatron-rs install-megatron
 
 CMD ["python", "-m", "pytest", "-ra", "tests/gpu"]

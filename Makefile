@@ -144,6 +144,7 @@ released: $(INSTALLED)-test
 	$(BIN)/python -m tests.released.behaviour > tests/released/$(VERSION)/behaviour.json
 	$(BIN)/python tests/released/runs.py tests/released/$(VERSION)
 	$(BIN)/python -m tests.released.jobs tests/released/$(VERSION)
+	$(BIN)/python -m tests.released.programs tests/released/$(VERSION)
 
 # Resolves the newest versions for all supported Pythons, except for torch. torch pins its own CUDA packages, so they
 # are left out, and the lock also works with its CPU build.

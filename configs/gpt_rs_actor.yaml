@@ -31,6 +31,8 @@ trainer: # hardware and the training loop
     stop_at_reward: null # early stopping: end the run at this mean validation reward
     patience: null # early stopping: end the run after this many validations without improvement
     best_can_resume: true # the best checkpoint includes the optimizer state; False: only weights, a third of the size
+    # megatron-rs train ends as before 0.6.0, such as with 0 after a pause; null: if the run began then
+    legacy_exit_codes: null
     report: true # write <log dir>/report.html at each validation and at the end
     # true: trace one RS step, after one warm-up step, into <log dir>/profile; 2 to 5: trace that many steps
     profile: false
@@ -210,7 +212,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       max_tokens: null # maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length
       reward_weight: 1.0 # weight of get_reward in the sum of rewards; 0 leaves it out
       # whether get_reward is added to the reward functions; null: yes if reward_weight is given, otherwise as in the
-      # resumed run, otherwise unless a reward function calls it
+      # resumed run, otherwise unless a reward function calls it; auto_0.5: by the last alone
       add_reward: null
       timeout_s: 60.0 # timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward
       first_timeout_s: 1200.0 # timeout in seconds for importing the code and creating the first instance

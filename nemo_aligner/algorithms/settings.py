@@ -53,6 +53,10 @@ class LoopSettings(OpenSection):
     best_can_resume: bool = Field(
         True, description="the best checkpoint includes the optimizer state; False: only weights, a third of the size"
     )
+    legacy_exit_codes: bool | None = Field(
+        None,
+        description="megatron-rs train ends as before 0.6.0, such as with 0 after a pause; null: if the run began then",
+    )
     report: bool = Field(True, description="write <log dir>/report.html at each validation and at the end")
     profile: Annotated[int, BeforeValidator(lambda steps: int(steps) if steps is True else steps or 0)] = Field(
         0,

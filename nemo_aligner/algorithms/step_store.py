@@ -19,9 +19,10 @@ from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import PromptError, RewardError, one_line
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.grader_versions import RELEASES, as_in_release
 from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import Prompt, Rollout
-from nemo_aligner.sampling.journal import Journal, Key, digest
+from nemo_aligner.sampling.journal import Journal, Key
 from nemo_aligner.sampling.legacy_rollouts import read_legacy
 from nemo_aligner.sampling.saved_rollout import SavedRollout, token_line
 
@@ -129,7 +130,7 @@ class UnscoredRollouts:
         return self.folder / f"unscored_{split}_step{step}_rank{self.rank}.journal"
 
     def _journal(self, path: Path) -> Journal:
-        return Journal(path, digest(self.made_with.get("reward")))
+        return Journal(path, self.made_with.get("reward"))
 
     def _write(self, path: Path, rollouts: Sequence[Rollout]) -> None:
         """Replaces the file as a whole, so a failure leaves the earlier one."""
@@ -168,8 +169,12 @@ class UnscoredRollouts:
             ) from None
         earlier = _as_json_values(made_with)
         changed = [name for name, value in self.made_with.items() if earlier.get(name) != value]
+        if repr(earlier.get("reward")) in (as_in_release(repr(self.made_with.get("reward")), x) for x in RELEASES):
+            changed = [name for name in changed if name != "reward"]
         if is_legacy:
-            is_same = digest(earlier.get("reward")) == digest(self.made_with.get("reward"), identity_suffix("full"))
+            is_same = repr(earlier.get("reward")) == as_in_release(repr(self.made_with.get("reward")), "0.4").replace(
+                identity_suffix("full"), ""
+            )
             changed = [name for name in changed if name != "reward"]
             changed += [] if is_same and self._sees_reasoning else ["reward"]
         if step > 0:  # the weights are those of a checkpoint

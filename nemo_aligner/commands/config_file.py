@@ -123,13 +123,25 @@ def _remove_automatic(content: dict, path: Path) -> None:
         content["trainer"]["rs"]["max_steps"] = -1  # as with --epochs
 
 
+def _keep_meaning(content: dict) -> None:
+    """Spell out the rules of the release that has saved the file, in which it has no keys for them."""
+    environment = select(content, "model.rs.environment")
+    if not isinstance(environment, dict) or "reward_weight" not in environment or "add_reward" in environment:
+        return
+    is_saved = "num_at_once" in environment and "first_timeout_s" in environment
+    is_of_0_5 = is_saved and select(content, "model.rs.generation.speculative_samples") is not None
+    if is_of_0_5 or _AUTOMATIC not in content:
+        environment["add_reward"] = "auto_0.5" if is_of_0_5 else True
+    several = select(content, "model.rs.rewards")
+    rewards = several.values() if isinstance(several, dict) else [select(content, "model.rs.reward")]
+    for reward in (each for each in rewards if is_saved and select(each, "target")):
+        reward.setdefault("sees", "auto_0.5" if is_of_0_5 else "full")
+
+
 def read_file(path: Path, defaults: DictConfig) -> dict:
     """The settings that the user has chosen. Raises ConfigError if the sections are not those of `defaults`."""
     content = read_config_file(path)
-    environment = select(content, "model.rs.environment")
-    # A file that a run has saved since 0.5.0 has a weight even if the user gave none.
-    if isinstance(environment, dict) and "reward_weight" in environment and _AUTOMATIC not in content:
-        environment.setdefault("add_reward", True)
+    _keep_meaning(content)
     _remove_automatic(content, path)
     for key, meant in misspelt(content, map(str, defaults)):
         if key == "defaults":

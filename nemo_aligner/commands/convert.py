@@ -5,6 +5,7 @@ from pathlib import Path
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
+import torch
 from omegaconf import OmegaConf
 
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
@@ -32,11 +33,17 @@ def _start_of(source: Path) -> Path | None:
 
 @exit_on_config_error()
 def convert(
-    source: Path, target: Path, precision: str, tokenizer: Path | None, lora: Path | None, original: Path | None
+    source: Path,
+    target: Path,
+    precision: str,
+    tokenizer: Path | None,
+    lora: Path | None,
+    original: Path | None,
+    all_stop_strings: bool = False,
 ) -> None:
     show_only_notes()
     is_export = target.suffix != ".nemo"
-    for flag, value in (("--lora", lora), ("--original", original)):
+    for flag, value in (("--lora", lora), ("--original", original), ("--all-stop-strings", all_stop_strings or None)):
         if value is not None and not is_export:
             raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
     precisions = nemo_to_hf.PRECISIONS if is_export else hf_to_nemo.PRECISIONS
@@ -50,7 +57,7 @@ def convert(
         raise ConfigError(f"{target}: the output is a folder; give a file name ending in .nemo")
     with explaining_a_full_disk("repeat the command"), outputs.writing(target) as staged:
         if is_export:
-            _export(source, staged, precision, tokenizer, lora, original)
+            _export(source, staged, precision, tokenizer, lora, original, all_stop_strings)
         else:
             try:
                 hf_to_nemo.convert(str(source), str(staged), precision, tokenizer_path=tokenizer and str(tokenizer))
@@ -61,31 +68,44 @@ def convert(
 
 
 def _export(
-    source: Path, target: Path, precision: str, tokenizer: Path | None, lora: Path | None, original: Path | None
+    source: Path,
+    target: Path,
+    precision: str,
+    tokenizer: Path | None,
+    lora: Path | None,
+    original: Path | None,
+    all_stop_strings: bool,
 ) -> None:
     with as_archive(source) as archive:
         are_adapters = lora is None and holds_adapters(archive)
         if original is not None and are_adapters:
             with as_archive(original) as base:
-                export_into_original(base, target, original, archive)
+                export_into_original(base, target, original, archive, all_stop_strings)
         elif original is not None:
-            export_into_original(archive, target, original, lora)
+            export_into_original(archive, target, original, lora, all_stop_strings)
         elif are_adapters:
             export_adapters(archive, target, precision)
         else:
-            nemo_to_hf.export(archive, target, precision, lora and str(lora), tokenizer)
+            nemo_to_hf.export(archive, target, precision, lora and str(lora), tokenizer, all_stop_strings)
             nemo_to_hf.mention_omitted(stored_config(_start_of(source) or archive))
 
 
 def _is_conversion_of(source: Path, archive: Path) -> bool:
-    """Whether the same command has written the archive before. A trained model has the section `rs`."""
-    if not (archive.is_file() and source.is_dir()):
+    """Whether the archive names this source as its own, or has its weights. A trained model has the section `rs`."""
+    if not archive.is_file():
         return False
     try:
+        model = open_source(source, warns=False)
         with opened(archive, only={CONFIG_FILE}) as found:
             cfg = found.config()
-        model = open_source(source, warns=False)
+        if "rs" in cfg:
+            return False
+        if isinstance(model, HFFolder) and OmegaConf.select(cfg, "hf_base_model.name") == model.origin()["name"]:
+            return True
+        if nemo_to_hf.differing_settings(cfg, model.config.settings()):
+            return False
+        with opened(archive) as found:
+            tensors = nemo_to_hf.hf_tensors(found, model.config.family, model.config.hf.vocab_size, None)
+            return all(torch.equal(stored, model.tensor(name).to(stored.dtype)) for name, stored in tensors)
     except ValueError:  # one of them is no model
         return False
-    name = OmegaConf.select(cfg, "hf_base_model.name")
-    return "rs" not in cfg and isinstance(model, HFFolder) and name == model.origin()["name"]

@@ -55,7 +55,7 @@ def evaluate(
             that all have the same reward. The first model is the baseline.
         output: a new folder, or that of an unfinished evaluation. None: the next free one of `runs/evaluation`,
             `runs/evaluation_2` and so on.
-        threshold: the lowest reward that passes; None reports no pass@k.
+        threshold: the lowest reward that passes; None reports pass@k only if all rewards are 0 or 1.
     """
     named = _named(models)
     sampled = {name: given for name, given in named.items() if not is_data_file(given)}

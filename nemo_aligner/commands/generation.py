@@ -1,7 +1,6 @@
 """`megatron-rs generate`: responses, SFT data or preference pairs."""
 
 import contextlib
-import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -17,13 +16,14 @@ from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules, version_of_jobs
+from nemo_aligner.offline.released_outputs import own_outputs
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.settings import DatasetSettings, OfflineSettings, is_endpoint
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.outputs import Outputs, checksums_in
+from nemo_aligner.run.outputs import Outputs
 
 
 @ending_in_one_line()
@@ -37,7 +37,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
     with JobFolder(folder) as owner:
         rules = JobRules.read(folder, version_of_jobs([folder]))
         paths = {"rollouts": rollouts, "dataset": output if is_dataset else None, "failed": sibling(output, "failed")}
-        is_released_job = rules.version is not None and not owner.has_record
+        is_released_job = rules.version is not None
         for path in () if is_released_job else filter(None, paths.values()):
             owner.claim_output(path)
         with Job(settings, [model], rules) as job, contextlib.ExitStack() as stack:
@@ -67,14 +67,8 @@ def _sample(job: Job, model: str, sampler: Sampler) -> None:
 def _claim_released_outputs(
     owner: JobFolder, sampler: Sampler, selection: DatasetSettings, paths: Mapping[str, Path | None]
 ) -> None:
-    """Versions before 0.6.0 kept no record, so a file is the job's own if its saved work gives the same file."""
-    existing = {kind: path for kind, path in paths.items() if path is not None and path.is_file()}
-    with tempfile.TemporaryDirectory(dir=owner.folder) as scratch:
-        again = {kind: Path(scratch, path.name) for kind, path in existing.items()}
-        if again:
-            write_dataset(sampler.groups(), selection, again.get("rollouts"), again.get("dataset"), again.get("failed"))
-        for kind in (kind for kind in again if again[kind].exists()):
-            owner.outputs.adopt(existing[kind], checksums_in(again[kind]))
+    for path in own_outputs(paths, sampler.work, sampler.groups, selection):
+        owner.outputs.adopt(path)
     for path in filter(None, paths.values()):
         owner.claim_output(path, is_resumed=True)
 

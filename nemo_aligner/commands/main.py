@@ -183,6 +183,7 @@ def train(
     output: Annotated[
         Path | None, OUTPUT(help="Also write the trained model here: NAME.nemo, or a Hugging Face folder")
     ] = None,
+    all_stop_strings: options.AllStopStrings = False,
     best: Annotated[bool, OUTPUT("--best", help="Keep the best model on the validation set, not the last")] = False,
     wandb: Annotated[str | None, OUTPUT(metavar="PROJECT", help="Log to this Weights & Biases project")] = None,
 ) -> None:
@@ -219,7 +220,7 @@ def _check_and_train(
         if is_run(beside) and beside.resolve() != run.resolve():
             console.print(f"warning: {flags['config']} names the run {run}; to use {beside}, pass --run {beside}")
         check_model_for_run(model, run)
-        folder = None if dry_run else stack.enter_context(RunFolder(run, output))
+        folder = None if dry_run else stack.enter_context(RunFolder(run, output, "all_stop_strings" in flags))
         user_code = stack.enter_context(UserCode())
         request = train_request(model, flags, settings, run)
         data = request.data
@@ -346,7 +347,7 @@ def evaluate(
     weight: options.Weight = None,
     min_reward: Annotated[
         float | None,
-        options.REWARD(help="The lowest reward that passes, for pass@k (default: 1 with a built-in grader)"),
+        options.REWARD(help="The lowest reward that passes, for pass@k (default: 1 for graders and rewards of 0 or 1)"),
     ] = None,
     reward_sees: options.RewardSees = None,
     completions: options.Completions = None,
@@ -502,6 +503,7 @@ def convert(
             "it with the trained weights, including its vision encoder and config",
         ),
     ] = None,
+    all_stop_strings: options.AllStopStrings = False,
 ) -> None:
     """Convert a model to Megatron's format, or back to Hugging Face's."""
     for flag in sorted(_given_flags(context).keys() & {"precision", "tokenizer"}) if original else ():
@@ -510,7 +512,7 @@ def convert(
     with long_lived_objects():
         from nemo_aligner.commands.convert import convert
 
-    convert(source, target, precision, tokenizer, lora, original and _fetch(original))
+    convert(source, target, precision, tokenizer, lora, original and _fetch(original), all_stop_strings)
 
 
 @command()

@@ -151,6 +151,14 @@ Tools = Annotated[
 MaxTurns = Annotated[int, TOOLS(min=1, help=MAX_TURNS)]
 ToolsTimeout = Annotated[float, TOOLS(min=0.1, help=TOOLS_TIMEOUT)]
 
+AllStopStrings = Annotated[
+    bool,
+    OUTPUT(
+        "--all-stop-strings",
+        help="Export all stop strings in the generation config; transformers' generate then needs the tokenizer",
+    ),
+]
+
 Devices = Annotated[int | None, HARDWARE(min=1, help="GPUs per node, or CPU processes (default: all GPUs, or 1)")]
 TensorParallel = Annotated[int | None, HARDWARE(min=1, help="Tensor-parallel size: GPUs that share each layer")]
 PipelineParallel = Annotated[int | None, HARDWARE(min=1, help="Pipeline-parallel size: stages that split the layers")]

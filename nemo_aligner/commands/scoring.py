@@ -30,10 +30,11 @@ from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.writing import rewriter, text_digest
 from nemo_aligner.report.scores import by_prompt, with_error
 from nemo_aligner.rewards.arguments import OF_A_RUN
+from nemo_aligner.rewards.grader_versions import as_in_release
 from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.claim import report_displaced
-from nemo_aligner.sampling.journal import Journal, digest
+from nemo_aligner.sampling.journal import DISCARDED, Journal
 from nemo_aligner.terminal import console
 
 _RETRY = 1  # in the journal, the rollout number of a row that is scored again
@@ -66,8 +67,10 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             for line in environment.in_words():
                 console.print(line, soft_wrap=True)
             with owner.working(rules, running.settings):
-                journal = Journal(saved, digest((environment.identity, file.records.fingerprint, form)))
+                journal = Journal(saved, (environment.identity, file.records.fingerprint, form))
                 _migrate(journal, file, running)
+                if next(journal.read(), None) is None and (count := journal.num_discarded()):
+                    console.print(f"warning: {count:,} {DISCARDED} (a changed file does that, too)", soft_wrap=True)
                 num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
                 with owner.outputs.writing(target) as staged:
                     write(staged, survey.updates(journal))
@@ -81,7 +84,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                     owner.remove()
                 elif output is None:
                     rewritten = ResponseFile(str(path), form, default_reward=1.0).records.fingerprint
-                    _carry_over(journal, Journal(saved, digest((environment.identity, rewritten, form))))
+                    _carry_over(journal, Journal(saved, (environment.identity, rewritten, form)))
     if output is not None:
         console.print(f"written    {owner.outputs.place_of(output)}", soft_wrap=True)
     if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
@@ -198,7 +201,7 @@ def _migrate(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> N
             return
         scores = [json.loads(line) for line in saved if line.endswith("\n")]
     descriptions = {name: of.signature.description for name, of in rewards.functions.items()}
-    call = hashlib.sha256(repr(descriptions).replace(identity_suffix("as_sent"), "").encode())
+    call = hashlib.sha256(as_in_release(repr(descriptions), "0.4").replace(identity_suffix("as_sent"), "").encode())
     sees_the_same = all(of.signature.view == "as_sent" for of in rewards.functions.values())
     for row in file.rows("looking for saved scores of"):
         call.update(repr(_as_in_0_4(row, file)).encode(errors="backslashreplace"))
@@ -207,6 +210,8 @@ def _migrate(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> N
     journal.path.unlink()
     if first.strip() == call.hexdigest():
         journal.add_scores([(number, 0, fields) for number, fields in enumerate(scores)])
+    elif scores:
+        console.print(f"warning: {len(scores):,} {DISCARDED}", soft_wrap=True)
 
 
 def _as_in_0_4(row: Row, file: ResponseFile) -> dict[str, Any]:

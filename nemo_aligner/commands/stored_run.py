@@ -21,6 +21,7 @@ from nemo_aligner.algorithms.run_settings import (
 from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
@@ -86,20 +87,30 @@ class StoredRun:
         has_ended |= self._has_stopped_early
         self.has_work_left = self.has_validation_left or not has_ended
 
-    def check(self, given: Sequence[str], writes_output: Callable[[], bool]) -> None:
+    def check(self, given: Sequence[str], writes_output: Callable[[], bool], only_warns: bool = False) -> None:
         """Raise ConfigError if the command would continue another run, or misrepresent this one's model.
 
         Args:
             given: the keys that the user has set.
             writes_output: whether the command would export the model; that takes time to find out.
+            only_warns: of settings that a finished run never had, as versions before 0.6.0 accepted them.
         """
-        earlier, loop = earlier_settings(self._folder), self._cfg.trainer.rs
+        earlier = earlier_settings(self._folder)
         for key in KIND_OF_RUN:
             if earlier is not None and _identity(earlier, key) != _identity(self._cfg, key):
                 raise _another_run(self._folder, key, earlier)
         if self.has_work_left:
             return
-        self._check_unchanged()
+        try:
+            self._check_unchanged()
+            self._check_length(given, writes_output)
+        except ConfigError as error:
+            if not only_warns:
+                raise
+            log.warning(f"warning: {error}")
+
+    def _check_length(self, given: Sequence[str], writes_output: Callable[[], bool]) -> None:
+        loop = self._cfg.trainer.rs
         has_more = "trainer.rs.max_steps" in given and 0 < loop.max_steps < self._num_rs_steps
         has_more |= "trainer.rs.max_epochs" in given and loop.max_epochs < self._state["epoch"]
         if has_more and writes_output():

@@ -15,6 +15,7 @@ import torch
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.run_settings import ADD_REWARD, LEGACY_READING
+from nemo_aligner.algorithms.settings import LoopSettings
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
 from nemo_aligner.commands.config_file import as_yaml
@@ -64,7 +65,7 @@ _LENGTH = ("trainer.rs.max_steps", "trainer.rs.max_epochs", "trainer.rs.max_minu
 def train(request: TrainRequest, user_code: UserCode, folder: RunFolder) -> None:
     """Complete the settings, compare them with the run in the claimed `folder`, train what is left, and export.
 
-    Exits with `PAUSED` if steps remain.
+    Exits with `PAUSED` if steps remain, unless the run has legacy exit codes.
     """
     show_only_notes()
     if is_first_process():
@@ -73,10 +74,14 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder) -> None
     cfg, state, automatic = complete_settings(request, load_checkpoint_model_config(str(archive)))
     for_run = OmegaConf.merge(cfg, {"pretrained_checkpoint": {"restore_from_path": str(archive)}})
     stored = StoredRun(folder.folder, state, for_run)
-    start = _Start(folder, stored, cfg, automatic, inputs_of(request, for_run, user_code) if is_first_process() else {})
+    is_legacy = LoopSettings.view(cfg.trainer.rs).legacy_exit_codes
+    is_legacy = folder.began_before_0_6 if is_legacy is None else is_legacy
+    start = _Start(
+        folder, stored, cfg, automatic, is_legacy, inputs_of(request, for_run, user_code) if is_first_process() else {}
+    )
     if is_first_process():
         check_responses(request, cfg, archive)
-        stored.check(request.given, writes_output=lambda: not folder.is_exported())
+        stored.check(request.given, writes_output=lambda: not folder.is_exported(), only_warns=is_legacy)
         for name in folder.changed_inputs(start.inputs):
             log.warning(f"warning: {name} has changed; the first {stored.step} steps were trained with its old content")
     if not stored.has_work_left and is_current(folder.archive, _wants_best(cfg)):
@@ -92,7 +97,8 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder) -> None
         elif is_first_process():
             unwritten = "" if folder.output is None else f"; {folder.output} is written when the run has finished"
             console.print(f"paused     steps remain{unwritten}", soft_wrap=True)
-            sys.exit(PAUSED)
+            if not is_legacy or folder.output is not None:
+                sys.exit(ConfigError.exit_code if is_legacy else PAUSED)
 
 
 @dataclass
@@ -103,6 +109,7 @@ class _Start(Supervisor):
     stored: StoredRun
     cfg: DictConfig
     automatic: list[str]
+    legacy_exit_codes: bool
     inputs: dict[str, object]
 
     @property
@@ -119,7 +126,7 @@ class _Start(Supervisor):
         take(rules.items(), cfg)
         if earlier is not None and not self.stored.has_work_left:  # only the archive is written again
             take(((key, OmegaConf.select(earlier, key)) for key in _LENGTH), cfg)
-        with failing("repeat the command"):
+        with failing("repeat the command", self.legacy_exit_codes):
             self.folder.begin(as_yaml(cfg, set(automatic)), self.inputs, self.stored.step)
             console.print(f"settings   {self.folder.settings_file} (reuse it with --config)", soft_wrap=True)
             yield
@@ -145,7 +152,7 @@ def _export(folder: RunFolder, cfg: DictConfig) -> None:
     safe = f"the trained model is in {folder.archive}"
     try:
         with failing("the same command or `megatron-rs convert` exports it"):
-            place = folder.export(partial(_write_folder, folder.archive, cfg))
+            place = folder.export(partial(_write_folder, folder.archive, cfg, folder.all_stop_strings))
     except CommandFailed as error:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
     if place is not None:
@@ -153,10 +160,11 @@ def _export(folder: RunFolder, cfg: DictConfig) -> None:
     report_displaced(folder.outputs)
 
 
-def _write_folder(trained: Path, cfg: DictConfig, folder: Path) -> None:
+def _write_folder(trained: Path, cfg: DictConfig, all_stop_strings: bool, folder: Path) -> None:
     has_adapters = cfg.model.peft.peft_scheme not in (None, "none")
     whole, lora = (cfg.pretrained_checkpoint.restore_from_path, str(trained)) if has_adapters else (trained, None)
-    nemo_to_hf.export(str(whole), str(folder), "bf16" if "bf16" in str(cfg.trainer.precision) else "32", lora)
+    precision = "bf16" if "bf16" in str(cfg.trainer.precision) else "32"
+    nemo_to_hf.export(str(whole), str(folder), precision, lora, all_stop_strings=all_stop_strings)
     nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
 
 

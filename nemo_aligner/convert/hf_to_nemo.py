@@ -140,8 +140,9 @@ def model_config(
     hf, settings = source.hf, source.settings()
     return OmegaConf.create(
         {
-            # Without Transformer Engine, this library's own layers replace it under the same checkpoint keys.
+            # Plain NeMo needs Transformer Engine; this library's own layers have the same checkpoint keys.
             "transformer_engine": True,
+            "own_layers": True,
             "megatron_amp_O2": precision == "bf16",
             "precision": precision if precision == "bf16" else int(precision),
             "micro_batch_size": 1,

@@ -1,7 +1,6 @@
 """Exports a trained model as a copy of the Hugging Face folder that it came from, with only the weights replaced."""
 
 import shutil
-import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -12,6 +11,7 @@ from nemo_aligner.checkpoint.archive import opened
 from nemo_aligner.convert.hf_source import HFFolder, open_source
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
 from nemo_aligner.convert.nemo_to_hf import check_is_new, differing_settings, family_of, hf_tensors
+from nemo_aligner.convert.output_folder import appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.errors import ConfigError
@@ -23,7 +23,11 @@ _WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".h5", ".msgpack", "
 
 
 def export_into_original(
-    archive_path: str | Path, output_path: str | Path, original: Path, lora_path: str | Path | None = None
+    archive_path: str | Path,
+    output_path: str | Path,
+    original: Path,
+    lora_path: str | Path | None = None,
+    all_stop_strings: bool = False,
 ) -> None:
     """Write the `original` folder with the archive's language model in place of its own.
 
@@ -32,6 +36,7 @@ def export_into_original(
 
     Args:
         lora_path: an archive of adapters to merge.
+        all_stop_strings: see `add_stop_strings`.
 
     Raises:
         ConfigError: if the original is another model or is quantized, or as `nemo_to_hf.export`.
@@ -44,30 +49,25 @@ def export_into_original(
         raise ConfigError(f"--original: {error}") from None
     if not isinstance(source, HFFolder) or source.is_quantized:
         raise ConfigError(f"--original: {original} is quantized or a GGUF file; export without --original")
-    output_path.parent.mkdir(parents=True, exist_ok=True)
     with (
         opened(archive_path, key="--input") as archive,
-        tempfile.TemporaryDirectory(dir=output_path.parent) as workspace,
+        appearing_at(output_path) as folder,
     ):
         cfg = archive.config()
         family = family_of(cfg, Path(archive_path))
         for key, value, other in differing_settings(cfg, source.config.settings()):
             raise ConfigError(f"--original: {original} is another model: its {key} is {other!r}, not {value!r}")
-        folder = Path(workspace, output_path.name)
-        folder.mkdir()
         for path in original.iterdir():
             if path.is_file() and not path.name.endswith(_WEIGHTS):
                 shutil.copyfile(path, folder / path.name)
         if (templates := original / "additional_chat_templates").is_dir():
             shutil.copytree(templates, folder / templates.name)
-        add_stop_strings(
-            folder, cfg if lora_path is None else stored_lora_config(str(lora_path), "--lora"), source.tokenizer()
-        )
+        of_run = cfg if lora_path is None else stored_lora_config(str(lora_path), "--lora")
+        add_stop_strings(folder, of_run, source.tokenizer(), all_stop_strings)
         stored = source.stored_tensors()
         shapes, dtypes = ({name: getattr(each, part) for name, each in stored.items()} for part in ("shape", "dtype"))
         trained = hf_tensors(archive, family, source.config.hf.vocab_size, lora_path)
         write_sharded(folder, shapes, dtypes, _replaced(source, stored, _with_tied_head(source, trained)))
-        folder.replace(output_path)
 
 
 def _with_tied_head(

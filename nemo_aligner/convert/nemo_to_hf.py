@@ -3,7 +3,6 @@
 import functools
 import json
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -29,6 +28,7 @@ from nemo_aligner.convert.hf_source import folder_tokenizer
 from nemo_aligner.convert.hf_to_nemo import PRECISIONS, check_tokenizer
 from nemo_aligner.convert.merge_lora import lora_updates
 from nemo_aligner.convert.name_map import OF_VOCABULARY, turned
+from nemo_aligner.convert.output_folder import appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.convert.tensor_map import TensorMap
@@ -49,6 +49,7 @@ def export(
     precision: str = "32",
     lora_path: str | Path | None = None,
     tokenizer_path: str | Path | None = None,
+    all_stop_strings: bool = False,
 ) -> None:
     """Write the model in a `.nemo` archive, or the folder it was extracted to, as a Hugging Face folder.
 
@@ -56,6 +57,7 @@ def export(
     weights. Any parallel layout of the training is supported. Memory holds one group of tensors at a time.
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
+    For `all_stop_strings`, see `add_stop_strings`.
 
     Raises:
         ConfigError: the input is not a complete archive of a supported model with its tokenizer, the adapters do not
@@ -63,15 +65,12 @@ def export(
     """
     archive_path, output_path = Path(archive_path), Path(output_path)
     check_is_new(output_path)
-    output_path.parent.mkdir(parents=True, exist_ok=True)
     with (
         opened(archive_path, key="--input") as archive,
-        tempfile.TemporaryDirectory(dir=output_path.parent) as workspace,
+        appearing_at(output_path) as folder,
     ):
         cfg = archive.config()
         family = family_of(cfg, archive_path)
-        folder = Path(workspace, output_path.name)
-        folder.mkdir()
         if tokenizer_path is None:
             tokenizer = _copy_tokenizer(archive.folder, cfg.tokenizer, folder, archive_path)
         else:
@@ -95,11 +94,11 @@ def export(
         elif not _is_reward_model(cfg):
             GenerationConfig.from_model_config(config).save_pretrained(folder)
         if not _is_reward_model(cfg):
-            add_stop_strings(folder, cfg if lora_path is None else stored_lora_config(lora_path, "--lora"), tokenizer)
+            trained = cfg if lora_path is None else stored_lora_config(lora_path, "--lora")
+            add_stop_strings(folder, trained, tokenizer, all_stop_strings)
         shapes = _expected(config, family)
         dtypes = {name: torch.float32 if name.endswith(".e_score_correction_bias") else config.dtype for name in shapes}
         write_sharded(folder, shapes, dtypes, hf_tensors(archive, family, config.vocab_size, lora_path))
-        folder.replace(output_path)
 
 
 def mention_omitted(cfg: DictConfig) -> None:

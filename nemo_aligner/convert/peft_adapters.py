@@ -5,7 +5,6 @@ Shapes: A [R, I] and B [O, R] with rank R, of a layer with weight [O, I].
 
 import json
 import re
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from nemo_aligner.convert.hf_to_nemo import PRECISIONS
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.merge_lora import adapted_layers
 from nemo_aligner.convert.nemo_to_hf import check_is_new, matching_family
+from nemo_aligner.convert.output_folder import appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.source_config import text_config
 from nemo_aligner.convert.stop_strings import stop_strings_of
@@ -66,14 +66,10 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
         "bias": "none",
         "inference_mode": True,
     }
-    output_path.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=output_path.parent) as workspace:
-        folder = Path(workspace, output_path.name)
-        folder.mkdir()
+    with appearing_at(output_path) as folder:
         (folder / "adapter_config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
         write_sharded(folder, shapes, PRECISIONS[precision], tensors.items(), name="adapter_model")
-        folder.replace(output_path)
     if strings := stop_strings_of(cfg):
         log.warning(f"an adapter has no generation config; pass the stop strings of its run, {strings}, at inference")
 

@@ -1,11 +1,14 @@
 """The section `model.rs.environment`."""
 
+from typing import Literal
+
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.settings import Section
 
 KEY = "model.rs.environment"
+AddReward = bool | Literal["auto_0.5"] | None
 
 
 @dataclass(frozen=True)
@@ -29,10 +32,10 @@ class EnvironmentSettings(Section):
         description="maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length",
     )
     reward_weight: float = Field(1.0, description="weight of get_reward in the sum of rewards; 0 leaves it out")
-    add_reward: bool | None = Field(
+    add_reward: AddReward = Field(
         None,
         description="whether get_reward is added to the reward functions; null: yes if reward_weight is given, "
-        "otherwise as in the resumed run, otherwise unless a reward function calls it",
+        "otherwise as in the resumed run, otherwise unless a reward function calls it; auto_0.5: by the last alone",
     )
     timeout_s: float = Field(
         60.0, gt=0, description="timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward"

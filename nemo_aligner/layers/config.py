@@ -47,6 +47,7 @@ class GPTConfig(TransformerConfig):
         router_bias: the router's logits have a bias.
         sigmoid_routing: `num_groups`, `top_groups` and `scale` of `SigmoidRouting`; None for a softmax.
         clamped_swiglu: [a, c]; experts compute (up + 1) gate sigmoid(a gate), with gate <= c and |up| <= c.
+        own_layers: build this library's layers although `transformer_engine` is set, as an archive has it for NeMo.
     """
 
     norms: str = "before"
@@ -78,6 +79,7 @@ class GPTConfig(TransformerConfig):
     router_bias: bool = False
     sigmoid_routing: dict | None = None
     clamped_swiglu: list[float] | None = None
+    own_layers: bool = False
 
     def __post_init__(self):
         super().__post_init__()

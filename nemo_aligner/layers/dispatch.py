@@ -2,6 +2,7 @@
 
 import functools
 import importlib.metadata
+import traceback
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeVar, cast
@@ -15,6 +16,7 @@ from nemo_aligner.layers.compile_notes import announce_compilation
 from nemo_aligner.log import log
 
 Operation = TypeVar("Operation", bound=Callable)
+_COMPILER = ("triton.compiler.", "triton.runtime.build")
 
 
 @functools.cache
@@ -40,6 +42,13 @@ def linear_attention_problem() -> str | None:
     return None if Version("0.6.2") <= version < Version("0.7") else f"fla-core {version} is not supported ({fix})"
 
 
+def _is_before_launch(error: Exception) -> bool:
+    """Whether Triton has failed before the kernel wrote anything. Its compiler passes raise plain RuntimeErrors."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
+    is_of_compiler = any(name.startswith(_COMPILER) for name in modules) or "PassManager::run failed" in str(error)
+    return isinstance(error, _module("triton").TritonError) or (is_of_compiler and "out of memory" not in str(error))
+
+
 def with_kernel(in_torch: Operation, module: str = "") -> Operation:
     """Have the kernel take its place where the first argument is on a GPU, unless it returns `NotImplemented`.
 
@@ -58,7 +67,9 @@ def with_kernel(in_torch: Operation, module: str = "") -> Operation:
             kernel = getattr(_module(module), in_torch.__name__)
             try:
                 result = kernel(x, *args)
-            except _module("triton").TritonError as error:  # raised before the kernel has written anything
+            except Exception as error:
+                if not _is_before_launch(error):
+                    raise
                 has_failed, reason = True, one_line(str(error)[-200:])
                 log.warning(f"{in_torch.__name__} uses plain PyTorch, as its kernel does not run on this GPU: {reason}")
         return in_torch(x, *args) if result is NotImplemented else result

@@ -12,7 +12,8 @@ from nemo_aligner.settings import misspelt, sections
 
 # Known keys of the section and of those within it, beside our own settings and those of the checkpoint's own config.
 _FURTHER_KEYS = {
-    "rs", "qkv_bias", "tokenizer", "transformer_engine", "forward_micro_batch_size", "reward_standardization",
+    "rs", "qkv_bias", "tokenizer", "transformer_engine", "own_layers",
+    "forward_micro_batch_size", "reward_standardization",
     "regression", "ub_tp_comm_overlap", "ub_tp_comm_overlap_cfg", SWITCH, *DISTRIBUTED_OPTIMIZER_KEYS,
     *(field.name for field in dataclasses.fields(GPTConfig)),
 }  # fmt: skip

@@ -235,7 +235,18 @@ def override_model_config(
     with open_dict(merged):
         merged.pop("overwrite_base_config", None)
         _keep_learned_positions(stored, merged)
+        _choose_layers(model_cfg_to_overwrite, merged)
     return merged
+
+
+def _choose_layers(given: DictConfig, merged: DictConfig) -> None:
+    """A run gets Transformer Engine's layers if its own config asks for them, not because an archive names them."""
+    if "own_layers" in given:
+        return
+    if "transformer_engine" in given or given.get("name"):
+        merged.pop("own_layers", None)
+    elif "rs" in given and merged.get("transformer_engine"):
+        merged.own_layers = True
 
 
 def _keep_learned_positions(stored: DictConfig, merged: DictConfig) -> None:

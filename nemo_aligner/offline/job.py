@@ -33,6 +33,7 @@ from nemo_aligner.run.fast_imports import long_lived_objects
 from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.outputs import Outputs
 from nemo_aligner.run.user_code import Signatures
+from nemo_aligner.sampling.journal import DISCARDED
 from nemo_aligner.settings import check_needs
 from nemo_aligner.terminal import console, counting, waiting
 
@@ -205,6 +206,9 @@ class Job(contextlib.ExitStack):
         """Sample and score what the work folder lacks; the model is loaded only if there is anything."""
         if sampler.work.has_responses:
             say(f"continues  {sampler.work.path}")
+            journals = map(sampler.work.journal, sampler.pending if self.rewards.scorer and is_first_process() else ())
+            if count := sum(journal.num_discarded() for journal in journals):
+                say(f"warning: {count:,} {DISCARDED}")
         if not sampler.pending:
             return
         if model in self._endpoints:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
 
+from nemo_aligner.convert.output_folder import rename_folder
 from nemo_aligner.offline.job_rules import RULES, JobRules
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.work_folder import JOB, JOURNALS, MARKERS
@@ -46,7 +47,8 @@ class JobFolder(Claim):
             self.accept()
             yield
         except Exception:
-            with failing("the same command continues") if self._has_work() else contextlib.nullcontext():
+            advice, is_released = "the same command continues", rules.version is not None
+            with failing(advice, legacy_exit_codes=is_released) if self._has_work() else contextlib.nullcontext():
                 raise
 
     def remove(self) -> None:
@@ -77,7 +79,9 @@ def remove_work(folder: Path) -> None:
         _delete(_own_files(folder))
         return
     shutil.rmtree(doomed, ignore_errors=True)
-    folder.rename(doomed)
+    if not rename_folder(folder, doomed):
+        _delete(_own_files(folder))
+        folder.rmdir()
     shutil.rmtree(doomed, ignore_errors=True)
 
 

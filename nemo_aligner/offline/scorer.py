@@ -91,7 +91,7 @@ def running_rewards(
         if tools is not None and tools.has_reward and sources and ENVIRONMENT_REWARD not in rewards.targets:
             weight = sources["environment"].weight if len(sources) > len(rewards.targets) else 0.0
         decided = replace(
-            rewards, sees=[functions[x].signature.view for x in rewards.by_name], environment_weight=weight
+            rewards, sees=[functions[x].signature.decided_sees for x in rewards.by_name], environment_weight=weight
         )
         identity += [weights] if is_weighted else []
         in_words = user_code.reward_in_words(sources, tools)

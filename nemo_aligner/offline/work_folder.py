@@ -19,10 +19,9 @@ from nemo_aligner.distributed.agreement import is_replica_source, share_from_sou
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.outputs import write_atomically
-from nemo_aligner.sampling.journal import Journal, digest, digest_of_text
+from nemo_aligner.sampling.journal import Journal, digest_of_text
 from nemo_aligner.sampling.saved_rollout import text_line
 
 JOB = "job.json"
@@ -43,9 +42,7 @@ class WorkFolder:
         self, path: Path, reward: object, selection: str, environment: Source | None = None, is_vote: bool = False
     ):
         self.environment, self.is_vote = environment, is_vote
-        self.path, self.reward, self._done = path, digest(reward), digest_of_text(f"({reward!r}, {selection})")
-        in_0_4 = digest(reward, without=identity_suffix("as_sent"))
-        self._reward_in_0_4 = None if in_0_4 == self.reward else in_0_4
+        self.path, self.reward, self._done = path, reward, digest_of_text(f"({reward!r}, {selection})")
 
     def check(self, settings: Mapping[str, object]) -> None:
         """Raise ConfigError if the folder has responses that were sampled with other `settings`."""
@@ -76,10 +73,10 @@ class WorkFolder:
 
     @property
     def has_responses(self) -> bool:
-        return any("response" in line for line in self._lines())
+        return any("response" in line for line in self.lines())
 
     def journal(self, chunk: int) -> Journal:
-        return Journal(self.path / f"{chunk:06}.jsonl", self.reward, self._reward_in_0_4)
+        return Journal(self.path / f"{chunk:06}.jsonl", self.reward)
 
     def done_file(self, chunk: int) -> Path:
         return self.path / f"{chunk:06}.{self._done}"
@@ -95,11 +92,12 @@ class WorkFolder:
     def usage(self) -> Counter[str]:
         """The tokens of all saved requests to an endpoint, including surplus ones and failed episodes."""
         usage = Counter[str]()
-        for line in self._lines():
+        for line in self.lines():
             usage.update(line.get("usage") or {})
         return usage
 
-    def _lines(self) -> Iterator[dict[str, Any]]:
+    def lines(self) -> Iterator[dict[str, Any]]:
+        """Every saved response and failure, without its reward."""
         journals = (Journal(file, self.reward) for file in self.path.glob(JOURNALS))
         return (entry.line for journal in journals for entry in journal.read() if entry.line)
 

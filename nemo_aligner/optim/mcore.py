@@ -37,6 +37,10 @@ class McoreOptimizer(PlainOptimizer):
 
     def prepare_for_backward(self) -> None:
         for chunk in self.model.model:
+            # A backward pass that ran out of memory may have started reductions, which megatron-core does not forget.
+            for group in chunk.bucket_groups + chunk.expert_parallel_bucket_groups:
+                if group.grad_reduce_handle is not None:
+                    group.finish_grad_sync()
             chunk.zero_grad_buffer()
 
     def reduce_gradients(self) -> None:

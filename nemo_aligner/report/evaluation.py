@@ -52,6 +52,8 @@ def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.
     """Title and table, as `changes` has them of a run."""
     title = f"{count_in_words('prompts', *models.values())}; means ± standard errors"
     threshold = notes.get(THRESHOLD, PASSES)
+    if threshold is None and all(each.reward.dropna().isin((0, PASSES)).all() for each in models.values()):
+        threshold = PASSES
     title += "" if threshold is None else f"; a response passes with a reward of {threshold:g} or more"
     sizes = pd.concat([rollouts.groupby("prompt").size() for rollouts in models.values()])
     if threshold is not None and sizes.min() < sizes.max():

@@ -18,7 +18,8 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.attribute_use import attributes_used
 from nemo_aligner.rewards.environment_state import environment_reward
-from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function, is_grader_class
+from nemo_aligner.rewards.find_function import GRADERS, Source, digest_of_files, find_function, is_grader_class
+from nemo_aligner.rewards.grader_versions import version_tag
 from nemo_aligner.rewards.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
 from nemo_aligner.rewards.texts import as_sent, with_reasoning
 
@@ -50,7 +51,9 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
     function = find_function(source)
     limits = function.limits if is_grader_class(function) else ()
     decisive = {name: value for name, value in constants.items() if name not in limits}
-    description = f"{source.target} {decisive} {digest_of_files(source, function)}"
+    is_built_in = is_grader_class(function) and function.__module__.startswith(GRADERS)
+    code = version_tag(function) if is_built_in else digest_of_files(source, function)
+    description = f"{source.target} {decisive} {code}"
     mentions = TagMentions.of(source, function, constants)
     if inspect.isclass(function):
         function, constants = _instance(source, function, constants), {}
@@ -167,6 +170,8 @@ class RewardFunction:
         self._needed_keys = [p.name for p in keys if p.default is p.empty and p.name != REASONING]
         # A default of None only makes the parameter optional; any other is a value that its author means.
         self._takes_reasoning = any(p.name == REASONING and (p.default is p.empty or p.default is None) for p in keys)
+        self._reasoning_as_in_0_5 = sees == "auto_0.5" and REASONING in self._keys
+        self._takes_reasoning |= self._reasoning_as_in_0_5
         self._check(source, [p.name for p in named])
         self.named = {*self._rollout_columns.values()}
         if self._takes_all:
@@ -188,6 +193,11 @@ class RewardFunction:
     def view(self) -> Sees:
         """What `responses` are: "answer", "full" or "as_sent". Known once `note_optional_keys` has seen the prompts."""
         return self._view(self._sees, self._has_reasoning_column)
+
+    @property
+    def decided_sees(self) -> Sees:
+        """What a run or job stores. Under the rule of 0.5.0, `view` does not say all about the argument `reasoning`."""
+        return "auto_0.5" if self._reasoning_as_in_0_5 else self.view
 
     @property
     def description(self) -> str:
@@ -259,8 +269,9 @@ class RewardFunction:
         keys = dict.fromkeys(key for record in known for key in record if self._takes_all or key in self._keys)
         arguments = {key: [record.get(key) for record in known] for key in keys}
         has_column = any(REASONING in record for record in rollouts["records"])
-        if self._takes_reasoning and not has_column:
-            arguments[REASONING] = [getattr(text, "reasoning", "") for text in rollouts["responses"]]
+        if self._takes_reasoning and (self._reasoning_as_in_0_5 or not has_column):
+            pairs = zip(rollouts["records"] or records, rollouts["responses"], strict=True)
+            arguments[REASONING] = [record.get(REASONING) or getattr(text, "reasoning", "") for record, text in pairs]
         if (view := self._view(self._sees, has_column)) != "answer":
             shown = with_reasoning if view == "full" else as_sent
             rollouts = {**rollouts, "responses": list(map(shown, rollouts["responses"]))}

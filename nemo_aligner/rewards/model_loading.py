@@ -81,6 +81,7 @@ class RewardModelFiles:
     def model(self, tokenizer: Any, dtype: torch.dtype | str) -> Any:
         """On the CPU, in evaluation mode."""
         with self._loading():
+            self.config.get_text_config().use_cache = False  # each text is read once
             if self._adapter is not None:  # as TRL's trainers do; an adapter does not store it
                 pad_id = tokenizer.eos_token_id if tokenizer.pad_token_id is None else tokenizer.pad_token_id
                 self.config.pad_token_id = self.config.get_text_config().pad_token_id = pad_id

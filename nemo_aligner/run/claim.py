@@ -28,13 +28,17 @@ def explaining_a_full_disk(advice: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def failing(advice: str) -> Iterator[None]:
-    """As `explaining_a_full_disk`, for work that has changed files: a `ConfigError` in it is no longer a refusal."""
+def failing(advice: str, legacy_exit_codes: bool = False) -> Iterator[None]:
+    """As `explaining_a_full_disk`, for work that has changed files: a `ConfigError` in it is no longer a refusal.
+
+    Args:
+        legacy_exit_codes: such an error keeps the exit code 2, as before 0.6.0.
+    """
     try:
         with explaining_a_full_disk(advice):
             yield
     except ConfigError as error:
-        if error.exit_code != ConfigError.exit_code:
+        if legacy_exit_codes or error.exit_code != ConfigError.exit_code:
             raise
         raise CommandFailed(*error.args) from error
 

@@ -1,6 +1,7 @@
 """Settings that need each other, and sizes that must divide each other."""
 
 import importlib.util
+from collections.abc import Mapping
 
 from omegaconf import DictConfig
 
@@ -125,10 +126,15 @@ def _check_parallel_experts(model: DictConfig, run: RunSettings, of_replica: dic
     check_multiple(processes, {**of_replica, EP: size})
 
 
+def uses_transformer_engine(model: Mapping) -> bool:
+    """Whether a run with this section `model` gets NeMo's layers on a GPU, provided that they can represent it."""
+    return bool(model.get("transformer_engine")) and not model.get("own_layers") and has_package("transformer_engine")
+
+
 def _check_model(model: DictConfig, run: RunSettings) -> None:
     ours, precision = run.model, f"trainer.precision={run.trainer.precision}"
     on_gpu, in_bf16 = run.trainer.accelerator == "gpu", "bf16" in precision
-    uses_te = on_gpu and model.get("transformer_engine") and has_package("transformer_engine")
+    uses_te = on_gpu and uses_transformer_engine(model)
     num_ranks, num_stages = ours.tensor_model_parallel_size, ours.pipeline_model_parallel_size
     is_virtual, is_initialized = virtual_stages.count(model) > 1, model.get("perform_initialization") is not False
     overlaps, is_unbatched = model.get("overlap_p2p_comm"), not model.get("batch_p2p_comm")

@@ -13,12 +13,14 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.checkpoint.background_save import bytes_left_over
 from nemo_aligner.device import gpu_memory
-from nemo_aligner.generation.pacing import BYTES_PER_LOGIT, FEWEST_SEQUENCES
+from nemo_aligner.generation.pacing import BYTES_PER_LOGIT, PREFILL_STEP, concurrent_sequences
 from nemo_aligner.generation.sampling import FILTER_BYTES
 from nemo_aligner.log import log
 from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.optim.settings import kind_of
+from nemo_aligner.run.combinations import uses_transformer_engine
 from nemo_aligner.run.model_size import (
+    cache_sizes,
     mlp_inner,
     num_in_adapters,
     num_in_experts,
@@ -52,7 +54,7 @@ SIZING_KEYS = (
     "model.rs.loss_normalization", "model.rs.offload_adam_states", _KL_PENALTY, "trainer.precision",
     "trainer.accelerator", "trainer.devices", "trainer.num_nodes", RESERVED, LONGEST_PROMPT,
     "model.rs.sampling_params", "model.rs.generation.max_rows_in_flight", "model.rs.environment",
-    "model.data.data_impl",
+    "model.data.data_impl", "model.transformer_engine", "model.own_layers",
 )  # fmt: skip
 
 
@@ -125,16 +127,17 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
     )
     num_trained = num_adapted // shards if _has_adapters(own) else held_here
     on_gpu, num_ranks = cfg.trainer.accelerator == "gpu", cfg.trainer.devices * cfg.trainer.num_nodes
+    held_bytes = held * held_here + of_trained * num_adapted // shards
     return RunMemory(
-        held=held * held_here + of_trained * num_adapted // shards,
+        held=held_bytes,
         state=state_here,
         passing=min(state_here, state * under_way) if optimizer.saves_from_host else None,
         gathered=weight * of_experts // shards,
         # the first stage has a share of the layers, but as many micro-batches under way as there are stages
-        per_token=weight * saved_per_token(own, _is_fused(own), _is_recomputed(own)) // tensor_size,
+        per_token=weight * saved_per_token(own, _is_fused(cfg), _is_recomputed(own)) // tensor_size,
         checkpoint=in_checkpoint * (num_adapted if _has_adapters(own) else whole),
         on_gpu=on_gpu,
-        graphs=_graph_pool(own, cfg, weight) if on_gpu else 0,
+        graphs=_graph_pool(own, cfg, weight, held_bytes, shards) if on_gpu else 0,
         communication=communication_bytes(num_ranks, tensor_size, num_stages, num_sharing) if on_gpu else 0,
         reference=weight * num_trained if OmegaConf.select(cfg, _KL_PENALTY) else 0,
     )
@@ -147,13 +150,17 @@ def communication_bytes(num_ranks: int, tensor_size: int, num_stages: int, num_s
     return _PER_COMMUNICATOR * sum(size > 1 for size in sizes)
 
 
-def _graph_pool(model: Mapping, cfg: DictConfig, weight_bytes: int) -> int:
-    """The engine runs more than the fewest sequences only where memory is ample."""
+def _graph_pool(model: Mapping, cfg: DictConfig, weight_bytes: int, held: int, shards: int) -> int:
+    """For as many sequences as the engine runs with the shortest prompts, beside `held` bytes on each GPU."""
     params = cfg.model.rs.sampling_params
     is_filtered = params.use_greedy or params.top_k or 0 < params.top_p < 1 or params.repetition_penalty != 1
     of_logits = (model.get("override_vocab_size") or 0) * (BYTES_PER_LOGIT if is_filtered else 2 * weight_bytes)
     of_layer = 2 * weight_bytes * (mlp_inner(model) + 4 * model["hidden_size"])
-    num_rows = OmegaConf.select(cfg, "model.rs.generation.max_rows_in_flight") or FEWEST_SEQUENCES
+    per_token, of_state = cache_sizes(model)
+    of_sequence = weight_bytes * per_token * (PREFILL_STEP + cfg.model.rs.length_params.max_length) + 4 * of_state
+    free, num_logits = max(0, memory_there(cfg) - held), model.get("override_vocab_size") or 1
+    num_rows = OmegaConf.select(cfg, "model.rs.generation.max_rows_in_flight")
+    num_rows = num_rows or concurrent_sequences(free, of_sequence // shards, num_logits)
     return num_rows * (of_logits + of_layer) + (FILTER_BYTES if is_filtered else 0)
 
 
@@ -170,7 +177,7 @@ def longest_sequence(cfg: DictConfig) -> int:
 
 def tokens_at_a_time(cfg: DictConfig) -> int:
     """Of the longest packs."""
-    num_rows = cfg.model.micro_batch_size * (2 if _is_fused(cfg.model) and not cfg.model.get("num_moe_experts") else 1)
+    num_rows = cfg.model.micro_batch_size * (2 if _is_fused(cfg) and not cfg.model.get("num_moe_experts") else 1)
     return cfg.model.rs.training.max_tokens_per_pack or num_rows * longest_sequence(cfg)
 
 
@@ -182,8 +189,9 @@ def _lora(model: Mapping) -> Mapping:
     return (model["peft"].get("lora_tuning") or {}) if _has_adapters(model) else {}
 
 
-def _is_fused(model: Mapping) -> bool:
-    return not _lora(model).get("adapter_dropout")
+def _is_fused(cfg: DictConfig) -> bool:
+    has_nemo_layers = cfg.trainer.accelerator == "gpu" and uses_transformer_engine(cfg.model)
+    return not (has_nemo_layers or _lora(cfg.model).get("adapter_dropout"))
 
 
 def _is_recomputed(model: Mapping) -> bool:

@@ -201,11 +201,13 @@ def training_problem(model: Mapping, cfg: DictConfig) -> str | None:
     """Why the run cannot start with these settings, and the smallest change that would help; None if it can."""
     needed, there = memory_of_run(model, cfg), memory_there(cfg)
     if (least := needed.at_least(cfg.model.rs.training.stream_adam_states)) > there:
+        if (of_any_plan := _least_of_any_plan(model, cfg)) > there:  # otherwise the advice names that plan
+            least = int(min(least, of_any_plan))
         each, place = ("per GPU ", "a GPU") if needed.on_gpu else ("", "this machine")
         problem = (
-            f"a model of {num_parameters(model) / 1e9:.1f} billion parameters takes {least / GIB:.0f} GiB of memory "
-            f"{each}in training{' with --kl-penalty' if needed.reference else ''}, and {place} has {there / GIB:.0f}"
-            f"{_beside_others(cfg)}"
+            f"a model of {num_parameters(model) / 1e9:.1f} billion parameters takes {math.ceil(least / GIB)} GiB of "
+            f"memory {each}in training{' with --kl-penalty' if needed.reference else ''}, and {place} has "
+            f"{there / GIB:.0f}{_beside_others(cfg)}"
         )
     elif on_host(needed, cfg) > memory.host_memory():
         what = "the optimizer's state with the reference policy" if needed.reference else "the optimizer's state"
@@ -216,6 +218,17 @@ def training_problem(model: Mapping, cfg: DictConfig) -> str | None:
     else:
         return None
     return f"{problem}; {_smallest_change(_plain(model), _sizing_part(cfg))}"
+
+
+def _least_of_any_plan(model: Mapping, cfg: DictConfig) -> float:
+    """Bytes on each GPU with all savings that `plan_training` may switch on, and for which the host has room."""
+    model, trial, least = _plain(model), _sizing_part(cfg), math.inf
+    for settings in _candidates(model, cfg, lambda key: False):
+        with _temporarily(trial, settings):
+            needed = memory_of_run(model, trial)
+            if on_host(needed, trial) <= memory.host_memory():
+                least = min(least, needed.at_least(trial.model.rs.training.stream_adam_states))
+    return least
 
 
 def _beside_others(cfg: DictConfig) -> str:

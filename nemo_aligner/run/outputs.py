@@ -14,10 +14,10 @@ import shutil
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from nemo_aligner.convert.output_folder import TAKEN, move_files, rename_folder
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.checksums import checksums, hashing
 
-_TAKEN = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR)  # errors of linking and renaming
 Checksums = dict[str, str]  # by the path of each file within an output; "." for an output that is a file
 
 
@@ -79,6 +79,10 @@ class Outputs:
     def adopt(self, path: Path, files: Checksums | None = None) -> None:
         """Count these files of `path` as the run's own; by default, all that it has now."""
         self._written[self._key(path)] = [checksums_in(path) if files is None else files]
+
+    def has_record_of(self, path: Path) -> bool:
+        """Whether it is known what was written there."""
+        return self._key(path) in self._written
 
     def disown(self) -> None:
         """For a new run in the folder of another one, whose outputs must stay."""
@@ -172,7 +176,7 @@ class Outputs:
         try:
             _move(staged, place, own)
         except OSError as error:
-            if error.errno not in _TAKEN:
+            if error.errno not in TAKEN:
                 raise
             return False
         return True
@@ -234,14 +238,10 @@ def _move(staged: Path, place: Path, own: set[str]) -> None:
     """Replaces only the files in `own`. A folder loses all of them first, so it never mixes two models' shards."""
     if not staged.is_dir():
         staged.replace(place) if own else _move_to_free_name(staged, place)
-    elif not place.is_dir():
-        staged.rename(place)  # fails if anything but an empty folder has appeared there
-    else:
+    elif place.is_dir() or not rename_folder(staged, place):
         for name in own:
             (place / name).unlink()
-        for file in sorted(filter(Path.is_file, staged.rglob("*")), key=lambda file: file.name == "config.json"):
-            (place / file.relative_to(staged)).parent.mkdir(parents=True, exist_ok=True)
-            _move_to_free_name(file, place / file.relative_to(staged))
+        move_files(staged, place, _move_to_free_name)
 
 
 def _move_to_free_name(file: Path, place: Path) -> None:
@@ -251,4 +251,4 @@ def _move_to_free_name(file: Path, place: Path) -> None:
     except OSError:  # perhaps the file system has no hard links
         if _exists(place):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(place)) from None
-        file.rename(place)
+        shutil.move(file, place)

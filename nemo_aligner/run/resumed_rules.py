@@ -1,7 +1,9 @@
-"""How a resumed run reads its rows, what its rewards see, and whether `get_reward` is added: as before, by default."""
+"""A resumed run keeps its layers, its reading of rows, what its rewards see, and whether `get_reward` is added."""
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -17,7 +19,8 @@ def resumed_rules(cfg: DictConfig, checkpoint: Path) -> dict[str, object]:
     stored, rs = read_run_state(checkpoint).get("settings"), cfg.model.rs
     if stored is None:
         return {}
-    version = _version_of(checkpoint)
+    common = read_common_state(checkpoint / "common.pt")
+    version = _version_of(checkpoint, common)
     of_version = {"0.4": "full", "0.5": "auto_0.5"}.get(version, "auto")
     rules: dict[str, object] = {}
     for key, reward in function_sections(rs).items():
@@ -27,20 +30,26 @@ def resumed_rules(cfg: DictConfig, checkpoint: Path) -> dict[str, object]:
     if OmegaConf.select(cfg, LEGACY_READING) is None and stored.get(LEGACY_READING, True):
         rules[LEGACY_READING] = True
     environment = EnvironmentSettings.view(rs.get("environment"))
-    if environment.target and environment.add_reward is None and environment.reward_weight == 1:
-        rules[ADD_REWARD] = stored.get(ADD_REWARD, True if version == "0.4" else None)
+    if environment.target and environment.add_reward is None and (environment.reward_weight == 1 or version == "0.5"):
+        rules[ADD_REWARD] = stored.get(ADD_REWARD, {"0.4": True, "0.5": "auto_0.5"}.get(version))
+    if cfg.model.get("own_layers") and not (model := _model_config(common)).get("own_layers"):
+        # Its optimizer state is ordered by the parameters of the layers that it began with.
+        rules |= {"model.own_layers": False, "model.transformer_engine": bool(model.get("transformer_engine", True))}
     return {key: value for key, value in rules.items() if value not in ("auto", None)}
 
 
-def _version_of(checkpoint: Path) -> str:
+def _model_config(common: Mapping[str, Any]) -> Mapping[str, Any]:
+    return (common.get("hyper_parameters") or {}).get("cfg") or {}
+
+
+def _version_of(checkpoint: Path, common: Mapping[str, Any]) -> str:
     """The version that wrote it; "0.4" also stands for earlier ones.
 
     Before 0.6.0, none was stored. The default config of 0.5.0 has a new key, and its logs have another order of keys.
     """
-    common = read_common_state(checkpoint / "common.pt")
     if "rs_version" in common:
         return common["rs_version"]
-    rs = ((common.get("hyper_parameters") or {}).get("cfg") or {}).get("rs") or {}
+    rs = _model_config(common).get("rs") or {}
     if "speculative_samples" in (rs.get("generation") or {}):
         return "0.5"
     run = next((folder.parent for folder in checkpoint.absolute().parents if folder.name == "checkpoints"), None)

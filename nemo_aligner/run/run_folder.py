@@ -6,6 +6,7 @@ become the run's once it has saved weights. Imports neither torch nor NeMo.
     .megatron-rs/settings.yaml   the settings of the newest weights; `<folder>.yaml` is a copy for the user
     .megatron-rs/inputs.json     identifies the code and the data that those weights were trained with
     .megatron-rs/pending.json    both of these for an accepted start that has not saved weights yet
+    .megatron-rs/origin.json     whether the run began before 0.6.0
     .megatron-rs/outputs.json    the record of `Outputs`
 """
 
@@ -13,6 +14,7 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -35,9 +37,10 @@ from nemo_aligner.run.run_lock import LOCK
 
 _STATE = ".megatron-rs"
 _SETTINGS, _INPUTS, _PENDING = "settings.yaml", "inputs.json", "pending.json"
+_ORIGIN, _RELEASED_SETTINGS = "origin.json", "released_settings.yaml"
 _HEADER = "# Written by megatron-rs train, which never replaces this file once it is edited. Checksum: "
 _RELEASED_COMMENTS = ("# These values were chosen automatically", "# To set one yourself")
-_OWN_FOLDERS = (_STATE, ".lock", "checkpoints", "rollouts")
+_OWN_FOLDERS = (_STATE, ".lock", "rollouts")
 
 
 def generated_prompts(folder: Path) -> Path:
@@ -71,6 +74,7 @@ class RunFolder(Claim):
 
     Args:
         output: where the trained model is also written.
+        all_stop_strings: see `add_stop_strings`.
 
     Attributes:
         archive: the trained model, once the run has ended.
@@ -79,7 +83,8 @@ class RunFolder(Claim):
         ConfigError: on entering, also if `output` is taken or is a part of the run.
     """
 
-    def __init__(self, folder: Path, output: Path | None):
+    def __init__(self, folder: Path, output: Path | None, all_stop_strings: bool = False):
+        self.all_stop_strings, self._form = all_stop_strings, " with all stop strings" * all_stop_strings
         super().__init__(folder, folder / _STATE / "outputs.json", "--run")
         self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"
         self._state, self._copy = folder / _STATE, _copy_of_settings(folder)
@@ -110,6 +115,14 @@ class RunFolder(Claim):
         """Where the settings will be: beside the folder, unless a file of the user's is there."""
         return self._copy if self._owns_copy() else self._state / _SETTINGS
 
+    @property
+    def began_before_0_6(self) -> bool:
+        """Whether the run in the folder did. Version 0.6.0 left no word of it, but kept the earlier settings."""
+        if not _has_weights(self.folder):
+            return False
+        by_files = not (self._state / _SETTINGS).exists() or (self._state / _RELEASED_SETTINGS).exists()
+        return _read(self._state / _ORIGIN).get("before_0.6", by_files and earlier_settings(self.folder) is not None)
+
     def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
         """The names of the `inputs` that were different when the newest weights were trained."""
         earlier = _read(self._state / _INPUTS) if _has_weights(self.folder) else {}
@@ -119,6 +132,7 @@ class RunFolder(Claim):
         """Accept a start that resumes at `step`, with these settings as YAML."""
         self.accept()
         if is_first_process():
+            write_atomically(self._state / _ORIGIN, json.dumps({"format": 1, "before_0.6": self.began_before_0_6}))
             self.weights_saved(step)  # an earlier start may have been killed just after a checkpoint
             after_step = step if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
@@ -137,17 +151,21 @@ class RunFolder(Claim):
         text = self._with_header(pending["settings"])
         if self._owns_copy():
             if self._copy.exists() and not (released := self._copy.read_text(encoding="utf-8")).startswith(_HEADER):
-                write_atomically(self._state / "released_settings.yaml", released)  # an edit of a value does not show
+                write_atomically(self._state / _RELEASED_SETTINGS, released)  # an edit of a value does not show
             write_atomically(self._copy, text)
         write_atomically(self._state / _SETTINGS, text)
         write_atomically(self._state / _INPUTS, json.dumps(pending["inputs"]))
         (self._state / _PENDING).unlink()
 
+    @property
+    def _output_is_archive(self) -> bool:
+        return self.output is not None and self.output.resolve() == self.archive.resolve()
+
     def is_exported(self) -> bool:
         """Whether `output`, if there is one, has the model of `archive`."""
-        if self.output is None:
+        if self.output is None or self._output_is_archive:
             return True
-        return self.archive.exists() and self.outputs.holds(self.output, *checksums([self.archive]))
+        return self.archive.exists() and self.outputs.holds(self.output, checksums([self.archive])[0] + self._form)
 
     def export(self, write_folder: Callable[[Path], None]) -> Path | None:
         """Publish the trained model as `output`. Returns where it has gone, or None if there was nothing to write.
@@ -156,15 +174,17 @@ class RunFolder(Claim):
             write_folder: writes the model as a Hugging Face folder at a path that does not exist.
         """
         # An archive that this command has written is hashed while it is exported, as it will hardly have an export yet.
-        if self.output is None or (self._archive_version() == self._archive_before and self.is_exported()):
+        if self.output is None or self._output_is_archive:
+            return None
+        if self._archive_version() == self._archive_before and self.is_exported():
             return None
         is_copy = self.output.suffix == ".nemo"
         with self.outputs.staging(self.output) as staged, hashing([self.archive]) as result:
             shutil.copyfile(self.archive, staged) if is_copy else write_folder(staged)
             (source,) = result()
-            if self.outputs.holds(self.output, source):
+            if self.outputs.holds(self.output, source + self._form):
                 return None
-            return self.outputs.publish(staged, self.output, source, {".": source} if is_copy else None)
+            return self.outputs.publish(staged, self.output, source + self._form, {".": source} if is_copy else None)
 
     def _archive_version(self) -> Version | None:
         return version_of(self.archive) if os.path.isfile(self.archive) else None
@@ -181,11 +201,16 @@ class RunFolder(Claim):
     def _check_output(self, output: Path) -> None:
         place, folder = output.resolve(), self.folder.resolve()
         own = [*(folder / name for name in _OWN_FOLDERS), kept_for(folder), _copy_of_settings(folder)]
-        if folder.is_relative_to(place) or any(map(place.is_relative_to, own)):
+        if self._output_is_archive:
+            return
+        is_checkpoint = place.is_relative_to(folder / "checkpoints") and re.search(
+            r"=|/\.", str(place)[len(str(folder)) :]
+        )
+        if (folder / "checkpoints").is_relative_to(place) or is_checkpoint or any(map(place.is_relative_to, own)):
             raise ConfigError(f"--output {output} overlaps with the run's own files; give another, or another --run")
         if output.suffix == ".nemo" and output.is_dir():
             raise ConfigError(f"--output {output} is a folder; give another name for the archive")
-        if _has_checkpoint(self.folder) and not self._record.exists():
+        if self.began_before_0_6 and not self.outputs.has_record_of(output):
             self._adopt_released_output(output)
         self.claim_output(output)
 

@@ -9,7 +9,7 @@ from nemo_aligner.settings import leaves
 
 _STORED_SECTIONS = (
     *(f"trainer.{key}." for key in TRACKED_TRAINER_KEYS),
-    *(f"model.{key}." for key in (*TRACKED_KEYS, "rs", "peft.lora_tuning")),
+    *(f"model.{key}." for key in (*TRACKED_KEYS, "rs", "peft.lora_tuning", "own_layers", "transformer_engine")),
 )
 _NAMES_CODE = re.compile(r"model\.rs\..*\.(target|tools)(\.\d+)?|.*\.(_target_|cls|trust_remote_code)")
 _LOCAL_FILE = re.compile(r"(\./)?[\w-]+\.py:[\w.]+")

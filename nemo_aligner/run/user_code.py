@@ -8,13 +8,14 @@ from itertools import product
 from omegaconf import DictConfig
 
 from nemo_aligner.environments.pool import EnvironmentPool, pool_of
-from nemo_aligner.environments.settings import KEY, EnvironmentSettings
+from nemo_aligner.environments.settings import KEY, AddReward, EnvironmentSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.formula import reward_in_words
 from nemo_aligner.rewards.function_process import FunctionProcess
+from nemo_aligner.rewards.reasoning_view import UNDECIDED
 from nemo_aligner.rewards.sources import RewardSource, reward_sources, with_environment_reward
 from nemo_aligner.rewards.trial import Records, Tokenize, try_functions
 
@@ -78,7 +79,7 @@ class UserCode(contextlib.ExitStack):
         return self.with_environment_reward(sources, tools, settings.reward_weight, settings.add_reward)
 
     def with_environment_reward(
-        self, sources: dict[str, RewardSource], tools: EnvironmentPool | None, weight: float, is_added: bool | None
+        self, sources: dict[str, RewardSource], tools: EnvironmentPool | None, weight: float, is_added: AddReward
     ) -> dict[str, RewardSource]:
         """The sources with the environment's own reward; `weight` and `is_added` are as in `EnvironmentSettings`.
 
@@ -92,16 +93,18 @@ class UserCode(contextlib.ExitStack):
             return {"environment": replace(*sources.values(), weight=weight)} if is_scaled else sources
         if tools is None or not tools.has_reward or not sources or weight == 0:
             return sources
-        if is_added is None:
+        if is_added in UNDECIDED:
             functions = [self.function(each).signature for each in sources.values() if each.target]
-            is_added = weight != 1 or tools.needs_reward_added(functions)
+            is_added = (is_added is None and weight != 1) or tools.needs_reward_added(functions)
         return with_environment_reward(sources, weight) if is_added else sources
 
     def reward_rules(self, cfg: DictConfig) -> dict[str, object]:
         """What the settings that may be left undecided have come to, by their keys."""
         sources, tools = self.reward_sources(cfg), self.tools(cfg)
         functions = [each for each in sources.values() if each.target not in (None, ENVIRONMENT_REWARD)]
-        rules: dict[str, object] = {f"{each.key}.sees": self.function(each).signature.view for each in functions}
+        rules: dict[str, object] = {
+            f"{each.key}.sees": self.function(each).signature.decided_sees for each in functions
+        }
         if functions and tools is not None and tools.has_reward:
             rules[f"{KEY}.add_reward"] = any(each.target == ENVIRONMENT_REWARD for each in sources.values())
         return rules

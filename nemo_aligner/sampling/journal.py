@@ -14,17 +14,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nemo_aligner.chat.completion import Completion
+from nemo_aligner.rewards.grader_versions import RELEASES, as_in_release
+from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.saved_rollout import SavedRollout
 
 Key = tuple[int, int]  # a rollout's prompt index and number
 
 _BLOCK = 1 << 16
-
-
-def digest(value: object, without: str = "") -> str:
-    """Of the value's `repr`, with the text `without` removed."""
-    return digest_of_text(repr(value).replace(without, ""))
+DISCARDED = "saved rewards are discarded, as the reward's code, options or version have changed; scoring again"
 
 
 def digest_of_text(text: str) -> str:
@@ -44,27 +42,43 @@ class Journal:
     """Written by one process at a time. What has been added survives a kill.
 
     Args:
-        reward: identifies the reward; the scores of any other are ignored.
-        reward_in_0_4: identified the same reward in version 0.4.0, if it still sees what it saw there.
+        reward: its `repr` identifies the reward; the scores of any other are ignored.
     """
 
-    def __init__(self, path: Path, reward: str, reward_in_0_4: str | None = None):
-        self.path, self._reward, self._reward_in_0_4 = path, reward, reward_in_0_4
+    def __init__(self, path: Path, reward: object):
+        self.path, self._reward = path, digest_of_text(repr(reward))
+        self._same_rewards = {self._reward, *(digest_of_text(as_in_release(repr(reward), x)) for x in RELEASES)}
+        # Version 0.4.0 had no name for what its rewards saw.
+        in_0_4 = digest_of_text(as_in_release(repr(reward), "0.4").replace(identity_suffix("as_sent"), ""))
+        self._reward_in_0_4 = None if in_0_4 in self._same_rewards else in_0_4
         self._file: io.BufferedWriter | None = None
 
     def read(self) -> Iterator[Entry]:
         """In the order of writing."""
-        if not self.path.exists():
-            return
-        with open(self.path, "rb") as file:
-            for event in (json.loads(text) for text in file if text.endswith(b"\n")):  # a kill may tear the last one
-                if (line := event.get("response")) is not None:
-                    yield Entry((line["prompt_index"], line["number"]), line)
-                elif "rewards" in event and "format" not in event and event["by"] == self._reward_in_0_4:
-                    yield from (Entry((prompt, number), None, fields) for prompt, number, fields in event["rewards"])
-                elif event.get("by") == self._reward:
-                    for prompt, number, fields in event["rewards"]:
-                        yield Entry((prompt, number), None, fields, "format" not in event)
+        for event in self._events():
+            if (line := event.get("response")) is not None:
+                yield Entry((line["prompt_index"], line["number"]), line)
+            elif self._is_of_this_reward(event):
+                judged_reasoning = "format" not in event and event["by"] in self._same_rewards
+                for prompt, number, fields in event["rewards"]:
+                    yield Entry((prompt, number), None, fields, judged_reasoning)
+
+    def num_discarded(self) -> int:
+        """How many rollouts have a score of another reward, and none of this one."""
+        own, others = set[Key](), set[Key]()
+        for event in self._events():
+            keys = ((prompt, number) for prompt, number, fields in event.get("rewards", ()))
+            (own if self._is_of_this_reward(event) else others).update(keys)
+        return len(others - own)
+
+    def _events(self) -> Iterator[dict[str, Any]]:
+        if self.path.exists():
+            with open(self.path, "rb") as file:
+                yield from (json.loads(text) for text in file if text.endswith(b"\n"))  # a kill may tear the last one
+
+    def _is_of_this_reward(self, event: dict[str, Any]) -> bool:
+        by = event.get("by", "")
+        return by in self._same_rewards or ("format" not in event and by == self._reward_in_0_4)
 
     def saved(self) -> dict[Key, SavedRollout]:
         """The newest line of each rollout, with its scores if it has any."""

@@ -16,6 +16,7 @@ from nemo_aligner.new_process import python
 _LAST_LINES_S = 1.0  # for printing what an ended process has written
 _OF_THE_JOB = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_", "TORCHELASTIC_")
 _LOCAL_RANKS = ("LOCAL_RANK", "SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK")  # the innermost launcher's first
+_FIRST_GPU = "NEMO_ALIGNER_FIRST_GPU"
 _selected_gpu = 0  # by the main thread, when it last started a worker
 
 
@@ -87,7 +88,14 @@ def _worker_environment() -> dict[str, str]:
             place = _own_gpu(cuda) % count
             names = own.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(count)))).split(",")
             own["CUDA_VISIBLE_DEVICES"] = ",".join([names[place], *names[:place], *names[place + 1 :]])
+            own[_FIRST_GPU] = str(place)
     return own
+
+
+def index_in_worker(index: int) -> int:
+    """The index that a worker process has for the GPU with this index in the command that started it."""
+    first = int(os.environ.get(_FIRST_GPU, 0))
+    return 0 if index == first else index + (index < first)
 
 
 def _own_gpu(cuda: ModuleType) -> int:

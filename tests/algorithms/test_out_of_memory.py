@@ -1,5 +1,6 @@
 """An out-of-memory error at any allocation of a step: the step gives the same result, or the run stops cleanly."""
 
+import contextlib
 import gc
 import importlib
 from types import SimpleNamespace
@@ -184,3 +185,25 @@ def test_gradients_that_a_caller_accumulates_are_never_discarded(step):
 )
 def test_errors_of_other_allocators_count(error, expected):
     assert is_out_of_memory(error) == expected
+
+
+def failing_once(function):
+    errors = [torch.OutOfMemoryError()]
+
+    def call(*arguments):
+        if errors:
+            raise errors.pop()
+        return function(*arguments)
+
+    return call
+
+
+def test_loading_the_optimizer_state_and_the_reference_is_retried(step, monkeypatch):
+    actor, events = step.actor, []
+    monkeypatch.setattr(actor._rollout_generator, "release", lambda with_graphs: events.append("freed"))
+    actor.distributed_adam_offload_manager = SimpleNamespace(__exit__=failing_once(lambda *_: events.append("state")))
+    actor.onload_adam_states()
+    monkeypatch.setattr(actor, "_reference", SimpleNamespace(in_use=failing_once(contextlib.nullcontext)))
+    monkeypatch.setattr(actor, "response_logprobs", lambda rollouts: events.append("reference"))
+    actor.reference_logprobs([])
+    assert events == ["freed", "state", "freed", "reference"]

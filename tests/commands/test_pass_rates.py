@@ -1,4 +1,4 @@
-"""`evaluate` shows pass@k only for a reward with a threshold."""
+"""`evaluate` shows pass@k for a reward that has a threshold, or is 0 or 1."""
 
 import pandas as pd
 import pytest
@@ -20,3 +20,9 @@ def test_pass_rates_follow_the_notes(notes, expected):
     rollouts = pd.DataFrame({"prompt": [0, 1], "reward": [0.8999999761581421, 1], "num_tokens": 1, "finished": True})
     _, table = scores({"model": rollouts}, notes)
     assert table.model.get("pass@1", "")[:5] == expected
+
+
+def test_rewards_of_0_and_1_have_pass_rates_without_a_threshold():
+    rollouts = pd.DataFrame({"prompt": [0, 0, 1, 1], "reward": [0, 1, 0, 0], "num_tokens": 1, "finished": True})
+    _, table = scores({"model": rollouts}, {THRESHOLD: None})
+    assert (table.model["pass@1"][:5], table.model["pass@2"][:5]) == ("0.250", "0.500")

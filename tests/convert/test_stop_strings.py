@@ -27,12 +27,13 @@ def export(tiny_hf, tmp_path):
     return folder, tokenizer
 
 
-@pytest.mark.parametrize(
-    ("stop", "last", "needs_tokenizer"), [("<|turn|>", "<|turn|>", False), ("w", "w", False), ("ur fi", "fi", True)]
-)
-def test_generate_stops(export, stop, last, needs_tokenizer):
+@pytest.mark.parametrize("with_all", [False, True])
+@pytest.mark.parametrize(("stop", "last"), [("<|turn|>", "<|turn|>"), ("w", "w"), ("ur fi", "fi")])
+def test_generate_stops(export, stop, last, with_all):
     folder, tokenizer = export
-    add_stop_strings(folder, run_with(stop), tokenizer)
+    add_stop_strings(folder, run_with(stop), tokenizer, with_all)
+    to_pass = json.loads((folder / "generation_config.json").read_text()).get("stop_strings_of_run")
+    options = {"tokenizer": tokenizer, **({} if with_all else {"stop_strings": to_pass})} if to_pass else {}
     ids = tokenizer(TEXT).input_ids
 
     def dictate(tokens, logits):
@@ -40,7 +41,7 @@ def test_generate_stops(export, stop, last, needs_tokenizer):
 
     found = AutoModelForCausalLM.from_pretrained(folder).generate(
         torch.tensor([ids[:1]]), max_new_tokens=len(ids) - 1, logits_processor=LogitsProcessorList([dictate]),
-        **({"tokenizer": tokenizer} if needs_tokenizer else {}),
+        **options,
     )[0].tolist()  # fmt: skip
     assert last in tokenizer.decode(found) and last not in tokenizer.decode(found[:-1])
 
@@ -72,3 +73,20 @@ def test_a_character_that_is_an_added_token_also_stops_within_others(export):
     add_stop_strings(folder, run_with("\n"), tokenizer)
     ids = json.loads((folder / "generation_config.json").read_text())["eos_token_id"]
     assert {tokenizer.decode([each]) for each in ids[1:]} == {"\n", "\n\n"}
+
+
+def test_plain_generate_works_and_the_export_says_what_to_pass(export, log_lines):
+    folder, tokenizer = export
+    add_stop_strings(folder, run_with("</answer>"), tokenizer)
+    assert AutoModelForCausalLM.from_pretrained(folder).generate(torch.tensor([[5]]), max_new_tokens=1).shape == (1, 2)
+    assert "stop=['</answer>']" in log_lines[-1]
+
+
+@pytest.mark.parametrize(("with_all", "expected"), [(False, {"\n", "\n}"}), (True, {"\n", "\n}", '"}\n'})])
+def test_a_server_that_drops_the_eos_token_loses_no_text(export, with_all, expected):
+    folder, tokenizer = export
+    tokenizer.add_tokens(['"}\n', "\n}"])
+    add_stop_strings(folder, run_with("\n"), tokenizer, with_all)
+    config = json.loads((folder / "generation_config.json").read_text())
+    assert {tokenizer.decode([each]) for each in config["eos_token_id"][1:]} == expected
+    assert config.get("stop_strings_of_run") == (None if with_all else ["\n"])

@@ -19,7 +19,7 @@ WAYS = {
     "sent behind it": {"optim": ADAMW, "async_grad_allreduce": False},
     "reduced by megatron-core behind it": {"optim": {**ADAMW, "name": "mcore_distributed_optim"}},
     "reduced by megatron-core in it": {
-        "optim": {**ADAMW, "name": "mcore_distributed_optim", "overlap_grad_sync": True}
+        "optim": {**ADAMW, "name": "mcore_distributed_optim", "overlap_grad_sync": True, "ddp_bucket_size": 999}
     },
 }
 # tokens of each row that the loss depends on; a pack has room for 12
@@ -34,11 +34,15 @@ def in_all_ways(rank: int, nemo_path: str, world_size: int) -> dict[str, tuple]:
         end_layout()
         if world_size > 1:
             found[way, "out of memory"] = main_gradients(nemo_path, world_size, way, failing_pack=1 - rank)
-            end_layout()
+        else:  # one replica retries a backward pass, too
+            found[way, "out of memory"] = main_gradients(nemo_path, 1, way, failing_pack=2, in_backward=True)
+        end_layout()
     return found
 
 
-def main_gradients(nemo_path: str, world_size: int, way: str, failing_pack: int | None = None) -> tuple:
+def main_gradients(
+    nemo_path: str, world_size: int, way: str, failing_pack: int | None = None, in_backward: bool = False
+) -> tuple:
     """This replica's number of packs, the norm of all gradients, and the gradients that its optimizer would use."""
     from megatron.core import parallel_state
     from megatron.core.num_microbatches_calculator import get_num_microbatches
@@ -70,7 +74,11 @@ def main_gradients(nemo_path: str, world_size: int, way: str, failing_pack: int 
             raise torch.OutOfMemoryError
 
     numbers = itertools.count()
-    model._gpt_model.embedding.register_forward_pre_hook(run_out_of_memory)
+    embedding = model._gpt_model.embedding
+    if in_backward:
+        embedding.register_forward_hook(lambda _, __, output: output.register_hook(run_out_of_memory) and None)
+    else:
+        embedding.register_forward_pre_hook(run_out_of_memory)
     reset()
     GRADIENT_RESET.set(reset)
     model.get_loss_and_metrics(share, forward_only=False)
@@ -103,3 +111,9 @@ def test_two_replicas_have_the_gradients_of_one(of_one_and_two, way, fails):
     for gradient, other, exact in zip(first, second, expected, strict=True):
         assert np.array_equal(gradient, other)
         assert np.linalg.norm(gradient - exact) <= 2**-8 * np.linalg.norm(exact)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_backward_pass_that_ran_out_of_memory_is_repeated(of_one_and_two, way):
+    (of_one,), _ = of_one_and_two
+    assert of_one[way, "out of memory"][1] == pytest.approx(of_one[way][1], rel=2**-8)

@@ -91,13 +91,6 @@ def normal() -> Callable[..., torch.Tensor]:
 
 
 @pytest.fixture(scope="session")
-def own_layers():
-    """For tests of our own layers, which are used where Transformer Engine is not installed."""
-    if not INTERPRETED and importlib.util.find_spec("transformer_engine") is not None:
-        pytest.skip("Transformer Engine's layers take the place of ours")
-
-
-@pytest.fixture(scope="session")
 def made_once(tmp_path_factory) -> Callable[[str, Callable[[Path], None]], Path]:
     """`made_once(name, make)`: a path that `make` fills once, even if pytest-xdist runs tests in many processes."""
     folder = tmp_path_factory.getbasetemp()

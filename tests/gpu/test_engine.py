@@ -75,7 +75,6 @@ def test_greedy_tokens_equal_hugging_face_with_rows_ending_and_joining(actor, ti
     assert len(set(replays)) > 2  # graphs for several numbers of rows
 
 
-@pytest.mark.usefixtures("own_layers")
 @pytest.mark.parametrize("kind", ["norms_on_both_sides", "scaled", "experts", "experts with adapters"])
 def test_other_layers_decode_in_graphs_what_their_modules_do(tiny_hf, tmp_path, replays, kind):
     kind, _, adapters = kind.partition(" with ")
@@ -90,7 +89,7 @@ def test_other_layers_decode_in_graphs_what_their_modules_do(tiny_hf, tmp_path, 
     assert found == responses_of(actor.infer(batch)) and replays
 
 
-@pytest.mark.usefixtures("own_layers", "for_hopper")
+@pytest.mark.usefixtures("for_hopper")
 def test_long_rows_with_heads_of_real_size_are_as_exact_in_bf16_as_in_transformers(tmp_path, replays, record_property):
     sizes = {"hidden_size": 1024, "intermediate_size": 2048, "num_attention_heads": 8, "num_key_value_heads": 2}
     save_tiny_llama(tmp_path / "hf", num_hidden_layers=2, max_position_embeddings=1024, initializer_range=0.04, **sizes)

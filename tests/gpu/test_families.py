@@ -10,7 +10,7 @@ from tests.unit import test_families
 RUNS_INTERPRETED = True
 
 
-@pytest.mark.usefixtures("own_layers", "by_kernels")
+@pytest.mark.usefixtures("by_kernels")
 @pytest.mark.parametrize("name", ["gemma2", "gemma3", "phi4_mini", "olmo2", "granite", "smollm3", "qwen3_moe"])
 def test_responses_to_shared_prompts_and_gradients(tmp_path, record_property, name):
     _, reference, actor = converted = test_families.convert_tiny(name, tmp_path)

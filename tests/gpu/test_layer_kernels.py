@@ -193,7 +193,7 @@ def called_kernel(called: list[str], name: str, kernel, *args):
     return kernel(*args)
 
 
-@pytest.mark.usefixtures("own_layers", "by_kernels")
+@pytest.mark.usefixtures("by_kernels")
 @pytest.mark.parametrize("kind", ["llama", *MODELS])
 def test_a_layer(kind, tiny_hf, tiny_nemo, tmp_path, monkeypatch):
     """Gradients of all parameters, without and with frozen ones, against megatron-core's modules."""

@@ -73,7 +73,6 @@ def test_reference_logprobs_equal_those_of_transformers_and_leave_the_weights_in
     assert not any(each.any() for each in actor.parameters())
 
 
-@pytest.mark.usefixtures("own_layers")
 def test_the_backward_pass_stays_in_the_thread_of_its_caller(float32):
     threads = set()
     (gpt_model,) = float32.get_model_module_list()
@@ -98,7 +97,6 @@ def check_errors(packed, padded, exact, record_property) -> None:
     assert not too_large, f"relative errors [packed, padded]: {too_large}"
 
 
-@pytest.mark.usefixtures("own_layers")
 @pytest.mark.parametrize("entries", [logprobs.MAX_CHUNK_ENTRIES, 1000])
 def test_packs_in_float32(float32, tiny_hf, monkeypatch, record_property, entries):
     batch = {key: value.cuda() for key, value in make_batch(ROWS).items()}
@@ -112,21 +110,20 @@ def test_packs_in_float32(float32, tiny_hf, monkeypatch, record_property, entrie
     check_errors(packed, padded, exact, record_property)
 
 
-def load_in_bfloat16(tiny_nemo, kind: str):
+def load_in_bfloat16(tiny_nemo, kind: str, **settings):
     from nemo_aligner.run.setup import init_using_ptl
 
     if kind == "autocast":
-        return load_actor(tiny_nemo, precision="bf16", **SETTINGS)
+        return load_actor(tiny_nemo, precision="bf16", **SETTINGS, **settings)
     optim = {"name": "mcore_distributed_optim", "lr": 1e-3, "weight_decay": 0.0, "betas": [0.9, 0.98]}
     actor = load_actor(
         tiny_nemo, precision="bf16", megatron_amp_O2=True, gradient_as_bucket_view=True,
-        gradient_accumulation_fusion=kind == "O2 fused", optim=OmegaConf.create(optim), **SETTINGS,
+        gradient_accumulation_fusion=kind == "O2 fused", optim=OmegaConf.create(optim), **SETTINGS, **settings,
     )  # fmt: skip
     init_using_ptl(actor.trainer, actor, None, [])
     return actor
 
 
-@pytest.mark.usefixtures("own_layers")
 @pytest.mark.parametrize("kind", ["O2", "O2 fused", "autocast"])
 def test_packs_in_bfloat16(tiny_nemo, of_rounded_weights, monkeypatch, record_property, kind):
     actor = load_in_bfloat16(tiny_nemo, kind)
@@ -171,7 +168,6 @@ def test_norms_in_bfloat16_compute_in_float32(name):
     torch.testing.assert_close(ours.double(), expected, rtol=2**-8, atol=2**-12)
 
 
-@pytest.mark.usefixtures("own_layers")
 def test_nothing_in_the_loop_over_packs_makes_the_host_wait(tiny_nemo, monkeypatch):
     """Anything that made it wait would raise an error showing where."""
     actor = load_in_bfloat16(tiny_nemo, "O2 fused")

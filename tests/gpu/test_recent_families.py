@@ -16,7 +16,7 @@ from tests.tiny import load_actor, prompts_of
 from tests.unit.test_families import convert_tiny
 
 RUNS_INTERPRETED = True
-pytestmark = pytest.mark.usefixtures("own_layers", "by_kernels")
+pytestmark = pytest.mark.usefixtures("by_kernels")
 NEEDS_FLA = pytest.mark.skipif(dispatch.linear_attention_problem() is not None, reason="needs fla-core")
 
 

@@ -1,15 +1,10 @@
-"""Transformer Engine's layers, where it is installed: NeMo builds them, and they are used to train and generate.
-
-With Transformer Engine, all other tests in this folder that load a model also use these layers, except tests of our own
-layers (`own_layers`).
-"""
+"""Transformer Engine's layers, for a model that asks for them: NeMo builds them, and they train and generate."""
 
 import importlib.util
 from types import SimpleNamespace
 
 import pytest
 import torch
-from nemo.collections.nlp.models.language_modeling import megatron_gpt_model
 from transformers import LlamaForCausalLM
 
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
@@ -27,14 +22,14 @@ pytestmark = pytest.mark.skipif(
 @pytest.fixture(scope="module")
 def actor(tiny_nemo):
     """Loaded from an archive that was written on a CPU without Transformer Engine."""
-    return load_actor(tiny_nemo, rs={"length_params.max_length": 32, "sampling_params.end_strings": []}, **SETTINGS)
+    rs = {"length_params.max_length": 32, "sampling_params.end_strings": []}
+    return load_actor(tiny_nemo, rs=rs, own_layers=False, **SETTINGS)
 
 
 def test_nemo_builds_the_layers(actor):
     from megatron.core.extensions import transformer_engine
     from megatron.core.transformer.transformer_layer import TransformerLayer
 
-    assert megatron_gpt_model.get_specs.__module__ == megatron_gpt_model.__name__
     for layer in actor.model.decoder.layers:
         attention, mlp = layer.self_attention, layer.mlp
         assert type(layer) is TransformerLayer
@@ -60,7 +55,7 @@ def training_step_of_hf(tiny_hf, gpt_model, dtype: torch.dtype):
 
 
 def test_training_in_bfloat16_is_as_exact_as_hugging_face(tiny_nemo, tiny_hf, record_property, log_lines):
-    actor = load_in_bfloat16(tiny_nemo, "O2")
+    actor = load_in_bfloat16(tiny_nemo, "O2", own_layers=False)
     loss, gradients = training_step(actor, packing=True)
     assert "training: packing does not support TEDotProductAttention; falling back to padded rows" in "\n".join(
         log_lines

@@ -1,8 +1,10 @@
 """What happens around a kernel: the fallback to torch, and the note while it compiles."""
 
+import contextlib
 import sys
 from types import SimpleNamespace
 
+import pytest
 import torch
 
 from nemo_aligner.layers import compile_notes, dispatch
@@ -48,3 +50,16 @@ def test_only_long_compilation_is_announced(monkeypatch):
     assert not notes
     load(20, 2)
     assert len(notes) == 2 and "compiling" in notes[0]
+
+
+@pytest.mark.parametrize("module, falls_back", [("triton.compiler.compiler", True), ("triton.runtime.jit", False)])
+def test_a_runtime_error_falls_back_only_if_it_is_the_compilers(monkeypatch, module, falls_back):
+    def double(x):
+        return 2 * x
+
+    exec("def double(x):\n    raise RuntimeError('failed')", kernels := {"__name__": module})
+    modules = {"triton": SimpleNamespace(TritonError=KeyError), "ours": SimpleNamespace(**kernels)}
+    monkeypatch.setattr(dispatch, "has_kernels", lambda x: True)
+    monkeypatch.setattr(dispatch, "_module", modules.get)
+    with contextlib.nullcontext() if falls_back else pytest.raises(RuntimeError):
+        assert dispatch.with_kernel(double, "ours")(torch.tensor(1)) == 2

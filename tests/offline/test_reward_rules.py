@@ -122,3 +122,11 @@ def as_released(folder, is_0_4):
         (folder / name).unlink()
     job = json.loads((folder / "job.json").read_text())
     (folder / "job.json").write_text(json.dumps({key: job[key] for key in job if not is_0_4 or key != "--extra-body"}))
+
+
+def test_discarded_rewards_are_announced(cli):
+    write("r.jsonl", [{"question": "q", "response": "2", "answer": n // 20} for n in range(80)])
+    Path("broken").touch()
+    cli("score r.jsonl --reward mine.py:even", code=1)
+    assert "discarded" not in cli("score r.jsonl --reward mine.py:even", code=1)
+    assert "saved rewards are discarded" in cli("score r.jsonl --reward mine.py:length")

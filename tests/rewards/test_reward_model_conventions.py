@@ -318,3 +318,8 @@ def test_a_batch_that_runs_out_of_memory_is_scored_in_halves(tmp_path):
     model._model.register_forward_pre_hook(fits_two, with_kwargs=True)
     model._reserve_memory()
     assert model.rewards_of(texts) == pytest.approx(expected, abs=1e-5) and len(set(expected)) == 5
+
+
+def test_a_decoder_builds_no_kv_cache(tmp_path):
+    model = RewardModel(str(save_decoder(tmp_path, TURNS)))._model
+    assert model(torch.tensor([[5, 6]])).past_key_values is None

@@ -278,3 +278,23 @@ def test_top_p_and_nccl_are_planned(machine):
     configs = (planned("Llama-3.1-8B", lora=True, **flags) for flags in ({"devices": 1}, {"top_p": 0.95}))
     plain, filtered = (memory.memory_of_run(cfg.model, cfg) for cfg in configs)
     assert filtered.graphs - plain.graphs >= 512 * 128_256 * 4 and plain.communication == 0 < filtered.communication
+
+
+def test_a_refusal_names_the_memory_that_is_accepted(machine, monkeypatch):
+    machine(1, 24)
+    with pytest.raises(ConfigError) as refusal:
+        planned("Llama-3.1-8B")
+    monkeypatch.setitem(GPUS, "named", int(re.search(r"takes (\d+) GiB", str(refusal.value))[1]))
+    monkeypatch.setitem(GPUS, "less", 0.9 * GPUS["named"])
+    machine(1, "named")
+    planned("Llama-3.1-8B")
+    machine(1, "less")
+    with pytest.raises(ConfigError):
+        planned("Llama-3.1-8B")
+
+
+def test_cuda_graphs_are_planned_for_as_many_sequences_as_the_engine_runs(machine):
+    machine(1, 141)
+    cfg = planned("Llama-3.1-8B", lora=True)
+    few = planned("Llama-3.1-8B", "model.rs.generation.max_rows_in_flight=512", lora=True)
+    assert memory.memory_of_run(cfg.model, cfg).graphs > 2 * memory.memory_of_run(few.model, few).graphs

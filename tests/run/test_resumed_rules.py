@@ -19,8 +19,8 @@ DECIDED = {"rs_version": "0.6.0", "rs_settings": {**STORED, SEES: "answer", ADDS
     ("common", "logged", "flags", "expected"),
     [
         ({}, ["num_tokens", "finished"], {}, ("full", True)),
-        ({}, ["finished", "num_tokens"], {}, ("auto_0.5", None)),
-        (OF_0_5, [], {}, ("auto_0.5", None)),
+        ({}, ["finished", "num_tokens"], {}, ("auto_0.5", "auto_0.5")),
+        (OF_0_5, [], {}, ("auto_0.5", "auto_0.5")),
         (DECIDED, [], {}, ("answer", False)),
         (DECIDED, [], {"reward_sees": ["full"], "environment_weight": 1.0}, ("full", True)),
     ],

@@ -182,7 +182,8 @@ def test_transformer_engine_is_replaced_only_if_missing_on_a_cpu_or_lacking_some
     monkeypatch.setattr(utils, "MixedFusedRMSNorm", dict)
     no_transformer_engine.apply(lambda config: "ours", lambda config: needs_ours, (list,))
     is_ours = on_cpu or not is_there
-    assert megatron_gpt_model.get_specs("", object(), False) == ("ours" if is_ours or needs_ours else "of NeMo")
+    assert megatron_gpt_model.get_specs("", object(), True) == ("ours" if is_ours or needs_ours else "of NeMo")
+    assert megatron_gpt_model.get_specs("", object(), False) == "ours"  # NeMo's local layers have no RMSNorm
     assert nlp_model.get_megatron_pretrained_bert_models() == ([] if is_ours else ["bert"])
     assert isinstance([], utils.MixedFusedRMSNorm) and isinstance({}, utils.MixedFusedRMSNorm)
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -141,3 +142,12 @@ def test_commands_on_two_ranks(tiny_nemo, launcher, arguments, expected):
     printed = "".join(job.communicate())
     assert job.returncode == 0, printed
     assert set(loaded()) == expected and ("--reward-workers" in flags or len(loaded()) == len(expected))
+
+
+@pytest.mark.parametrize("rank", range(4))
+def test_an_index_names_the_same_gpu_on_every_rank(selected, monkeypatch, rank):
+    monkeypatch.setenv("LOCAL_RANK", str(rank))
+    for name, value in process._worker_environment().items():
+        monkeypatch.setenv(name, value)
+    visible = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
+    assert [visible[process.index_in_worker(index)] for index in range(4)] == list("0123")

@@ -1,6 +1,6 @@
 """NeMo 2.0.0 without Transformer Engine: where it is not installed, and on a CPU, where its modules cannot be built.
 
-The same for single models whose layers NeMo cannot build with it.
+The same for models that do not ask for it, and for those whose layers NeMo cannot build with it.
 
 Removal: with a NeMo whose GPT model can be built from megatron-core's local modules alone.
 """
@@ -10,6 +10,12 @@ from collections.abc import Callable
 
 from nemo_aligner import device
 from nemo_aligner.log import log
+
+
+def _needs_transformer_engine(config: object) -> bool:
+    """Whether a `TransformerConfig` has a feature that only its layers have."""
+    has_context_parallelism = getattr(config, "context_parallel_size", 1) > 1
+    return bool(getattr(config, "fp8", None) or getattr(config, "tp_comm_overlap", False) or has_context_parallelism)
 
 
 def apply(get_block_spec: Callable, is_beyond_nemo: Callable, norms: tuple[type, ...]) -> None:
@@ -33,6 +39,8 @@ def apply(get_block_spec: Callable, is_beyond_nemo: Callable, norms: tuple[type,
     def get_specs(spec_name, transformer_config=None, use_te=True, hyena_cfg=None):
         """NeMo's builds all specs, whichever is requested, and some need Transformer Engine."""
         needs_ours = transformer_config is not None and is_beyond_nemo(transformer_config)
+        if spec_name in ("", "te_gpt") and not _needs_transformer_engine(transformer_config):
+            needs_ours |= not use_te or getattr(transformer_config, "own_layers", False)
         if not (is_missing() or needs_ours):
             return specs_of_nemo(spec_name, transformer_config, use_te, hyena_cfg)
         if spec_name not in ("", "te_gpt"):

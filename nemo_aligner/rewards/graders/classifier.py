@@ -12,6 +12,7 @@ from pydantic.dataclasses import dataclass
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.model_inputs import Chat, Encoding, InputOptions, ModelInputs, Reads
 from nemo_aligner.rewards.texts import whole_chat
+from nemo_aligner.workers.process import index_in_worker
 
 # Batches are sorted by length, so small ones have less padding. A CPU gains nothing from large ones.
 _BATCH_TOKENS_ON_CPU, BATCH_TOKENS = 384, 8192
@@ -156,4 +157,6 @@ class RewardModel(Grader):
         import torch
 
         device = torch.device(self.device or ("cuda" if torch.cuda.is_available() else "cpu"))
+        if device.type == "cuda" and device.index is not None:
+            device = torch.device("cuda", index_in_worker(device.index))
         return self._files.model(self._tokenizer, torch.float32 if device.type == "cpu" else "auto").to(device)

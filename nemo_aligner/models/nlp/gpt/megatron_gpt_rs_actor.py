@@ -31,6 +31,7 @@ from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.data.nlp.prompt_tokens import beginning_in_words, prompt_ids
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.distributed.out_of_memory import Backoff
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import check_end_strings
 from nemo_aligner.generation.kv_cache import usable_memory
@@ -102,6 +103,10 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self._rollout_generator = RolloutGenerator(self, GenerationSettings.of(cfg.rs.get("generation")))
         self._training = TrainingSettings.of(cfg.rs.get("training"))
         self._packed_passes = PackedPasses(self)
+        self._loading_backoff = Backoff(
+            "loading the optimizer state or the reference policy ran out of memory; retrying without the CUDA graphs",
+            self.free_spare_memory,
+        )
         self.seed_sampling()
         self.rs_trainer_state: dict[str, int] | None = None
         self.rs_settings: dict | None = None  # settings that determine the run's results; set by `init_using_ptl`
@@ -276,8 +281,14 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """Raises RuntimeError unless `rs.selection.kl_penalty` was set when the optimizer was built."""
         if self._reference is None:
             raise RuntimeError("there is no reference policy: set model.rs.selection.kl_penalty before training starts")
-        with self._reference.in_use():
+        with contextlib.ExitStack() as stack:
+            reference = self._reference
+            self._with_room(lambda: stack.enter_context(reference.in_use()))
             return self.response_logprobs(rollouts)
+
+    def _with_room(self, load: Callable[[], object]) -> None:
+        """Copy tensors to the GPU with `load`; after an out-of-memory error, once more with all spare memory."""
+        self._loading_backoff.retry(load, can_halve=lambda: False, undo=lambda: None)
 
     def _is_packing(self) -> bool:
         """Whether to train on packs instead of padded rows; logs once if packing is configured but unsupported."""
@@ -626,8 +637,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def onload_adam_states(self) -> None:
         """Bring offloaded optimizer states back to the device."""
-        if self.distributed_adam_offload_manager is not None:
-            self.distributed_adam_offload_manager.__exit__(None, None, None)
+        if (manager := self.distributed_adam_offload_manager) is not None:
+            self._with_room(lambda: manager.__exit__(None, None, None))
             self.distributed_adam_offload_manager = None
         self._is_prefetching_states = False
 

@@ -1,0 +1,45 @@
+"""Puts a complete folder in its place, also on a mounted bucket, which cannot rename a folder."""
+
+import contextlib
+import errno
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+TAKEN = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR)  # errors of linking and renaming
+_CONFIGS = ("config.json", "adapter_config.json")
+
+
+@contextlib.contextmanager
+def appearing_at(path: Path) -> Iterator[Path]:
+    """Context manager for an empty folder, which becomes `path` if there was no error."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=path.parent) as workspace:
+        (folder := Path(workspace, path.name)).mkdir()
+        yield folder
+        if not rename_folder(folder, path):
+            move_files(folder, path, shutil.move)
+
+
+def rename_folder(folder: Path, place: Path) -> bool:
+    """Returns False if the file system cannot; `place` is then an empty folder.
+
+    Raises:
+        OSError: with one of `TAKEN`, if anything but an empty folder is there.
+    """
+    try:
+        folder.rename(place)
+    except OSError as error:
+        if error.errno in TAKEN:
+            raise
+        place.mkdir(exist_ok=place.is_dir() and not any(place.iterdir()))
+        return False
+    return True
+
+
+def move_files(folder: Path, place: Path, move: Callable[[Path, Path], object]) -> None:
+    """The config goes last, so that nobody loads the model before it is complete."""
+    for file in sorted(filter(Path.is_file, folder.rglob("*")), key=lambda file: file.name in _CONFIGS):
+        (target := place / file.relative_to(folder)).parent.mkdir(parents=True, exist_ok=True)
+        move(file, target)

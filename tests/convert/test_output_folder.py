@@ -1,0 +1,62 @@
+"""`convert` publishes on a mounted bucket, and knows its own archive by the weights."""
+
+import errno
+import os
+import shutil
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+from typer.testing import CliRunner
+
+from nemo_aligner.commands.main import app
+from nemo_aligner.convert.output_folder import appearing_at
+
+
+def convert(*arguments) -> int:
+    return CliRunner().invoke(app, ["convert", *map(str, arguments)], catch_exceptions=False).exit_code
+
+
+@pytest.fixture(params=[errno.ENOSYS, errno.EPERM, errno.EXDEV])
+def bucket(request, monkeypatch):
+    def refusing_folders(rename):
+        def call(source, target, **options):
+            if os.path.isdir(source):
+                raise OSError(request.param, os.strerror(request.param))
+            return rename(source, target, **options)
+
+        return call
+
+    def link(*_, **__):
+        raise OSError(errno.EPERM, "no hard links")
+
+    for name in ("rename", "replace"):
+        monkeypatch.setattr(os, name, refusing_folders(getattr(os, name)))
+    monkeypatch.setattr(os, "link", link)
+
+
+@pytest.mark.usefixtures("bucket")
+def test_an_export_to_a_bucket(tiny_nemo, tiny_hf, tmp_path):
+    assert convert(tiny_nemo, tmp_path / "out") == 0 and os.listdir(tmp_path) == ["out"]
+    found, expected = (AutoModelForCausalLM.from_pretrained(x).state_dict() for x in (tmp_path / "out", tiny_hf))
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("bucket")
+def test_a_folder_that_has_appeared_in_a_bucket_is_kept(tmp_path):
+    with pytest.raises(FileExistsError), appearing_at(tmp_path / "out") as folder:
+        (folder / "config.json").write_text("ours")
+        (tmp_path / "out").mkdir()
+        (tmp_path / "out/config.json").write_text("theirs")
+    assert (tmp_path / "out/config.json").read_text() == "theirs"
+
+
+def test_an_archive_is_replaced_from_a_moved_model_but_not_from_another(tiny_hf, tmp_path):
+    archive = tmp_path / "model.nemo"
+    assert convert(tiny_hf, archive) == 0
+    assert convert(shutil.copytree(tiny_hf, tmp_path / "moved"), archive) == 0
+    other = AutoModelForCausalLM.from_pretrained(tiny_hf)
+    torch.nn.init.zeros_(other.model.norm.weight)
+    other.save_pretrained(shutil.copytree(tiny_hf, tmp_path / "other"))
+    before = archive.read_bytes()
+    assert convert(tmp_path / "other", archive) == 2 and archive.read_bytes() == before

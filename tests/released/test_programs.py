@@ -1,0 +1,81 @@
+"""A script observes of today's commands what it observed of each release's; see `programs.py`."""
+
+import json
+import shutil
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.distributed.launch import environment, run_forked
+from tests.released.programs import PAUSED, PROGRAMS, UPGRADES, breaks, finish_upgrade, run_program, write_inputs
+from tests.tiers import NEWEST_RELEASE, slow_except
+
+
+def observed_of(archive: Path) -> dict[str, list[dict]]:
+    with tarfile.open(archive) as files:
+        return json.load(files.extractfile("./observed.json"))
+
+
+ARCHIVES = {path.parent.name: path for path in sorted(Path(__file__).parent.glob("*/programs.tar.xz"))}
+OBSERVED = {version: observed_of(path) for version, path in ARCHIVES.items()}
+STORED = [f"{version} {name}" for version, of in OBSERVED.items() for name in of if name in UPGRADES]
+
+
+def run(arguments: list[str], folder: Path) -> tuple[int, str]:
+    words = [sys.executable, Path(sys.executable).with_name("megatron-rs"), *arguments]
+    done = run_forked(words, {**environment(), "COLUMNS": "200"}, folder)
+    return done.returncode, done.stdout + done.stderr
+
+
+def all_breaks(expected: list[dict], found: list[dict], any_code: bool) -> list[str]:
+    return [each for pair in zip(expected, found, strict=True) for each in breaks(*pair, any_code)]
+
+
+def unpacked(version: str, name: str, folder: Path) -> Path:
+    with tarfile.open(ARCHIVES[version]) as archive:
+        archive.extractall(folder, filter="data")
+    for record in (folder / name).glob("*/output.json"):  # it identifies an output by path and modification time
+        outputs = (folder / name / Path(path).name for path in json.loads(record.read_text()))
+        record.write_text(json.dumps({str(path): path.stat().st_mtime_ns for path in outputs}))
+    return folder / name
+
+
+@pytest.fixture(scope="module")
+def inputs(tmp_path_factory):
+    write_inputs(folder := tmp_path_factory.mktemp("inputs"), run)
+    return folder
+
+
+@pytest.mark.parametrize("name", slow_except(list(PROGRAMS), "datasets"))
+def test_a_program_of_any_release_works(inputs, tmp_path, name):
+    found = list(run_program(name, shutil.copytree(inputs, tmp_path / "work"), run))
+    for version, observed in OBSERVED.items():
+        if name in observed:
+            missed = all_breaks(observed[name], found, any_code=version == NEWEST_RELEASE)
+            assert not missed, (version, [each["output"][-600:] for each in found])
+
+
+@pytest.mark.parametrize("stored", slow_except(STORED, "8518ac0 judged job"))
+def test_work_ends_after_an_upgrade_as_in_the_release_that_began_it(tmp_path, stored):
+    version, name = stored.split(" ", 1)
+    found = list(finish_upgrade(name, unpacked(version, name, tmp_path), run))
+    assert not all_breaks(OBSERVED[version][name], found, any_code=True), [each["output"][-1500:] for each in found]
+
+
+def test_the_comparison_finds_what_0_6_broke():
+    before, after = OBSERVED["8518ac0"], OBSERVED["0a56f50"]
+    missed = "\n".join(each for name in before for each in all_breaks(before[name], after[name], any_code=False))
+    for sign in ("no row pass@4", "works with plain generate", "final.nemo: exit code 2", ": exit code 75, not 0"):
+        assert sign in missed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("version", "flags", "code"),
+    [("8518ac0", "trainer.rs.legacy_exit_codes=False", 75), ("0a56f50", "trainer.rs.legacy_exit_codes=True", 0)],
+)
+def test_a_setting_gives_the_other_exit_code_of_a_pause(tmp_path, version, flags, code):
+    found, output = run([*PAUSED.split(), flags], unpacked(version, "paused run", tmp_path))
+    assert found == code and "steps remain" in output, output
