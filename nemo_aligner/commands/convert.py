@@ -1,6 +1,9 @@
 """Conversion in the direction that the names tell."""
 
+import contextlib
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
@@ -18,17 +21,11 @@ from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.run.claim import explaining_a_full_disk, report_displaced
 from nemo_aligner.run.command_line import exit_on_config_error
 from nemo_aligner.run.outputs import Outputs
-from nemo_aligner.run.pretrained import as_archive
+from nemo_aligner.run.pretrained import as_archive, is_checkpoint, locate
 from nemo_aligner.run.pretrained_config import stored_config
 from nemo_aligner.run.quiet_terminal import show_only_notes
-from nemo_aligner.run.trained import beginning_of
+from nemo_aligner.run.trained import base_and_adapters
 from nemo_aligner.terminal import console
-
-
-def _start_of(source: Path) -> Path | None:
-    """For a run or a checkpoint, the model that it started from: merging its adapters forgets what that one omitted."""
-    checkpoint = next(source.glob("checkpoints/*/common.pt"), source / "common.pt")
-    return beginning_of(checkpoint.parent) if checkpoint.exists() else None
 
 
 @exit_on_config_error()
@@ -76,7 +73,7 @@ def _export(
     original: Path | None,
     all_stop_strings: bool,
 ) -> None:
-    with as_archive(source) as archive:
+    with _as_archives(source, lora) as (archive, lora):
         are_adapters = lora is None and holds_adapters(archive)
         if original is not None and are_adapters:
             with as_archive(original) as base:
@@ -87,11 +84,23 @@ def _export(
             export_adapters(archive, target, precision)
         else:
             nemo_to_hf.export(archive, target, precision, lora and str(lora), tokenizer, all_stop_strings)
-            nemo_to_hf.mention_omitted(stored_config(_start_of(source) or archive))
+            nemo_to_hf.mention_omitted(stored_config(archive))
+
+
+@contextlib.contextmanager
+def _as_archives(source: Path, lora: Path | None) -> Iterator[tuple[Path, Path | None]]:
+    """The model and the adapters to merge into it. Those of a run stay apart, as they have its stop strings."""
+    path = locate(source)
+    if lora is None and is_checkpoint(path):
+        with base_and_adapters(path) as archives:
+            yield archives
+    else:
+        with as_archive(path) as archive:
+            yield archive, lora
 
 
 def _is_conversion_of(source: Path, archive: Path) -> bool:
-    """Whether the archive names this source as its own, or has its weights. A trained model has the section `rs`."""
+    """Whether the archive names this source, or names none and has its weights and tokenizer, and is not trained."""
     if not archive.is_file():
         return False
     try:
@@ -100,12 +109,18 @@ def _is_conversion_of(source: Path, archive: Path) -> bool:
             cfg = found.config()
         if "rs" in cfg:
             return False
-        if isinstance(model, HFFolder) and OmegaConf.select(cfg, "hf_base_model.name") == model.origin()["name"]:
-            return True
+        if name := OmegaConf.select(cfg, "hf_base_model.name"):
+            return isinstance(model, HFFolder) and name == model.origin()["name"]
         if nemo_to_hf.differing_settings(cfg, model.config.settings()):
             return False
         with opened(archive) as found:
+            if _of_tokenizer(nemo_to_hf.stored_tokenizer(found, archive)) != _of_tokenizer(model.tokenizer()):
+                return False
             tensors = nemo_to_hf.hf_tensors(found, model.config.family, model.config.hf.vocab_size, None)
             return all(torch.equal(stored, model.tensor(name).to(stored.dtype)) for name, stored in tensors)
     except ValueError:  # one of them is no model
         return False
+
+
+def _of_tokenizer(tokenizer: Any) -> tuple:
+    return tokenizer.get_vocab(), tokenizer.chat_template, tokenizer.eos_token

@@ -3,6 +3,7 @@
 import functools
 import json
 import shutil
+import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 
-from nemo_aligner.checkpoint.archive import opened
+from nemo_aligner.checkpoint.archive import Checkpoint, opened
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.compat.transformers.configs import build_config
 from nemo_aligner.convert.config_values import ROPE_KEYS, flat_values
@@ -334,6 +335,12 @@ def _write_tokenizer(source: Path, cfg: DictConfig, folder: Path) -> PreTrainedT
         raise ConfigError(f"--tokenizer: {error}") from error
     pack_tokenizer(tokenizer, folder, unusable)
     return PreTrainedTokenizerFast.from_pretrained(folder)
+
+
+def stored_tokenizer(archive: Checkpoint, path: Path) -> PreTrainedTokenizerFast:
+    """The tokenizer of the archive at `path`. Raises ConfigError if it holds none in Hugging Face's format."""
+    with tempfile.TemporaryDirectory() as folder:
+        return _copy_tokenizer(archive.folder, archive.config().tokenizer, Path(folder), path)
 
 
 def _copy_tokenizer(archive_folder: Path, cfg: DictConfig, folder: Path, path: Path) -> PreTrainedTokenizerFast:

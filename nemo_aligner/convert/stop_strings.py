@@ -62,9 +62,10 @@ def _with_stop_strings(config: dict[str, Any], strings: list[str], tokenizer: An
     config |= {key: value for key, value in optional.items() if value}
     if uncovered:
         arguments = "" if with_all else f"stop_strings={uncovered}, "
+        where = "" if with_all else "; --all-stop-strings puts them in the generation config"
         log.warning(
             f"to stop where the run did, pass stop={uncovered} to vLLM or SGLang, and in transformers call "
-            f"generate(..., {arguments}tokenizer=tokenizer); generation_config.json lists them as {_STRINGS_OF_RUN}"
+            f"generate(..., {arguments}tokenizer=tokenizer){where}"
         )
     return config
 

@@ -30,8 +30,13 @@ def failure_of(rollouts: Iterable[Rollout]) -> str | None:
         if sampling_failed(rollout):
             return rollout.parsed.error
         if SCORING_FAILED in rollout.details:
-            return f"{_OF_REWARD}the reward function {rollout.details[SCORING_FAILED]}"
+            return scoring_failure(rollout.details[SCORING_FAILED])
     return None
+
+
+def scoring_failure(reason: object) -> str:
+    """As `failure_of`, for the value of `SCORING_FAILED`."""
+    return f"{_OF_REWARD}the reward function {reason}"
 
 
 def plain_reason(reason: str) -> str:

@@ -1,12 +1,11 @@
 """Recognizes the outputs of a `generate` job from before 0.6.0, which kept no record of them.
 
-Rewards and selection may have changed since, so the files are compared with the saved responses and with each other.
+The reward may have changed since, so each row is compared with the saved responses and with all rewards that they had.
 """
 
+import json
 import tempfile
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import groupby, zip_longest
 from operator import itemgetter
@@ -16,36 +15,98 @@ from typing import Any
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.original_columns import ORIGINAL
 from nemo_aligner.offline.dataset import write_dataset
-from nemo_aligner.offline.selecting import identity
+from nemo_aligner.offline.failures import SCORING_FAILED, plain_reason, scoring_failure
 from nemo_aligner.offline.settings import DatasetSettings
 from nemo_aligner.offline.work_folder import WorkFolder
 from nemo_aligner.offline.writing import text_digest
-from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
-from nemo_aligner.sampling.rollout_lines import from_line
+from nemo_aligner.rollout import NO_TOKENS, PART_PREFIX, Prompt, Rollout
+from nemo_aligner.sampling.rollout_lines import as_line, from_line
 
 Groups = Callable[[], Iterable[Sequence[Rollout]]]
-_OF_A_FAILURE = {"prompt_index", "reason", "record"}
 
 
 def own_outputs(
     paths: Mapping[str, Path | None], work: WorkFolder, saved: Groups, selection: DatasetSettings
 ) -> Iterator[Path]:
-    """Those that have exactly what the job can have written; a file that someone has edited is not among them.
+    """Those that have only what the job can have written; a file that someone has edited is not among them.
+
+    Nor is a dataset of another selection, which cannot be told from one that someone has filtered.
 
     Args:
         paths: of the "rollouts", the "dataset" and the list of "failed" prompts.
         saved: the job's rollouts with their present rewards.
     """
     rollouts, dataset, failed = (paths[kind] for kind in ("rollouts", "dataset", "failed"))
-    failures: set[int] = set()
-    if failed is not None and _holds(lambda: all(row.keys() == _OF_A_FAILURE for row in _rows(failed))):
-        failures = {row["prompt_index"] for row in _rows(failed)}
+    if not any(path is not None and path.is_file() for path in paths.values()):
+        return
+    written = _Written(work, saved)
+    if failed is not None and _holds(lambda: all(map(written.has_failure, _rows(failed)))):
         yield failed
-    if rollouts is not None and _holds(lambda: _has_saved_responses(rollouts, work, failures)):
+    if rollouts is not None and _holds(lambda: written.has_responses(_rows(rollouts))):
         yield rollouts
         saved = partial(_groups_of, rollouts)  # with the rewards of then
-    if dataset is not None and _holds(lambda: any(_gives(saved, x, dataset) for x in _selections(dataset, selection))):
+    if dataset is not None and _holds(lambda: _gives(saved, selection, dataset)):
         yield dataset
+
+
+class _Written:
+    """The digests of all that a job can have written, under any of its rewards."""
+
+    def __init__(self, work: WorkFolder, saved: Groups):
+        self._digests: set[bytes] = set()
+        self._answered: set[int] = set()
+        failures = {(line["prompt_index"], line["error"]) for line in work.lines() if line.get("error")}
+        for index, number, fields in work.all_scores():
+            self._add(index, number, fields)
+            if reason := (fields.get("details") or {}).get(SCORING_FAILED):
+                failures.add((index, scoring_failure(reason)))
+        for rollout in (rollout for group in saved() for rollout in group):
+            index, number, line = rollout.prompt.index, rollout.number, as_line(rollout)
+            self._add(index, _without_originals(line["record"]))
+            for part in (_response_of(line), rollout.score_fields(), {"reward": None}):
+                self._add(index, number, part)
+            self._answered.add(index)
+            failures |= {(index, rollout.parsed.error)} if rollout.parsed.error else set()
+        for index, reason in failures:
+            self._add(index, plain_reason(reason))
+            self._answered.discard(index)
+
+    def has_failure(self, row: dict[str, Any]) -> bool:
+        index = row["prompt_index"]
+        return len(row) == 3 and self._has(index, row["reason"]) and self._has(index, row["record"])
+
+    def has_responses(self, rows: Iterable[dict[str, Any]]) -> bool:
+        """Whether each row is known, and no prompt or earlier response is missing unless the prompt has failed."""
+        numbers: dict[int, list[int]] = {index: [] for index in self._answered}
+        for row in rows:
+            index, number, scores = row["prompt_index"], row["number"], {x: row[x] for x in filter(_is_score, row)}
+            is_saved = self._has(index, number, _response_of(row)) and self._has(index, number, scores)
+            if not (is_saved and self._has(index, row["record"])):
+                return False
+            numbers.get(index, []).append(number)
+        return all(of and of == [*range(len(of))] for of in numbers.values())
+
+    def _add(self, *parts: object) -> None:
+        self._digests.add(_digest(parts))
+
+    def _has(self, *parts: object) -> bool:
+        return _digest(parts) in self._digests
+
+
+def _digest(parts: object) -> bytes:
+    return text_digest(json.dumps(parts, sort_keys=True, default=str))
+
+
+def _is_score(key: str) -> bool:
+    return key in ("reward", "details") or key.startswith(PART_PREFIX)
+
+
+def _response_of(line: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in line.items() if key != "record" and not _is_score(key)}
+
+
+def _without_originals(row: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in row.items() if key != ORIGINAL}
 
 
 def _holds(check: Callable[[], bool]) -> bool:
@@ -62,39 +123,13 @@ def _rows(path: Path) -> Iterator[dict[str, Any]]:
     return iter(RecordFile(str(path)))
 
 
-def _has_saved_responses(path: Path, work: WorkFolder, failures: set[int]) -> bool:
-    """Whether each row is a saved response, and no prompt or earlier response is missing unless it has failed."""
-    saved = {_key(line) for line in work.lines() if "response" in line}
-    numbers: dict[int, list[int]] = {index: [] for index, _, _ in saved}
-    for row in _rows(path):
-        if _key(row) not in saved:
-            return False
-        numbers[row["prompt_index"]].append(row["number"])
-    return all(of and of == [*range(len(of))] for index, of in numbers.items() if index not in failures)
-
-
-def _key(line: Mapping[str, Any]) -> tuple[int, int, bytes]:
-    return line["prompt_index"], line["number"], text_digest(line["response"])
-
-
 def _groups_of(path: Path) -> Iterator[list[Rollout]]:
     for index, rows in groupby(_rows(path), key=itemgetter("prompt_index")):
         yield [from_line(row, Prompt(NO_TOKENS, index, row["record"]), row["number"]) for row in rows]
 
 
-def _selections(dataset: Path, selection: DatasetSettings) -> Iterator[DatasetSettings]:
-    """The command's, and those that the dataset itself suggests."""
-    yield selection
-    is_sft = "chosen" not in next(_rows(dataset))
-    lowest = min(row["reward" if is_sft else "chosen_reward"] for row in _rows(dataset))
-    prompts = (row["messages"][:-1] if "messages" in row else row["prompt"] for row in _rows(dataset))
-    most = max(Counter(text_digest(identity({"prompt": each})) for each in prompts).values())
-    for keep in (None, most):
-        yield replace(selection, format="sft" if is_sft else "preference", keep=keep, min_reward=lowest)
-
-
 def _gives(groups: Groups, selection: DatasetSettings, dataset: Path) -> bool:
     with tempfile.TemporaryDirectory() as scratch:
         write_dataset(groups(), selection, None, again := Path(scratch, dataset.name))
-        rows = ({key: row[key] for key in row if key != ORIGINAL} for row in _rows(again)) if again.exists() else ()
+        rows = map(_without_originals, _rows(again)) if again.exists() else ()
         return all(ours == theirs for ours, theirs in zip_longest(rows, _rows(dataset)))

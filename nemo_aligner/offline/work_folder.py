@@ -98,8 +98,14 @@ class WorkFolder:
 
     def lines(self) -> Iterator[dict[str, Any]]:
         """Every saved response and failure, without its reward."""
-        journals = (Journal(file, self.reward) for file in self.path.glob(JOURNALS))
-        return (entry.line for journal in journals for entry in journal.read() if entry.line)
+        return (entry.line for journal in self._journals() for entry in journal.read() if entry.line)
+
+    def all_scores(self) -> Iterator[tuple[int, int, dict[str, Any]]]:
+        """See `Journal.all_scores`."""
+        return (score for journal in self._journals() for score in journal.all_scores())
+
+    def _journals(self) -> Iterator[Journal]:
+        return (Journal(file, self.reward) for file in self.path.glob(JOURNALS))
 
 
 class ChunkStore:

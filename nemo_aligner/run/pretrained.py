@@ -102,7 +102,7 @@ def before_long_preparation(model: str | Path, run: Path) -> Path | None:
     if _kept_archive(model, run).exists():
         return None
     path = local_model(model, needs_weights=False)
-    if is_run(path) or _is_checkpoint(path) or is_archive(path):
+    if is_run(path) or is_checkpoint(path) or is_archive(path):
         return None
     is_complete = Path(model).expanduser().exists() or has_weights(path)
     size = sum(file.stat().st_size for file in ([path] if path.is_file() else path.iterdir()) if file.is_file())
@@ -117,7 +117,7 @@ def preparing_for_run(model: str | Path, run: Path) -> Iterator[None]:
     """
     kept = _kept_archive(model, run)
     path = None if _is_final(kept, model, run) else local_model(model)
-    is_foreign = path is not None and not (is_run(path) or _is_checkpoint(path) or is_archive(path))
+    is_foreign = path is not None and not (is_run(path) or is_checkpoint(path) or is_archive(path))
     if path is None or not is_foreign or _is_current(kept, model, path) or not is_first_process():
         yield
         return
@@ -166,7 +166,7 @@ def _is_whole(archive: Path) -> bool:
     return True
 
 
-def _is_checkpoint(path: Path) -> bool:
+def is_checkpoint(path: Path) -> bool:
     return (path / "common.pt").exists()
 
 
@@ -178,7 +178,7 @@ def is_archive(path: Path) -> bool:
 
 
 def _convert(source: Path, archive: Path, precision: str | None) -> None:
-    if _is_checkpoint(source):
+    if is_checkpoint(source):
         from nemo_aligner.run.trained import convert_checkpoint
 
         convert_checkpoint(source, archive)

@@ -1,6 +1,8 @@
 """What a run has trained: which checkpoint its folder stands for, and a checkpoint as a model."""
 
+import contextlib
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from nemo_aligner.algorithms.run_settings import PRETRAINED
@@ -12,6 +14,7 @@ from nemo_aligner.log import log, note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.report.best_step import best_checkpoint
 from nemo_aligner.run.converting import convert_apart, kept_for
+from nemo_aligner.terminal import waiting
 
 
 def model_of_run(run: Path, quiet: bool = False) -> Path:
@@ -48,6 +51,16 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
             nemo_to_hf.export(began_with, merged, "32", archive)
             for warning in convert_apart(merged, archive, None):
                 log.warning(warning)
+
+
+@contextlib.contextmanager
+def base_and_adapters(checkpoint: Path) -> Iterator[tuple[Path, Path | None]]:
+    """Context manager: a checkpoint as an archive and None, or as the archives of its base model and its adapters."""
+    began_with = beginning_of(checkpoint)
+    with tempfile.TemporaryDirectory() as folder:
+        with waiting(f"converting {checkpoint}"):
+            write_archive(checkpoint, archive := Path(folder, "model.nemo"), like=began_with)
+        yield (began_with, archive) if holds_adapters(archive) else (archive, None)
 
 
 def beginning_of(checkpoint: Path) -> Path:

@@ -63,6 +63,10 @@ class Journal:
                 for prompt, number, fields in event["rewards"]:
                     yield Entry((prompt, number), None, fields, judged_reasoning)
 
+    def all_scores(self) -> Iterator[tuple[int, int, dict[str, Any]]]:
+        """The prompt index, rollout number and fields of each score, whichever reward gave it."""
+        return (score for event in self._events() for score in event.get("rewards", ()))
+
     def num_discarded(self) -> int:
         """How many rollouts have a score of another reward, and none of this one."""
         own, others = set[Key](), set[Key]()

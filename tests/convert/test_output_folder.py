@@ -1,4 +1,4 @@
-"""`convert` publishes on a mounted bucket, and knows its own archive by the weights."""
+"""`convert` publishes on a mounted bucket, and knows its own archive."""
 
 import errno
 import os
@@ -10,6 +10,7 @@ from transformers import AutoModelForCausalLM
 from typer.testing import CliRunner
 
 from nemo_aligner.commands.main import app
+from nemo_aligner.convert.hf_source import HFFolder
 from nemo_aligner.convert.output_folder import appearing_at
 
 
@@ -51,12 +52,24 @@ def test_a_folder_that_has_appeared_in_a_bucket_is_kept(tmp_path):
     assert (tmp_path / "out/config.json").read_text() == "theirs"
 
 
-def test_an_archive_is_replaced_from_a_moved_model_but_not_from_another(tiny_hf, tmp_path):
-    archive = tmp_path / "model.nemo"
-    assert convert(tiny_hf, archive) == 0
-    assert convert(shutil.copytree(tiny_hf, tmp_path / "moved"), archive) == 0
-    other = AutoModelForCausalLM.from_pretrained(tiny_hf)
-    torch.nn.init.zeros_(other.model.norm.weight)
-    other.save_pretrained(shutil.copytree(tiny_hf, tmp_path / "other"))
+@pytest.mark.parametrize(("change", "code"), [(None, 0), ("weights", 2), ("template", 2)])
+def test_an_archive_that_names_no_source_is_replaced_only_by_the_same_model(
+    tiny_hf, tmp_path, monkeypatch, change, code
+):
+    archive, source = tmp_path / "model.nemo", shutil.copytree(tiny_hf, tmp_path / "source")
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(HFFolder, "origin", lambda _: None)
+        assert convert(source, archive) == 0
+    if change == "weights":
+        other = AutoModelForCausalLM.from_pretrained(tiny_hf)
+        torch.nn.init.zeros_(other.model.norm.weight)
+        other.save_pretrained(source)
+    if change == "template":
+        (source / "chat_template.jinja").write_text("{{ messages[0].content }}")
     before = archive.read_bytes()
-    assert convert(tmp_path / "other", archive) == 2 and archive.read_bytes() == before
+    assert convert(source, archive) == code and (archive.read_bytes() == before) == (code == 2)
+
+
+def test_the_archive_of_another_source_is_kept(tiny_hf, tmp_path):
+    assert convert(tiny_hf, tmp_path / "model.nemo") == 0
+    assert convert(shutil.copytree(tiny_hf, tmp_path / "copy"), tmp_path / "model.nemo") == 2

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.distributed.launch import environment, run_forked
-from tests.released.programs import PAUSED, PROGRAMS, UPGRADES, breaks, finish_upgrade, run_program, write_inputs
+from tests.offline.conftest import read, write
+from tests.released.programs import PAUSED, PROGRAMS, TRAIN, UPGRADES, breaks, finish_upgrade, run_program, write_inputs
 from tests.tiers import NEWEST_RELEASE, slow_except
 
 
@@ -79,3 +80,33 @@ def test_the_comparison_finds_what_0_6_broke():
 def test_a_setting_gives_the_other_exit_code_of_a_pause(tmp_path, version, flags, code):
     found, output = run([*PAUSED.split(), flags], unpacked(version, "paused run", tmp_path))
     assert found == code and "steps remain" in output, output
+
+
+@pytest.mark.parametrize(
+    ("name", "edit"),
+    [
+        ("sft.jsonl", lambda rows: rows[:-1]),
+        ("sft.rollouts.jsonl", lambda rows: [{**row, "label": "good"} for row in rows]),
+        ("sft.rollouts.jsonl", lambda rows: [{**rows[0], "reward": 0.5}, *rows[1:]]),
+        ("sft.rollouts.jsonl", lambda rows: [{**rows[0], "record": {**rows[0]["record"], "note": 1}}, *rows[1:]]),
+        ("sft.rollouts.jsonl", lambda rows: rows[2:]),
+        ("sft.failed.jsonl", lambda rows: [{**row, "reason": "my note"} for row in rows]),
+    ],
+)
+@pytest.mark.slow
+def test_an_edited_output_of_0_5_is_kept(tmp_path, name, edit):
+    folder = unpacked("8518ac0", "job with a fixed reward", tmp_path)
+    write(folder / name, edited := edit(read(folder / name)))
+    (found,) = finish_upgrade("job with a fixed reward", folder, run)
+    assert read(folder / name) == edited and found["code"] == (0 if "failed" in name else 3), found["output"]
+
+
+@pytest.mark.slow
+def test_every_route_exports_the_stop_strings_of_a_lora_run(inputs, tmp_path):
+    folder = shutil.copytree(inputs, tmp_path / "work")
+    train = f"{TRAIN} --run run --lora --end </answer> --output trained"
+    routes = {"trained": train, "plain": "convert run plain", "copy": "convert run copy --original tiny"}
+    for name, command in routes.items():
+        code, output = run([*command.split(), "--all-stop-strings"], folder)
+        assert code == 0, output
+        assert json.loads((folder / name / "generation_config.json").read_text())["stop_strings"] == ["</answer>"]
