@@ -55,7 +55,10 @@ class _Written:
     def __init__(self, work: WorkFolder, saved: Groups):
         self._digests: set[bytes] = set()
         self._answered: set[int] = set()
-        failures = {(line["prompt_index"], line["error"]) for line in work.lines() if line.get("error")}
+        failures = set()
+        for line in work.lines():  # with those that the present selection does not need
+            self._add(line["prompt_index"], line["number"], _response_of(line))
+            failures |= {(line["prompt_index"], line["error"])} if line.get("error") else set()
         for index, number, fields in work.all_scores():
             self._add(index, number, fields)
             if reason := (fields.get("details") or {}).get(SCORING_FAILED):
@@ -102,7 +105,7 @@ def _is_score(key: str) -> bool:
 
 
 def _response_of(line: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in line.items() if key != "record" and not _is_score(key)}
+    return {key: value for key, value in line.items() if key not in ("record", "environment") and not _is_score(key)}
 
 
 def _without_originals(row: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,7 +10,17 @@ import pytest
 
 from tests.distributed.launch import environment, run_forked
 from tests.offline.conftest import read, write
-from tests.released.programs import PAUSED, PROGRAMS, TRAIN, UPGRADES, breaks, finish_upgrade, run_program, write_inputs
+from tests.released.programs import (
+    PAUSED,
+    PROGRAMS,
+    TRAIN,
+    UPGRADES,
+    breaks,
+    finish_upgrade,
+    observe,
+    run_program,
+    write_inputs,
+)
 from tests.tiers import NEWEST_RELEASE, slow_except
 
 
@@ -67,8 +77,9 @@ def test_work_ends_after_an_upgrade_as_in_the_release_that_began_it(tmp_path, st
 
 def test_the_comparison_finds_what_0_6_broke():
     before, after = OBSERVED["8518ac0"], OBSERVED["0a56f50"]
-    missed = "\n".join(each for name in before for each in all_breaks(before[name], after[name], any_code=False))
-    for sign in ("no row pass@4", "works with plain generate", "final.nemo: exit code 2", ": exit code 75, not 0"):
+    assert before.keys() - after.keys() == {"train into its own folder"}  # which it refused
+    missed = "\n".join(each for name in after for each in all_breaks(before[name], after[name], any_code=False))
+    for sign in ("no row pass@4", "works with plain generate", "exit code 75, not 0", "other rewards in thoughts"):
         assert sign in missed
 
 
@@ -110,3 +121,11 @@ def test_every_route_exports_the_stop_strings_of_a_lora_run(inputs, tmp_path):
         code, output = run([*command.split(), "--all-stop-strings"], folder)
         assert code == 0, output
         assert json.loads((folder / name / "generation_config.json").read_text())["stop_strings"] == ["</answer>"]
+
+
+@pytest.mark.slow
+def test_the_rollouts_of_0_5_are_recognized_under_another_selection(tmp_path):
+    folder = unpacked("8518ac0", name := "job with a fixed reward", tmp_path)
+    (folder / "sft.jsonl").unlink()
+    found = observe(UPGRADES[name][1][0].replace("-n 2", "-n 1"), folder, run)
+    assert found["code"] == 0, found["output"]
