@@ -210,7 +210,8 @@ class RunFolder(Claim):
             raise ConfigError(f"--output {output} overlaps with the run's own files; give another, or another --run")
         if output.suffix == ".nemo" and output.is_dir():
             raise ConfigError(f"--output {output} is a folder; give another name for the archive")
-        if self.began_before_0_6 and not self.outputs.has_record_of(output):
+        may_be_released = self.began_before_0_6 or (_has_checkpoint(self.folder) and not self._record.exists())
+        if may_be_released and not self.outputs.has_record_of(output):
             self._adopt_released_output(output)
         self.claim_output(output)
 

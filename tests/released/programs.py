@@ -113,6 +113,8 @@ def total(environments):
 # Logs, state and caches, whose names have times or numbers that no script relies on
 _PRIVATE = re.compile(r"(^|/)(\.|run_\d|events\.|__pycache__|nemo_.*txt|.*_pretrained|.*=|git-info|lightning_logs)")
 _ROW_OF_A_TABLE = re.compile(r"^ ?(reward\S*|pass@\d+|finished|tokens)  ", re.MULTILINE)
+# A record that was internal before 0.6.0, and a file that only transformers 4 writes
+_NOT_PROMISED = ("output.json", "special_tokens_map.json")
 _WITH_REWARDS = ("responses.jsonl", "thoughts.jsonl", "sft.jsonl", "second/rollouts/train_rank0.jsonl")
 
 
@@ -211,7 +213,7 @@ def breaks(expected: dict, found: dict, any_code: bool = False) -> list[str]:
     missed = [f"exit code {found['code']}, not {expected['code']}"] * has_changed
     missed += [f"no row {row}" for row in expected["rows"] if row not in found["rows"]]
     for name, keys in expected["files"].items():
-        if Path(name).name == "output.json":  # internal to 0.5.0 and earlier, and in no manual
+        if Path(name).name in _NOT_PROMISED:
             continue
         if name not in found["files"]:
             missed.append(f"no file {name}")
@@ -223,7 +225,7 @@ def breaks(expected: dict, found: dict, any_code: bool = False) -> list[str]:
 
 
 def _rows(path: Path) -> list[dict]:
-    return [json.loads(line) for line in path.read_text().splitlines()]
+    return [json.loads(line) for line in path.read_bytes().splitlines()]
 
 
 def _keys(path: Path) -> list[str]:

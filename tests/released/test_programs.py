@@ -32,6 +32,8 @@ def observed_of(archive: Path) -> dict[str, list[dict]]:
 ARCHIVES = {path.parent.name: path for path in sorted(Path(__file__).parent.glob("*/programs.tar.xz"))}
 OBSERVED = {version: observed_of(path) for version, path in ARCHIVES.items()}
 STORED = [f"{version} {name}" for version, of in OBSERVED.items() for name in of if name in UPGRADES]
+# Since 0.5.0, `generate` has no such line on the terminal, and an example without tools has no empty list of them.
+ONLY_IN_0_4 = ("--output sft.jsonl: no row tokens", "trained_on_rank0.jsonl lacks ['tools']")
 
 
 def run(arguments: list[str], folder: Path) -> tuple[int, str]:
@@ -41,7 +43,8 @@ def run(arguments: list[str], folder: Path) -> tuple[int, str]:
 
 
 def all_breaks(expected: list[dict], found: list[dict], any_code: bool) -> list[str]:
-    return [each for pair in zip(expected, found, strict=True) for each in breaks(*pair, any_code)]
+    missed = [each for pair in zip(expected, found, strict=True) for each in breaks(*pair, any_code)]
+    return [each for each in missed if not each.endswith(ONLY_IN_0_4)]
 
 
 def unpacked(version: str, name: str, folder: Path) -> Path:
@@ -72,7 +75,8 @@ def test_a_program_of_any_release_works(inputs, tmp_path, name):
 def test_work_ends_after_an_upgrade_as_in_the_release_that_began_it(tmp_path, stored):
     version, name = stored.split(" ", 1)
     found = list(finish_upgrade(name, unpacked(version, name, tmp_path), run))
-    assert not all_breaks(OBSERVED[version][name], found, any_code=True), [each["output"][-1500:] for each in found]
+    any_code = name != "extended run"  # before 0.5.0, a run refused to replace its own output
+    assert not all_breaks(OBSERVED[version][name], found, any_code), [each["output"][-1500:] for each in found]
 
 
 def test_the_comparison_finds_what_0_6_broke():

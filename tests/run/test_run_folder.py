@@ -76,7 +76,10 @@ def test_a_new_run_in_the_folder_does_not_own_the_earlier_output():
         export("two")
 
 
-@pytest.mark.parametrize("output", ["runs", "runs/a", "runs/a/checkpoints/x", "runs/a.yaml", "runs/a_pretrained"])
+@pytest.mark.parametrize(
+    "output",
+    ["runs", "runs/a", "runs/a/checkpoints", "runs/a/checkpoints/step=1", "runs/a.yaml", "runs/a_pretrained"],
+)
 def test_an_output_cannot_be_a_part_of_the_run(output):
     with pytest.raises(ConfigError, match="overlaps with the run's own files"):
         export("one", output)

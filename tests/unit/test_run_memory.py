@@ -28,6 +28,11 @@ QWEN3_30B_A3B = {
 }  # fmt: skip
 
 
+@pytest.fixture(autouse=True)
+def on_an_h200(monkeypatch):
+    monkeypatch.setattr(memory, "gpu_memory", lambda index: int(139.8 * GIB))
+
+
 def run_config(model: dict, folder=".", optimizer="mcore_distributed_optim", **of_training):
     rs = {"length_params": {"max_length": 2048}, "training": {"max_tokens_per_pack": None, **of_training}}
     rs["offload_adam_states"] = True
@@ -113,7 +118,7 @@ def machine(monkeypatch):
 def test_what_cannot_fit_is_refused_with_what_helps(machine):
     machine(gpu=40)
     with pytest.raises(
-        ConfigError, match=r"^a model of 8\.0 billion .* takes 138 GiB .*a GPU has 40; .*--lora .*, or use 2 such GPUs"
+        ConfigError, match=r"^a model of 8\.0 billion .* takes 61 GiB .*a GPU has 40; .*--lora .*, or use 2 such GPUs"
     ):
         check_room(run_config(LLAMA_8B))
     adapters = run_config(LLAMA_8B)
