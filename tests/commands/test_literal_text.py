@@ -53,7 +53,7 @@ def test_a_resumed_run_has_the_same_texts(invoke, tiny_nemo):  # noqa: F811
     )
     lines = map(json.loads, Path("run/rollouts/train_rank0.jsonl").read_text().splitlines())
     assert {(line["step"], line["prompt"][:4]) for line in lines} == {(0, "$fox"), (1, "$fox")}
-    assert json.loads(Path("out/generation_config.json").read_text())["stop_strings"] == ["${end}"]
+    assert json.loads(Path("out/generation_config.json").read_text())["stop_strings_of_run"] == ["${end}"]
 
 
 @pytest.mark.parametrize("command", ["boxed", "frac", "times", "neq", "nu", "right", "alpha", "sqrt", "d"])
