@@ -1,5 +1,6 @@
 """What a run says of itself on the terminal: a few lines before its first step, and its result at the end."""
 
+import contextlib
 import os
 import shlex
 import shutil
@@ -19,6 +20,7 @@ from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.data.nlp.data_files import data_in_words
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log, note
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue
 from nemo_aligner.report.evaluation import first_examples
@@ -89,7 +91,9 @@ def tell_beginning(
     note(f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}")
     note(f"folder     {log_dir} (full log, rollouts, checkpoints)")
     given = trainer.given_responses if trainer.is_supervised else None
-    trainer.example.show(first_example(trainer.train_dataloader.dataset, model.tokenizer, given, trainer.acceptance))
+    with contextlib.suppress(OSError, ConfigError):  # the step that reads this prompt ends the run on all ranks
+        dataset = trainer.train_dataloader.dataset
+        trainer.example.show(first_example(dataset, model.tokenizer, given, trainer.acceptance))
     if model.trainer.ckpt_path is not None:
         note(f"continues  {model.trainer.ckpt_path}")
     loop, num_steps = settings.trainer.rs, trainer.max_steps - trainer.num_sft_steps

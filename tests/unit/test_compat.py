@@ -390,7 +390,7 @@ def test_nemo_still_needs_transformer_engine(bare, what, found):
 @pytest.mark.slow
 def test_with_transformer_engine_nemo_chooses_the_spec(bare):
     assert bare["with"] == "get_gpt_layer_with_transformer_engine_spec"
-    assert bare["off"] == "get_gpt_layer_local_spec"  # model.transformer_engine: False, although it is installed
+    assert bare["off"] == "ours"  # model.transformer_engine: False, although it is installed
     assert bare["on a CPU"] == "ours"
 
 
