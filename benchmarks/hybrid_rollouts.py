@@ -28,7 +28,7 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.device import current_device
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.layers.dispatch import linear_attention_problem
-from nemo_aligner.run.model_size import cache_sizes, num_parameters
+from nemo_aligner.memory.model_size import cache_sizes, num_parameters
 
 QWEN_3_5_4B = {"hidden_size": 2560, "intermediate_size": 9216, "tie_word_embeddings": True}
 TINY = {

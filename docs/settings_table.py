@@ -12,7 +12,7 @@ from typing import Any, get_args
 import yaml
 from pydantic.fields import FieldInfo
 
-from nemo_aligner.run.settings import RunSettings
+from nemo_aligner.configuration.settings import RunSettings
 
 PAGE = Path(__file__).with_name("settings.md")
 CONFIGURATION = PAGE.parents[1] / "configs/gpt_rs_actor.yaml"

@@ -4,9 +4,9 @@ import itertools
 
 import torch
 
-from nemo_aligner.algorithms.rollout_log import RolloutLog
 from nemo_aligner.algorithms.step_store import StepStore, UnscoredRollouts
 from nemo_aligner.distributed.termination import TerminationWatch
+from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.phase import RolloutPhase

@@ -11,8 +11,8 @@ import time
 import huggingface_hub.constants
 import pytest
 
+from nemo_aligner.launch.fast_imports import long_lived_objects, owning_the_process
 from nemo_aligner.log import log, warn_once
-from nemo_aligner.run.fast_imports import long_lived_objects, owning_the_process
 
 _MODEL_CACHE = tempfile.TemporaryDirectory(prefix="model_cache_")  # the tests must not evict the user's models
 os.environ["HF_ASSETS_CACHE"] = huggingface_hub.constants.HF_ASSETS_CACHE = _MODEL_CACHE.name

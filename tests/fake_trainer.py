@@ -3,11 +3,11 @@
 import torch
 from omegaconf import OmegaConf
 
-from nemo_aligner.algorithms.health import ALL_EQUAL
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.data.nlp.builders import build_dataloader, collate_with_pad_to_max_batch
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
+from nemo_aligner.monitoring.health import ALL_EQUAL
 
 EOS = 9  # neither 0 nor 1, so that a mask padded with it, or with the default padding, is noticed
 

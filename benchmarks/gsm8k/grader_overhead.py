@@ -22,13 +22,13 @@ import torch
 from benchmarks.gsm8k import task
 from benchmarks.report import hardware
 from nemo_aligner import load_policy
-from nemo_aligner.algorithms.rollout_log import RolloutLog
 from nemo_aligner.algorithms.step_store import StepStore, UnscoredRollouts
+from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.models.nlp.gpt.direct_use import tokenized_prompts
+from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.rollout import Rollout, RolloutBatch
-from nemo_aligner.run.command_line import configuration
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.sampling.selection import Acceptance, Selection

@@ -1,38 +1,15 @@
 """Deals the kept rollouts of all replicas out to the optimizer steps of an RS step, and to the replicas."""
 
 import math
-from collections.abc import Sequence
-from itertools import pairwise, zip_longest
+from itertools import pairwise
 
 import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.layers.packing import deal_to_packs
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
-
-
-def gather_rollouts(rollouts: Sequence[Rollout]) -> list[Rollout]:
-    """Those of all replicas: the first of each, then the second, and so on. Collective over the data-parallel group."""
-    group = parallel_state.get_data_parallel_group()
-    if group.size() == 1:
-        return list(rollouts)
-    own = [
-        (
-            each.before.numpy(),
-            each.response.numpy(),
-            {"is_end": each.is_fit, "logprob": each.logprob, "turns": each.turns, "weight": each.weight},
-        )
-        for each in rollouts
-    ]
-    of_replicas = [None] * group.size()
-    torch.distributed.all_gather_object(of_replicas, own, group=group)
-    return [
-        Rollout(Prompt(torch.from_numpy(row[0])), torch.from_numpy(row[1]), **row[2])
-        for rows in zip_longest(*of_replicas)
-        for row in rows
-        if row is not None
-    ]
 
 
 def optimizer_batches(own: RolloutBatch, num_steps: int, global_batch_size: int, in_packs: bool) -> list[RolloutBatch]:

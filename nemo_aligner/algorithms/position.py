@@ -4,8 +4,12 @@ import torch
 from omegaconf import DictConfig
 from torch.utils.data import DataLoader
 
-from nemo_aligner.algorithms.progress import check_progress, compute_num_steps_per_epoch
-from nemo_aligner.algorithms.run_settings import data_position, has_other_step_size
+from nemo_aligner.algorithms.progress import (
+    check_progress,
+    compute_num_steps_per_epoch,
+    data_position,
+    has_other_step_size,
+)
 from nemo_aligner.algorithms.settings import LoopSettings
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.device import current_device

@@ -5,6 +5,10 @@ from megatron.core import parallel_state
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.settings import check_multiple
 
+# Keys of a checkpoint's settings.
+PROMPTS_PER_STEP = "model.rs.num_rollout_samples"
+NUM_PROMPTS = "the number of training prompts"
+
 
 def check_sizes(
     *,
@@ -117,3 +121,34 @@ def check_progress(
     run_validation = validation_enabled and (last_chance or step % val_check_interval == 0)
     save_model = saving_enabled and (last_chance or step % save_interval == 0)
     return run_validation, save_model, is_train_end
+
+
+def data_position(state: dict, num_prompts: int, prompts_per_step: int) -> tuple[int, int]:
+    """Where a run resumes in the stream of prompts over all epochs.
+
+    An epoch consists of whole steps only, so with a different step size or number of prompts the position is
+    recomputed: the same number of completed epochs, and the same offset into the current one, rounded up to a whole
+    step.
+
+    Args:
+        state: a checkpoint's counters and, if present, its `settings`. Checkpoints of the original NeMo-Aligner have
+            none, and their `consumed_samples` counts something else; their steps are assumed to be as large as this
+            run's.
+
+    Returns:
+        The number of prompts before that position, and how many of them are skipped by rounding.
+    """
+    settings = state.get("settings")
+    if settings is None:
+        return int(state["step"]) * prompts_per_step, 0
+    old_step = settings[PROMPTS_PER_STEP]
+    epoch, offset = divmod(int(state["consumed_samples"]), settings[NUM_PROMPTS] // old_step * old_step)
+    rows_per_epoch = num_prompts // prompts_per_step * prompts_per_step
+    offset = min(offset, rows_per_epoch)
+    num_skipped = -offset % prompts_per_step
+    return epoch * rows_per_epoch + offset + num_skipped, num_skipped
+
+
+def has_other_step_size(state: dict, prompts_per_step: int) -> bool:
+    """Whether the checkpoint, as in `data_position`, is known to use a different number of prompts per step."""
+    return state.get("settings", {}).get(PROMPTS_PER_STEP, prompts_per_step) != prompts_per_step

@@ -12,17 +12,8 @@ import torch
 from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
-from nemo_aligner.algorithms.distance import StartingPoint
-from nemo_aligner.algorithms.example_watch import ExampleWatch
-from nemo_aligner.algorithms.health import HealthWatch, gap_metrics
-from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, Validation
 from nemo_aligner.algorithms.kl_penalty import set_log_ratios
-from nemo_aligner.algorithms.optimizer_batches import (
-    count_trained_rows,
-    gather_rollouts,
-    mean_logprob,
-    optimizer_batches,
-)
+from nemo_aligner.algorithms.optimizer_batches import count_trained_rows, mean_logprob, optimizer_batches
 from nemo_aligner.algorithms.own_answers import given_responses
 from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.progress import (
@@ -32,31 +23,36 @@ from nemo_aligner.algorithms.progress import (
     count_validated,
 )
 from nemo_aligner.algorithms.prompt_batches import read_prompts
-from nemo_aligner.algorithms.rollout_log import TRAINED_ON, RolloutLog
-from nemo_aligner.algorithms.rollout_metrics import (
-    pass_metrics,
-    rollout_metrics,
-    rollout_table,
-)
-from nemo_aligner.algorithms.selection_watch import SelectionWatch
 from nemo_aligner.algorithms.settings import RSSettings
-from nemo_aligner.algorithms.step_clock import StepClock, timed
-from nemo_aligner.algorithms.step_observer import StepFacts, StepObserver
-from nemo_aligner.algorithms.step_profile import StepProfile, traced
-from nemo_aligner.algorithms.step_report import StepReport, table_of
 from nemo_aligner.algorithms.step_store import ENDS_OF_A_RUN, StepStore, UnscoredRollouts
-from nemo_aligner.algorithms.summaries import detectable_change, example, held_out, taught, trained
-from nemo_aligner.algorithms.text_watch import TextWatch, remedy_for_hacking
 from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saves_in_background, saving_in_background
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.collectives import common_width
 from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAllRanks, explaining_out_of_memory
+from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
 from nemo_aligner.distributed.timers import max_over_ranks
 from nemo_aligner.errors import PromptError
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.log import log, note
 from nemo_aligner.models.settings import ModelSettings
+from nemo_aligner.monitoring.distance import StartingPoint
+from nemo_aligner.monitoring.example_watch import ExampleWatch
+from nemo_aligner.monitoring.health import HealthWatch, gap_metrics
+from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, Validation
+from nemo_aligner.monitoring.rollout_log import TRAINED_ON, RolloutLog
+from nemo_aligner.monitoring.rollout_metrics import (
+    pass_metrics,
+    rollout_metrics,
+    rollout_table,
+)
+from nemo_aligner.monitoring.selection_watch import SelectionWatch
+from nemo_aligner.monitoring.step_clock import StepClock, timed
+from nemo_aligner.monitoring.step_observer import StepFacts, StepObserver
+from nemo_aligner.monitoring.step_profile import StepProfile, traced
+from nemo_aligner.monitoring.step_report import StepReport, table_of
+from nemo_aligner.monitoring.summaries import detectable_change, example, held_out, taught, trained
+from nemo_aligner.monitoring.text_watch import TextWatch, remedy_for_hacking
 from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.report.background import BackgroundPage
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
@@ -127,7 +123,9 @@ class RSTrainer(Position):
         self.selection_watch = SelectionWatch(self.acceptance, has_tools, rs.selection.at_random)
         self.example = ExampleWatch(model.tokenizer, rollout_dir)
         self.held_out = HeldOutWatch(self._loop.stop_at_reward, self._loop.patience)
-        self.text = TextWatch(rollout_dir, remedy_for_hacking(rs))
+        self.text = TextWatch(
+            rollout_dir, remedy_for_hacking(rs.accept.at_least, bool(rs.rewards), rs.selection.kl_penalty)
+        )
         self.starting_point = StartingPoint(rollout_dir, cfg.model_gbs)
         self._first_step = StartingPoint(rollout_dir, cfg.model_gbs, "first_step.pt")
         self._has_first_step = False

@@ -8,10 +8,10 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.commands.other_names import pointer
+from nemo_aligner.configuration.command_line import configuration, read_config_file
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import escaped
 from nemo_aligner.rewards.names import stored_target
-from nemo_aligner.run.command_line import configuration, read_config_file
 from nemo_aligner.settings import misspelt
 from nemo_aligner.terminal import console
 

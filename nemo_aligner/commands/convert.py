@@ -12,19 +12,19 @@ import torch
 from omegaconf import OmegaConf
 
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
+from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
 from nemo_aligner.convert.hf_source import HFFolder, open_source
 from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.pretrained import as_archive, is_checkpoint, locate
+from nemo_aligner.loading.pretrained_config import stored_config
+from nemo_aligner.loading.trained import base_and_adapters
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
-from nemo_aligner.run.claim import explaining_a_full_disk, report_displaced
-from nemo_aligner.run.command_line import exit_on_config_error
-from nemo_aligner.run.outputs import Outputs
-from nemo_aligner.run.pretrained import as_archive, is_checkpoint, locate
-from nemo_aligner.run.pretrained_config import stored_config
-from nemo_aligner.run.quiet_terminal import show_only_notes
-from nemo_aligner.run.trained import base_and_adapters
+from nemo_aligner.storage.claim import explaining_a_full_disk, report_displaced
+from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.terminal import console
 
 

@@ -19,20 +19,20 @@ import torch
 from omegaconf import DictConfig
 
 from nemo_aligner.commands.train_settings import for_hardware, take
+from nemo_aligner.configuration.combinations import APEX, has_package
+from nemo_aligner.configuration.command_line import configuration, exit_on_config_error
 from nemo_aligner.device import lacks_bf16, triton_problem
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.dispatch import linear_attention_problem
+from nemo_aligner.loading.pretrained_config import stored_config
+from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
+from nemo_aligner.memory.model_size import cache_sizes
+from nemo_aligner.memory.plan import SCHEME, plan_in_words, plan_training, training_problem
 from nemo_aligner.offline.layout import parallel_sizes
 from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.package_info import __version__
 from nemo_aligner.rewards.graders import sandbox
-from nemo_aligner.run.combinations import APEX, has_package
-from nemo_aligner.run.command_line import configuration, exit_on_config_error
-from nemo_aligner.run.memory import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
-from nemo_aligner.run.memory_plan import SCHEME, plan_in_words, plan_training, training_problem
-from nemo_aligner.run.model_size import cache_sizes
-from nemo_aligner.run.pretrained_config import stored_config
 from nemo_aligner.self_test.runner import checks_for_this_machine, run_checks
 from nemo_aligner.terminal import waiting
 

@@ -10,28 +10,28 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.algorithms.example_watch import example_of, first_example
 from nemo_aligner.algorithms.own_answers import given_responses
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.commands.config_file import as_yaml
 from nemo_aligner.commands.train import check_responses, complete_settings
 from nemo_aligner.commands.train_request import TrainRequest
+from nemo_aligner.configuration.command_line import exit_on_config_error
+from nemo_aligner.configuration.config import resolve_config
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.data.nlp.builders import build_dataset_generic
 from nemo_aligner.data.nlp.data_files import data_in_words
 from nemo_aligner.data.nlp.datasets import RLHFDataset
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.environments.pool import EnvironmentPool
+from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.pretrained import is_archive
+from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config
+from nemo_aligner.memory.estimates import GIB, RESERVED, memory_of_run, memory_there, num_parameters, tokens_at_a_time
+from nemo_aligner.memory.plan import check_room, plan_in_words
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from nemo_aligner.monitoring.example_watch import example_of, first_example
 from nemo_aligner.report.example import visible
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
-from nemo_aligner.run.command_line import exit_on_config_error
-from nemo_aligner.run.config import resolve_config
-from nemo_aligner.run.memory import GIB, RESERVED, memory_of_run, memory_there, num_parameters, tokens_at_a_time
-from nemo_aligner.run.memory_plan import check_room, plan_in_words
-from nemo_aligner.run.pretrained import is_archive
-from nemo_aligner.run.pretrained_config import config_and_tokenizer, stored_config
-from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.sampling.selection import Acceptance

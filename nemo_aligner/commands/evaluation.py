@@ -17,6 +17,7 @@ from nemo_aligner.data.files.sources import is_data_file
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.distributed.agreement import from_first_process, world_size
 from nemo_aligner.errors import ConfigError, RewardError
+from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.offline.dataset import Tally
 from nemo_aligner.offline.evaluation_folder import WORK, EvaluationFolder
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
@@ -33,10 +34,9 @@ from nemo_aligner.report.page import write_page
 from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.report.scores import PASSES
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
-from nemo_aligner.run.claim import report_displaced
-from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.outputs import Outputs
 from nemo_aligner.sampling.rollout_lines import as_line
+from nemo_aligner.storage.claim import report_displaced
+from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.terminal import counting
 
 _FOLDER = Path("runs/evaluation")

@@ -13,8 +13,8 @@ from nemo_aligner.commands import options
 from nemo_aligner.commands.help import GroupWithPlaceholders
 from nemo_aligner.commands.options import DATA, OUTPUT, SAMPLING, TOOLS, TRAINING
 from nemo_aligner.commands.other_names import CommandWithPointers
+from nemo_aligner.launch.fast_imports import long_lived_objects, owning_the_process
 from nemo_aligner.package_info import __version__
-from nemo_aligner.run.fast_imports import long_lived_objects, owning_the_process
 
 app = typer.Typer(
     help="Rejection-sampling fine-tuning and dataset generation for GPT models, on Megatron-Core.",
@@ -51,7 +51,7 @@ def _check_installation(
     ] = False,
 ) -> None:
     from nemo_aligner.compat.megatron.install import MISSING, is_installed
-    from nemo_aligner.run.launcher import is_first_process
+    from nemo_aligner.launch.launcher import is_first_process
     from nemo_aligner.terminal import console
 
     console.quiet = not is_first_process()  # or every rank would print its progress lines
@@ -62,7 +62,7 @@ def _check_installation(
 
 def _take_model_from(context: typer.Context, config: Path | None) -> Path | None:
     """Make the model of a config file the default of the first argument."""
-    from nemo_aligner.run.command_line import exit_on_config_error, read_config_file
+    from nemo_aligner.configuration.command_line import exit_on_config_error, read_config_file
 
     if config is not None:
         with exit_on_config_error():
@@ -206,12 +206,12 @@ def _check_and_train(
 ) -> None:
     """The cheapest checks come first, and each slow import only when it is needed."""
     from nemo_aligner.commands.train_request import run_folder, train_request
-    from nemo_aligner.run.claim import explaining_a_full_disk
-    from nemo_aligner.run.command_line import exit_on_config_error
+    from nemo_aligner.configuration.command_line import exit_on_config_error
+    from nemo_aligner.loading.pretrained import before_long_preparation, check_model_for_run, is_run, preparing_for_run
     from nemo_aligner.run.first_checks import check_files_and_rewards
-    from nemo_aligner.run.pretrained import before_long_preparation, check_model_for_run, is_run, preparing_for_run
-    from nemo_aligner.run.run_folder import RunFolder
     from nemo_aligner.run.user_code import UserCode
+    from nemo_aligner.storage.claim import explaining_a_full_disk
+    from nemo_aligner.storage.run_folder import RunFolder
     from nemo_aligner.terminal import console, waiting
 
     with exit_on_config_error(), explaining_a_full_disk("repeat the command"), contextlib.ExitStack() as stack:
@@ -316,8 +316,8 @@ def generate(
     If the command is interrupted, run it again: it continues from the saved responses.
     """
     from nemo_aligner.commands.offline_request import generate_settings
+    from nemo_aligner.configuration.command_line import exit_on_config_error
     from nemo_aligner.data.files.sources import is_data_file
-    from nemo_aligner.run.command_line import exit_on_config_error
 
     given, is_file = _given_flags(context), is_data_file(model)
     for name in sorted(given.keys() - _APPLY_TO_FILES) if is_file else ():
@@ -384,8 +384,8 @@ def evaluate(
 ) -> None:
     """Score models on the same prompts, and report paired differences with standard errors."""
     from nemo_aligner.commands.offline_request import evaluate_settings, passing_reward
+    from nemo_aligner.configuration.command_line import exit_on_config_error
     from nemo_aligner.data.files.sources import is_data_file
-    from nemo_aligner.run.command_line import exit_on_config_error
 
     with exit_on_config_error():
         settings = evaluate_settings(context.params, samples=not all(map(is_data_file, models)))
@@ -427,7 +427,7 @@ def score(
 ) -> None:
     """Score a file of responses, adding or replacing their rewards."""
     from nemo_aligner.commands.offline_request import form_of, rewards_of
-    from nemo_aligner.run.command_line import exit_on_config_error
+    from nemo_aligner.configuration.command_line import exit_on_config_error
 
     with exit_on_config_error():
         rewards, form = rewards_of(context.params), form_of(context.params)
@@ -474,7 +474,7 @@ def serve(
         _fetch(reward, needs_weights=False)
     settings = [f"inference.port={port}", f"inference.address={address}", *_settings(context)]
     settings += [f"reward.sees={reward_sees}"] if reward_sees else []
-    from nemo_aligner.run.command_line import exit_on_config_error, mapping
+    from nemo_aligner.configuration.command_line import exit_on_config_error, mapping
     from nemo_aligner.terminal import waiting
 
     with exit_on_config_error():
@@ -522,12 +522,12 @@ def report(
     ],
 ) -> None:
     """Print the results of a run or an evaluation, and write its HTML report."""
+    from nemo_aligner.configuration.command_line import exit_on_config_error
     from nemo_aligner.report.best_step import best_in_words
     from nemo_aligner.report.evaluation import print_evaluation
     from nemo_aligner.report.page import write_page
     from nemo_aligner.report.run_files import read_rollouts
     from nemo_aligner.report.scores import changes_in_words
-    from nemo_aligner.run.command_line import exit_on_config_error
 
     with exit_on_config_error():
         page = write_page(run)
@@ -574,8 +574,8 @@ def install_megatron() -> None:
 
 def _fetch(model: str, needs_weights: bool = True) -> Path:
     """Where the model is, once it is on this machine: before anything that takes long."""
+    from nemo_aligner.configuration.command_line import exit_on_config_error
     from nemo_aligner.convert.hub import local_model
-    from nemo_aligner.run.command_line import exit_on_config_error
 
     with exit_on_config_error():
         return local_model(model, needs_weights)
@@ -592,7 +592,7 @@ def _settings(context: typer.Context) -> list[str]:
     """Overrides of the configuration."""
     for place, argument in enumerate(context.args):
         if "=" not in argument:
-            from nemo_aligner.run.typed_text import no_setting
+            from nemo_aligner.configuration.typed_text import no_setting
 
             raise typer.BadParameter(no_setting(context.args, place))
     return context.args

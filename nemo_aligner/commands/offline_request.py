@@ -5,13 +5,13 @@ from dataclasses import replace
 from typing import Any
 
 from nemo_aligner.commands.reward_flags import check_environment_weight, sees_of, threshold_of, weights_of
+from nemo_aligner.configuration.command_line import mapping
+from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.settings import DatasetSettings, Format, OfflineSettings, Resources, Rewards, Sampling, Tools
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import built_in_threshold, full_target
-from nemo_aligner.run.command_line import mapping
-from nemo_aligner.run.typed_text import with_escapes_read
 from nemo_aligner.settings import check_needs
 
 _SAMPLES_PER_KEPT = 32  # more than in training, where the next epoch tries an unsolved prompt again

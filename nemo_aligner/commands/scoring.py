@@ -33,8 +33,8 @@ from nemo_aligner.rewards.arguments import OF_A_RUN
 from nemo_aligner.rewards.grader_versions import as_in_release
 from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import PART_PREFIX
-from nemo_aligner.run.claim import report_displaced
 from nemo_aligner.sampling.journal import DISCARDED, Journal
+from nemo_aligner.storage.claim import report_displaced
 from nemo_aligner.terminal import console
 
 _RETRY = 1  # in the journal, the rollout number of a row that is scored again

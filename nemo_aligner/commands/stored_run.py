@@ -9,28 +9,28 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, logged_validations
-from nemo_aligner.algorithms.run_settings import (
-    NUM_PROMPTS,
+from nemo_aligner.algorithms.progress import NUM_PROMPTS
+from nemo_aligner.commands.train_request import TrainRequest
+from nemo_aligner.configuration.interpolations import resolve_interpolations
+from nemo_aligner.configuration.run_settings import (
     PRETRAINED,
     TRACKED_TRAINER_KEYS,
     changed_settings,
     changes_in_words,
     tracked_settings,
 )
-from nemo_aligner.commands.train_request import TrainRequest
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.loading.pretrained import is_same_model
 from nemo_aligner.log import log
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
+from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, logged_validations
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
 from nemo_aligner.report.run_files import PAGE, read_rollouts
-from nemo_aligner.run.interpolations import resolve_interpolations
-from nemo_aligner.run.pretrained import is_same_model
-from nemo_aligner.run.run_folder import earlier_settings
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
+from nemo_aligner.storage.run_folder import earlier_settings
 from nemo_aligner.terminal import console
 
 _WEIGHT = "model.rs.reward.weight"

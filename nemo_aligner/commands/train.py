@@ -14,7 +14,6 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.algorithms.run_settings import ADD_REWARD, LEGACY_READING
 from nemo_aligner.algorithms.settings import LoopSettings
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.saving import is_current
@@ -30,28 +29,29 @@ from nemo_aligner.commands.train_settings import (
     refitted_batches,
     take,
 )
+from nemo_aligner.configuration.command_line import exit_on_config_error
+from nemo_aligner.configuration.continuing import continue_settings
+from nemo_aligner.configuration.run_settings import ADD_REWARD, LEGACY_READING
 from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import CommandFailed, ConfigError
 from nemo_aligner.generation.given_responses import GivenRollouts
+from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.pretrained import archive_for_run
+from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.log import log
+from nemo_aligner.memory.plan import SCHEME, TARGETS, plan_spare_memory, training_problem
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.rewards.reasoning_view import UNDECIDED
 from nemo_aligner.rewards.sources import function_sections
-from nemo_aligner.run.claim import failing, report_displaced
-from nemo_aligner.run.command_line import exit_on_config_error
-from nemo_aligner.run.continuing import continue_settings
-from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.memory_plan import SCHEME, TARGETS, plan_spare_memory, training_problem
-from nemo_aligner.run.pretrained import archive_for_run
-from nemo_aligner.run.pretrained_config import stored_config
-from nemo_aligner.run.quiet_terminal import show_only_notes
-from nemo_aligner.run.run_folder import RunFolder, earlier_settings
 from nemo_aligner.run.training import Supervisor, run
 from nemo_aligner.run.user_code import UserCode
+from nemo_aligner.storage.claim import failing, report_displaced
+from nemo_aligner.storage.run_folder import RunFolder, earlier_settings
 from nemo_aligner.terminal import console
 
 PAUSED = 75  # the exit code of a run that has steps left: EX_TEMPFAIL of sysexits.h

@@ -21,16 +21,16 @@ from nemo_aligner.commands.config_file import (
 )
 from nemo_aligner.commands.other_names import pointer
 from nemo_aligner.commands.reward_flags import check_environment_weight, sees_of, threshold_of, weights_of
+from nemo_aligner.configuration.command_line import configuration, mapping, read_config_file, reward_kwargs
+from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import protected
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
 from nemo_aligner.rewards.sources import function_sections
-from nemo_aligner.run.command_line import configuration, mapping, read_config_file, reward_kwargs
-from nemo_aligner.run.run_folder import earlier_settings, generated_prompts
-from nemo_aligner.run.typed_text import with_escapes_read
 from nemo_aligner.settings import leaves
+from nemo_aligner.storage.run_folder import earlier_settings, generated_prompts
 
 # The default budget of adaptive sampling. A larger one mostly adds lucky guesses at prompts that are still too hard.
 SAMPLES_PER_KEPT = 4

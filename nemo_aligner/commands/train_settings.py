@@ -8,8 +8,9 @@ import numpy as np
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.algorithms.run_settings import data_position
+from nemo_aligner.algorithms.progress import data_position
 from nemo_aligner.commands.train_request import SAMPLES_PER_KEPT, Data
+from nemo_aligner.configuration.combinations import APEX, has_package
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -17,17 +18,16 @@ from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.device import lacks_bf16
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.launcher import started_layout
 from nemo_aligner.log import log
+from nemo_aligner.memory.estimates import GIB, LONGEST_PROMPT, RESERVED
+from nemo_aligner.memory.inputs import longest_prompt, longest_with_answer, reserved_bytes
+from nemo_aligner.memory.plan import plan_training
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_settings
 from nemo_aligner.report.scores import TARGET_ERROR
 from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import built_in_threshold, is_judge, is_majority_vote
 from nemo_aligner.rewards.sources import function_sections, reward_sources
-from nemo_aligner.run.combinations import APEX, has_package
-from nemo_aligner.run.launcher import started_layout
-from nemo_aligner.run.memory import GIB, LONGEST_PROMPT, RESERVED
-from nemo_aligner.run.memory_inputs import longest_prompt, longest_with_answer, reserved_bytes
-from nemo_aligner.run.memory_plan import plan_training
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 from nemo_aligner.settings import check_multiple
 

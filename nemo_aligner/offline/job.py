@@ -15,6 +15,8 @@ from nemo_aligner.distributed.agreement import from_first_process, is_replica_so
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.fast_imports import long_lived_objects
+from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.prompts import PromptSet
@@ -29,12 +31,10 @@ from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import is_judge
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.rewards.weighted_sum import WeightedSum
-from nemo_aligner.run.fast_imports import long_lived_objects
-from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.outputs import Outputs
 from nemo_aligner.run.user_code import Signatures
 from nemo_aligner.sampling.journal import DISCARDED
 from nemo_aligner.settings import check_needs
+from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.terminal import console, counting, waiting
 
 _FLAGS = {"max_length": "--max-length", "top_p": "--top-p", "end_strings": "--end", "extra_body": "--extra-body"}
@@ -151,8 +151,8 @@ class Job(contextlib.ExitStack):
 
     def _check_models_fit(self) -> None:
         with waiting("checking that the model fits"):
-            from nemo_aligner.run.pretrained_config import config_and_tokenizer
-            from nemo_aligner.run.quiet_terminal import show_only_notes
+            from nemo_aligner.launch.quiet_terminal import show_only_notes
+            from nemo_aligner.loading.pretrained_config import config_and_tokenizer
             from nemo_aligner.run.template_check import check_chat_template
 
             show_only_notes()
@@ -162,9 +162,9 @@ class Job(contextlib.ExitStack):
 
     def _layout(self, model: str) -> tuple[int, int]:
         """Its tensor- and pipeline-parallel size, beside the rewards of this process."""
+        from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config
+        from nemo_aligner.memory.inputs import longest_prompt, reward_model_bytes, used_by_others
         from nemo_aligner.offline.layout import parallel_sizes
-        from nemo_aligner.run.memory_inputs import longest_prompt, reward_model_bytes, used_by_others
-        from nemo_aligner.run.pretrained_config import config_and_tokenizer, stored_config
 
         settings, config = self.settings, stored_config(config_and_tokenizer(model))
         longest = reserved = 0
@@ -234,8 +234,8 @@ class Job(contextlib.ExitStack):
                 )
 
     def _load(self, model: str, folder: Path, stack: contextlib.ExitStack) -> RolloutSource:
+        from nemo_aligner.loading.pretrained import archive_for_run
         from nemo_aligner.offline.local_model import local_model
-        from nemo_aligner.run.pretrained import archive_for_run
 
         archive, settings = archive_for_run(model, folder / "model"), self.settings
         with waiting(f"loading {model}"):

@@ -7,11 +7,11 @@ from pathlib import Path
 from types import TracebackType
 
 from nemo_aligner.convert.output_folder import rename_folder
+from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.offline.job_rules import RULES, JobRules
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.work_folder import JOB, JOURNALS, MARKERS
-from nemo_aligner.run.claim import Claim, failing
-from nemo_aligner.run.launcher import is_first_process
+from nemo_aligner.storage.claim import Claim, failing
 
 _RECORD = "outputs.json"
 _OWN = (MARKERS, JOURNALS, JOB, RULES, _RECORD, ".partial-*.json", "model_pretrained", ".lock")

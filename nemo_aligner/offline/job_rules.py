@@ -9,7 +9,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.work_folder import JOB
 from nemo_aligner.rewards.reasoning_view import Sees
-from nemo_aligner.run.outputs import write_atomically
+from nemo_aligner.storage.outputs import write_atomically
 
 RULES = "rules.json"  # in a job's work folder
 

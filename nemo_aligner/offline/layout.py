@@ -6,12 +6,12 @@ import torch
 
 from nemo_aligner.device import gpu_memory, lacks_bf16
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.launcher import started_layout
+from nemo_aligner.memory.estimates import GIB, REST
+from nemo_aligner.memory.model_size import num_parameters
+from nemo_aligner.memory.plan import gpus_for_sampling, layouts, plan_sampling
 from nemo_aligner.offline.settings import Resources
 from nemo_aligner.optim.host_buffer import host_memory
-from nemo_aligner.run.launcher import started_layout
-from nemo_aligner.run.memory import GIB, REST
-from nemo_aligner.run.memory_plan import gpus_for_sampling, layouts, plan_sampling
-from nemo_aligner.run.model_size import num_parameters
 from nemo_aligner.settings import check_multiple
 
 

@@ -18,14 +18,14 @@ from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.launch.launcher import ignore_slurm_without_tasks
+from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.offline.layout import layout_of
 from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.rollout import Prompt, Rollout
-from nemo_aligner.run.launcher import ignore_slurm_without_tasks
 from nemo_aligner.run.policy import load_policy
-from nemo_aligner.run.quiet_terminal import show_only_notes
 
 
 def join_job(resources: Resources) -> None:

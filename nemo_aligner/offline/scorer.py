@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
+from nemo_aligner.configuration.command_line import reward_kwargs
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.arguments import check_records
@@ -14,7 +15,6 @@ from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits
 from nemo_aligner.rewards.function_workers import default_num_workers, start_processes
 from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rewards.sources import RewardSource
-from nemo_aligner.run.command_line import reward_kwargs
 from nemo_aligner.run.user_code import Signatures, UserCode
 
 

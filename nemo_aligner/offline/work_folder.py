@@ -20,9 +20,9 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
-from nemo_aligner.run.outputs import write_atomically
 from nemo_aligner.sampling.journal import Journal, digest_of_text
 from nemo_aligner.sampling.saved_rollout import text_line
+from nemo_aligner.storage.outputs import write_atomically
 
 JOB = "job.json"
 # Glob patterns

@@ -1,1 +1,1 @@
-"""Turns a configuration into a started run: checks, the memory plan, launching, and ownership of files."""
+"""Builds the model, the data and the trainer from a resolved config, and runs them."""

@@ -8,8 +8,8 @@ from omegaconf import DictConfig
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile, first_records
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.rewards.settings import RewardFunction, WeightedReward
-from nemo_aligner.run.launcher import is_first_process
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode
 from nemo_aligner.workers.process import place_on_node
 

@@ -13,22 +13,22 @@ import torch
 from megatron.core import parallel_state
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.algorithms.example_watch import first_example
 from nemo_aligner.algorithms.progress import count_validated
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.checkpoint.to_archive import step_of_archive
+from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.data.nlp.data_files import data_in_words
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log, note
+from nemo_aligner.memory.plan import plan_in_words
+from nemo_aligner.monitoring.example_watch import first_example
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue
 from nemo_aligner.report.evaluation import first_examples
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
-from nemo_aligner.run.memory_plan import plan_in_words
-from nemo_aligner.run.run_folder import saved_settings
-from nemo_aligner.run.settings import RunSettings
+from nemo_aligner.storage.run_folder import saved_settings
 
 
 def tell_beginning(

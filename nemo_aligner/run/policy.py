@@ -10,14 +10,14 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 from omegaconf import DictConfig
 
+from nemo_aligner.configuration.command_line import configuration
+from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.device import current_device, lacks_bf16
+from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.pretrained import as_archive, drop_weights, locate
 from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
-from nemo_aligner.run.command_line import configuration
-from nemo_aligner.run.interpolations import resolve_interpolations
-from nemo_aligner.run.pretrained import as_archive, drop_weights, locate
-from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.setup import create_trainer, drop_distributed_optimizer_keys, init_distributed, init_peft
 
 IN_FLOAT32 = {"trainer.precision": 32, "model.megatron_amp_O2": False}

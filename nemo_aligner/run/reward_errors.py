@@ -6,7 +6,7 @@ import traceback
 from collections.abc import Iterator
 
 from nemo_aligner.errors import BadAnswer, NoAnswer, RewardError
-from nemo_aligner.run.launcher import is_first_process
+from nemo_aligner.launch.launcher import is_first_process
 
 
 @contextlib.contextmanager

@@ -11,6 +11,10 @@ from pytorch_lightning.trainer.trainer import Trainer
 from transformers import PreTrainedTokenizerBase
 
 from nemo_aligner.checkpoint.archive import check_archive
+from nemo_aligner.configuration.config_checks import check_machine
+from nemo_aligner.configuration.interpolations import resolve_interpolations
+from nemo_aligner.configuration.settings import FunctionServerRun, ModelServerRun
+from nemo_aligner.configuration.typed_text import read_escapes
 from nemo_aligner.data.nlp.prompt_tokens import tokenize_batch
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import check_end_strings
@@ -23,11 +27,7 @@ from nemo_aligner.rewards.model_inputs import InputOptions
 from nemo_aligner.rewards.model_server import RewardModelServer
 from nemo_aligner.rewards.names import full_target
 from nemo_aligner.rewards.python_reward import start_reward_function
-from nemo_aligner.run.config_checks import check_machine
-from nemo_aligner.run.interpolations import resolve_interpolations
-from nemo_aligner.run.settings import FunctionServerRun, ModelServerRun
 from nemo_aligner.run.setup import init_distributed
-from nemo_aligner.run.typed_text import read_escapes
 from nemo_aligner.servers.endpoint import check_port_is_free
 
 

@@ -15,24 +15,20 @@ from pytorch_lightning.trainer import call
 from pytorch_lightning.trainer.states import TrainerFn
 from pytorch_lightning.trainer.trainer import Trainer
 
-from nemo_aligner.algorithms.run_settings import (
-    TRACKED_TRAINER_KEYS,
-    check_resumed,
-    data_position,
-    tracked_settings,
-)
+from nemo_aligner.algorithms.progress import data_position
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.checkpoint.background_save import BackgroundSave
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.resuming import read_run_state, restoring
 from nemo_aligner.checkpoint.saving import custom_save_ckpt_func, write_missing_archive
 from nemo_aligner.compat.megatron import adam_step
+from nemo_aligner.configuration.config import resolve_in_place
+from nemo_aligner.configuration.interpolations import resolve_interpolations
+from nemo_aligner.configuration.run_settings import TRACKED_TRAINER_KEYS, check_resumed, tracked_settings
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora import add_adapters_
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, PeftSettings
 from nemo_aligner.optim.learning_rate import fit_schedule_to_run, go_on_from_beginning, log_learning_rates
-from nemo_aligner.run.config import resolve_in_place
-from nemo_aligner.run.interpolations import resolve_interpolations
 from nemo_aligner.run.reward_errors import exit_on_reward_error  # noqa: F401  existing scripts import it here
 
 # Keys of a parameter group that do not come from the config.

@@ -13,12 +13,16 @@ from nemo.utils.exp_manager import exp_manager
 from nemo.utils.get_rank import is_global_rank_zero
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.algorithms.rs import RSTrainer
-from nemo_aligner.algorithms.run_settings import NUM_PROMPTS, check_immutable, has_same_data, tracked_settings
 from nemo_aligner.checkpoint.archive import KEY, naming
 from nemo_aligner.checkpoint.resuming import check_can_resume, read_run_state
 from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
 from nemo_aligner.compat.offline_wandb import repeat_curves
+from nemo_aligner.configuration.command_line import exit_on_config_error
+from nemo_aligner.configuration.config import RunConfig, resolve_config
+from nemo_aligner.configuration.continuing import checkpoint_to_resume
+from nemo_aligner.configuration.run_settings import check_immutable, has_same_data, tracked_settings
 from nemo_aligner.data.nlp.builders import (
     build_dataloader,
     build_train_valid_test_rlhf_datasets,
@@ -30,21 +34,17 @@ from nemo_aligner.data.nlp.prompt_tokens import with_text
 from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.distributed.timers import Timer
+from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.pretrained import archive_for_run
+from nemo_aligner.memory.plan import check_room
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_from_nemo
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.trial import check_references
-from nemo_aligner.run.command_line import exit_on_config_error
-from nemo_aligner.run.config import RunConfig, resolve_config
-from nemo_aligner.run.continuing import checkpoint_to_resume
-from nemo_aligner.run.launcher import is_first_process
-from nemo_aligner.run.memory_plan import check_room
 from nemo_aligner.run.overview import tell_beginning, tell_end
-from nemo_aligner.run.pretrained import archive_for_run
-from nemo_aligner.run.quiet_terminal import show_only_notes
 from nemo_aligner.run.reward_errors import exit_on_reward_error
-from nemo_aligner.run.run_lock import hold_log_dir
 from nemo_aligner.run.setup import (
     CustomLoggerWrapper,
     add_custom_checkpoint_callback,
@@ -59,6 +59,7 @@ from nemo_aligner.run.setup import (
 from nemo_aligner.run.template_check import check_chat_template
 from nemo_aligner.run.used_prompts import used_prompts
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode, warn_of_hidden_keys
+from nemo_aligner.storage.run_lock import hold_log_dir
 
 
 class Supervisor:

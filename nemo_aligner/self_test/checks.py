@@ -36,7 +36,7 @@ class Checks(Service):
         import torch
 
         from nemo_aligner.device import lacks_bf16, triton_problem
-        from nemo_aligner.run.converting import convert_apart
+        from nemo_aligner.loading.converting import convert_apart
         from nemo_aligner.self_test.tiny_models import save_tiny_model
 
         model, archive = save_tiny_model(folder / "model", kind), folder / "model.nemo"

@@ -1,7 +1,7 @@
 """The set-up of a training script, as existing scripts import it."""
 
-from nemo_aligner.run.command_line import exit_on_config_error  # noqa: F401
-from nemo_aligner.run.command_line import in_hydras_words as with_profile_as_override  # noqa: F401
+from nemo_aligner.configuration.command_line import exit_on_config_error  # noqa: F401
+from nemo_aligner.configuration.command_line import in_hydras_words as with_profile_as_override  # noqa: F401
 from nemo_aligner.run.setup import (  # noqa: F401
     CustomLoggerWrapper,
     FakeCheckpointCallback,

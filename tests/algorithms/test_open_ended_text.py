@@ -6,8 +6,8 @@ import math
 import pytest
 import torch
 
-from nemo_aligner.algorithms.summaries import trained
-from nemo_aligner.algorithms.text_watch import TextWatch, repetition
+from nemo_aligner.monitoring.summaries import trained
+from nemo_aligner.monitoring.text_watch import TextWatch, repetition
 from nemo_aligner.rollout import Prompt, Rollout
 from tests.fake_trainer import EOS, FakeModel, make_trainer
 from tests.unit.conftest import one_process  # noqa: F401

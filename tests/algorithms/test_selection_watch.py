@@ -3,7 +3,7 @@
 import pandas as pd
 import pytest
 
-from nemo_aligner.algorithms.selection_watch import SelectionWatch
+from nemo_aligner.monitoring.selection_watch import SelectionWatch
 from tests.fake_trainer import EOS, make_trainer
 from tests.unit.conftest import one_process  # noqa: F401
 

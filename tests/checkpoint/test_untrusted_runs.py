@@ -12,8 +12,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 
 from nemo_aligner.checkpoint.resuming import restoring
 from nemo_aligner.checkpoint.to_archive import write_archive
+from nemo_aligner.configuration.stored_code import check_stored_setting
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run.stored_code import check_stored_setting
 
 
 class MakesMarker:

@@ -14,13 +14,14 @@ from types import SimpleNamespace
 import torch
 from omegaconf import OmegaConf
 
-from nemo_aligner.algorithms.run_settings import tracked_settings
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.commands import generation, scoring, train  # noqa: F401  imported once, not in each fork
 from nemo_aligner.commands.main import app
+from nemo_aligner.configuration.run_settings import tracked_settings
 from nemo_aligner.rewards.python_reward import load_reward_function
 from nemo_aligner.rewards.sources import RewardSource
-from nemo_aligner.run import claim, training
+from nemo_aligner.run import training
+from nemo_aligner.storage import claim
 
 NEED_ROOM = ("open", "os.mkdir")
 CHANGES = (*NEED_ROOM, "os.rename", "os.remove", "os.rmdir", "os.link")

@@ -6,7 +6,7 @@ import pytest
 from omegaconf import OmegaConf
 from omegaconf.errors import ReadonlyConfigError
 
-from nemo_aligner.run.config import resolve_config
+from nemo_aligner.configuration.config import resolve_config
 from tests.unit.conftest import files  # noqa: F401
 from tests.unit.working_config import config
 

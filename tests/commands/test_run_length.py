@@ -8,9 +8,9 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from nemo_aligner.algorithms.summaries import detectable_change
 from nemo_aligner.commands import train_settings
 from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.monitoring.summaries import detectable_change
 from nemo_aligner.report.best_step import reasons_to_continue
 from tests.commands.test_ownership import files
 from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from nemo_aligner.run import combinations
+from nemo_aligner.configuration import combinations
 from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
 from tests.tiers import slow_except
 

@@ -10,19 +10,19 @@ from omegaconf import OmegaConf
 from typer.testing import CliRunner
 
 from nemo_aligner import terminal
-from nemo_aligner.algorithms.run_settings import with_implicit_settings
 from nemo_aligner.commands import train_settings
 from nemo_aligner.commands.main import app
 from nemo_aligner.commands.stored_run import StoredRun
 from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.configuration.config_checks import check_rs_config
+from nemo_aligner.configuration.run_settings import with_implicit_settings
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.launcher import is_first_process, started_layout
 from nemo_aligner.package_info import __version__
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import GRADERS
-from nemo_aligner.run.config_checks import check_rs_config
 from nemo_aligner.run.first_checks import check_files_and_rewards
-from nemo_aligner.run.launcher import is_first_process, started_layout
 from nemo_aligner.run.user_code import UserCode
 from tests.unit.conftest import files  # noqa: F401
 from tests.unit.working_config import config

@@ -13,7 +13,7 @@ from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.source_config import read_config
-from nemo_aligner.run.model_size import cache_sizes, num_parameters
+from nemo_aligner.memory.model_size import cache_sizes, num_parameters
 from tests.tiny import SIZES, load_actor, save_tiny_llama, save_tokenizer
 from tests.unit.test_families import MODELS
 

@@ -8,7 +8,7 @@ gc.disable()  # imports leave little garbage
 
 from omegaconf import OmegaConf  # noqa: E402
 
-from nemo_aligner.run.command_line import configuration  # noqa: E402
+from nemo_aligner.configuration.command_line import configuration  # noqa: E402
 from tests import shortcuts  # noqa: E402
 from tests.distributed.launch import SCRIPT  # noqa: E402
 

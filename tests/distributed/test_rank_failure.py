@@ -14,7 +14,7 @@ from transformers import LlamaForSequenceClassification
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.run.run_lock import hold_log_dir
+from nemo_aligner.storage.run_lock import hold_log_dir
 from tests.distributed.launch import ForkedScript, environment
 from tests.distributed.serving import MODEL, client, wait_until_ready
 from tests.distributed.test_training_script import command, workplace

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from nemo_aligner.algorithms.step_clock import OTHER, PHASES, TOTAL
 from nemo_aligner.checkpoint.resuming import extract_value_from_ckpt
+from nemo_aligner.monitoring.step_clock import OTHER, PHASES, TOTAL
 from nemo_aligner.testing.utils import Utils
 from tests.distributed.launch import SCRIPT, environment, run_forked
 from tests.tiny import END, load_actor

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.algorithms.run_settings import with_implicit_settings
 from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.configuration.run_settings import with_implicit_settings
 from nemo_aligner.environments.pool import with_tools
 from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.settings import Rewards

@@ -106,9 +106,9 @@ def defaults(path: Path) -> dict[str, object]:
 
 def _accepts() -> dict[str, str]:
     """For each setting a digit for each of `PROBES`: 1 if it may have that value."""
+    from nemo_aligner.configuration.settings import FunctionServerRun, ModelServerRun, RunSettings
     from nemo_aligner.models.settings import LoraSettings
     from nemo_aligner.rewards.settings import RemoteSettings
-    from nemo_aligner.run.settings import FunctionServerRun, ModelServerRun, RunSettings
     from nemo_aligner.settings import sections
 
     roots = (

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from nemo_aligner.algorithms.example_watch import example_of
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from nemo_aligner.monitoring.example_watch import example_of
 from nemo_aligner.report.example import Example
 from nemo_aligner.rollout import Prompt, Rollout
 from tests.tiny import END

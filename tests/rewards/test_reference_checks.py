@@ -5,11 +5,11 @@ from itertools import islice
 
 import pytest
 
+from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.data.nlp.builders import build_train_valid_test_rlhf_datasets
 from nemo_aligner.data.nlp.samplers import RandomBatchSampler
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.python_reward import load_reward_function
-from nemo_aligner.run.command_line import configuration
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.used_prompts import used_prompts
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode

@@ -14,6 +14,7 @@ import transformers
 from safetensors.torch import load_file, save_file
 from tokenizers import processors
 
+from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import classifier_server
@@ -21,7 +22,6 @@ from nemo_aligner.rewards.graders.classifier import RewardModel
 from nemo_aligner.rewards.model_inputs import InputOptions, ModelInputs
 from nemo_aligner.rewards.model_server import RewardModelServer
 from nemo_aligner.run import serving
-from nemo_aligner.run.command_line import configuration
 from tests.rounding import TINY_FORWARD, assert_only_rounding
 from tests.tiny import END, _tiny_tokenizer, convert_on_cpu, save_tiny_llama
 

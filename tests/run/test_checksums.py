@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run import checksums
-from nemo_aligner.run.outputs import Outputs
-from nemo_aligner.run.run_folder import RunFolder
+from nemo_aligner.storage import checksums
+from nemo_aligner.storage.outputs import Outputs
+from nemo_aligner.storage.run_folder import RunFolder
 
 RUN = Path("run")
 

@@ -3,7 +3,7 @@
 from tests.unit.test_compat import run_python
 
 PROGRAM = """
-from nemo_aligner.run.fast_imports import long_lived_objects
+from nemo_aligner.launch.fast_imports import long_lived_objects
 
 class Cycle:
     def __del__(self, print=print):

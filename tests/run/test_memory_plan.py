@@ -15,17 +15,19 @@ from nemo_aligner.commands import doctor
 from nemo_aligner.commands.main import app
 from nemo_aligner.commands.train import complete_settings
 from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.configuration import command_line
+from nemo_aligner.configuration.config import resolve_config
 from nemo_aligner.convert import hub
 from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.loading.pretrained_config import stored_config
+from nemo_aligner.memory import estimates as memory
+from nemo_aligner.memory import inputs as memory_inputs
+from nemo_aligner.memory.estimates import GIB
+from nemo_aligner.memory.model_size import num_parameters
+from nemo_aligner.memory.plan import check_room, plan_in_words
 from nemo_aligner.offline import layout
 from nemo_aligner.offline.settings import Resources
-from nemo_aligner.run import command_line, memory, memory_inputs
-from nemo_aligner.run.config import resolve_config
-from nemo_aligner.run.memory import GIB
-from nemo_aligner.run.memory_plan import check_room, plan_in_words
-from nemo_aligner.run.model_size import num_parameters
-from nemo_aligner.run.pretrained_config import stored_config
 from tests.run.published import PUBLISHED
 from tests.tiers import slow_except
 from tests.tiny import save_tokenizer

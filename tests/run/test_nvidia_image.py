@@ -13,8 +13,8 @@ from packaging.requirements import Requirement
 from nemo_aligner import device
 from nemo_aligner.commands.train import complete_settings
 from nemo_aligner.commands.train_request import train_request
+from nemo_aligner.configuration.resumed_rules import resumed_rules
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
-from nemo_aligner.run.resumed_rules import resumed_rules
 from nemo_aligner.self_test import runner
 from tests.offline.conftest import write
 from tests.tiny import load_actor

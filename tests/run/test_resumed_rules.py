@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from nemo_aligner.commands.train_request import train_request
-from nemo_aligner.run.continuing import continue_settings
+from nemo_aligner.configuration.continuing import continue_settings
 
 SEES, ADDS = "model.rs.reward.sees", "model.rs.environment.add_reward"
 STORED = {"trainer.precision": 32, "model.rs.reward.target": "r.py:f", "model.rs.environment.reward_weight": 1.0}

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run.run_folder import RunFolder, saved_settings
 from nemo_aligner.run.setup import CustomLoggerWrapper
+from nemo_aligner.storage.run_folder import RunFolder, saved_settings
 
 RUN = Path("runs/a")
 

@@ -36,7 +36,7 @@ def one_process():
 @pytest.fixture
 def warnings(monkeypatch):
     """Lines that the checks have warned of."""
-    from nemo_aligner.run import config_checks
+    from nemo_aligner.configuration import config_checks
 
     written = []
     monkeypatch.setattr(config_checks.log, "warning", written.append)

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.checkpoint.archive import check_archive
+from nemo_aligner.configuration.config_checks import check_rs_config
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run.config_checks import check_rs_config
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
 from tests.unit.working_config import check_all, config, refusal
 

@@ -5,7 +5,7 @@ import torch
 from omegaconf import OmegaConf
 
 from nemo_aligner.compat.nemo import virtual_stages
-from nemo_aligner.run.config_checks import check_rs_config
+from nemo_aligner.configuration.config_checks import check_rs_config
 from tests.unit.working_config import config, refusal
 
 VPP = "++model.virtual_pipeline_model_parallel_size=2"

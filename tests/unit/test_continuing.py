@@ -4,7 +4,7 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from nemo_aligner.run.continuing import continue_settings
+from nemo_aligner.configuration.continuing import continue_settings
 
 STORED = {
     "model.optim.lr": 1e-4,

@@ -6,8 +6,8 @@ import math
 import pandas as pd
 import pytest
 
-from nemo_aligner.algorithms.held_out_watch import HeldOutWatch, Validation
-from nemo_aligner.algorithms.rollout_log import RolloutLog
+from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, Validation
+from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, difference
 from tests.fake_trainer import make_trainer
 

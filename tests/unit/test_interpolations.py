@@ -3,9 +3,9 @@
 import pytest
 from omegaconf import OmegaConf
 
+from nemo_aligner.configuration.command_line import exit_on_config_error
+from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run.command_line import exit_on_config_error
-from nemo_aligner.run.interpolations import resolve_interpolations
 
 OmegaConf.register_new_resolver("multiply", lambda x, y: x * y, replace=True)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.run import model_cache, pretrained
+from nemo_aligner.loading import model_cache, pretrained
 
 
 @pytest.fixture

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
+from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.data.nlp.in_words import prompts_in_words
 from nemo_aligner.data.nlp.prompt_records import LONGEST, RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompts import PromptFile
-from nemo_aligner.run.command_line import configuration
 
 Q, A, Q2, A2 = (
     {"role": role, "content": text}

@@ -12,11 +12,11 @@ import pytest
 import torch
 
 from nemo_aligner.algorithms.prompt_batches import read_prompts
-from nemo_aligner.algorithms.rollout_log import RolloutLog
 from nemo_aligner.algorithms.step_store import UnscoredRollouts
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import ConfigError, PromptError
 from nemo_aligner.log import log
+from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.rewards.python_reward import (
     PythonRewardModel,
     RewardError,

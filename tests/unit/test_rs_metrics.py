@@ -9,16 +9,16 @@ import pandas as pd
 import pytest
 import torch
 
-from nemo_aligner.algorithms.health import (
+from nemo_aligner.errors import RewardError
+from nemo_aligner.monitoring.health import (
     ALL_EQUAL,
     OTHER_POLICY,
     HealthWatch,
     gap_metrics,
     health_metrics,
 )
-from nemo_aligner.algorithms.rollout_metrics import rollout_table
-from nemo_aligner.algorithms.summaries import held_out
-from nemo_aligner.errors import RewardError
+from nemo_aligner.monitoring.rollout_metrics import rollout_table
+from nemo_aligner.monitoring.summaries import held_out
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.selection import Acceptance
 from nemo_aligner.testing.utils import Utils

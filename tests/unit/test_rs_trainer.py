@@ -7,11 +7,12 @@ import pytest
 import torch
 from megatron.core import parallel_state
 
-from nemo_aligner.algorithms import health, own_answers
+from nemo_aligner.algorithms import own_answers
 from nemo_aligner.algorithms.rs import compute_num_rollout_microbatches
-from nemo_aligner.algorithms.step_clock import OTHER, PHASES, TOTAL
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from nemo_aligner.monitoring import health
+from nemo_aligner.monitoring.step_clock import OTHER, PHASES, TOTAL
 from tests.fake_trainer import EOS, FakeModel, OutOfTimeAfter, Prompts, make_trainer, noting
 
 pytestmark = pytest.mark.usefixtures("one_process")

@@ -8,8 +8,8 @@ import time
 import pytest
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run import run_lock
-from nemo_aligner.run.run_lock import hold_log_dir
+from nemo_aligner.storage import run_lock
+from nemo_aligner.storage.run_lock import hold_log_dir
 from tests.distributed.launch import FORKS, start_fork
 
 
@@ -62,7 +62,7 @@ def test_a_lock_that_cannot_be_had_is_warned_of(tmp_path, monkeypatch, function,
         raise error
 
     warnings = []
-    monkeypatch.setattr(f"nemo_aligner.run.run_lock.{function}", fail)
+    monkeypatch.setattr(f"nemo_aligner.storage.run_lock.{function}", fail)
     monkeypatch.setattr(run_lock.log, "warning", warnings.append)
     hold_log_dir(tmp_path)
     assert len(warnings) == 1 and f"cannot be locked ({error.strerror})" in warnings[0]

@@ -5,9 +5,9 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.commands import train_settings
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run import memory
-from nemo_aligner.run.memory import GIB, memory_of_run, num_parameters
-from nemo_aligner.run.memory_plan import check_room, plan_training
+from nemo_aligner.memory import estimates as memory
+from nemo_aligner.memory.estimates import GIB, memory_of_run, num_parameters
+from nemo_aligner.memory.plan import check_room, plan_training
 
 GPT_1B = {
     "num_layers": 24, "hidden_size": 2048, "ffn_hidden_size": 8192, "num_attention_heads": 16,

@@ -4,7 +4,8 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from nemo_aligner.algorithms.run_settings import check_resumed, data_position, tracked_settings
+from nemo_aligner.algorithms.progress import data_position
+from nemo_aligner.configuration.run_settings import check_resumed, tracked_settings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.run.setup import retrieve_custom_trainer_state_dict

@@ -2,9 +2,9 @@
 
 import pytest
 
-from nemo_aligner.algorithms import step_clock
-from nemo_aligner.algorithms.step_clock import OTHER, PHASES, TOTAL, StepClock, phase_table
 from nemo_aligner.compat import cpu
+from nemo_aligner.monitoring import step_clock
+from nemo_aligner.monitoring.step_clock import OTHER, PHASES, TOTAL, StepClock, phase_table
 
 
 @pytest.fixture

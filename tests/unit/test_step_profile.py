@@ -6,11 +6,11 @@ import json
 import pytest
 import torch
 
-from nemo_aligner.algorithms import step_profile
-from nemo_aligner.algorithms.step_clock import OTHER, PHASES, TOTAL
-from nemo_aligner.algorithms.step_profile import StepProfile
+from nemo_aligner.configuration.command_line import in_hydras_words
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run.command_line import in_hydras_words
+from nemo_aligner.monitoring import step_profile
+from nemo_aligner.monitoring.step_clock import OTHER, PHASES, TOTAL
+from nemo_aligner.monitoring.step_profile import StepProfile
 from tests.fake_trainer import make_trainer
 
 pytestmark = pytest.mark.usefixtures("one_process")

@@ -8,9 +8,9 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.commands import train_settings
 from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate, for_epochs, refitted_batches, take
+from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run.command_line import configuration
 
 MODEL = OmegaConf.create(
     {"num_layers": 2, "hidden_size": 64, "ffn_hidden_size": 128, "num_attention_heads": 4, "encoder_seq_length": 256}

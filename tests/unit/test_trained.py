@@ -12,8 +12,8 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from nemo_aligner.checkpoint.resuming import extract_value_from_ckpt
 from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run import trained
-from nemo_aligner.run.pretrained import archive_for_run, as_archive
+from nemo_aligner.loading import trained
+from nemo_aligner.loading.pretrained import archive_for_run, as_archive
 from tests.tiers import NEWEST_RELEASE, slow_except
 
 RELEASED = sorted((Path(__file__).parents[1] / "released").glob("*/runs.tar.xz"))

@@ -5,10 +5,10 @@ import json
 import pytest
 import torch
 
-from nemo_aligner.algorithms.rollout_log import RolloutLog
-from nemo_aligner.algorithms.rollout_metrics import rollout_metrics, rollout_table
 from nemo_aligner.distributed.agreement import FutureResult
 from nemo_aligner.errors import RewardError
+from nemo_aligner.monitoring.rollout_log import RolloutLog
+from nemo_aligner.monitoring.rollout_metrics import rollout_metrics, rollout_table
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.rollout import RolloutBatch
 

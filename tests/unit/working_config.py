@@ -10,8 +10,8 @@ from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
 
+from nemo_aligner.configuration.config_checks import check_rs_config
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run.config_checks import check_rs_config
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.user_code import UserCode
 

@@ -7,8 +7,8 @@ nor a model. The trainer finds the server through `remote_rm.reward_model`. If t
 inference.address=0.0.0.0 here.
 """
 
-from nemo_aligner.run.command_line import check_command_line, exit_on_config_error
-from nemo_aligner.run.settings import FunctionServerRun
+from nemo_aligner.configuration.command_line import check_command_line, exit_on_config_error
+from nemo_aligner.configuration.settings import FunctionServerRun
 
 if __name__ == "__main__":  # before the imports below, which take ten seconds
     check_command_line("../../../configs", "inference_python_reward", FunctionServerRun.of)

@@ -6,8 +6,8 @@ Ranks beyond those of one model copy serve further replicas. The trainer finds t
 `remote_rm.reward_model`. If the trainer runs on another machine, set inference.address=0.0.0.0 here.
 """
 
-from nemo_aligner.run.command_line import check_command_line, exit_on_config_error
-from nemo_aligner.run.settings import ModelServerRun
+from nemo_aligner.configuration.command_line import check_command_line, exit_on_config_error
+from nemo_aligner.configuration.settings import ModelServerRun
 
 if __name__ == "__main__":  # before the imports below, which take ten seconds
     check_command_line("../../../configs", "inference_rm", ModelServerRun.of)

@@ -14,9 +14,9 @@ import sys
 if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
     signal.signal(signal.SIGINT, lambda *_: os._exit(130))  # Ctrl-C during the imports needs no traceback
 
-from nemo_aligner.run.command_line import check_command_line, in_hydras_words
-from nemo_aligner.run.interpolations import register_resolvers
-from nemo_aligner.run.settings import check_settings
+from nemo_aligner.configuration.command_line import check_command_line, in_hydras_words
+from nemo_aligner.configuration.interpolations import register_resolvers
+from nemo_aligner.configuration.settings import check_settings
 
 if __name__ == "__main__":  # before the imports below, which take ten seconds
     register_resolvers()

@@ -1,0 +1,61 @@
+"""Resolves the config of a training run, once, before anything is loaded."""
+
+import copy
+from dataclasses import dataclass
+
+from omegaconf import DictConfig, OmegaConf
+
+from nemo_aligner.checkpoint.archive import KEY
+from nemo_aligner.configuration.config_checks import check_rs_config
+from nemo_aligner.configuration.continuing import continue_settings
+from nemo_aligner.configuration.interpolations import resolve_interpolations
+from nemo_aligner.configuration.settings import RunSettings
+from nemo_aligner.configuration.typed_text import read_escapes
+from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
+from nemo_aligner.optim.learning_rate import lower_rate_to_hold
+
+
+@dataclass(frozen=True)
+class RunConfig:
+    """The complete, validated config of a run. Neither form of it can be changed.
+
+    Attributes:
+        settings: the settings that the library declares, with their types and defaults.
+        values: read-only. All keys, including the model's own and those that only NeMo or a user's code reads.
+    """
+
+    settings: RunSettings
+    values: DictConfig
+
+    def for_nemo(self) -> DictConfig:
+        """A writable copy, as NeMo edits the config that it is given."""
+        cfg = copy.deepcopy(self.values)
+        OmegaConf.set_readonly(cfg, None)
+        return cfg
+
+
+def resolve_config(given: DictConfig, stored: DictConfig | None = None) -> RunConfig:
+    """Merge the model's own config, the `given` one and the settings of a resumed run. Changes neither argument.
+
+    Args:
+        stored: the config of a model that is not converted yet; by default, that of the archive in `given`.
+
+    Raises:
+        ConfigError: for a mistake in the config or in a file that it names.
+    """
+    cfg, has_archive = copy.deepcopy(given), stored is None
+    if stored is None:
+        stored = load_checkpoint_model_config(OmegaConf.select(cfg, KEY))
+    cfg.model = override_model_config(stored, cfg.model)
+    settings = resolve_in_place(cfg, has_archive)
+    OmegaConf.set_readonly(cfg, True)
+    return RunConfig(settings, cfg)
+
+
+def resolve_in_place(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
+    """As `resolve_config`, for a script that has merged the model's config itself and goes on using `cfg`."""
+    continue_settings(cfg)
+    lower_rate_to_hold(cfg.model.optim)
+    resolve_interpolations(cfg)
+    read_escapes(cfg, "model.rs.sampling_params.end_strings")
+    return check_rs_config(cfg, has_archive)

@@ -1,0 +1,176 @@
+"""The settings that determine a run's results: stored in checkpoints, and compared when a run resumes."""
+
+import re
+from dataclasses import is_dataclass
+from pathlib import Path
+
+from omegaconf import DictConfig, OmegaConf
+
+from nemo_aligner.algorithms.progress import NUM_PROMPTS
+from nemo_aligner.algorithms.settings import RSSettings
+from nemo_aligner.data.settings import DataSettings
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
+from nemo_aligner.models.settings import (
+    DISTRIBUTED_OPTIMIZER_KEYS,
+    TARGETS,
+    LoraSettings,
+    OptimizerSettings,
+)
+from nemo_aligner.rewards.reasoning_view import UNDECIDED
+from nemo_aligner.settings import leaves, sections
+
+# Keys of `trainer`, and keys and sections of `model`.
+TRACKED_TRAINER_KEYS = ("precision", "rs.gradient_clip_val")
+DROPOUTS = ("hidden_dropout", "attention_dropout", "ffn_dropout")
+TRACKED_KEYS = (
+    *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
+    "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
+    "data.legacy_reading", "peft.peft_scheme",
+    *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
+)  # fmt: skip
+# These change how gradients and parameters are communicated; only the type of the former changes results.
+UNTRACKED_KEYS = {f"model.optim.{key}" for key in DISTRIBUTED_OPTIMIZER_KEYS if key != "grad_sync_dtype"}
+# Version 0.1.0 had these settings, but did not store them.
+NOT_STORED_BEFORE = {*(f"trainer.{key}" for key in TRACKED_TRAINER_KEYS), *(f"model.{key}" for key in DROPOUTS)}
+SYSTEM_COLUMN = "model.data.system_column"
+LEGACY_READING = "model.data.legacy_reading"
+_ENVIRONMENT = "model.rs.environment"
+_REWARD_WEIGHT = f"{_ENVIRONMENT}.reward_weight"
+ADD_REWARD = f"{_ENVIRONMENT}.add_reward"
+_DEFAULTS = {
+    f"{path}.{name}": field.default
+    for root, kind in (
+        ("model.rs", RSSettings),
+        ("model.data", DataSettings),
+        ("model.optim", OptimizerSettings),
+        ("model.peft.lora_tuning", LoraSettings),
+    )
+    for path, section in sections(kind, root)
+    for name, field in section.__pydantic_fields__.items()
+    if not field.is_required() and not is_dataclass(field.default)
+}
+_ABSENT = object()
+_MIN_LR = "model.optim.sched.min_lr"
+PRETRAINED = "pretrained_checkpoint.restore_from_path"
+TARGET_MODULES = "model.peft.lora_tuning.target_modules"
+# A checkpoint's optimizer state or adapters are usable only if these are unchanged.
+IMMUTABLE_KEYS = (
+    "model.optim.name", "model.peft.peft_scheme", TARGET_MODULES,
+    "model.peft.lora_tuning.adapter_dim", "model.peft.lora_tuning.layer_selection",
+)  # fmt: skip
+
+
+def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts: int) -> dict:
+    """Dotted key -> plain value of the settings that there are, except the address of a reward server.
+
+    Args:
+        pretrained: the archive that the run started from.
+        num_prompts: rows of the training set.
+    """
+    has_adapters = OmegaConf.select(model_cfg, "peft.peft_scheme") not in (None, "none")
+    chosen = [*TRACKED_KEYS, "peft.lora_tuning"] if has_adapters else TRACKED_KEYS
+    settings = {PRETRAINED: pretrained, NUM_PROMPTS: num_prompts, "model.peft.peft_scheme": "none"}
+    for key in chosen:
+        value = OmegaConf.select(model_cfg, key, default=_ABSENT)
+        if value is not _ABSENT:
+            plain = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
+            settings.update(leaves(plain, f"model.{key}"))
+    settings["model.peft.peft_scheme"] = settings["model.peft.peft_scheme"] or "none"
+    settings[LEGACY_READING] = bool(settings.get(LEGACY_READING))  # its absence marks a run from before 0.7.0
+    if settings.get(f"{_ENVIRONMENT}.target"):  # its absence marks a run of version 0.3.0
+        settings.setdefault(_REWARD_WEIGHT, _DEFAULTS[_REWARD_WEIGHT])
+    targets = settings.get(TARGET_MODULES)
+    if targets is not None:
+        settings[TARGET_MODULES] = sorted({module for target in targets for module in TARGETS[target]})
+    return {key: value for key, value in settings.items() if ".remote_rm." not in key}
+
+
+def with_implicit_settings(stored: dict) -> dict:
+    """A checkpoint's settings, and those that its release had no key for.
+
+    Until version 0.2.0, the last that did not store the precision, a column `system` was ordinary data. Version 0.3.0,
+    whose environment section has no weight, did not add `get_reward` to the reward.
+    """
+    implicit: dict[str, object] = {}
+    if stored and "trainer.precision" not in stored:
+        implicit[SYSTEM_COLUMN] = False
+    if stored.get(f"{_ENVIRONMENT}.target") and f"{_ENVIRONMENT}.num_at_once" in stored:
+        implicit[_REWARD_WEIGHT] = 0.0
+    return {**implicit, **stored}
+
+
+def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
+    """Whether a run that resumes with the `stored` settings takes its prompts from the same files, split alike."""
+    own = tracked_settings(model_cfg, None, 0)
+    keys = ("model.data.data_prefix", "model.data.splits_string", "model.data.held_out")
+    return all(stored.get(key) == own.get(key) for key in {**stored, **own} if key.startswith(keys))
+
+
+def is_rule(key: str) -> bool:
+    """Whether a dotted key is one of the settings that a run decides itself, unless they are given."""
+    return key == LEGACY_READING or _is_reward_rule(key)
+
+
+def _is_reward_rule(key: str) -> bool:
+    return key == ADD_REWARD or (key.startswith("model.rs.reward") and key.endswith(".sees") and ".kwargs." not in key)
+
+
+def changed_settings(stored: dict, own: dict) -> list[str]:
+    """The keys that differ between a checkpoint's settings and this run's, both from `tracked_settings`."""
+    # Version 0.1.0 had fewer settings, and stored none that was null.
+    as_it_was, as_it_is = {**_DEFAULTS, **with_implicit_settings(stored)}, {**_DEFAULTS, **own}
+    not_compared = UNTRACKED_KEYS | ({*NOT_STORED_BEFORE, SYSTEM_COLUMN} - stored.keys())
+    not_compared |= {
+        key for key in filter(is_rule, {**stored, **own}) if stored.get(key) in UNDECIDED or own.get(key) in UNDECIDED
+    }
+    if _has_no_schedule(stored) and _has_no_schedule(own):
+        not_compared |= {_MIN_LR, "model.optim.sched.max_steps"}
+    return [key for key in {**stored, **own} if key not in not_compared and as_it_was.get(key) != as_it_is.get(key)]
+
+
+def _has_no_schedule(settings: dict) -> bool:
+    """Whether the learning rate is independent of the run's length."""
+    is_flat = settings.get(_MIN_LR) == settings.get("model.optim.lr")
+    return is_flat and not settings.get("model.optim.sched.warmup_ratio")
+
+
+def changes_in_words(keys: list[str], stored: dict, own: dict) -> str:
+    return ", ".join(f"{key}={own.get(key)} (was {stored.get(key)})" for key in keys)
+
+
+def check_immutable(stored: dict, own: dict, ckpt_path: str | Path) -> None:
+    """Raise ConfigError if a checkpoint with the `stored` settings cannot be continued with this run's."""
+    for key in (key for key in changed_settings(stored, own) if key in IMMUTABLE_KEYS):
+        raise ConfigError(
+            f"{key}={own.get(key)}: the checkpoint to resume from was made with {stored.get(key)} and cannot be "
+            f"continued with another; set it back, or start anew in another folder (--run, or "
+            f"exp_manager.explicit_log_dir) ({ckpt_path})"
+        )
+
+
+def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
+    """Warn once of all settings that changed since the checkpoint was written, if it stores its settings.
+
+    Args:
+        state: state of the checkpoint at `ckpt_path`, from `read_run_state`.
+        own: this run's settings, from `tracked_settings`.
+
+    Raises:
+        ConfigError: if the checkpoint cannot be continued with a changed setting.
+    """
+    stored = state.get("settings")
+    if stored is None:
+        return
+    check_immutable(stored, own, ckpt_path)
+    if changed := changed_settings(stored, own):
+        differences = changes_in_words(changed, stored, own)
+        log.warning(f"resuming {ckpt_path} with changed settings, which apply to the steps from here on: {differences}")
+    if any(
+        _is_reward_rule(key) or key == _REWARD_WEIGHT or re.search(r"^model\.rs\.reward.*\.(kwargs\.|weight$)", key)
+        for key in changed
+    ):
+        log.warning(
+            "the reward has changed, so validation scores before and after this step are not comparable; neither are "
+            "the best checkpoint, early stopping and the final summary reliable. Another --run avoids that"
+        )

@@ -1,0 +1,106 @@
+"""The cache of converted models, shared by all runs and commands of a user. Imports neither torch nor NeMo.
+
+Callers get a hard link or a copy, so the cache can be deleted at any time.
+"""
+
+import contextlib
+import hashlib
+import json
+import shutil
+import time
+from pathlib import Path
+
+from huggingface_hub import constants
+from huggingface_hub.utils import WeakFileLock
+
+from nemo_aligner import convert
+from nemo_aligner.loading.converting import convert_apart
+from nemo_aligner.package_info import __version__
+from nemo_aligner.storage.checksums import checksums
+from nemo_aligner.storage.outputs import write_atomically
+
+MAX_MODELS = 4
+# A conversion needs two copies at its peak, and float32 doubles the size of most published weights.
+_FREE_SPACE_PER_BYTE = 6
+_ABANDONED_AFTER_S = 24 * 3600
+_ARCHIVE, _WARNINGS, _CHECKSUMS = "model.nemo", "warnings.json", "checksums"
+
+
+def convert_cached(source: Path, archive: Path, precision: str | None) -> list[str]:
+    """As `convert_apart`, but a model that is in the cache is not converted again."""
+    entry = cache_entry(source, precision)
+    if entry is None:
+        return convert_apart(source, archive, precision)
+    partial = archive.with_name(f".partial-{archive.name}")
+    partial.unlink(missing_ok=True)
+    try:
+        partial.hardlink_to(entry / _ARCHIVE)
+    except OSError:  # another file system, or one without links
+        shutil.copyfile(entry / _ARCHIVE, partial)
+    partial.replace(archive)
+    partial.unlink(missing_ok=True)  # renaming does nothing if both are links to one file
+    return json.loads((entry / _WARNINGS).read_text())
+
+
+def cache_entry(source: Path, precision: str | None) -> Path | None:
+    """The folder with the converted model, which is written if it is missing or damaged.
+
+    Returns:
+        None if the cache is full or read-only.
+
+    Raises:
+        ConfigError: if the model cannot be converted.
+    """
+    files = [source] if source.is_file() else sorted(filter(Path.is_file, source.iterdir()))
+    cache = Path(constants.HF_ASSETS_CACHE, "megatron-rs")
+    entry = cache / f"{source.absolute().name[:40]}-{_key(files, precision)}"
+    with contextlib.ExitStack() as stack:
+        try:
+            entry.mkdir(parents=True, exist_ok=True)
+            entry.touch()  # its modification time is that of its last use
+            stack.enter_context(WeakFileLock(entry / "lock"))
+        except OSError:
+            return None
+        if _is_intact(entry):
+            return entry
+        for name in (_WARNINGS, _ARCHIVE):  # runs have links to the archive, so it is never written in place
+            (entry / name).unlink(missing_ok=True)
+        for leftover in filter(Path.is_dir, entry.iterdir()):  # of a conversion that was killed
+            shutil.rmtree(leftover, ignore_errors=True)
+        if shutil.disk_usage(cache).free < _FREE_SPACE_PER_BYTE * sum(file.stat().st_size for file in files):
+            return None
+        warnings = convert_apart(source, entry / _ARCHIVE, precision)
+        write_atomically(entry / _WARNINGS, json.dumps(warnings))
+        write_atomically(entry / _CHECKSUMS, _checksums(entry))
+    _evict(cache)
+    return entry
+
+
+def _is_intact(entry: Path) -> bool:
+    try:
+        return (entry / _CHECKSUMS).read_bytes() == _checksums(entry).encode()
+    except FileNotFoundError:
+        return False
+
+
+def _checksums(entry: Path) -> str:
+    return " ".join(checksums([entry / _ARCHIVE, entry / _WARNINGS]))
+
+
+def _key(files: list[Path], precision: str | None) -> str:
+    """Changes with the model's files and with the converter. A copy may keep a file's mtime, but not its ctime."""
+    states = [(str(file.absolute()), (found := file.stat()).st_size, found.st_ctime_ns) for file in files]
+    digest = hashlib.sha256(repr((states, precision, __version__)).encode(errors="backslashreplace"))
+    for module in sorted(Path(convert.__file__).parent.glob("*.py")):
+        digest.update(module.read_bytes())
+    return digest.hexdigest()[:16]
+
+
+def _evict(cache: Path) -> None:
+    """Keep the `MAX_MODELS` complete entries that were used last, and conversions that may still be running."""
+    with contextlib.suppress(FileNotFoundError):  # another process is evicting, too
+        used_at = {entry: entry.stat().st_mtime for entry in cache.iterdir()}
+        complete = sorted((entry for entry in used_at if (entry / _WARNINGS).exists()), key=used_at.__getitem__)
+        abandoned = [entry for entry in used_at.keys() - complete if used_at[entry] < time.time() - _ABANDONED_AFTER_S]
+        for entry in (*complete[:-MAX_MODELS], *abandoned):
+            shutil.rmtree(entry, ignore_errors=True)

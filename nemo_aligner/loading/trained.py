@@ -1,0 +1,79 @@
+"""What a run has trained: which checkpoint its folder stands for, and a checkpoint as a model."""
+
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
+from nemo_aligner.checkpoint.to_archive import write_archive
+from nemo_aligner.configuration.run_settings import PRETRAINED
+from nemo_aligner.convert import nemo_to_hf
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.loading.converting import convert_apart
+from nemo_aligner.log import log, note
+from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
+from nemo_aligner.report.best_step import best_checkpoint
+from nemo_aligner.storage.run_folder import kept_for
+from nemo_aligner.terminal import waiting
+
+
+def model_of_run(run: Path, quiet: bool = False) -> Path:
+    """The checkpoint that was best on held-out prompts or, if none was kept as such, the last model.
+
+    Says which, unless `quiet`.
+
+    Raises:
+        ConfigError: if there is none yet.
+    """
+    best, say = best_checkpoint(run), log.info if quiet else note
+    if best is not None:
+        say(f"model      {run}: its best checkpoint in validation, from step {read_run_state(best)['step']}")
+        return best
+    archives = sorted((run / "checkpoints").glob("*.nemo"), key=lambda path: path.stat().st_mtime)
+    last = newest_complete_checkpoint(run / "checkpoints", settles=False) or next(reversed(archives), None)
+    if last is None:
+        raise ConfigError(f"{run}: this run has not saved a model yet")
+    say(f"model      {run}: its last checkpoint, {last.name}; it has no best one")
+    return last
+
+
+def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
+    """Write the model of a checkpoint as an archive, with its adapters merged into it.
+
+    Raises:
+        ConfigError: one line, if it is damaged, or the model that its run began with is gone.
+    """
+    began_with = beginning_of(checkpoint)
+    write_archive(checkpoint, archive, like=began_with)
+    if holds_adapters(archive):
+        with tempfile.TemporaryDirectory(dir=archive.parent) as folder:
+            merged = Path(folder) / "merged"
+            nemo_to_hf.export(began_with, merged, "32", archive)
+            for warning in convert_apart(merged, archive, None):
+                log.warning(warning)
+
+
+@contextlib.contextmanager
+def base_and_adapters(checkpoint: Path) -> Iterator[tuple[Path, Path | None]]:
+    """Context manager: a checkpoint as an archive and None, or as the archives of its base model and its adapters."""
+    began_with = beginning_of(checkpoint)
+    with tempfile.TemporaryDirectory() as folder:
+        with waiting(f"converting {checkpoint}"):
+            write_archive(checkpoint, archive := Path(folder, "model.nemo"), like=began_with)
+        yield (began_with, archive) if holds_adapters(archive) else (archive, None)
+
+
+def beginning_of(checkpoint: Path) -> Path:
+    """The archive that the run of a checkpoint began with. The run may have been moved since, with what it has kept."""
+    began_with = read_run_state(checkpoint).get("settings", {}).get(PRETRAINED)
+    if began_with is None:
+        raise ConfigError(f"{checkpoint} does not name its base model; give the run's .nemo archive instead")
+    kept = kept_for(checkpoint.absolute().parents[1]).rglob(Path(began_with).name)
+    found = next((path for path in (Path(began_with), *kept) if path.exists()), None)
+    if found is None:
+        raise ConfigError(
+            f"{checkpoint} needs {began_with}, its base model, for the tokenizer; put it there, or give the "
+            "run's .nemo archive instead"
+        )
+    return found

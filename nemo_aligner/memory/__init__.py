@@ -1,0 +1,1 @@
+"""Estimates the memory of a run, and plans the settings with which it fits."""

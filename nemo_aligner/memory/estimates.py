@@ -1,0 +1,230 @@
+"""What a run takes of memory and disk, calculated before anything is loaded.
+
+The bytes per parameter are the sizes of what is stored; those per token are of what a fused layer keeps for the
+backward pass (layers/fused_layer.py).
+"""
+
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from omegaconf import DictConfig, OmegaConf
+
+from nemo_aligner.checkpoint.background_save import bytes_left_over
+from nemo_aligner.configuration.combinations import uses_transformer_engine
+from nemo_aligner.device import gpu_memory
+from nemo_aligner.generation.pacing import BYTES_PER_LOGIT, PREFILL_STEP, concurrent_sequences
+from nemo_aligner.generation.sampling import FILTER_BYTES
+from nemo_aligner.log import log
+from nemo_aligner.memory.model_size import (
+    cache_sizes,
+    mlp_inner,
+    num_in_adapters,
+    num_in_experts,
+    num_on_largest_rank,
+    num_parameters,
+    saved_per_token,
+)
+from nemo_aligner.optim.host_buffer import host_memory
+from nemo_aligner.optim.settings import kind_of
+
+GIB = 2**30
+REST = 3 * GIB  # CUDA's context, kernels, and what a step needs for a moment
+# NCCL's buffers for one process group: 9 MiB for each direction of up to 32 channels.
+_PER_COMMUNICATOR = GIB // 2
+RESERVED, LONGEST_PROMPT = "model.rs.memory.reserved_gib", "model.rs.memory.longest_prompt"
+RECOMPUTED = {
+    "model.activations_checkpoint_granularity": "full", "model.activations_checkpoint_method": "uniform",
+    "model.activations_checkpoint_num_layers": 1,
+}  # fmt: skip
+# Bytes per parameter of weights and gradients, and of the optimizer's state.
+_IN_FLOAT32 = 4 + 4, 8
+_IN_BF16 = 2 + 4, 12  # float32 gradients, weights and two moments
+_OF_APEX = 2 + 2, 11  # 16 bits are enough to restore the weights from those in bf16
+_OF_THE_RUN = (
+    "optim", "tensor_model_parallel_size", "pipeline_model_parallel_size", "activations_checkpoint_granularity", "peft",
+    "expert_model_parallel_size",
+)  # fmt: skip
+_KL_PENALTY = "model.rs.selection.kl_penalty"
+# What the estimates read of a run's config.
+SIZING_KEYS = (
+    *(f"model.{key}" for key in _OF_THE_RUN if key != "optim"), "model.optim.name", "model.micro_batch_size",
+    "model.num_moe_experts", "model.data.seq_length", "model.rs.length_params.max_length", "model.rs.training",
+    "model.rs.loss_normalization", "model.rs.offload_adam_states", _KL_PENALTY, "trainer.precision",
+    "trainer.accelerator", "trainer.devices", "trainer.num_nodes", RESERVED, LONGEST_PROMPT,
+    "model.rs.sampling_params", "model.rs.generation.max_rows_in_flight", "model.rs.environment",
+    "model.data.data_impl", "model.transformer_engine", "model.own_layers",
+)  # fmt: skip
+
+
+@dataclass(frozen=True)
+class RunMemory:
+    """Bytes.
+
+    Attributes:
+        held: of weights and gradients, on each GPU.
+        state: of the optimizer, on each GPU.
+        passing: of a streamed state, on each GPU at a time; None if all of it has to be there to be saved.
+        gathered: of the experts of all replicas, on each GPU during rollouts.
+        per_token: of those that are trained on at a time, on each GPU.
+        checkpoint: of a checkpoint on the disk.
+        on_gpu: whether GPUs hold it, or this machine's memory.
+        reference: of the starting weights for a KL penalty, for each process: on the host, and between sampling and
+            training also on its GPU.
+        graphs: of the CUDA graphs of sampling, with logits and top-p filtering. They stay on each GPU in training.
+        communication: of NCCL's buffers, on each GPU.
+    """
+
+    held: int
+    state: int
+    passing: int | None
+    gathered: int
+    per_token: int
+    checkpoint: int
+    on_gpu: bool
+    reference: int = 0
+    graphs: int = 0
+    communication: int = 0
+
+    def at_least(self, streams: bool) -> int:
+        """However few tokens there are; without graphs and buffers, whose sizes are rough or can be reduced."""
+        state = self.passing if streams and self.passing is not None else self.state
+        if not self.on_gpu:
+            return self.held + state + self.gathered + self.reference
+        return max(
+            self.held + max(state, self.gathered) + REST,
+            self.in_training(0, streams) - self.graphs - self.communication,
+        )
+
+    def in_training(self, num_tokens: int, streams: bool) -> int:
+        """With so many tokens at a time. A streamed state comes when their memory is free again."""
+        activations = num_tokens * self.per_token
+        passing = max(activations, self.reference) if self.on_gpu else activations + self.reference
+        return self.held + passing + (0 if streams else self.state) + REST + self.graphs + self.communication
+
+
+def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
+    """For the config of a model, as archives have it, and that of a run."""
+    own = {**model, **{key: cfg.model[key] for key in _OF_THE_RUN if key in cfg.model}}
+    in_bf16, optimizer = "bf16" in str(cfg.trainer.precision), kind_of(own["optim"]["name"])
+    weight = 2 if in_bf16 else 4
+    held, state = (_OF_APEX if optimizer.stores_remainders else _IN_BF16) if in_bf16 else _IN_FLOAT32
+    of_trained, in_checkpoint, num_adapted = held + state, weight + state, 0
+    if _has_adapters(own):  # their optimizer state is too small to be worth offloading, so it counts as held
+        held, state, num_adapted = weight, 0, num_in_adapters(own, _lora(own))
+    tensor_size, num_stages = (own.get(f"{kind}_model_parallel_size") or 1 for kind in ("tensor", "pipeline"))
+    shards = tensor_size * num_stages
+    num_replicas = cfg.trainer.devices * cfg.trainer.num_nodes // shards if optimizer.is_distributed else 1
+    whole, num_sharing = num_parameters(own), own.get("expert_model_parallel_size") or 1
+    of_experts = num_in_experts(own) if num_sharing > 1 else 0
+    of_rank = num_on_largest_rank(own, tensor_size, num_stages)
+    held_here = of_rank - (of_experts - of_experts // num_sharing) // shards
+    state_here = state * (of_rank if optimizer.is_distributed else held_here) // max(1, num_replicas)
+    # five parts of a matrix or more are under way, the largest an embedding; Adam takes a third of that for a moment
+    under_way = (
+        own["hidden_size"] * (4 * mlp_inner(own) + 4 * (own.get("override_vocab_size") or 0) // 3) // tensor_size
+    )
+    num_trained = num_adapted // shards if _has_adapters(own) else held_here
+    on_gpu, num_ranks = cfg.trainer.accelerator == "gpu", cfg.trainer.devices * cfg.trainer.num_nodes
+    held_bytes = held * held_here + of_trained * num_adapted // shards
+    return RunMemory(
+        held=held_bytes,
+        state=state_here,
+        passing=min(state_here, state * under_way) if optimizer.saves_from_host else None,
+        gathered=weight * of_experts // shards,
+        # the first stage has a share of the layers, but as many micro-batches under way as there are stages
+        per_token=weight * saved_per_token(own, _is_fused(cfg), _is_recomputed(own)) // tensor_size,
+        checkpoint=in_checkpoint * (num_adapted if _has_adapters(own) else whole),
+        on_gpu=on_gpu,
+        graphs=_graph_pool(own, cfg, weight, held_bytes, shards) if on_gpu else 0,
+        communication=communication_bytes(num_ranks, tensor_size, num_stages, num_sharing) if on_gpu else 0,
+        reference=weight * num_trained if OmegaConf.select(cfg, _KL_PENALTY) else 0,
+    )
+
+
+def communication_bytes(num_ranks: int, tensor_size: int, num_stages: int, num_sharing_experts: int = 1) -> int:
+    """Of NCCL on each GPU, for the process groups that have several ranks and are used."""
+    shards = tensor_size * num_stages
+    sizes = (num_ranks, num_ranks // shards, shards, tensor_size, num_stages, num_sharing_experts)
+    return _PER_COMMUNICATOR * sum(size > 1 for size in sizes)
+
+
+def _graph_pool(model: Mapping, cfg: DictConfig, weight_bytes: int, held: int, shards: int) -> int:
+    """For as many sequences as the engine runs with the shortest prompts, beside `held` bytes on each GPU."""
+    params = cfg.model.rs.sampling_params
+    is_filtered = params.use_greedy or params.top_k or 0 < params.top_p < 1 or params.repetition_penalty != 1
+    of_logits = (model.get("override_vocab_size") or 0) * (BYTES_PER_LOGIT if is_filtered else 2 * weight_bytes)
+    of_layer = 2 * weight_bytes * (mlp_inner(model) + 4 * model["hidden_size"])
+    per_token, of_state = cache_sizes(model)
+    of_sequence = weight_bytes * per_token * (PREFILL_STEP + cfg.model.rs.length_params.max_length) + 4 * of_state
+    free, num_logits = max(0, memory_there(cfg) - held), model.get("override_vocab_size") or 1
+    num_rows = OmegaConf.select(cfg, "model.rs.generation.max_rows_in_flight")
+    num_rows = num_rows or concurrent_sequences(free, of_sequence // shards, num_logits)
+    return num_rows * (of_logits + of_layer) + (FILTER_BYTES if is_filtered else 0)
+
+
+def longest_sequence(cfg: DictConfig) -> int:
+    """Tokens. Unless that is known, prompts count as no longer than responses, and tool results as empty."""
+    max_length, prompt = cfg.model.rs.length_params.max_length, OmegaConf.select(cfg, LONGEST_PROMPT)
+    tools, response = OmegaConf.select(cfg, "model.rs.environment") or {}, max_length
+    if prompt and cfg.model.data.data_impl == "rollouts":
+        response = 0
+    elif tools.get("target") or tools.get("tools"):
+        response = tools.get("max_tokens") or (tools.get("max_turns") or 1) * max_length
+    return min(cfg.model.data.seq_length, (prompt or max_length) + response)
+
+
+def tokens_at_a_time(cfg: DictConfig) -> int:
+    """Of the longest packs."""
+    num_rows = cfg.model.micro_batch_size * (2 if _is_fused(cfg) and not cfg.model.get("num_moe_experts") else 1)
+    return cfg.model.rs.training.max_tokens_per_pack or num_rows * longest_sequence(cfg)
+
+
+def _has_adapters(model: Mapping) -> bool:
+    return (model.get("peft") or {}).get("peft_scheme") == "lora"
+
+
+def _lora(model: Mapping) -> Mapping:
+    return (model["peft"].get("lora_tuning") or {}) if _has_adapters(model) else {}
+
+
+def _is_fused(cfg: DictConfig) -> bool:
+    has_nemo_layers = cfg.trainer.accelerator == "gpu" and uses_transformer_engine(cfg.model)
+    return not (has_nemo_layers or _lora(cfg.model).get("adapter_dropout"))
+
+
+def _is_recomputed(model: Mapping) -> bool:
+    return model.get("activations_checkpoint_granularity") == "full"
+
+
+def memory_there(cfg: DictConfig) -> int:
+    """Bytes that each process has: those of its GPU that are not reserved, or its share of the machine's."""
+    if cfg.trainer.accelerator == "gpu":
+        return max(0, gpu_memory(0) - int((OmegaConf.select(cfg, RESERVED) or 0) * GIB))
+    return host_memory() // cfg.trainer.devices
+
+
+def on_host(needed: RunMemory, cfg: DictConfig) -> int:
+    """Bytes of a machine's memory for the state and the reference weights of all its GPUs."""
+    offloads = needed.on_gpu and cfg.model.rs.offload_adam_states and kind_of(cfg.model.optim.name).is_distributed
+    return (needed.state * offloads + needed.reference * needed.on_gpu) * cfg.trainer.devices
+
+
+def check_disk(cfg: DictConfig, needed: RunMemory) -> None:
+    """Warn if the run's checkpoints will not fit."""
+    folder = Path(cfg.exp_manager.get("explicit_log_dir") or cfg.exp_manager.get("exp_dir") or ".").absolute()
+    free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
+    if not cfg.exp_manager.create_checkpoint_callback:
+        return
+    free += bytes_left_over(folder / "checkpoints")
+    takes = f"a checkpoint takes {needed.checkpoint / GIB:.0f} GiB, and there are {free / GIB:.0f} for {folder}"
+    if free < needed.checkpoint:
+        log.warning(
+            f"{takes}: this run will save none, and could not resume if it were stopped; give a folder on a larger disk"
+        )
+    elif free < 2 * needed.checkpoint and not (folder / "checkpoints").exists():
+        log.warning(
+            f"{takes}: only the first will be saved, as it stays until the next is complete; give a folder on a larger "
+            "disk"
+        )

@@ -1,0 +1,135 @@
+"""What the memory plan needs beside the model's config: the memory that rewards take, and the longest prompt."""
+
+import heapq
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import Any
+
+import torch
+import transformers
+
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_text
+from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.launcher import is_first_process, started_layout
+from nemo_aligner.loading.pretrained_config import config_and_tokenizer
+from nemo_aligner.log import warn_once
+from nemo_aligner.memory.estimates import GIB, LONGEST_PROMPT
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from nemo_aligner.rewards.graders.classifier import BATCH_TOKENS, RewardModel
+from nemo_aligner.rewards.model_loading import RewardModelFiles
+from nemo_aligner.rewards.sources import RewardSource
+
+_CONTEXT = GIB * 3 // 4  # of each process that uses a GPU
+_MEASURED = "NEMO_ALIGNER_USED_GPU_BYTES"  # for the ranks that the first one starts
+_MOST_READ = 500_000  # records of a file, evenly spaced
+_FEWEST_TOKENIZED, _MOST_TOKENIZED, _MOST_BYTES = 32, 5000, 8_000_000  # of the largest records
+
+
+def reserved_bytes(sources: Iterable[RewardSource], num_nodes: int) -> int:
+    """What other processes take of each GPU, for ranks that plan separately and have to agree.
+
+    It is `reward_model_bytes`, or `used_by_others` if that is more and the first rank starts all the others.
+    """
+    if started_layout() not in (None, (1, 1)) or num_nodes > 1:
+        return reward_model_bytes(sources)
+    if is_first_process():
+        os.environ[_MEASURED] = str(used_by_others())
+    return max(reward_model_bytes(sources), int(os.environ.get(_MEASURED, 0)))
+
+
+def used_by_others() -> int:
+    """Bytes of the first GPU that other processes hold now, such as rewards that are loaded."""
+    free, total = torch.cuda.mem_get_info(0)
+    return max(0, total - free - torch.cuda.memory_reserved(0) - _CONTEXT)
+
+
+def reward_model_bytes(sources: Iterable[RewardSource]) -> int:
+    """What the workers of the reward models among these take of their rank's GPU, calculated from the configs."""
+    return sum(each.num_workers * _bytes_of_worker(each) for each in sources if each.target)
+
+
+def _bytes_of_worker(source: RewardSource) -> int:
+    """Weights, a batch's activations and the CUDA context. 0 for another reward, or one on another device."""
+    if source.full_target != f"{RewardModel.__module__}.{RewardModel.__name__}":
+        return 0
+    options = source.full_kwargs
+    if str(options.get("device") or "cuda") not in ("cuda", "cuda:0"):
+        return 0
+    try:
+        config = RewardModelFiles(options["model"]).config
+    except (KeyError, ValueError):  # loading the reward reports it
+        return 0
+    with torch.device("meta"):
+        model = transformers.AutoModelForSequenceClassification.from_config(config, dtype=config.dtype or torch.float32)
+    widest = max(each.out_features for each in model.modules() if isinstance(each, torch.nn.Linear))
+    activations = (options.get("batch_tokens") or BATCH_TOKENS) * 4 * widest * model.dtype.itemsize
+    return sum(each.nbytes for each in model.parameters()) + activations + _CONTEXT
+
+
+def longest_prompt(files: Sequence[PromptFile | RolloutFile], model: str, limit: int) -> int | None:
+    """Tokens of the longest prompt, with its response if the file has responses. None if that cannot be told.
+
+    Args:
+        limit: longer ones are left out by the run, and do not count.
+    """
+    return _most_tokens((record for file in files for _, record in _records(file)), model, limit)
+
+
+def longest_with_answer(files: Sequence[PromptFile], model: str, limit: int) -> int | None:
+    """The same for prompts with the answers that `--sft-epochs` trains on."""
+    answered = (
+        {**record, "rollouts": [{"response": file.answer(row)}]} for file in files for row, record in _records(file)
+    )
+    return _most_tokens(answered, model, limit)
+
+
+def _records(file: PromptFile | RolloutFile) -> Iterator[tuple[int, dict]]:
+    rows = range(0, len(file), 1 + len(file) // _MOST_READ)
+    if rows.step > 1:
+        warn_once(
+            f"the memory plan reads {len(rows):,} of a file's {len(file):,} records; if a few of them "
+            f"are much longer than the others, set {LONGEST_PROMPT}"
+        )
+    return zip(rows, file.read(rows) if isinstance(file, PromptFile) else (file[row] for row in rows), strict=True)
+
+
+def _most_tokens(records: Iterable[dict], model: str, limit: int) -> int | None:
+    try:
+        tokenizer = load_tokenizer(config_and_tokenizer(model))
+    except ConfigError:  # as that of a GGUF file, which has to be converted first
+        return None
+    largest = heapq.nlargest(_MOST_TOKENIZED, records, key=_num_bytes)
+    totals = accumulate(map(_num_bytes, largest))
+    affordable = max(_FEWEST_TOKENIZED, sum(total <= _MOST_BYTES for total in totals))
+    counts = list(_token_counts(largest[:affordable], tokenizer))
+    return max((count for count in counts if count <= limit), default=limit if counts else None)  # one may just fit
+
+
+def _num_bytes(record: Mapping) -> int:
+    text = f"{record.get('messages') or record.get('text')}{record.get('tools')}{_response(record)}"
+    return len(text.encode(errors="replace"))
+
+
+def _response(record: Mapping) -> str:
+    """The longest that a record has, with all its turns; empty for a prompt."""
+
+    def text_of(rollout: Mapping) -> str:
+        turns = rollout.get("messages") or [{**rollout, "content": rollout["response"]}]
+        return "".join(
+            str(turn.get(key) or "") for turn in turns for key in ("reasoning_content", "content", "tool_calls")
+        )
+
+    given = record.get("rollouts")
+    has_responses = isinstance(given, list) and all(isinstance(x, Mapping) and "response" in x for x in given)
+    return max(map(text_of, given if has_responses and given else ()), key=len, default="")
+
+
+def _token_counts(records: Iterable[dict], tokenizer: Any) -> Iterator[int]:
+    for record in records:
+        try:
+            yield len(prompt_ids(with_text(record, tokenizer)["text"] + _response(record), tokenizer))
+        except ConfigError:  # the run reports it with the record's place
+            continue

@@ -1,0 +1,81 @@
+"""Shows one example as the model gets it, and the tokens that the loss covers, on the terminal and for the report."""
+
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from nemo_aligner.chat.tokens import decode
+from nemo_aligner.generation.need import Need
+from nemo_aligner.log import note
+from nemo_aligner.report.example import Example
+from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
+from nemo_aligner.sampling.phase import SampleSource
+from nemo_aligner.sampling.selection import Acceptance
+
+_NUM_TRIED = 100  # prompts, to find one with a response that can be trained on
+
+
+def first_example(
+    dataset: Any, tokenizer: Any, responses: SampleSource | None, acceptance: Acceptance | None
+) -> Example:
+    """The first prompt of a training set or, with given `responses`, the first that has one to train on."""
+    for index in range(min(len(dataset), _NUM_TRIED)):
+        item = dataset[index]
+        prompt = Prompt(item["text"], index, dataset.record(index), is_stand_in=not item["loss_multiplier"])
+        if responses is None:
+            break
+        given = responses.begin_rollouts([[prompt]], {prompt: Need(1, 1)}, lambda: None).step()
+        # Reference answers have no reward yet.
+        accepted = [each for each in given if acceptance is None or each.reward is None or acceptance.passes(each)]
+        if usable := [each for each in accepted if each.is_fit]:
+            return example_of(max(usable, key=lambda each: each.reward or 0.0), tokenizer)
+    return example_of(Rollout(prompt, NO_TOKENS, is_end=False), tokenizer)
+
+
+def example_of(rollout: Rollout, tokenizer: Any) -> Example:
+    """The texts of a rollout's tokens, cut where its loss mask changes."""
+    tokens, first = rollout.tokens.tolist(), len(rollout.before)
+    in_loss = [(first + start, first + end) for start, end in rollout.own_parts if end > start]
+    cuts = sorted({0, first, len(tokens), *(place for part in in_loss for place in part)})
+    texts = [decode(tokens[:cut], tokenizer) for cut in cuts]  # from the start, as tokenizers drop a leading space
+    pieces = [
+        (after[len(before) :], (start, end) in in_loss)
+        for start, end, before, after in zip(cuts, cuts[1:], texts, texts[1:], strict=False)
+    ]
+    return Example(pieces, first, sum(end - start for start, end in in_loss))
+
+
+class ExampleWatch:
+    """Completes the example of a start with its first response. Only global rank 0 shows or saves one.
+
+    Args:
+        folder: of the run's rollouts, where the report finds the example.
+    """
+
+    def __init__(self, tokenizer: Any, folder: Path | None):
+        self._tokenizer, self._folder, self._lacks_response = tokenizer, folder, False
+
+    def show(self, example: Example) -> None:
+        """Before the first step."""
+        self._lacks_response = example.num_in_loss == 0
+        self._publish(example, example.lines())
+
+    def look(self, kept: Sequence[Rollout]) -> None:
+        """At each step, with this replica's selected rollouts."""
+        rollout = next((each for each in kept if each.is_fit), None) if self._lacks_response else None
+        if rollout is not None:
+            self._lacks_response, example = False, example_of(rollout, self._tokenizer)
+            # An episode begins with more than its prompt: the tools, and the environment's observation.
+            self._publish(example, example.lines(with_prompt=rollout.episode is not None))
+
+    def _publish(self, example: Example, lines: list[str]) -> None:
+        if torch.distributed.get_rank() != 0:
+            return
+        for line in lines:
+            note(line)
+        if self._folder is not None:
+            with contextlib.suppress(OSError):  # the rollout log, in the same folder, warns of a full disk
+                example.save(self._folder)

@@ -1,0 +1,121 @@
+"""Warns when a step trains on nothing, with the cause, and when it trains on wrong answers."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import pandas as pd
+
+from nemo_aligner.log import log
+from nemo_aligner.monitoring.health import truncation_remedy
+from nemo_aligner.rollout import PART_PREFIX, Rollout
+from nemo_aligner.sampling.selection import Acceptance
+
+NOTHING_TRAINED = "trained on nothing"
+TRUNCATED = "truncated"
+
+
+class SelectionWatch:
+    """Says each cause once.
+
+    Args:
+        has_tools: whether rollouts are episodes.
+        selects_at_random: the run is a control experiment, which is meant to train on wrong answers.
+
+    Attributes:
+        cause: why the last step trained on nothing, with the remedy; None if it trained.
+        kind: the same as a short name, such as `TRUNCATED`.
+    """
+
+    def __init__(self, acceptance: Acceptance | None, has_tools: bool = False, selects_at_random: bool = False):
+        self._acceptance, self._has_tools = acceptance, has_tools
+        self._may_warn_of_wrong = acceptance is None and not selects_at_random
+        self._said: set[str] = set()
+        self.cause: str | None = None
+        self.kind: str | None = None
+
+    def look(self, step: int, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> None:
+        """
+        Args:
+            table: the step's rollouts on all replicas, from `rollout_table`.
+            rollouts: those of this replica.
+            source: of the responses: "model", "file", or "answers" for the reference answers of an SFT warm-up.
+        """
+        trained = table[(table.kept == 1) & (table.fit == 1)]
+        self.cause = self.kind = None
+        if len(trained):
+            if self._may_warn_of_wrong and source != "answers":
+                self._look_for_wrong_answers(step, table, trained)
+        elif len(table):
+            self.kind, self.cause = self._cause(table, rollouts, source)
+            if self.kind not in self._said:
+                self._said.add(self.kind)
+                log.warning(f"step {step + 1} {NOTHING_TRAINED}: {self.cause} (shown once)")
+
+    def _look_for_wrong_answers(self, step: int, table: pd.DataFrame, trained: pd.DataFrame) -> None:
+        parts = [name for name in table if name.startswith(PART_PREFIX)]
+        for column in parts or ["reward"]:
+            count = int((trained[column] == 0).sum())
+            if count and table[column].dropna().isin((0, 1)).all():
+                self._may_warn_of_wrong, name = False, column.removeprefix(PART_PREFIX)
+                of_which, flag = (f" for {name}", f"{name}=1") if parts else ("", "1")
+                log.warning(
+                    f"{count} of the {len(trained)} responses that step {step + 1} trained on have a reward of 0"
+                    f"{of_which}, as there is no threshold; if that means wrong, pass --min-reward {flag} (shown once)"
+                )
+                return
+
+    def _cause(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
+        """The most common obstacle of the responses that reach the threshold, or of all if none does."""
+        passing = table[table.passes == 1]
+        rows, which = (passing, "correct responses") if len(passing) else (table, "responses")
+        obstacles = {
+            "long prompt": rows.stand_in == 1,
+            "environment": rows.environment_failed == 1,
+            TRUNCATED: (rows.finished == 0) & (rows.fit == 0) & (rows.open_ended == 0),
+            "unscored": rows.reward.isna(),
+            "empty": rows.fit == 0,
+        }
+        counts = pd.Series(np.select(list(obstacles.values()), list(obstacles), "usable")).value_counts()
+        kind, share = counts.index[0], f"{counts.iloc[0]} of {len(rows)} {which}"
+        if kind == "usable":
+            return ("solved", _ALL_SOLVED) if len(passing) else self._below_threshold(table, rollouts, source)
+        return kind, self._obstacle_in_words(kind, share, source)
+
+    def _obstacle_in_words(self, kind: str, share: str, source: str) -> str:
+        if kind == "long prompt":
+            return "its prompts are too long; raise model.data.seq_length, or lower --max-length"
+        if kind == "environment":
+            return f"the environment failed in {share}; the rollout log has its errors under `details`"
+        if kind == "unscored":
+            of_function = "the reward returned None, or failed as the rollout log says under `details`"
+            return f"{share} have no reward; {'add it with `megatron-rs score`' if source == 'file' else of_function}"
+        if kind == TRUNCATED and source != "model":
+            marked = ", or are marked as truncated" if source == "file" else ""
+            return f"{share} exceed model.data.seq_length with their prompts{marked}; raise it if they are complete"
+        if kind == TRUNCATED:
+            return f"the length limit truncated {share}; {truncation_remedy(self._has_tools)}"
+        malformed = " or have a malformed tool call" if self._has_tools else ""
+        remedy = "check --end and the example of what the model sees" if source == "model" else "check the data"
+        return f"{share} are empty{malformed}; {remedy}"
+
+    def _below_threshold(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
+        if self._acceptance is None:
+            return "unselected", "none of the usable responses was selected"
+        threshold, name = self._acceptance.at_least, self._acceptance.reward
+        rewards = table.get(f"{PART_PREFIX}{name}", table.reward)
+        if source == "answers":
+            return "rejected", "the reward rejects the reference answers; check that they are in the form it asks for"
+        if source == "file" or threshold != 1 or rewards.max() != 0:
+            highest = f"the highest reward was {rewards.max():.3g}"
+            return "threshold", f"{highest}, below the threshold of {threshold:g}; lower --min-reward"
+        if any("answer" in each.prompt.record for each in rollouts):
+            remedy = "run SFT on the reference answers first, or for longer: --sft-epochs 3 and another --run"
+        else:
+            remedy = "raise -n, or begin with easier prompts"
+        return "wrong", f"no response was correct; {remedy}"
+
+
+_ALL_SOLVED = (
+    "each prompt had only correct or only wrong responses, and model.rs.selection skips such prompts; add prompts that "
+    "the model solves sometimes"
+)

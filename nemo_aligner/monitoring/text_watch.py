@@ -1,0 +1,131 @@
+"""How a run's responses change in length and variety, and a warning when they degenerate while the reward rises."""
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from itertools import chain, pairwise
+from pathlib import Path
+
+import torch
+from megatron.core import parallel_state
+
+from nemo_aligner.log import log
+from nemo_aligner.report.scores import SURE
+from nemo_aligner.rollout import Rollout
+
+# The share of repeated pairs grows with the amount of text, so that is bounded. Loops show at the end of a response.
+_MOST_RESPONSES, _LAST_TOKENS = 128, 64
+_LEAST_VARIETY = 2 / 3  # distinct pairs, relative to the first step
+_LENGTH_FACTOR = 3
+_SHORTEST_TEXT = 8  # tokens; shorter responses are labels or numbers, which repeat when they are right
+
+
+def repetition(rollouts: Sequence[Rollout]) -> float:
+    """The share of adjacent token pairs that repeat another one, within and across responses; NaN without pairs.
+
+    It counts the last 64 tokens of up to 128 responses. Collective over the data-parallel group, and independent of
+    its size.
+    """
+    own = sorted(rollouts, key=lambda each: (each.number, each.prompt.index))[:_MOST_RESPONSES]
+    group = parallel_state.get_data_parallel_group()
+    of_replicas: list[list[tuple[int, int, list[int]]]] = [[] for _ in range(group.size())]
+    tails = [(each.number, each.prompt.index, _last_tokens(each)) for each in own]
+    torch.distributed.all_gather_object(of_replicas, tails, group)
+    pairs = [pair for _, _, tokens in sorted(chain(*of_replicas))[:_MOST_RESPONSES] for pair in pairwise(tokens)]
+    return 1 - len(set(pairs)) / len(pairs) if pairs else math.nan
+
+
+def _last_tokens(rollout: Rollout) -> list[int]:
+    start, end = rollout.own_parts[-1] if rollout.own_parts else (0, 0)
+    return rollout.response[max(start, end - _LAST_TOKENS) : end].tolist()
+
+
+@dataclass(frozen=True)
+class StepText:
+    """The responses of one step: their mean reward with its standard error, mean length in tokens, and `repetition`."""
+
+    step: int
+    reward: float
+    error: float
+    length: float
+    repetition: float
+
+    def degeneration_since(self, first: "StepText") -> str | None:
+        """In words, if the responses are much less varied than the `first` ones, or of a very different length."""
+        if not first.length >= _SHORTEST_TEXT:
+            return None
+        if 1 - self.repetition < _LEAST_VARIETY * (1 - first.repetition):
+            return f"repetition rose from {first.repetition:.0%} to {self.repetition:.0%}"
+        if not 1 / _LENGTH_FACTOR <= self.length / first.length <= _LENGTH_FACTOR:
+            return f"the mean length went from {first.length:.0f} to {self.length:.0f} tokens"
+        return None
+
+
+def remedy_for_hacking(threshold: float | None, is_sum: bool, kl_penalty: float) -> str | None:
+    """What to advise a run with these settings; None if it trains on correct responses, which may well be alike."""
+    if threshold == 1 and not is_sum:
+        return None
+    penalty = f"a --kl-penalty above {kl_penalty:g}" if kl_penalty else "--kl-penalty"
+    return f"start another run with {penalty}, a lower --lr or fewer steps"
+
+
+class TextWatch:
+    """Compares each step's responses with those of the run's first step of rejection sampling.
+
+    Args:
+        folder: where the first step's figures are kept for later starts of the run; None keeps them in memory.
+        remedy: what the warning advises; None never warns.
+
+    Attributes:
+        suspects_hacking: the last step had a clearly higher reward than the first, and degenerate responses.
+    """
+
+    def __init__(self, folder: Path | None, remedy: str | None):
+        self._path, self._remedy = None if folder is None else folder / "first_step.json", remedy
+        self._first: StepText | None = None
+        self._last: StepText | None = None
+        self._has_warned = self.suspects_hacking = False
+
+    def look(self, step: int, metrics: Mapping[str, float]) -> None:
+        """Take the metrics of the responses that were sampled after `step` steps. Only global rank 0 keeps a file."""
+        names = ("global_rewards", "global_rewards_stderr", "global_response_lengths_mean", "repetition")
+        now = self._last = StepText(step, *(float(metrics.get(name, math.nan)) for name in names))
+        first = self._first = self._first or self._first_of_run(now)
+        has_risen = now.reward - first.reward > SURE * math.hypot(now.error, first.error)
+        change = now.degeneration_since(first) if has_risen and self._remedy else None
+        self.suspects_hacking = change is not None
+        if self.suspects_hacking and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                f"possible reward hacking: since step {first.step + 1}, the reward rose from {first.reward:.2f} to "
+                f"{now.reward:.2f} while {change}. Read the responses in the report; if they are worse, "
+                f"{self._remedy} (shown once)"
+            )
+
+    def in_words(self, drift: float) -> str | None:
+        """A line on the last step's responses; None before the first. `drift` is in nats per token, or NaN."""
+        if self._first is None or self._last is None:
+            return None
+        ends = [self._last] if self._first.step == self._last.step else [self._first, self._last]
+        parts = [f"length {' -> '.join(f'{each.length:.0f}' for each in ends)}"]
+        if not any(math.isnan(each.repetition) for each in ends):
+            parts.append(f"repetition {' -> '.join(f'{each.repetition:.0%}' for each in ends)}")
+        if not math.isnan(drift):
+            parts.append(f"drift {round(drift, 2) + 0.0:.2f} nats/token")  # never -0.00
+        return f"text       {'   '.join(parts)}"
+
+    def _first_of_run(self, now: StepText) -> StepText:
+        if self._path is None or torch.distributed.get_rank() != 0:
+            return now
+        try:
+            if (first := StepText(**json.loads(self._path.read_text()))).step < now.step:
+                return first
+        except (OSError, ValueError, TypeError):
+            pass  # a new run, one of an earlier version, or a write that did not finish
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            self._path.write_text(json.dumps(asdict(now)))
+        except OSError as error:
+            log.warning(f"{self._path} could not be written; a resumed run compares with its own first step: {error}")
+        return now

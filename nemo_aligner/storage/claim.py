@@ -1,0 +1,103 @@
+"""A command's hold on the folder of its run or job, from its first check to its exit code. Imports no torch."""
+
+import contextlib
+import errno
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from types import TracebackType
+
+from typing_extensions import Self
+
+from nemo_aligner.errors import CommandFailed, ConfigError, OutputDisplaced
+from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.storage.outputs import Outputs
+from nemo_aligner.storage.run_lock import LOCK, lock_folder, name_holder
+from nemo_aligner.terminal import console
+
+
+@contextlib.contextmanager
+def explaining_a_full_disk(advice: str) -> Iterator[None]:
+    """Context manager that turns a full disk into a `CommandFailed`; `advice` follows "make room, and"."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        raise CommandFailed(f"the disk is full; make room, and {advice}") from None
+
+
+@contextlib.contextmanager
+def failing(advice: str, legacy_exit_codes: bool = False) -> Iterator[None]:
+    """As `explaining_a_full_disk`, for work that has changed files: a `ConfigError` in it is no longer a refusal.
+
+    Args:
+        legacy_exit_codes: such an error keeps the exit code 2, as before 0.6.0.
+    """
+    try:
+        with explaining_a_full_disk(advice):
+            yield
+    except ConfigError as error:
+        if legacy_exit_codes or error.exit_code != ConfigError.exit_code:
+            raise
+        raise CommandFailed(*error.args) from error
+
+
+def report_displaced(outputs: Outputs) -> None:
+    """Raise OutputDisplaced if an output is not where the user asked for it."""
+    moves = [f"{path} is left as it is, and the result is in {place}" for path, place in outputs.displaced.items()]
+    if moves:
+        raise OutputDisplaced(
+            f"the work is finished, but something else has taken the output's place: {'; '.join(moves)}"
+        )
+
+
+class Claim:
+    """Context manager that locks a folder. Unless `accept` is called, leaving it removes what entering has created.
+
+    Only global rank 0 locks or writes anything.
+
+    Args:
+        record: the file of `outputs`.
+        flag: the option that names the folder, for messages.
+
+    Raises:
+        ConfigError: on entering, if the folder cannot be created or another command is using it.
+    """
+
+    outputs: Outputs
+
+    def __init__(self, folder: Path, record: Path, flag: str):
+        self.folder, self._record, self._flag = folder, record, flag
+        self.is_accepted = False
+        self._descriptor: int | None = None
+        self._created: list[Path] = []
+
+    def __enter__(self) -> Self:
+        if is_first_process():
+            lock = self.folder / LOCK
+            self._created = [path for path in (lock, *lock.parents) if not os.path.lexists(path)]
+            self._descriptor = lock_folder(self.folder, self._flag)
+        self.outputs = Outputs(self._record)
+        return self
+
+    def claim_output(self, path: Path, is_resumed: bool = False) -> None:
+        """As `Outputs.claim`, with a warning if the output will go beside its place."""
+        if is_first_process() and not self.outputs.claim(path, is_resumed=is_resumed):
+            warning = f"warning: something else has taken the place of {path}; the result will be written beside it"
+            console.print(warning, soft_wrap=True)
+
+    def accept(self) -> None:
+        """All checks have passed: from here on, the command may change files."""
+        self.is_accepted = True
+        if is_first_process():
+            if self._descriptor is not None:
+                name_holder(self._descriptor)
+            self.outputs.save()
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        for path in () if self.is_accepted else self._created:
+            with contextlib.suppress(OSError):  # someone else has put a file there
+                path.rmdir() if path.is_dir() else path.unlink()
+        if self._descriptor is not None:
+            os.close(self._descriptor)

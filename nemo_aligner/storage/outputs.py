@@ -1,0 +1,254 @@
+"""Publishes what a run or job has made, and replaces nothing that it has not written itself.
+
+An output is written in a hidden folder and then renamed into place. A record of checksums tells which files are the
+run's own. Imports neither torch nor NeMo.
+"""
+
+import contextlib
+import errno
+import hashlib
+import itertools
+import json
+import os
+import shutil
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from nemo_aligner.convert.output_folder import TAKEN, move_files, rename_folder
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.storage.checksums import checksums, hashing
+
+Checksums = dict[str, str]  # by the path of each file within an output; "." for an output that is a file
+
+
+def write_atomically(file: Path, text: str) -> None:
+    """After a kill or an error, the file has either its earlier content or all of `text`."""
+    partial = file.with_name(f".partial-{file.name}")
+    try:
+        with open(partial, "w", encoding="utf-8") as content:
+            content.write(text)
+            content.flush()
+            os.fsync(content.fileno())
+        partial.replace(file)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+class Outputs:
+    """The outputs of one run or job. The caller holds the lock of the folder that has the record.
+
+    Args:
+        record: a JSON file, which need not exist yet; None for a command that cannot be resumed.
+
+    Attributes:
+        displaced: where outputs have gone whose places were taken, by the paths that were asked for.
+        has_written: this command has published something.
+    """
+
+    def __init__(self, record: Path | None):
+        self._record, self.displaced, self.has_written = record, dict[Path, Path](), False
+        stored = json.loads(record.read_text()) if record is not None and record.exists() else {}
+        self._claimed: list[str] = stored.get("claimed", [])
+        # While an output is being replaced, each of its files may be the old or the new one.
+        self._written: dict[str, list[Checksums]] = stored.get("written", {})
+        self._sources: dict[str, str] = stored.get("sources", {})
+
+    def claim(self, path: Path, flag: str = "--output", is_resumed: bool = False) -> bool:
+        """Note that the command will write `path`. Changes no file; `save` stores the claim.
+
+        Args:
+            is_resumed: an earlier start has claimed it, although the record does not say so.
+
+        Returns:
+            False if the place has been taken since an earlier start claimed it. The output will go beside it.
+
+        Raises:
+            ConfigError: if something else is there, or nothing can be written there.
+        """
+        parent = next(each for each in path.absolute().parents if os.path.lexists(each))
+        if not parent.is_dir() or not os.access(parent, os.W_OK | os.X_OK):
+            reason = "Permission denied" if parent.is_dir() else "Not a directory"
+            raise ConfigError(f"{path} cannot be made ({reason}); give another {flag}")
+        is_available = self._is_available(path)
+        if self._key(path) not in self._claimed:
+            if not (is_available or is_resumed):
+                raise ConfigError(f"{path} exists; give another {flag}, or remove it")
+            self._claimed.append(self._key(path))
+        return is_available
+
+    def adopt(self, path: Path, files: Checksums | None = None) -> None:
+        """Count these files of `path` as the run's own; by default, all that it has now."""
+        self._written[self._key(path)] = [checksums_in(path) if files is None else files]
+
+    def has_record_of(self, path: Path) -> bool:
+        """Whether it is known what was written there."""
+        return self._key(path) in self._written
+
+    def disown(self) -> None:
+        """For a new run in the folder of another one, whose outputs must stay."""
+        self._claimed = [] if self._written else self._claimed
+        self._written, self._sources = {}, {}
+
+    def save(self) -> None:
+        if self._record is not None:
+            self._record.parent.mkdir(exist_ok=True)
+            content = {"claimed": self._claimed, "written": self._written, "sources": self._sources}
+            write_atomically(self._record, json.dumps(content, indent=1))
+
+    def holds(self, path: Path, source: str) -> bool:
+        """Whether `path` is a complete and unchanged output that was made from `source`."""
+        if self._sources.get(self._key(path)) != source:
+            return False
+        (files,) = self._written[self._key(path)]
+        return _present(path, files) == files
+
+    @contextlib.contextmanager
+    def staging(self, path: Path) -> Iterator[Path]:
+        """Context manager for a temporary path with the same name, from which `publish` can rename to `path`."""
+        owner = str(self._record.resolve()) if self._record is not None else f"{os.uname().nodename} {os.getpid()}"
+        # A folder may be a mount point or a link to another file system.
+        parent = path if path.is_dir() and self._is_available(path) else path.parent
+        folder = parent / f".partial-{hashlib.sha256(os.fsencode(owner + path.name)).hexdigest()[:12]}"
+        shutil.rmtree(folder, ignore_errors=True)  # of a start that was killed
+        created = [each for each in folder.parents if not _exists(each)]
+        try:
+            folder.mkdir(parents=True)
+            yield folder / path.name
+        finally:
+            shutil.rmtree(folder, ignore_errors=True)
+            with contextlib.suppress(OSError):  # they stay if something was published
+                for each in created:
+                    each.rmdir()
+
+    def publish(self, staged: Path, path: Path, source: str | None = None, files: Checksums | None = None) -> Path:
+        """Move a file or folder to `path` or, if that is taken, to NAME-2, NAME-3 and so on. Returns where it is.
+
+        Args:
+            staged: from `staging`. If nothing was written there, an earlier version of the output is removed.
+            source: identifies what it was made from; see `holds`.
+            files: the checksums of `staged`, if they are known.
+        """
+        if not staged.exists():
+            self.withdraw(path)
+            return path
+        names = _names_in(staged)
+        if self._record is None:  # no later command will ask whether these files are unchanged
+            files = dict.fromkeys(names, "")
+        with hashing([] if files else [staged / name for name in names]) as result:
+            for name in names:
+                with open(staged / name, "rb") as file:
+                    os.fsync(file.fileno())
+            files = files or dict(zip(names, result(), strict=True))
+        place = next(place for place in _places(path, staged.is_dir()) if self._try_place(staged, place, files))
+        self._written[self._key(place)], self.has_written = [files], True
+        if source is not None:
+            self._sources[self._key(place)] = source
+        self.save()
+        if place != path:
+            self.displaced[path] = place
+        return place
+
+    @contextlib.contextmanager
+    def writing(self, path: Path) -> Iterator[Path]:
+        """As `staging`, followed by `publish` if there was no error."""
+        with self.staging(path) as staged:
+            yield staged
+            self.publish(staged, path)
+
+    def place_of(self, path: Path) -> Path:
+        """Where the output that was asked for at `path` is."""
+        return self.displaced.get(path, path)
+
+    def withdraw(self, path: Path) -> None:
+        """Remove the files of an output that are as the run wrote them."""
+        for name in self._own_files(path):
+            (path / name).unlink()
+
+    def _try_place(self, staged: Path, place: Path, files: Checksums) -> bool:
+        key = self._key(place)
+        is_other_kind = place.exists() and place.is_dir() != staged.is_dir()
+        own = self._own_files(place)
+        if is_other_kind or not self._is_available(place, own) or any(_exists(place / x) for x in files.keys() - own):
+            return False
+        self._written[key] = [*self._written.get(key, []), files]
+        self._sources.pop(key, None)
+        self.save()
+        try:
+            _move(staged, place, own)
+        except OSError as error:
+            if error.errno not in TAKEN:
+                raise
+            return False
+        return True
+
+    def _is_available(self, path: Path, own: set[str] | None = None) -> bool:
+        """Whether it is free, an empty folder, or an output of which no file has been changed by someone else."""
+        if not _exists(path) or (path.is_dir() and all(each.name.startswith(".partial-") for each in path.iterdir())):
+            return True
+        own = self._own_files(path) if own is None else own
+        versions = self._written.get(self._key(path), [])
+        others = {name for files in versions for name in files} - own
+        is_half_replaced = len(versions) > 1 and path.is_dir()
+        return (bool(own) or is_half_replaced) and not any(_exists(path / name) for name in others)
+
+    def _own_files(self, path: Path) -> set[str]:
+        versions = self._written.get(self._key(path), ())
+        present = _present(path, {name for files in versions for name in files})
+        return {name for name, digest in present.items() if any(files.get(name) == digest for files in versions)}
+
+    def _key(self, path: Path) -> str:
+        """Both relative paths between output and record: a project can be moved, but a copy of a run owns nothing."""
+        if self._record is None:
+            return str(path.absolute())
+        own, parent = self._record.parent.resolve(), path.parent.resolve()
+        return f"{os.path.relpath(parent / path.name, own)} of {os.path.relpath(own, parent)}"
+
+
+def checksums_in(path: Path) -> Checksums:
+    """The checksums of a file, or of all files in a folder."""
+    return _checksums_of(path, _names_in(path))
+
+
+def _names_in(path: Path) -> list[str]:
+    files = filter(Path.is_file, path.rglob("*")) if path.is_dir() else [path]
+    return [str(file.relative_to(path)) for file in files]
+
+
+def _present(path: Path, names: Collection[str]) -> Checksums:
+    """The checksums of the named files that exist in an output."""
+    return _checksums_of(path, [name for name in names if (path / name).is_file()])
+
+
+def _checksums_of(path: Path, names: list[str]) -> Checksums:
+    return dict(zip(names, checksums([path / name for name in names]), strict=True))
+
+
+def _exists(path: Path) -> bool:
+    return os.path.lexists(path)  # a dangling link is someone's, too
+
+
+def _places(path: Path, is_folder: bool) -> Iterator[Path]:
+    plain = path.name.removesuffix(".gz")
+    suffix = "" if is_folder else Path(plain).suffix + path.name[len(plain) :]
+    yield path
+    yield from (path.with_name(f"{path.name.removesuffix(suffix)}-{n}{suffix}") for n in itertools.count(2))
+
+
+def _move(staged: Path, place: Path, own: set[str]) -> None:
+    """Replaces only the files in `own`. A folder loses all of them first, so it never mixes two models' shards."""
+    if not staged.is_dir():
+        staged.replace(place) if own else _move_to_free_name(staged, place)
+    elif place.is_dir() or not rename_folder(staged, place):
+        for name in own:
+            (place / name).unlink()
+        move_files(staged, place, _move_to_free_name)
+
+
+def _move_to_free_name(file: Path, place: Path) -> None:
+    """Unlike renaming, linking fails if the name exists."""
+    try:
+        place.hardlink_to(file)
+    except OSError:  # perhaps the file system has no hard links
+        if _exists(place):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(place)) from None
+        shutil.move(file, place)

@@ -1,0 +1,270 @@
+"""The one owner of a `megatron-rs train` run's folder, of the YAML beside it, and of its `--output`.
+
+A start claims the folder, is checked against the run in it, and changes no file until it is accepted. Its settings
+become the run's once it has saved weights. Imports neither torch nor NeMo.
+
+    .megatron-rs/settings.yaml   the settings of the newest weights; `<folder>.yaml` is a copy for the user
+    .megatron-rs/inputs.json     identifies the code and the data that those weights were trained with
+    .megatron-rs/pending.json    both of these for an accepted start that has not saved weights yet
+    .megatron-rs/origin.json     whether the run began before 0.6.0
+    .megatron-rs/outputs.json    the record of `Outputs`
+"""
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+import yaml
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+from typing_extensions import Self
+
+from nemo_aligner.configuration.interpolations import protect_escapes
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.storage.checksums import Version, checksums, hashing, version_of
+from nemo_aligner.storage.claim import Claim
+from nemo_aligner.storage.outputs import checksums_in, write_atomically
+from nemo_aligner.storage.run_lock import LOCK
+
+_STATE = ".megatron-rs"
+_SETTINGS, _INPUTS, _PENDING = "settings.yaml", "inputs.json", "pending.json"
+_ORIGIN, _RELEASED_SETTINGS = "origin.json", "released_settings.yaml"
+_HEADER = "# Written by megatron-rs train, which never replaces this file once it is edited. Checksum: "
+_RELEASED_COMMENTS = ("# These values were chosen automatically", "# To set one yourself")
+_OWN_FOLDERS = (_STATE, ".lock", "rollouts")
+
+
+def kept_for(run: Path) -> Path:
+    """The folder with the converted model that a run has begun with."""
+    return run.with_name(f"{run.name}_pretrained")
+
+
+def generated_prompts(folder: Path) -> Path:
+    """The file of empty prompts of a run whose environment gives the tasks."""
+    return folder.with_name(f"{folder.name}_prompts.jsonl")
+
+
+def earlier_settings(folder: Path) -> DictConfig | None:
+    """The saved settings of the run that a start in `folder` continues, if there is one."""
+    if not _has_weights(folder):
+        return None
+    own = folder / _STATE / _SETTINGS
+    with contextlib.suppress(OSError, ValueError, yaml.YAMLError, OmegaConfBaseException):
+        cfg = OmegaConf.load(own if own.exists() else _copy_of_settings(folder))  # before 0.6.0, only the latter
+        if isinstance(cfg, DictConfig) and OmegaConf.select(cfg, "model.rs.top_n_rollouts") and "trainer" in cfg:
+            protect_escapes(cfg)
+            return cfg
+    return None
+
+
+def saved_settings(folder: Path) -> Path | None:
+    """The file for `--config` that continues the run; None if `megatron-rs train` has not written one."""
+    own, copy = folder / _STATE / _SETTINGS, _copy_of_settings(folder)
+    if not own.exists():
+        return None
+    return copy if copy.is_file() and copy.read_bytes() == own.read_bytes() else own
+
+
+class RunFolder(Claim):
+    """See `Claim`.
+
+    Args:
+        output: where the trained model is also written.
+        all_stop_strings: see `add_stop_strings`.
+
+    Attributes:
+        archive: the trained model, once the run has ended.
+
+    Raises:
+        ConfigError: on entering, also if `output` is taken or is a part of the run.
+    """
+
+    def __init__(self, folder: Path, output: Path | None, all_stop_strings: bool = False):
+        self.all_stop_strings, self._form = all_stop_strings, " with all stop strings" * all_stop_strings
+        super().__init__(folder, folder / _STATE / "outputs.json", "--run")
+        self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"
+        self._state, self._copy = folder / _STATE, _copy_of_settings(folder)
+        self._files_before: set[Path] = set()
+        self._archive_before = self._archive_version()
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        try:
+            self._files_before = self._prepared_files()
+            self._check_names_are_free()
+            if not _has_checkpoint(self.folder):
+                self.outputs.disown()
+            if self.output is not None and is_first_process():
+                self._check_output(self.output)
+        except BaseException as error:
+            self.__exit__(None, error, None)
+            raise
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        if is_first_process() and not self.is_accepted:
+            self._created[:0] = sorted(self._prepared_files() - self._files_before, reverse=True)
+        super().__exit__(kind, error, traceback)
+
+    @property
+    def settings_file(self) -> Path:
+        """Where the settings will be: beside the folder, unless a file of the user's is there."""
+        return self._copy if self._owns_copy() else self._state / _SETTINGS
+
+    @property
+    def began_before_0_6(self) -> bool:
+        """Whether the run in the folder did. Version 0.6.0 left no word of it, but kept the earlier settings."""
+        if not _has_weights(self.folder):
+            return False
+        by_files = not (self._state / _SETTINGS).exists() or (self._state / _RELEASED_SETTINGS).exists()
+        return _read(self._state / _ORIGIN).get("before_0.6", by_files and earlier_settings(self.folder) is not None)
+
+    def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
+        """The names of the `inputs` that were different when the newest weights were trained."""
+        earlier = _read(self._state / _INPUTS) if _has_weights(self.folder) else {}
+        return [name for name, value in json.loads(json.dumps(inputs)).items() if earlier.get(name, value) != value]
+
+    def begin(self, settings: str, inputs: Mapping[str, object], step: int) -> None:
+        """Accept a start that resumes at `step`, with these settings as YAML."""
+        self.accept()
+        if is_first_process():
+            write_atomically(self._state / _ORIGIN, json.dumps({"format": 1, "before_0.6": self.began_before_0_6}))
+            self.weights_saved(step)  # an earlier start may have been killed just after a checkpoint
+            after_step = step if _has_weights(self.folder) else -1
+            pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
+            write_atomically(self._state / _PENDING, json.dumps(pending))
+            self.weights_saved(step)
+
+    def weights_saved(self, step: int | None = None) -> None:
+        """Make the settings of the last accepted start the run's, if it has trained the weights of `step`.
+
+        Args:
+            step: None at the end of a run, when the archive is that start's in any case.
+        """
+        pending = _read(self._state / _PENDING) if is_first_process() else {}
+        if not pending or (step is not None and step <= pending["after_step"]):
+            return
+        text = self._with_header(pending["settings"])
+        if self._owns_copy():
+            if self._copy.exists() and not (released := self._copy.read_text(encoding="utf-8")).startswith(_HEADER):
+                write_atomically(self._state / _RELEASED_SETTINGS, released)  # an edit of a value does not show
+            write_atomically(self._copy, text)
+        write_atomically(self._state / _SETTINGS, text)
+        write_atomically(self._state / _INPUTS, json.dumps(pending["inputs"]))
+        (self._state / _PENDING).unlink()
+
+    @property
+    def _output_is_archive(self) -> bool:
+        return self.output is not None and self.output.resolve() == self.archive.resolve()
+
+    def is_exported(self) -> bool:
+        """Whether `output`, if there is one, has the model of `archive`."""
+        if self.output is None or self._output_is_archive:
+            return True
+        return self.archive.exists() and self.outputs.holds(self.output, checksums([self.archive])[0] + self._form)
+
+    def export(self, write_folder: Callable[[Path], None]) -> Path | None:
+        """Publish the trained model as `output`. Returns where it has gone, or None if there was nothing to write.
+
+        Args:
+            write_folder: writes the model as a Hugging Face folder at a path that does not exist.
+        """
+        # An archive that this command has written is hashed while it is exported, as it will hardly have an export yet.
+        if self.output is None or self._output_is_archive:
+            return None
+        if self._archive_version() == self._archive_before and self.is_exported():
+            return None
+        is_copy = self.output.suffix == ".nemo"
+        with self.outputs.staging(self.output) as staged, hashing([self.archive]) as result:
+            shutil.copyfile(self.archive, staged) if is_copy else write_folder(staged)
+            (source,) = result()
+            if self.outputs.holds(self.output, source + self._form):
+                return None
+            return self.outputs.publish(staged, self.output, source + self._form, {".": source} if is_copy else None)
+
+    def _archive_version(self) -> Version | None:
+        return version_of(self.archive) if os.path.isfile(self.archive) else None
+
+    def _check_names_are_free(self) -> None:
+        """In a folder that has never held a run, these would be taken for an earlier run's and moved away."""
+        has_held_run = any((self.folder / name).exists() for name in (_STATE, "cmd-args.log", "run_0"))
+        if has_held_run or self.folder / LOCK not in self._created or _has_checkpoint(self.folder):
+            return
+        for name in ("rollouts", "profile", "report.html", "hparams.yaml", f"checkpoints/{self.archive.name}"):
+            if (self.folder / name).exists():
+                raise ConfigError(f"{self.folder} holds no run, but has {name}, which a run writes; give another --run")
+
+    def _check_output(self, output: Path) -> None:
+        place, folder = output.resolve(), self.folder.resolve()
+        own = [*(folder / name for name in _OWN_FOLDERS), kept_for(folder), _copy_of_settings(folder)]
+        if self._output_is_archive:
+            return
+        is_checkpoint = place.is_relative_to(folder / "checkpoints") and re.search(
+            r"=|/\.", str(place)[len(str(folder)) :]
+        )
+        if (folder / "checkpoints").is_relative_to(place) or is_checkpoint or any(map(place.is_relative_to, own)):
+            raise ConfigError(f"--output {output} overlaps with the run's own files; give another, or another --run")
+        if output.suffix == ".nemo" and output.is_dir():
+            raise ConfigError(f"--output {output} is a folder; give another name for the archive")
+        may_be_released = self.began_before_0_6 or (_has_checkpoint(self.folder) and not self._record.exists())
+        if may_be_released and not self.outputs.has_record_of(output):
+            self._adopt_released_output(output)
+        self.claim_output(output)
+
+    def _adopt_released_output(self, output: Path) -> None:
+        """Versions before 0.6.0 recorded an output's modification time, in a file that later starts moved away."""
+        for record in (*self.folder.glob("run_*/output.json"), self.folder / "output.json"):
+            if output.exists() and _read(record).get(str(output.absolute())) == output.stat().st_mtime_ns:
+                files, written_at = checksums_in(output), record.stat().st_mtime_ns
+                self.outputs.adopt(
+                    output, {x: files[x] for x in files if (output / x).stat().st_mtime_ns <= written_at}
+                )
+
+    def _owns_copy(self) -> bool:
+        if not os.path.lexists(self._copy):
+            return True
+        if self._copy.is_symlink() or not self._copy.is_file():
+            return False
+        text, own = self._copy.read_bytes().decode(errors="replace"), self._state / _SETTINGS
+        if text == self._with_header(text.partition("\n")[2]):
+            return True
+        if own.exists():  # the run may have been renamed, together with its file
+            return own.read_bytes() == self._copy.read_bytes()
+        # Earlier versions wrote no checksum, and no comment but the one on `automatic`.
+        is_annotated = any("#" in line and not line.startswith(_RELEASED_COMMENTS) for line in text.splitlines())
+        return not is_annotated and earlier_settings(self.folder) is not None
+
+    def _with_header(self, settings: str) -> str:
+        """The checksum includes the run's name, as a copy that is kept under another name is the user's."""
+        digest = hashlib.sha256(f"{self.folder.name}\n{settings}".encode(errors="replace")).hexdigest()[:12]
+        return f"{_HEADER}{digest}\n{settings}"
+
+    def _prepared_files(self) -> set[Path]:
+        """What a start writes beside the folder in order to be checked: the converted model, and empty prompts."""
+        kept, prompts = kept_for(self.folder), generated_prompts(self.folder)
+        return {*filter(Path.exists, (kept, prompts, Path(f"{prompts}.lock"))), *kept.rglob("*")}
+
+
+def _copy_of_settings(folder: Path) -> Path:
+    return folder.with_name(f"{folder.name}.yaml")
+
+
+def _has_checkpoint(folder: Path) -> bool:
+    patterns = ("*/metadata.json", ".partial/.obsolete")  # the second marks one that is complete but not yet renamed
+    return any(any((folder / "checkpoints").glob(pattern)) for pattern in patterns)
+
+
+def _has_weights(folder: Path) -> bool:
+    return _has_checkpoint(folder) or any(folder.glob("checkpoints/*.nemo"))
+
+
+def _read(file: Path) -> dict[str, Any]:
+    return json.loads(file.read_text()) if file.is_file() else {}
