@@ -52,10 +52,17 @@ quickstart: $(INSTALLED)
 	    --batch-size 16 --max-steps 8 --lr 5e-5 --seed $(SEED) --run $(RUN)
 
 # Three processes suit two cores, as tests often wait for others that they start; more threads would only wait for each
-# other. Files start in alphabetical order, as those that take longest come first.
+# other. Files start in the order of collection, in which tests/conftest.py puts the longest, tests/end_to_end, first.
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder
-QUICK_FOLDERS := algorithms chat checkpoint data rewards sampling servers workers
-QUICK_FILES := api_names engine loss packing prompt_forms rs_trainer train_settings
+QUICK_FOLDERS := chat workers
+# FOLDER/NAME stands for tests/FOLDER/test_NAME.py.
+QUICK_FILES := $(addprefix algorithms/,out_of_memory rs_trainer time_budget) checkpoint/untrusted_runs \
+	commands/train_settings $(addprefix data/,hub_splits in_words one_reading prompt_forms published_forms) \
+	generation/engine layers/packing models/loss $(addprefix monitoring/,open_ended_text selection_watch) \
+	project/api_names $(addprefix rewards/,grader_versions reasoning_view reference_checks) \
+	$(addprefix rewards/,reward_model_conventions stored_environments trl_functions) \
+	$(addprefix rewards/graders/,code_tasks conclusions equations ifeval majority restatements units) \
+	$(addprefix sampling/,advantages budget by_need deferred_rewards selection) servers/connections
 
 test: $(INSTALLED)-test $(SMOLLM2).Q4_1.gguf
 	$(PYTEST) -m "not slow"
@@ -67,11 +74,11 @@ test-all: test test-slow test-pytriton
 
 # The core, in the folders and files that start few processes.
 test-quick: $(INSTALLED)-test
-	$(PYTEST) -n 2 -m "not slow" $(QUICK_FOLDERS:%=tests/%) $(QUICK_FILES:%=tests/unit/test_%.py)
+	$(PYTEST) -n 2 -m "not slow" $(QUICK_FOLDERS:%=tests/%) $(foreach each,$(QUICK_FILES),tests/$(dir $(each))test_$(notdir $(each)).py)
 
 # PyTriton needs NumPy 1, and so its own environment.
 test-pytriton: .venv-pytriton/.installed
-	OMP_NUM_THREADS=1 .venv-pytriton/bin/python -m pytest tests/pytriton_extra tests/distributed/test_drop_in.py
+	OMP_NUM_THREADS=1 .venv-pytriton/bin/python -m pytest tests/pytriton_extra tests/end_to_end/test_drop_in.py
 
 .venv-pytriton/.installed: requirements.lock pyproject.toml
 	$(PYTHON) -m venv --clear .venv-pytriton
@@ -81,7 +88,7 @@ test-pytriton: .venv-pytriton/.installed
 
 # Installs a wheel with the newest dependencies, then trains, resumes and exports. Downloads several GB.
 test-latest: $(INSTALLED)
-	$(BIN)/python tests/latest.py $(ARGS)
+	$(BIN)/python tests/support/latest.py $(ARGS)
 
 # A run's page is tested in Chromium. Without one, Playwright fetches its own; in containers of Debian apt-get can, too.
 .PHONY: browser
@@ -97,7 +104,7 @@ browser: | $(INSTALLED)-test-slow
 
 # All commands in docs/ as they stand there; `make test-slow` runs the quick ones.
 test-docs: install $(SMOLLM2).nemo | .serving
-	PYTHONPATH=$(CURDIR)/.serving OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/unit/test_docs.py --slow-docs
+	PYTHONPATH=$(CURDIR)/.serving OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/project/test_docs.py --slow-docs
 
 # What `transformers serve` needs, for the distillation recipe.
 .serving: | $(INSTALLED)
@@ -129,7 +136,7 @@ test-kernels: $(INSTALLED)-test
 	@[ -d .triton/$(TRITON) ] || $(BIN)/python -m pip install -q --no-deps --target .triton/$(TRITON) triton==$(TRITON)
 	$(if $(ARGS),,PYTHONPATH=.triton/$(TRITON) TRITON_INTERPRET=1 $(PYTEST) -n 2 --dist load \
 		tests/interpreter @tests/interpreter/cases.txt)
-	PYTHONPATH=.triton/$(TRITON) $(BIN)/python -m tests.compile_kernels $(ARGS)
+	PYTHONPATH=.triton/$(TRITON) $(BIN)/python -m tests.support.compile_kernels $(ARGS)
 
 lint: $(INSTALLED)-lint
 	$(BIN)/ruff check .

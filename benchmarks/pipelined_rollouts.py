@@ -25,7 +25,7 @@ from benchmarks.gpt_1b import build_actor, build_smollm2
 from benchmarks.report import hardware, measured_by, say
 from benchmarks.rollouts import inference, measure, prompt_batch, run_engine
 from nemo_aligner.compat import cpu
-from tests.tiny import save_tokenizer
+from tests.support.tiny import save_tokenizer
 
 
 def measure_backend(args, folder: Path, backend: str, row_counts: list[int]) -> dict[str, dict]:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from tests.tiny import convert_on_cpu, save_tiny_llama
+from tests.support.tiny import convert_on_cpu, save_tiny_llama
 
 FORMATS = ("jsonl", "csv", "parquet")
 MAX_COST_PER_ROW = 1.2  # relative to the next smaller size

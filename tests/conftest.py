@@ -2,11 +2,15 @@
 
 import gc
 import importlib.util
+import io
+import json
 import logging
 import os
 import sys
+import tarfile
 import tempfile
 import time
+from pathlib import Path
 
 import huggingface_hub.constants
 import pytest
@@ -23,7 +27,7 @@ def prepare_libraries():
     import torch
 
     from nemo_aligner.compat import cpu
-    from tests import shortcuts
+    from tests.support import shortcuts
 
     if not torch.cuda.is_available():
         os.environ["TORCHDYNAMO_DISABLE"] = "1"  # compiling megatron-core's activations takes longer than running them
@@ -49,6 +53,11 @@ def pytest_collection(session):
         if not session.config.pluginmanager.has_plugin("dsession"):
             prepare_libraries()
         return (yield)
+
+
+def pytest_collection_modifyitems(items):
+    """Whole runs take longest, so they start first: no worker of xdist is left with one at the end."""
+    items.sort(key=lambda item: item.path.parent.name != "end_to_end")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -77,8 +86,8 @@ def smollm2() -> str:
 
 @pytest.fixture(scope="session")
 def tiny_hf(tmp_path_factory):
-    """Folder with a tiny random Llama model and its tokenizer; see tests/tiny.py."""
-    from tests.tiny import save_tiny_llama
+    """Folder with a tiny random Llama model and its tokenizer; see tests/support/tiny.py."""
+    from tests.support.tiny import save_tiny_llama
 
     return save_tiny_llama(tmp_path_factory.mktemp("tiny_llama"))
 
@@ -86,7 +95,7 @@ def tiny_hf(tmp_path_factory):
 @pytest.fixture(scope="session")
 def tiny_nemo(tiny_hf, tmp_path_factory):
     """The same model as a `.nemo` archive."""
-    from tests.tiny import convert_on_cpu
+    from tests.support.tiny import convert_on_cpu
 
     return convert_on_cpu(tiny_hf, tmp_path_factory.mktemp("tiny_nemo") / "tiny.nemo")
 
@@ -116,3 +125,38 @@ def leave_no_process_group():
 
         parallel_state.destroy_model_parallel()
         torch.distributed.destroy_process_group()
+
+
+@pytest.fixture
+def files(tmp_path, monkeypatch):
+    """The test's working directory, with the files that a run needs."""
+    monkeypatch.chdir(tmp_path)
+    with tarfile.open("model.nemo", "w") as archive:
+        for name, content in (("./model_config.yaml", b"a: 1"), ("./model_weights/weights", bytes(5000))):
+            member = tarfile.TarInfo(name)
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+    for name, count in (("train", 8), ("val", 2)):
+        Path(f"{name}.jsonl").write_text("".join(json.dumps({"text": f"prompt {i}"}) + "\n" for i in range(count)))
+    Path("reward.py").write_text("def reward(prompts, responses, *, weight=1.0):\n    return [weight] * len(prompts)\n")
+    return tmp_path
+
+
+@pytest.fixture(scope="module")
+def one_process():
+    """Megatron's process groups, of this process alone."""
+    from nemo_aligner.testing.utils import Utils
+
+    Utils.initialize_model_parallel()
+    yield
+    Utils.destroy_model_parallel()
+
+
+@pytest.fixture
+def warnings(monkeypatch):
+    """Lines that the checks have warned of."""
+    from nemo_aligner.configuration import config_checks
+
+    written = []
+    monkeypatch.setattr(config_checks.log, "warning", written.append)
+    return written

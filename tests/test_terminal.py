@@ -17,7 +17,7 @@ import pytest
 from nemo_aligner.log import log, warn_from_any_rank
 from nemo_aligner.terminal import ON_TERMINAL, console
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[1]
 REWARD = """
 import sys
 def length(responses):

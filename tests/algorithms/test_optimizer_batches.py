@@ -1,4 +1,4 @@
-"""Kept rollouts in optimizer steps, in one process; tests/distributed/test_optimizer_batches.py has two replicas."""
+"""Kept rollouts in optimizer steps, in one process; test_optimizer_batches_parallel.py has two replicas."""
 
 import pytest
 import torch

@@ -6,8 +6,8 @@ import torch
 from nemo_aligner.algorithms.optimizer_batches import optimizer_batches
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from nemo_aligner.testing.utils import Utils
-from tests.distributed.launch import run_ranks
-from tests.fake_trainer import EOS, make_trainer
+from tests.support.fake_trainer import EOS, make_trainer
+from tests.support.launch import run_ranks
 
 ACCEPTED = (0, 2, 5)
 # numbers of tokens of the first replica's rollouts and the second's; 0 is one that is not fit for training

@@ -19,11 +19,11 @@ from nemo_aligner.generation.rollouts import RolloutGenerator
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.models.nlp.gpt.passes import PackedPasses
 from nemo_aligner.rewards.python_reward import PythonRewardModel, load_reward_function
-from tests.allocations import Allocations
-from tests.fake_trainer import Checkpoints, Logger, Prompts
-from tests.pacing import pace
-from tests.tiny import convert_on_cpu, load_actor, save_tiny_llama
-from tests.unit.test_families import MODELS
+from tests.convert.test_families import MODELS
+from tests.support.allocations import Allocations
+from tests.support.fake_trainer import Checkpoints, Logger, Prompts
+from tests.support.pacing import pace
+from tests.support.tiny import convert_on_cpu, load_actor, save_tiny_llama
 
 PROMPTS = [list(range(1, 1 + length)) for length in (3, 9, 6, 2)]
 RS = {

@@ -24,7 +24,7 @@ from nemo_aligner.rewards.python_reward import (
     start_reward_function,
 )
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.fake_trainer import (
+from tests.support.fake_trainer import (
     EOS,
     FakeModel,
     OutOfTimeAfter,
@@ -34,7 +34,7 @@ from tests.fake_trainer import (
     make_trainer,
     noting,
 )
-from tests.saved_rollouts import saved_rollouts
+from tests.support.saved_rollouts import saved_rollouts
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

@@ -13,7 +13,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.monitoring import health
 from nemo_aligner.monitoring.step_clock import OTHER, PHASES, TOTAL
-from tests.fake_trainer import EOS, FakeModel, OutOfTimeAfter, Prompts, make_trainer, noting
+from tests.support.fake_trainer import EOS, FakeModel, OutOfTimeAfter, Prompts, make_trainer, noting
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

@@ -6,9 +6,9 @@ import pytest
 from megatron.core import parallel_state
 
 from nemo_aligner.errors import RewardError
-from tests.distributed.launch import run_ranks
-from tests.fake_trainer import SecondTokenReward, make_trainer
-from tests.unit.test_rs_interruptions import FlakyReward
+from tests.algorithms.test_rs_interruptions import FlakyReward
+from tests.support.fake_trainer import SecondTokenReward, make_trainer
+from tests.support.launch import run_ranks
 
 
 def fail_and_start_again(rank: int, folder: str, split: str) -> dict:

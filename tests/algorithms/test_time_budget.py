@@ -6,8 +6,7 @@ import psutil
 import pytest
 
 from nemo_aligner.distributed.timers import Timer
-from tests.fake_trainer import make_trainer
-from tests.unit.conftest import one_process  # noqa: F401
+from tests.support.fake_trainer import make_trainer
 
 
 @pytest.mark.usefixtures("one_process")

@@ -13,7 +13,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.need import Need
 from nemo_aligner.rollout import Prompt
-from tests.chat.templates import END, TEMPLATES, ByteTokenizer
+from tests.support.templates import END, TEMPLATES, ByteTokenizer
 
 PARAMETERS = {"type": "object", "properties": {"lake": {"type": "string"}}, "required": ["lake"]}
 FUNCTION = {"name": "depth", "description": "Sound a lake.", "parameters": PARAMETERS}

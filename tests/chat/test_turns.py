@@ -12,7 +12,7 @@ from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.rewards.python_reward import decode_rollouts
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.chat.templates import END, HARMONY, SPECIAL, TAGS, TEMPLATES, WITHOUT_THINKING, ByteTokenizer, template
+from tests.support.templates import END, HARMONY, SPECIAL, TAGS, TEMPLATES, WITHOUT_THINKING, ByteTokenizer, template
 
 PROPERTIES = {"text": {"type": "string"}, "number": {"type": "number"}, "flags": {"type": "object"}}
 TOOL = {"type": "function", "function": {"name": "add", "parameters": {"type": "object", "properties": PROPERTIES}}}

@@ -9,7 +9,7 @@ import pytest
 from megatron.core.dist_checkpointing import load_tensors_metadata
 from megatron.core.dist_checkpointing.strategies import filesystem_async
 
-from tests.distributed.launch import run_ranks
+from tests.support.launch import run_ranks
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,7 @@ ERRORS = {
 def save_beside_others(rank: int, nemo_path: str, folder: str) -> dict:
     """What this rank sees when the other is slow, and when one of them cannot write."""
     from benchmarks.checkpoint import Checkpoints, build
-    from tests.unit.test_background_save import OVERRIDES
+    from tests.checkpoint.test_background_save import OVERRIDES
 
     settings = [*OVERRIDES, "trainer.devices=2", "model.tensor_model_parallel_size=2"]  # so that both write tensors
     run = Checkpoints(*build(Path(nemo_path), Path(folder), settings))

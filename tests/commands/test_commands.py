@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from nemo_aligner import load_policy
 from nemo_aligner.commands.main import app
 from nemo_aligner.errors import ConfigError
-from tests.distributed.launch import ForkedScript
+from tests.support.launch import ForkedScript
 
 ROOT = Path(__file__).parents[2]
 REWARDS = "def length(responses):\n    return [len(response) / 10 for response in responses]\n"

@@ -19,8 +19,8 @@ from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
 from nemo_aligner.storage.run_folder import saved_settings
-from tests.commands.stopped_commands import RECIPE, Command, newest_state, weights_of
 from tests.offline.conftest import read, server, write  # noqa: F401
+from tests.support.stopped_commands import RECIPE, Command, newest_state, weights_of
 
 REWARDS = "def length(responses, unit):\n    return [len(each) / unit for each in responses]\n\nother = length\n"
 NUM_PROMPTS, RUNS = 20, ("a", "b")

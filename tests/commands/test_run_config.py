@@ -7,8 +7,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import ReadonlyConfigError
 
 from nemo_aligner.configuration.config import resolve_config
-from tests.unit.conftest import files  # noqa: F401
-from tests.unit.working_config import config
+from tests.support.working_config import config
 
 pytestmark = pytest.mark.usefixtures("files")
 

@@ -7,7 +7,7 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.configuration import combinations
 from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
-from tests.tiers import slow_except
+from tests.support.tiers import slow_except
 
 
 @pytest.fixture

@@ -24,8 +24,7 @@ from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.run.first_checks import check_files_and_rewards
 from nemo_aligner.run.user_code import UserCode
-from tests.unit.conftest import files  # noqa: F401
-from tests.unit.working_config import config
+from tests.support.working_config import config
 
 DATA = ["--prompts", "prompts.jsonl", "--reward", "mine.py:length"]
 
@@ -211,7 +210,7 @@ def test_version(invoke):
     assert invoke("--version").output == f"megatron-rs {__version__}\n"
 
 
-def test_validation_starts_no_process(files, monkeypatch):  # noqa: F811
+def test_validation_starts_no_process(files, monkeypatch):
     monkeypatch.setattr(subprocess, "Popen", None)
     settings = check_rs_config(config("model.rs.environment.tools=[reward.py:reward]"))
     with pytest.raises(AttributeError):

@@ -105,7 +105,7 @@ trainer = Trainer(strategy=NLPDDPStrategy(), devices=1, logger=False, enable_che
 
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_checkpoint_model_config, load_from_nemo
-from tests.tiny import prompt_batch, rs_config
+from tests.support.tiny import prompt_batch, rs_config
 
 cfg = load_checkpoint_model_config(sys.argv[1])
 cfg.rs = rs_config()

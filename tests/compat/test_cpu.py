@@ -8,7 +8,7 @@ from megatron.core.tensor_parallel import get_cuda_rng_tracker, layers, model_pa
 
 from nemo_aligner import device
 from nemo_aligner.compat.torch import cpu_linear
-from tests.rounding import assert_only_rounding
+from tests.support.rounding import assert_only_rounding
 
 pytestmark = pytest.mark.skipif(not device.on_cpu(), reason="the suite runs on a GPU")
 

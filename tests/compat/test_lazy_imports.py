@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.distributed.launch import run_ranks
-from tests.unit.test_compat import run_python
+from tests.compat.test_compat import run_python
+from tests.support.launch import run_ranks
 
 UNUSED = (
     "nemo.collections.asr", "nemo.collections.nlp.models.machine_translation", "numba",

@@ -3,7 +3,7 @@
 import torch
 
 from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
-from tests.tiny import load_actor
+from tests.support.tiny import load_actor
 
 
 def test_the_model_is_the_same_and_only_scripts_draw_numbers(tiny_nemo):

@@ -17,7 +17,7 @@ from nemo_aligner.configuration.resumed_rules import resumed_rules
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.self_test import runner
 from tests.offline.conftest import write
-from tests.tiny import load_actor
+from tests.support.tiny import load_actor
 
 ROOT = Path(__file__).parents[2]
 FROM_APT = {"pygments": "2.17.2", "pyyaml": "6.0.1", "six": "1.16.0"}  # pip cannot uninstall these

@@ -1,7 +1,7 @@
 import pytest
 from nemo.collections.nlp.modules.common.megatron import megatron_init
 
-from tests.tiny import load_actor, prompt_batch
+from tests.support.tiny import load_actor, prompt_batch
 
 
 def test_zero_is_a_seed_like_any_other(tiny_nemo):

@@ -30,7 +30,7 @@ from nemo_aligner.log import log
 from nemo_aligner.models.misspelt_keys import warn_of_misspelt_keys
 from nemo_aligner.run.serving import serve_model
 from nemo_aligner.settings import OpenSection, sections
-from tests.unit.working_config import CONFIGS, config, refusal
+from tests.support.working_config import CONFIGS, config, refusal
 
 
 def test_a_working_configuration_passes(files, monkeypatch):
@@ -566,9 +566,7 @@ def test_keys_of_the_model_that_look_like_slips_of_the_pen(monkeypatch):
     stored = OmegaConf.create({"hidden_size": 8, "bias_gelu_fusion": True, "decoder_seq_length": 8, "data": {}})
     for name in ("gpt_rs_actor", "quickstart"):
         warn_of_misspelt_keys(OmegaConf.load(CONFIGS / f"{name}.yaml").get("model", {}), stored)
-    warn_of_misspelt_keys(
-        OmegaConf.load(Path(__file__).parents[1] / "distributed/drop_in/gpt_rs_actor.yaml").model, stored
-    )
+    warn_of_misspelt_keys(OmegaConf.load(Path(__file__).parents[1] / "support/drop_in/gpt_rs_actor.yaml").model, stored)
     assert warnings == []
     slips = {
         "micro_batchsize": 1, "tensor_model_paralel_size": 2, "hiden_size": 4, "decoder_seq_length": 4,

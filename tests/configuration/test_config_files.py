@@ -12,7 +12,7 @@ from nemo_aligner.checkpoint.archive import check_archive
 from nemo_aligner.configuration.config_checks import check_rs_config
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
-from tests.unit.working_config import check_all, config, refusal
+from tests.support.working_config import check_all, config, refusal
 
 # ---- checkpoints
 

@@ -6,7 +6,7 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.configuration.config_checks import check_rs_config
-from tests.unit.working_config import config, refusal
+from tests.support.working_config import config, refusal
 
 VPP = "++model.virtual_pipeline_model_parallel_size=2"
 PP = "model.pipeline_model_parallel_size"

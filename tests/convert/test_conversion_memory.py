@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.distributed.launch import run_ranks
-from tests.tiny import save_tiny_llama
+from tests.support.launch import run_ranks
+from tests.support.tiny import save_tiny_llama
 
 pytestmark = pytest.mark.slow
 

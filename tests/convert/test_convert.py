@@ -15,7 +15,7 @@ from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.hf_to_nemo import check_tokenizer, convert
 from nemo_aligner.convert.name_map import hf_names, pack
 from nemo_aligner.convert.source_config import read_config
-from tests.tiny import as_torch_file, load_actor, save_tiny_llama
+from tests.support.tiny import as_torch_file, load_actor, save_tiny_llama
 
 TEMPLATE = "{% for message in messages %}[{{ message.role }}] {{ message.content }}\n{% endfor %}"
 

@@ -25,8 +25,8 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import (
 )
 from nemo_aligner.models.nlp.gpt.reward_model_classes import REWARD_MODEL_CLASS_DICT, RewardModelType
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
-from tests.rounding import TINY_FORWARD, assert_only_rounding
-from tests.tiny import as_torch_file, save_tiny_llama
+from tests.support.rounding import TINY_FORWARD, assert_only_rounding
+from tests.support.tiny import as_torch_file, save_tiny_llama
 
 SERVER_CONFIG = Path(__file__).parents[2] / "configs/inference_rm.yaml"
 PAD = 0

@@ -19,8 +19,8 @@ from nemo_aligner.convert.nemo_to_hf import _choose_pad_token, export, family_of
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.testing.utils import Utils
-from tests.distributed.launch import REPOSITORY, ForkedScript, environment, run_ranks
-from tests.tiny import END, load_actor, save_tiny_llama
+from tests.support.launch import REPOSITORY, ForkedScript, environment, run_ranks
+from tests.support.tiny import END, load_actor, save_tiny_llama
 
 TEMPLATE = "{% for message in messages %}[{{ message.role }}] {{ message.content }}\n{% endfor %}"
 

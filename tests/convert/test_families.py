@@ -36,9 +36,9 @@ from nemo_aligner.layers import attend
 from nemo_aligner.layers.config import GPTConfig, check_longest, rotary_frequencies
 from nemo_aligner.layers.spec import fuses_all_layers
 from nemo_aligner.layers.weights import unsupported_by_engine
-from tests.rounding import TINY_BACKWARD, TINY_FORWARD, assert_only_rounding
-from tests.tiers import slow_except
-from tests.tiny import convert_on_cpu, load_actor, prompt_batch, save_tiny_llama, save_tokenizer
+from tests.support.rounding import TINY_BACKWARD, TINY_FORWARD, assert_only_rounding
+from tests.support.tiers import slow_except
+from tests.support.tiny import convert_on_cpu, load_actor, prompt_batch, save_tiny_llama, save_tokenizer
 
 
 def family(model_type: str) -> dict:

@@ -26,8 +26,8 @@ from nemo_aligner.convert.gguf_tokenizer import tokenizer_of
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
-from tests.gguf_files import CONTROL, NORMAL, save_gguf
-from tests.tiny import save_tiny_llama
+from tests.support.gguf_files import CONTROL, NORMAL, save_gguf
+from tests.support.tiny import save_tiny_llama
 
 TEXTS = [
     "The quick brown fox's 12 friends (aged 3, 45 and 6789) didn't jump: they'd SLEPT!\n\n\n  Twice...",

@@ -9,7 +9,7 @@ from huggingface_hub import constants
 
 from nemo_aligner.convert import hub
 from nemo_aligner.errors import ConfigError
-from tests.hub_server import offline, serving
+from tests.support.hub_server import offline, serving
 
 SETTINGS = ["config.json", "generation_config.json", "tokenizer.json", "tokenizer.model", "chat_template.jinja"]
 IGNORED = [

@@ -17,10 +17,10 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
-from tests.tiers import slow_except
-from tests.tiny import convert_on_cpu, save_tiny_llama, save_tokenizer
-from tests.unit.test_families import IMAGES, MODELS, QWEN_3_5
-from tests.unit.test_lora import adapted, randomize_
+from tests.convert.test_families import IMAGES, MODELS, QWEN_3_5
+from tests.models.test_lora import adapted, randomize_
+from tests.support.tiers import slow_except
+from tests.support.tiny import convert_on_cpu, save_tiny_llama, save_tokenizer
 
 TOKENS = torch.arange(3, 27)[None]
 SIZES = {

@@ -12,9 +12,9 @@ from nemo_aligner.convert.hf_source import folder_tokenizer
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
-from tests.gguf_files import CONTROL, NORMAL, save_gguf
-from tests.tiny import save_tiny_llama
-from tests.unit.test_gguf import CORPUS, TEXTS
+from tests.convert.test_gguf import CORPUS, TEXTS
+from tests.support.gguf_files import CONTROL, NORMAL, save_gguf
+from tests.support.tiny import save_tiny_llama
 
 TURNS = ["[INST] Hi there [/INST] Hello</s>", "<s>[INST] Hi[/INST]Hello</s>[INST]x", "a</s>  b", "hello"]
 SIZE = 900

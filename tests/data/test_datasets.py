@@ -9,7 +9,7 @@ from nemo_aligner.data.nlp.prompt_tokens import beginning_in_words, text_of_reco
 from nemo_aligner.data.nlp.samplers import PaddingRow
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from tests.tokenizers_like import END, llama_3, sentence_piece
+from tests.support.tokenizers_like import END, llama_3, sentence_piece
 
 
 class LetterTokenizer:

@@ -41,7 +41,7 @@ def test_whatever_holds_chats(of_chats, of_messages):
 
 
 def test_a_row_of_a_table_has_its_other_columns():
-    """As a reward gets them from a file: `tests/unit/test_record_files.py`."""
+    """As a reward gets them from a file: `tests/data/test_record_files.py`."""
     time = pd.Timestamp(2026, 1, 31, 9, 30)
     table = pd.DataFrame(
         {

@@ -8,7 +8,7 @@ import pytest
 from nemo_aligner.data.files import hub
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.errors import ConfigError
-from tests.hub_server import offline, serving
+from tests.support.hub_server import offline, serving
 
 CARD = """---
 configs:

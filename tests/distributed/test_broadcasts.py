@@ -25,7 +25,7 @@ from nemo_aligner.utils.distributed import (
     normalize_tensor,
     run_if_model_parallel_src,
 )
-from tests.distributed.launch import run_ranks
+from tests.support.launch import run_ranks
 
 BEYOND_FLOAT32 = 2**40 + 1
 

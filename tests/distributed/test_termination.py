@@ -11,8 +11,8 @@ import pytest
 from megatron.core import parallel_state
 
 from nemo_aligner.distributed.termination import StopRequested
-from tests.distributed.launch import run_ranks
-from tests.fake_trainer import FakeModel, make_trainer
+from tests.support.fake_trainer import FakeModel, make_trainer
+from tests.support.launch import run_ranks
 
 pytestmark = pytest.mark.slow
 

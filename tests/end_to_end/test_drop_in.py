@@ -6,12 +6,12 @@ from functools import partial
 from pathlib import Path
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from tests.distributed.launch import ForkedScript
-from tests.distributed.test_training_script import G, N, command, environment, rollouts, workplace
-from tests.hurtable_server import HurtableServer
+from tests.end_to_end.test_training_script import G, N, command, environment, rollouts, workplace
+from tests.support.hurtable_server import HurtableServer
+from tests.support.launch import ForkedScript
 
 __all__ = ["workplace"]  # a fixture
-SCRIPT = Path(__file__).parent / "drop_in/train.py"
+SCRIPT = Path(__file__).parents[1] / "support/drop_in/train.py"
 PARALLEL = ("++model.tensor_model_parallel_size=1", "++model.pipeline_model_parallel_size=1")
 
 

@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from tests.distributed.launch import SCRIPT
-from tests.distributed.test_training_script import G, K, command, environment, rollouts, scalars, workplace
-from tests.distributed.zygote import Zygote
-from tests.tiny import load_actor
+from tests.end_to_end.test_training_script import G, K, command, environment, rollouts, scalars, workplace
+from tests.support.launch import SCRIPT
+from tests.support.tiny import load_actor
+from tests.support.zygote import Zygote
 
 __all__ = ["workplace"]  # a fixture
 NUM_STEPS = 6
@@ -185,7 +185,7 @@ def test_a_run_killed_before_or_while_its_archive_was_written_writes_it(workplac
 
 def start_signalled(zygote: Zygote, workplace: Path, log_dir: str, moment: str, *overrides: str) -> int:
     """Start a run that gets a signal at a moment, such as "select 3 SIGTERM"; see `signalled.py`."""
-    log, script = workplace / f"{log_dir}.log", Path(__file__).with_name("signalled.py")
+    log, script = workplace / f"{log_dir}.log", Path(__file__).parents[1] / "support/signalled.py"
     return zygote.start(arguments(log_dir, *overrides), log, script, SIGNAL_AT=f"{moment} 0")
 
 

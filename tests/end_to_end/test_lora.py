@@ -15,13 +15,13 @@ from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.models.nlp.gpt.lora import adapters_of, load_adapters_, read_adapters
-from tests.distributed.launch import ForkedScript, run_ranks
-from tests.distributed.test_kill_and_resume import trajectory
-from tests.distributed.test_parallel_layouts import training_batch
-from tests.distributed.test_training_script import REWARD, SCRIPT, G, K, command, environment, rollouts
-from tests.rounding import TINY_BACKWARD, assert_only_rounding
-from tests.tiny import load_actor, prompt_batch, save_tiny_llama
-from tests.unit.test_loss import hf_logprobs, token_loss
+from tests.end_to_end.test_kill_and_resume import trajectory
+from tests.end_to_end.test_parallel_layouts import training_batch
+from tests.end_to_end.test_training_script import REWARD, SCRIPT, G, K, command, environment, rollouts
+from tests.models.test_loss import hf_logprobs, token_loss
+from tests.support.launch import ForkedScript, run_ranks
+from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
+from tests.support.tiny import load_actor, prompt_batch, save_tiny_llama
 
 pytestmark = pytest.mark.slow
 

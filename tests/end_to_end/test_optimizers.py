@@ -11,10 +11,10 @@ from transformers import OlmoeConfig, OlmoeForCausalLM
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.convert.hf_to_nemo import convert
-from tests.distributed.test_kill_and_resume import trajectory, weights
-from tests.distributed.test_training_script import SMOOTH_ADAM, G, K, run_script, scalars, workplace
-from tests.rounding import TINY_BACKWARD, assert_only_rounding
-from tests.tiny import save_tiny_llama
+from tests.end_to_end.test_kill_and_resume import trajectory, weights
+from tests.end_to_end.test_training_script import SMOOTH_ADAM, G, K, run_script, scalars, workplace
+from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
+from tests.support.tiny import save_tiny_llama
 
 pytestmark = pytest.mark.slow
 

@@ -24,11 +24,11 @@ from transformers import (
 from nemo_aligner.layers.mixture_layer import mixtures_of
 from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.distributed.launch import end_layout, run_ranks
-from tests.rounding import TINY_BACKWARD, assert_only_rounding
-from tests.tiers import slow_except
-from tests.tiny import convert_on_cpu, load_actor, prompt_batch, save_gpt2_like, save_tiny_llama
-from tests.unit.test_families import MODELS
+from tests.convert.test_families import MODELS
+from tests.support.launch import end_layout, run_ranks
+from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
+from tests.support.tiers import slow_except
+from tests.support.tiny import convert_on_cpu, load_actor, prompt_batch, save_gpt2_like, save_tiny_llama
 
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
 # prompt and response lengths of the training rows; the longest row has 23 tokens, an odd width

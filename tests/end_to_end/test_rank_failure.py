@@ -15,11 +15,11 @@ from transformers import LlamaForSequenceClassification
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.storage.run_lock import hold_log_dir
-from tests.distributed.launch import ForkedScript, environment
-from tests.distributed.serving import MODEL, client, wait_until_ready
-from tests.distributed.test_training_script import command, workplace
-from tests.ports import free_port
-from tests.tiny import save_tiny_llama
+from tests.end_to_end.test_training_script import command, workplace
+from tests.support.launch import ForkedScript, environment
+from tests.support.ports import free_port
+from tests.support.serving import MODEL, client, wait_until_ready
+from tests.support.tiny import save_tiny_llama
 
 pytestmark = pytest.mark.slow
 
@@ -161,7 +161,7 @@ def start_script(
     ],
 )
 def test_an_error_in_the_training_script(workplace, launcher, place, rank, message):
-    script = Path(__file__).with_name("fail_on_rank.py")
+    script = Path(__file__).parents[1] / "support/fail_on_rank.py"
     arguments = command(f"fails_{place}", "trainer.devices=2")[2:]
     started = time.monotonic()
     codes, stderr = start_script(launcher, script, arguments, workplace, FAIL=f"{place}:{rank}")
@@ -175,7 +175,7 @@ def test_an_error_in_the_training_script(workplace, launcher, place, rank, messa
 
 
 def test_prompts_that_one_rank_cannot_read_end_the_run_on_all_in_one_line(workplace):
-    script = Path(__file__).with_name("fail_on_rank.py")
+    script = Path(__file__).parents[1] / "support/fail_on_rank.py"
     codes, stderr = start_script(
         "slurm", script, command("fails_disk", "trainer.devices=2")[2:], workplace, FAIL="disk:1"
     )
@@ -186,7 +186,7 @@ def test_prompts_that_one_rank_cannot_read_end_the_run_on_all_in_one_line(workpl
 @pytest.mark.parametrize(("size", "saved"), [(1, [1]), (2, [])], ids=["replicas", "tensor parallelism"])
 def test_a_rank_that_stays_out_of_memory_ends_the_run_with_the_setting(workplace, size, saved):
     """Replicas agree to stop and write a checkpoint; a tensor-parallel rank leaves the other one in a collective."""
-    folder, script = workplace / f"memory_{size}", Path(__file__).with_name("fail_on_rank.py")
+    folder, script = workplace / f"memory_{size}", Path(__file__).parents[1] / "support/fail_on_rank.py"
     arguments = command(folder.name, "trainer.devices=2", f"model.tensor_model_parallel_size={size}")[2:]
     codes, stderr = start_script("lightning" if saved else "slurm", script, arguments, workplace, FAIL="memory:1")
     assert not saved or stderr.count("continues with smaller packs") == 1, "rank 1 warns on the terminal"
@@ -246,7 +246,7 @@ def reward_nemo(tmp_path_factory):
 def test_an_error_in_the_reward_server(reward_nemo, tmp_path, rank, message):
     port = free_port()
     command = [
-        sys.executable, Path(__file__).with_name("fail_on_rank.py"), f"rm_model_file={reward_nemo}",
+        sys.executable, Path(__file__).parents[1] / "support/fail_on_rank.py", f"rm_model_file={reward_nemo}",
         f"inference.port={port}", "trainer.accelerator=cpu", "trainer.devices=2", "trainer.precision=32",
         "+model.tensor_model_parallel_size=2",
     ]  # fmt: skip

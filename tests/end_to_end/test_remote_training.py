@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from tests.distributed.launch import ForkedScript
-from tests.distributed.test_training_script import G, N, command, environment, rollouts, run_script, workplace
-from tests.hurtable_server import HurtableServer
-from tests.ports import free_port
+from tests.end_to_end.test_training_script import G, N, command, environment, rollouts, run_script, workplace
+from tests.support.hurtable_server import HurtableServer
+from tests.support.launch import ForkedScript
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.slow
 

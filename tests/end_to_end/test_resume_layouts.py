@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from tests.distributed.launch import ForkedScript
-from tests.distributed.test_kill_and_resume import trajectory, weights
-from tests.distributed.test_training_script import SMOOTH_ADAM, G, K, command, environment, run_script, workplace
+from tests.end_to_end.test_kill_and_resume import trajectory, weights
+from tests.end_to_end.test_training_script import SMOOTH_ADAM, G, K, command, environment, run_script, workplace
+from tests.support.launch import ForkedScript
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +49,7 @@ def undisturbed(workplace):
 def half_way(workplace):
     """The folder of a four-rank run, one rank of which was killed as the last step began."""
     folder, run = workplace / "half_way", command("half_way", *settings(FIRST_LAYOUT))
-    run[1] = Path(__file__).with_name("signalled.py")
+    run[1] = Path(__file__).parents[1] / "support/signalled.py"
     process = ForkedScript(run, workplace, {**environment(), "SIGNAL_AT": "generate 3 SIGKILL 3"})
     process.ranks[-1].join(300)
     killed_at = time.monotonic()

@@ -17,8 +17,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from nemo_aligner.checkpoint.resuming import extract_value_from_ckpt
 from nemo_aligner.monitoring.step_clock import OTHER, PHASES, TOTAL
 from nemo_aligner.testing.utils import Utils
-from tests.distributed.launch import SCRIPT, environment, run_forked
-from tests.tiny import END, load_actor
+from tests.support.launch import SCRIPT, environment, run_forked
+from tests.support.tiny import END, load_actor
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,6 @@ from nemo_aligner.rewards.python_reward import load_reward_function, start_rewar
 from nemo_aligner.rewards.scoring import scores_of
 from nemo_aligner.rollout import Episode, Prompt, Rollout
 from nemo_aligner.workers.failure import Failure
-from tests.unit.conftest import one_process  # noqa: F401
 
 FILE = '''
 import asyncio, datetime, enum, os, random, sys, threading, time
@@ -393,7 +392,7 @@ def test_rewards_get_what_is_left_and_lost_episodes_have_none(file, left, load):
                      environments=left[:2]).rewards.tolist() == [1.0, 1.0]  # fmt: skip
 
 
-def test_episodes_that_wait_for_their_rewards_survive_a_restart(one_process, left, tmp_path):  # noqa: F811
+def test_episodes_that_wait_for_their_rewards_survive_a_restart(one_process, left, tmp_path):
     prompt = Prompt(torch.tensor([1, 2]), 0, {"text": "?", "messages": [{"role": "user", "content": "?"}]})
     chat = [*prompt.record["messages"], {"role": "assistant", "content": "lamp"}]
     episodes = [

@@ -12,9 +12,9 @@ from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerato
 from nemo_aligner.layers.packing import pack_batch, rows_of
 from nemo_aligner.rollout import RolloutBatch
 from nemo_aligner.workers.failure import Failure
-from tests import conversing
-from tests.conversing import END_IDS, NUM_TURNS, TOOL, Echo, needs_of, prompts
-from tests.tiny import END, load_actor
+from tests.support import conversing
+from tests.support.conversing import END_IDS, NUM_TURNS, TOOL, Echo, needs_of, prompts
+from tests.support.tiny import END, load_actor
 
 NUM_NEW_TOKENS = 12
 

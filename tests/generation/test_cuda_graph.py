@@ -10,7 +10,7 @@ from megatron.core import parallel_state
 
 from nemo_aligner.generation import cuda_graph
 from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size, pools_in_use
-from tests.distributed.launch import run_ranks
+from tests.support.launch import run_ranks
 
 
 class Graph:

@@ -31,10 +31,10 @@ from nemo_aligner.layers import weights
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.weights import find_weights_of_chunks, unsupported_by_engine
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
-from tests.pacing import LIKE_A_GPU, pace
-from tests.rounding import TINY_FORWARD, assert_only_rounding
-from tests.tiny import load_actor, prompt_batch, prompts_of
-from tests.unit.test_sampling import PROBABILITIES, assert_drawn_from, uniforms
+from tests.generation.test_sampling import PROBABILITIES, assert_drawn_from, uniforms
+from tests.support.pacing import LIKE_A_GPU, pace
+from tests.support.rounding import TINY_FORWARD, assert_only_rounding
+from tests.support.tiny import load_actor, prompt_batch, prompts_of
 
 NUM_PROMPTS, NUM_NEW_TOKENS = 64, 64
 RARE = "g01"  # characters that end most rows, at different times

@@ -14,7 +14,7 @@ from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.utils.text_generation_utils import TrackLengthGPTModelTextGenerationStrategy
-from tests.tiny import load_actor, prompt_batch, prompts_of
+from tests.support.tiny import load_actor, prompt_batch, prompts_of
 
 OTHER_END = 319  # an end token of the model's generation config, but not of its tokenizer
 RAGGED = [[5, 6, 7], [9, 10, 11, 12, 13], [40], [200, 3, 50, 60, 70, 80, 90, 8, 9]]

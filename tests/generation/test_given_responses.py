@@ -12,7 +12,7 @@ from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.rollout import Prompt
-from tests.tokenizers_like import llama_2, llama_3
+from tests.support.tokenizers_like import llama_2, llama_3
 
 QUESTION = {"role": "user", "content": "one?"}
 

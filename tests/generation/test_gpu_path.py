@@ -19,11 +19,11 @@ from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.scheduler import Scheduler
 from nemo_aligner.generation.sequence import Decoding, Sequence, shared_prompts
 from nemo_aligner.generation.settings import GenerationSettings
-from tests import by_need
+from tests.generation.test_engine import ragged_prompts
 from tests.generation.test_need import NO_STOP_STRINGS
-from tests.pacing import pace
-from tests.tiny import load_actor, prompts_of
-from tests.unit.test_engine import ragged_prompts
+from tests.support import by_need
+from tests.support.pacing import pace
+from tests.support.tiny import load_actor, prompts_of
 
 PAGE_BYTES = 4 * 2 * 4 * 2 * 16 * 4  # tokens, keys and values, layers, groups, channels, bytes
 

@@ -21,10 +21,10 @@ from nemo_aligner.generation.device_batch import DeviceBatch
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
-from tests.conversing import Echo, converse, prompts
-from tests.distributed.launch import end_layout, run_ranks
-from tests.pacing import LIKE_A_GPU
-from tests.tiny import load_actor, prompt_batch, prompts_of
+from tests.support.conversing import Echo, converse, prompts
+from tests.support.launch import end_layout, run_ranks
+from tests.support.pacing import LIKE_A_GPU
+from tests.support.tiny import load_actor, prompt_batch, prompts_of
 
 pytestmark = pytest.mark.slow
 

@@ -18,8 +18,8 @@ from nemo_aligner.utils.text_generation_utils import (
     tokenize_batch,
     verify_is_valid_and_clamp_range_,
 )
-from tests.tiny import END, load_actor
-from tests.tokenizers_like import legacy_sentence_piece, llama_2, llama_3, sentence_piece
+from tests.support.tiny import END, load_actor
+from tests.support.tokenizers_like import legacy_sentence_piece, llama_2, llama_3, sentence_piece
 
 E = 0  # the end-of-document id
 

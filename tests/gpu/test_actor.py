@@ -5,7 +5,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from nemo_aligner.convert.name_map import hf_names, pack
-from tests.tiny import load_actor, prompt_batch
+from tests.support.tiny import load_actor, prompt_batch
 
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
 ROW_LENGTHS = [(3, 14), (6, 9), (1, 20), (4, 17)]  # prompt and response lengths of the training rows

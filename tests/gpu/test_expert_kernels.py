@@ -9,7 +9,7 @@ import torch
 from nemo_aligner.layers.records import map_tensors
 from tests.gpu.conftest import INTERPRETED
 from tests.gpu.test_kernels import DEVICE, DTYPES, HALF, assert_close
-from tests.unit.test_experts import by_formula, random_experts, random_tokens
+from tests.layers.test_experts import by_formula, random_experts, random_tokens
 
 kernels = pytest.importorskip("nemo_aligner.layers.kernels.experts")
 

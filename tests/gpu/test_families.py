@@ -5,7 +5,7 @@ import torch
 
 from nemo_aligner.generation.pacing import PAGE_SIZE, pacing_for
 from nemo_aligner.rollout import Prompt
-from tests.unit import test_families
+from tests.convert import test_families
 
 RUNS_INTERPRETED = True
 

@@ -19,10 +19,10 @@ from nemo_aligner.layers import ops as layer_ops
 from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.norm import Norm
 from tests.gpu.conftest import INTERPRETED
-from tests.tiny import load_actor, save_gpt2_like
-from tests.unit.test_fused_layer import MODELS, assert_same, outcome, part_of
-from tests.unit.test_heads import KINDS, SHAPES, a_layer, exact_heads, some_angles
-from tests.unit.test_layer_spec import norm
+from tests.layers.test_fused_layer import MODELS, assert_same, outcome, part_of
+from tests.layers.test_heads import KINDS, SHAPES, a_layer, exact_heads, some_angles
+from tests.layers.test_layer_spec import norm
+from tests.support.tiny import load_actor, save_gpt2_like
 
 layer_kernels = pytest.importorskip("nemo_aligner.layers.kernels.ops")
 head_kernels = pytest.importorskip("nemo_aligner.layers.kernels.heads")

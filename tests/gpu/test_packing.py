@@ -18,10 +18,10 @@ from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor, passes
 from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
 from nemo_aligner.models.settings import TrainingSettings
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.tiny import load_actor
-from tests.unit.test_layer_spec import layer_norm_formula, norm, rms_formula
-from tests.unit.test_loss import hf_logprobs, hf_training_step, make_batch, token_loss
-from tests.unit.test_packing import ROW_WIDTH, ROWS
+from tests.layers.test_layer_spec import layer_norm_formula, norm, rms_formula
+from tests.layers.test_packing import ROW_WIDTH, ROWS
+from tests.models.test_loss import hf_logprobs, hf_training_step, make_batch, token_loss
+from tests.support.tiny import load_actor
 
 # The batch of 8 rows, in micro-batches of two, becomes two packs.
 SETTINGS = {"micro_batch_size": 2, "global_batch_size": 8}

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests import conversing
-from tests.by_need import SlowReward, accepted, all_rollouts, by_need, phase_of
-from tests.distributed.test_by_need import load, prompts
-from tests.tiny import load_actor
-from tests.unit import test_conversations
+from tests.generation import test_conversations
+from tests.sampling.test_by_need_parallel import load, prompts
+from tests.support import conversing
+from tests.support.by_need import SlowReward, accepted, all_rollouts, by_need, phase_of
+from tests.support.tiny import load_actor
 
 
 def test_adaptive_sampling_accepts_the_same_responses_as_sampling_all(tiny_nemo):

@@ -18,16 +18,16 @@ from nemo_aligner.run.policy import load_policy
 from nemo_aligner.self_test.comparison import PROMPTS, compare
 from nemo_aligner.self_test.tiny_models import save_tiny_model
 from tests.gpu.conftest import INTERPRETED, by_kernels, limits_of_an_h100, normal
-from tests.pacing import pace
-from tests.tiny import convert_on_cpu
+from tests.support.pacing import pace
+from tests.support.tiny import convert_on_cpu
 
 if not INTERPRETED:
     pytest.skip("`make test-kernels` runs these", allow_module_level=True)
 
 from triton.runtime.interpreter import InterpretedFunction
 
-from tests.compile_kernels import all_kernels
 from tests.gpu import test_attention_kernels, test_embedding_kernels, test_kernels
+from tests.support.compile_kernels import all_kernels
 
 __all__ = ["by_kernels", "limits_of_an_h100", "normal"]  # fixtures
 pytestmark = pytest.mark.usefixtures("by_kernels")

@@ -10,9 +10,9 @@ from megatron.core.transformer.transformer_layer import TransformerLayer
 from nemo_aligner.layers import fused_layer
 from nemo_aligner.layers import spec as layer_spec
 from nemo_aligner.layers.packed_attention import PackedSequences
-from tests.rounding import TINY_LAYER, assert_only_rounding
-from tests.tiny import load_actor, save_gpt2_like
-from tests.unit.test_lora import adapted, randomize_
+from tests.models.test_lora import adapted, randomize_
+from tests.support.rounding import TINY_LAYER, assert_only_rounding
+from tests.support.tiny import load_actor, save_gpt2_like
 
 LENGTHS = [5, 1, 9]
 

@@ -10,7 +10,7 @@ from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.heads import Heads, cos_and_sin, heads_gradient_, prepare_heads
 from nemo_aligner.layers.norm import NormWeights
-from tests.rounding import assert_only_rounding
+from tests.support.rounding import assert_only_rounding
 
 SHAPES = pytest.mark.parametrize(("G", "Q", "D", "A"), [(4, 1, 32, 16), (3, 3, 80, 12), (2, 4, 128, 0)])
 KINDS = pytest.mark.parametrize("kind", ["plain", "rms norm", "zero-centered", "layer norm", "all heads"])

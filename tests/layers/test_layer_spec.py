@@ -13,8 +13,8 @@ from torch.nn import functional as F
 from nemo_aligner.layers.norm import Norm
 from nemo_aligner.layers.packed_attention import PackedSequences
 from nemo_aligner.layers.spec import ScaledDotProductAttention, get_block_spec
-from tests.rounding import assert_only_rounding
-from tests.tiny import load_actor, prompt_batch, save_gpt2_like
+from tests.support.rounding import assert_only_rounding
+from tests.support.tiny import load_actor, prompt_batch, save_gpt2_like
 
 
 def config(**changes):

@@ -1,4 +1,4 @@
-"""The arithmetic of one shard, with the other shards' values given by hand; tests/distributed has real ranks."""
+"""The arithmetic of one shard, with the other shards' values given by hand; test_logprobs_parallel.py has ranks."""
 
 import pytest
 import torch

@@ -15,7 +15,7 @@ from nemo_aligner.layers.logprobs import DistributedLogprob, from_parallel_logit
 from nemo_aligner.testing.utils import Utils
 from nemo_aligner.utils.distributed import calculate_distributed_entropy
 from nemo_aligner.utils.ppo_utils import calculate_entropy
-from tests.distributed.launch import run_ranks
+from tests.support.launch import run_ranks
 
 VALUE_TOLERANCE = {torch.float32: {"atol": 1e-8, "rtol": 1e-5}, torch.bfloat16: {"atol": 1e-6, "rtol": 2**-8}}
 # In bfloat16, the gradient is rounded twice (2^-8 each), and so is the probability that it subtracts from one.

@@ -16,9 +16,9 @@ from nemo_aligner.layers.target_logprobs import TargetLogprobs, add_piece_
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor, passes
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.settings import TrainingSettings
-from tests.rounding import assert_only_rounding
-from tests.tiny import load_actor, save_gpt2_like
-from tests.unit.test_loss import END_ID, assert_same, make_batch, training_step
+from tests.models.test_loss import END_ID, assert_same, make_batch, training_step
+from tests.support.rounding import assert_only_rounding
+from tests.support.tiny import load_actor, save_gpt2_like
 
 # with small packs, a micro-batch of n rows has room for n times ROW_WIDTH tokens; the longest row has LONGEST
 ROW_WIDTH = 24

@@ -1,6 +1,6 @@
 """Hybrid models, attention sinks and scaled queries in every mode of generation and training, against transformers.
 
-`tests/unit/test_families.py` has their logits, greedy tokens, gradients and round trip.
+`tests/convert/test_families.py` has their logits, greedy tokens, gradients and round trip.
 """
 
 import json
@@ -20,13 +20,13 @@ from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerato
 from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import pack_batch
 from nemo_aligner.layers.spec import fuses_all_layers
-from tests import conversing
-from tests.pacing import pace
-from tests.tiers import slow_except
-from tests.tiny import load_actor, prompt_batch, prompts_of
-from tests.unit.test_engine import ragged_prompts, responses_of
-from tests.unit.test_families import convert_tiny
-from tests.unit.test_lora import adapted, randomize_
+from tests.convert.test_families import convert_tiny
+from tests.generation.test_engine import ragged_prompts, responses_of
+from tests.models.test_lora import adapted, randomize_
+from tests.support import conversing
+from tests.support.pacing import pace
+from tests.support.tiers import slow_except
+from tests.support.tiny import load_actor, prompt_batch, prompts_of
 
 NAMES = ["qwen3_5_moe", "nemotron_h", "gpt_oss", "qwen3_5", "nemotron_h_latent", "ministral3"]
 

@@ -14,7 +14,7 @@ from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading import trained
 from nemo_aligner.loading.pretrained import archive_for_run, as_archive
-from tests.tiers import NEWEST_RELEASE, slow_except
+from tests.support.tiers import NEWEST_RELEASE, slow_except
 
 RELEASED = sorted((Path(__file__).parents[1] / "released").glob("*/runs.tar.xz"))
 

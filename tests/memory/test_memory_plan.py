@@ -28,9 +28,9 @@ from nemo_aligner.memory.model_size import num_parameters
 from nemo_aligner.memory.plan import check_room, plan_in_words
 from nemo_aligner.offline import layout
 from nemo_aligner.offline.settings import Resources
-from tests.run.published import PUBLISHED
-from tests.tiers import slow_except
-from tests.tiny import save_tokenizer
+from tests.support.published import PUBLISHED
+from tests.support.tiers import slow_except
+from tests.support.tiny import save_tokenizer
 
 GPUS = {24: 23.6, 80: 79.2, 141: 139.8}  # GB on the box, and GiB that torch reports
 composed_once = functools.cache(command_line._composed)  # Hydra would take half the time of these tests

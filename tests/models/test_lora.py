@@ -18,8 +18,8 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora import _join, _split, adapters_of, load_adapters_, read_adapters
 from nemo_aligner.models.nlp.gpt.lora_settings import check_peft
 from nemo_aligner.run.setup import init_peft
-from tests.rounding import TINY_FORWARD, assert_only_rounding
-from tests.tiny import load_actor, prompt_batch, save_tiny_llama
+from tests.support.rounding import TINY_FORWARD, assert_only_rounding
+from tests.support.tiny import load_actor, prompt_batch, save_tiny_llama
 
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
 BASE_LAYER = {

@@ -8,8 +8,8 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.convert.name_map import hf_names, pack
-from tests.rounding import TINY_BACKWARD, assert_only_rounding
-from tests.tiny import load_actor
+from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
+from tests.support.tiny import load_actor
 
 END_ID = 0
 # (prompt, response) of each row; lengths differ, so that a mean of means is not the mean over tokens

@@ -10,9 +10,9 @@ from megatron.core import parallel_state
 from nemo.utils import AppState
 
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
-from tests.distributed.launch import REPOSITORY, ForkedScript, environment, run_ranks
-from tests.ports import free_port
-from tests.rounding import TINY_FORWARD, assert_only_rounding
+from tests.support.launch import REPOSITORY, ForkedScript, environment, run_ranks
+from tests.support.ports import free_port
+from tests.support.rounding import TINY_FORWARD, assert_only_rounding
 
 TOKENS = torch.arange(4 * 9).reshape(4, 9) * 7 % 300
 LENGTHS = torch.tensor([9, 4, 1, 6])

@@ -11,7 +11,7 @@ from transformers import LlamaForCausalLM
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.rope_of_archives import check_rope_scaling
-from tests.tiny import load_actor, save_tiny_llama
+from tests.support.tiny import load_actor, save_tiny_llama
 
 SIZES = {"num_layers": 32, "hidden_size": 4096}
 LLAMA_3_1 = {**SIZES, "rotary_base": 500000.0, "max_position_embeddings": 131072}

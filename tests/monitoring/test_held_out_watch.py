@@ -9,7 +9,7 @@ import pytest
 from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, Validation
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, difference
-from tests.fake_trainer import make_trainer
+from tests.support.fake_trainer import make_trainer
 
 
 def rollouts(*rewards: float) -> pd.DataFrame:

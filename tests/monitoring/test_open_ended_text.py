@@ -9,9 +9,8 @@ import torch
 from nemo_aligner.monitoring.summaries import trained
 from nemo_aligner.monitoring.text_watch import TextWatch, repetition
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.fake_trainer import EOS, FakeModel, make_trainer
-from tests.unit.conftest import one_process  # noqa: F401
-from tests.unit.test_rs_trainer import trained_rows
+from tests.algorithms.test_rs_trainer import trained_rows
+from tests.support.fake_trainer import EOS, FakeModel, make_trainer
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

@@ -22,7 +22,7 @@ from nemo_aligner.monitoring.summaries import held_out
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.selection import Acceptance
 from nemo_aligner.testing.utils import Utils
-from tests.fake_trainer import EOS, FakeModel, make_trainer
+from tests.support.fake_trainer import EOS, FakeModel, make_trainer
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -4,8 +4,7 @@ import pandas as pd
 import pytest
 
 from nemo_aligner.monitoring.selection_watch import SelectionWatch
-from tests.fake_trainer import EOS, make_trainer
-from tests.unit.conftest import one_process  # noqa: F401
+from tests.support.fake_trainer import EOS, make_trainer
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

@@ -11,7 +11,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.monitoring import step_profile
 from nemo_aligner.monitoring.step_clock import OTHER, PHASES, TOTAL
 from nemo_aligner.monitoring.step_profile import StepProfile
-from tests.fake_trainer import make_trainer
+from tests.support.fake_trainer import make_trainer
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

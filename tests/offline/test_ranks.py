@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.distributed.launch import ForkedScript, environment, group_environment
 from tests.offline.conftest import read, write
-from tests.ports import free_port
+from tests.support.launch import ForkedScript, environment, group_environment
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.slow
 

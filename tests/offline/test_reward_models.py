@@ -12,9 +12,9 @@ from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.rewards.sources import reward_sources
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
 from tests.offline.conftest import read, reply, write
-from tests.ports import free_port
-from tests.rounding import TINY_FORWARD, assert_only_rounding
-from tests.tiny import save_tiny_llama
+from tests.support.ports import free_port
+from tests.support.rounding import TINY_FORWARD, assert_only_rounding
+from tests.support.tiny import save_tiny_llama
 
 TEMPLATE = "{% for m in messages %}{{ m.role }}: {{ m.content }}<|endoftext|>{% endfor %}"
 SEES = """

@@ -10,8 +10,8 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from tests.distributed.launch import end_layout, run_ranks
-from tests.tiny import load_actor
+from tests.support.launch import end_layout, run_ranks
+from tests.support.tiny import load_actor
 
 ADAMW = {"name": "adamw", "lr": 1e-3, "weight_decay": 0.0, "betas": [0.9, 0.98]}
 WAYS = {

@@ -13,7 +13,7 @@ from omegaconf import OmegaConf
 from nemo_aligner import device
 from nemo_aligner.optim.gradients import clip_gradients
 from nemo_aligner.run.setup import init_using_ptl
-from tests.tiny import load_actor
+from tests.support.tiny import load_actor
 
 without_apex = pytest.mark.skipif(importlib.util.find_spec("apex") is not None, reason="Apex is installed")
 WEIGHT_DECAY, EPS = 0.25, 1e-5

@@ -7,7 +7,7 @@ import torch
 
 from nemo_aligner.optim.apex import ApexOptimizer
 from nemo_aligner.optim.plain import PlainOptimizer
-from tests.tiny import load_actor
+from tests.support.tiny import load_actor
 
 
 class FakeOffload:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-INSTALLER = runpy.run_path(str(Path(__file__).parents[1] / "scripts/install.py"))
+INSTALLER = runpy.run_path(str(Path(__file__).parents[2] / "scripts/install.py"))
 
 
 def test_uv_gets_the_indexes_of_pip():

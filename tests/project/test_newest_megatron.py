@@ -16,7 +16,7 @@ PACKAGES = REPOSITORY / ".megatron"
 @pytest.mark.skipif(not PACKAGES.is_dir(), reason="megatron-core's newest version is missing: run `make test-slow`")
 def test_it_samples_and_learns_without_nemo():
     run = subprocess.run(
-        [sys.executable, "-W", "ignore", "-m", "tests.newest_megatron"], cwd=REPOSITORY,
+        [sys.executable, "-W", "ignore", "-m", "tests.support.newest_megatron"], cwd=REPOSITORY,
         env={"PYTHONPATH": f"{PACKAGES}:{REPOSITORY}"}, capture_output=True, text=True,
     )  # fmt: skip
     assert run.returncode == 0, run.stderr

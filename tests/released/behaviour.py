@@ -18,8 +18,8 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
-from tests.hurtable_server import HurtableServer
 from tests.released.table import write
+from tests.support.hurtable_server import HurtableServer
 
 USER, ASSISTANT = {"role": "user", "content": "6 * 7?"}, {"role": "assistant", "content": "42"}
 PROMPTS = [

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 from tests.released.runs import CONVERT, REWARDS, WORDS, checkout_and_folder, pack, start
-from tests.tiny import save_tiny_llama
+from tests.support.tiny import save_tiny_llama
 
 SAMPLING = "--prompts prompts.jsonl --reward rewards.py:length --max-length 8 " + " ".join(
     f"--end {x}" for x in "aeiou"

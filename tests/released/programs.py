@@ -22,7 +22,7 @@ from pathlib import Path
 
 from tests.released.jobs import TEMPLATE
 from tests.released.runs import WORDS, checkout_and_folder, pack
-from tests.tiny import save_tiny_llama
+from tests.support.tiny import save_tiny_llama
 
 Run = Callable[[list[str], Path], tuple[int, str]]  # arguments and working directory to exit code and output
 

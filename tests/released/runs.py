@@ -128,7 +128,7 @@ def _run_commands(checkout: Path, folder: Path) -> None:
 
 def _write_inputs(folder: Path) -> None:
     sys.path.insert(0, str(REPOSITORY))
-    from tests.tiny import save_tiny_llama
+    from tests.support.tiny import save_tiny_llama
 
     sizes = {
         "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2,

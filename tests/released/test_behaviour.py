@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.hurtable_server import HurtableServer
 from tests.released.behaviour import read_prompt, request, tokenize
+from tests.support.hurtable_server import HurtableServer
 
 
 @pytest.fixture(params=sorted(Path(__file__).parent.glob("*/behaviour.json")), ids=lambda path: path.parent.name)

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.distributed.launch import ForkedScript, environment
 from tests.released.test_runs import command
-from tests.tiers import NEWEST_RELEASE, slow_except
+from tests.support.launch import ForkedScript, environment
+from tests.support.tiers import NEWEST_RELEASE, slow_except
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(path.parent.name for path in HERE.glob("*/jobs.tar.xz"))

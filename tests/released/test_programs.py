@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.distributed.launch import environment, run_forked
 from tests.offline.conftest import read, write
 from tests.released.programs import (
     PAUSED,
@@ -21,7 +20,8 @@ from tests.released.programs import (
     run_program,
     write_inputs,
 )
-from tests.tiers import NEWEST_RELEASE, slow_except
+from tests.support.launch import environment, run_forked
+from tests.support.tiers import NEWEST_RELEASE, slow_except
 
 
 def observed_of(archive: Path) -> dict[str, list[dict]]:

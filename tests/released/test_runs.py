@@ -14,10 +14,10 @@ from typer.testing import CliRunner
 
 from nemo_aligner.commands.main import app
 from nemo_aligner.convert import nemo_to_hf
-from tests.distributed.launch import environment
-from tests.distributed.test_training_script import rollouts, scalars
-from tests.distributed.zygote import Zygote
-from tests.tiers import NEWEST_RELEASE, slow_except
+from tests.end_to_end.test_training_script import rollouts, scalars
+from tests.support.launch import environment
+from tests.support.tiers import NEWEST_RELEASE, slow_except
+from tests.support.zygote import Zygote
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(path.parent.name for path in HERE.glob("*/runs.tar.xz"))

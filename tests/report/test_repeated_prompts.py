@@ -8,9 +8,8 @@ import pytest
 
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.scores import by_prompt
-from tests.fake_trainer import EOS, make_trainer
 from tests.offline.conftest import cli, reply, server, write  # noqa: F401
-from tests.unit.conftest import one_process  # noqa: F401
+from tests.support.fake_trainer import EOS, make_trainer
 
 REWARDS = [1.0, 0.0, 1.0, 0.0, 1.0, 0.0]
 ERROR = statistics.stdev(REWARDS) / 6**0.5

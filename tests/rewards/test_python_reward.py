@@ -18,7 +18,7 @@ from nemo_aligner.rewards.arguments import check_records
 from nemo_aligner.rewards.python_reward import RewardError, decode_rollouts, load_reward_function, score
 from nemo_aligner.rewards.scoring import scores_of
 from nemo_aligner.rollout import RolloutBatch
-from tests.tokenizers_like import END, llama_3
+from tests.support.tokenizers_like import END, llama_3
 
 PROMPTS = ["one plus one?", "two plus\ntwo?"]
 RESPONSES = ["two", "five"]

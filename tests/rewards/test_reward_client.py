@@ -16,8 +16,8 @@ from nemo_aligner.rewards import remote_reward
 from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
 from nemo_aligner.servers import http_communicator
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
-from tests.distributed.serving import server_process
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.serving import server_process
 
 TOKENS = torch.tensor([[5, 6, 7], [8, 9, 0]])
 LENGTHS = torch.tensor([3, 2])

@@ -7,7 +7,7 @@ from omegaconf import OmegaConf
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
-from tests.distributed.launch import run_ranks
+from tests.support.launch import run_ranks
 
 
 def connect(rank: int, times_refused: int) -> tuple[int, str | None]:

@@ -15,7 +15,7 @@ from nemo_aligner.distributed.agreement import fail_on_all_ranks, share_from_sou
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rewards.python_reward import PythonRewardModel
 from nemo_aligner.rewards.remote_reward import RMFutureResult, get_future_result
-from tests.distributed.launch import run_ranks
+from tests.support.launch import run_ranks
 
 
 class LetterTokenizer:

@@ -22,8 +22,8 @@ from nemo_aligner.rewards.graders.classifier import RewardModel
 from nemo_aligner.rewards.model_inputs import InputOptions, ModelInputs
 from nemo_aligner.rewards.model_server import RewardModelServer
 from nemo_aligner.run import serving
-from tests.rounding import TINY_FORWARD, assert_only_rounding
-from tests.tiny import END, _tiny_tokenizer, convert_on_cpu, save_tiny_llama
+from tests.support.rounding import TINY_FORWARD, assert_only_rounding
+from tests.support.tiny import END, _tiny_tokenizer, convert_on_cpu, save_tiny_llama
 
 pytestmark = pytest.mark.slow
 

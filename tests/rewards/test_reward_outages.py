@@ -10,8 +10,8 @@ from omegaconf import OmegaConf
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
 from nemo_aligner.servers import http_communicator
-from tests.hurtable_server import DroppingProxy, HurtableServer
-from tests.ports import free_port
+from tests.support.hurtable_server import DroppingProxy, HurtableServer
+from tests.support.ports import free_port
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -17,8 +17,8 @@ from nemo_aligner.rewards.python_reward import PythonRewardModel, score, start_r
 from nemo_aligner.rewards.scoring import scores_of
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from nemo_aligner.workers import retry
-from tests.fake_trainer import EOS, Tokenizer, make_trainer, noting
-from tests.saved_rollouts import saved_rollouts
+from tests.support.fake_trainer import EOS, Tokenizer, make_trainer, noting
+from tests.support.saved_rollouts import saved_rollouts
 
 REWARDS = """
 import asyncio

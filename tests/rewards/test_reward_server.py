@@ -15,8 +15,8 @@ from tritonclient.utils import InferenceServerException
 
 from nemo_aligner.rewards.model_server import RewardModelServer
 from nemo_aligner.servers.constants import ServerSignal
-from tests.distributed.launch import run_ranks
-from tests.distributed.serving import MODEL, bytes_column, client, server_process, tokens_request
+from tests.support.launch import run_ranks
+from tests.support.serving import MODEL, bytes_column, client, server_process, tokens_request
 
 
 def letters(sentences):

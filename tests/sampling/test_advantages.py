@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.by_need import selection
+from tests.support.by_need import selection
 
 
 def group(*rewards, index=0):

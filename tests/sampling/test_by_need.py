@@ -13,10 +13,10 @@ from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.generation.scheduler import Scheduler
-from tests.by_need import MAX_ROLLOUTS, SlowReward, accepted, all_rollouts, by_need, phase_of, selection
-from tests.pacing import pace
-from tests.saved_rollouts import saved_rollouts
-from tests.tiny import load_actor, prompts_of
+from tests.support.by_need import MAX_ROLLOUTS, SlowReward, accepted, all_rollouts, by_need, phase_of, selection
+from tests.support.pacing import pace
+from tests.support.saved_rollouts import saved_rollouts
+from tests.support.tiny import load_actor, prompts_of
 
 SAMPLING = {"use_greedy": False, "temperature": 3.0, "end_strings": list(string.ascii_lowercase)}
 

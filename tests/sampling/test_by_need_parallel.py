@@ -9,9 +9,9 @@ from megatron.core import parallel_state
 from nemo_aligner.algorithms.optimizer_batches import mean_logprob
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
-from tests.by_need import SlowReward, accepted, all_rollouts, by_need, phase_of
-from tests.distributed.launch import end_layout, run_ranks
-from tests.tiny import load_actor, prompts_of
+from tests.support.by_need import SlowReward, accepted, all_rollouts, by_need, phase_of
+from tests.support.launch import end_layout, run_ranks
+from tests.support.tiny import load_actor, prompts_of
 
 pytestmark = pytest.mark.slow
 

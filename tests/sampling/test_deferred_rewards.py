@@ -10,8 +10,7 @@ import torch
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import RewardError
 from nemo_aligner.sampling import phase
-from tests.fake_trainer import EOS, FakeModel, make_trainer
-from tests.unit.conftest import one_process  # noqa: F401
+from tests.support.fake_trainer import EOS, FakeModel, make_trainer
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

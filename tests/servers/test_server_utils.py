@@ -24,7 +24,7 @@ from nemo_aligner.servers.requests import (
 )
 from nemo_aligner.servers.settings import EndpointSettings
 from nemo_aligner.utils.server_utils import decode_bytes_ndarray, pad_input
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 def request(tokens, lengths):

@@ -10,7 +10,7 @@ import pytest
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.storage import run_lock
 from nemo_aligner.storage.run_lock import hold_log_dir
-from tests.distributed.launch import FORKS, start_fork
+from tests.support.launch import FORKS, start_fork
 
 
 def hold(folder, children):

@@ -174,7 +174,7 @@ def check(name, pattern):
 
 
 def all_kernels():
-    root = Path(__file__).parents[1]
+    root = Path(__file__).parents[2]
     return {
         f"{'.'.join(file.relative_to(root).with_suffix('').parts)}.{name}"
         for file in (root / "nemo_aligner").rglob("*.py")

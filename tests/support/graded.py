@@ -6,7 +6,7 @@ from pathlib import Path
 
 from nemo_aligner.rewards.python_reward import score, start_reward_function
 
-_KNOWN_ERRORS = Path(__file__).parent / "rewards/graders/known_errors.jsonl"
+_KNOWN_ERRORS = Path(__file__).parents[1] / "rewards/graders/known_errors.jsonl"
 _ERRORS = {
     (row["question"], row["answer"], row["response"]) for row in map(json.loads, _KNOWN_ERRORS.read_text().splitlines())
 }

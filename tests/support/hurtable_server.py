@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 # Triton 2.51's message when it aborts during startup, which is rare; the server is then started again.
 STILLBORN = "what():  boost::interprocess::lock_exception"
@@ -53,8 +53,8 @@ class HurtableServer:
         with self.log.open("a") as output:
             arguments = [str(self.port), self.illness, str(self.seconds_per_request)]
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "tests.hurtable_server", *arguments],
-                cwd=Path(__file__).parents[1],
+                [sys.executable, "-m", "tests.support.hurtable_server", *arguments],
+                cwd=Path(__file__).parents[2],
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,

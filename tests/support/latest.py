@@ -10,7 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-REPOSITORY = Path(__file__).resolve().parents[1]
+REPOSITORY = Path(__file__).resolve().parents[2]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # The model solves too few problems for a step this small, so the reward prefers responses with digits.
 REWARD = "def digits(responses):\n    return [float(sum(map(str.isdigit, text))) for text in responses]\n"

@@ -19,13 +19,13 @@ from unittest import mock
 
 import torch
 
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 REPOSITORY = Path(__file__).parents[2]
 SCRIPT = REPOSITORY / "examples/nlp/gpt/train_gpt_rs_actor.py"
 GROUP = ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "LOCAL_RANK", "RANK", "WORLD_SIZE")
 FORKS = torch.multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["tests.distributed.preload"])
+FORKS.set_forkserver_preload(["tests.support.preload"])
 
 
 def environment() -> dict[str, str]:

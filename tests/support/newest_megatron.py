@@ -35,8 +35,8 @@ from nemo_aligner.layers.packed_forward import packed_forward  # noqa: E402
 from nemo_aligner.layers.packing import pack_batch, rows_of  # noqa: E402
 from nemo_aligner.layers.spec import get_block_spec  # noqa: E402
 from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface  # noqa: E402
-from tests.fake_trainer import Tokenizer, make_trainer  # noqa: E402
-from tests.ports import free_port  # noqa: E402
+from tests.support.fake_trainer import Tokenizer, make_trainer  # noqa: E402
+from tests.support.ports import free_port  # noqa: E402
 
 VOCABULARY, MAX_LENGTH = 64, 4
 LLAMA = GPTConfig(

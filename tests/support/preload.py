@@ -9,14 +9,14 @@ gc.disable()  # imports leave little garbage
 from omegaconf import OmegaConf  # noqa: E402
 
 from nemo_aligner.configuration.command_line import configuration  # noqa: E402
-from tests import shortcuts  # noqa: E402
-from tests.distributed.launch import SCRIPT  # noqa: E402
+from tests.support import shortcuts  # noqa: E402
+from tests.support.launch import SCRIPT  # noqa: E402
 
 runpy.run_path(str(SCRIPT), run_name="imports_only")
 # What commands import late, and what the modules of tests import.
 for name in (
     "nemo_aligner.commands.main", "nemo_aligner.commands.train", "nemo_aligner.offline.local_model",
-    "nemo_aligner.report.page", "pytest", "tests.tiny", "torch.utils.tensorboard",
+    "nemo_aligner.report.page", "pytest", "tests.support.tiny", "torch.utils.tensorboard",
 ):  # fmt: skip
     importlib.import_module(name)
 shortcuts.apply()

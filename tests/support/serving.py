@@ -8,8 +8,8 @@ import numpy as np
 from tritonclient.http import InferenceServerClient, InferInput
 from tritonclient.utils import np_to_triton_dtype
 
-from tests.distributed.launch import start_fork
-from tests.ports import free_port
+from tests.support.launch import start_fork
+from tests.support.ports import free_port
 
 MODEL = "reward_model"
 

@@ -28,7 +28,7 @@ def apply():
 def convert_in_forks():
     """For pytest's own process. Commands that run in a fork still start an interpreter for their conversion."""
     from nemo_aligner.loading import converting
-    from tests.distributed.launch import run_forked
+    from tests.support.launch import run_forked
 
     converting.subprocess = SimpleNamespace(run=run_forked)
 

@@ -11,7 +11,7 @@ import torch
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  as the script itself
 from nemo_aligner.algorithms.rs import RSTrainer
-from tests.distributed.launch import SCRIPT
+from tests.support.launch import SCRIPT
 
 
 def send(method: str, step: int, signum: int, rank: int) -> None:

@@ -70,7 +70,7 @@ def convert_on_cpu(folder: Path, path: Path) -> Path:
     if device.on_cpu():
         convert(folder, path)
     else:
-        script = Path(__file__).parent.parent / "examples/nlp/gpt/convert_hf_to_nemo.py"
+        script = Path(__file__).parents[2] / "examples/nlp/gpt/convert_hf_to_nemo.py"
         subprocess.run([sys.executable, script, "--input", folder, "--output", path], check=True)
     return path
 

@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from tests.distributed.launch import SCRIPT, ForkedScript
+from tests.support.launch import SCRIPT, ForkedScript
 
 
 class Zygote:

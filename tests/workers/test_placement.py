@@ -14,8 +14,8 @@ import pytest
 from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.rewards.function_process import start_reward_function
 from nemo_aligner.workers import process
-from tests.distributed.launch import GROUP, ForkedScript, environment
-from tests.ports import free_port
+from tests.support.launch import GROUP, ForkedScript, environment
+from tests.support.ports import free_port
 
 NOTING = '''
 import os

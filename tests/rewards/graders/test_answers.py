@@ -11,7 +11,7 @@ from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.graders import limited
 from nemo_aligner.rewards.graders.answers import after_thinking
 from nemo_aligner.rewards.graders.right_answers import right_answers, right_choice
-from tests.graded import is_known_error
+from tests.support.graded import is_known_error
 
 MODULES = {"MathAnswer": "maths", "ExactMatch": "texts", "MultipleChoice": "texts"}
 ROWS = [json.loads(line) for line in Path(__file__).with_name("answers.jsonl").read_text().splitlines()]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.rewards.graders import python_tests, sandbox
-from tests.graded import graded
+from tests.support.graded import graded
 
 
 def code(source: str) -> str:

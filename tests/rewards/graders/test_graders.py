@@ -11,7 +11,7 @@ import pytest
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.rewards.graders.answers import stated_answers
 from nemo_aligner.rewards.python_reward import start_reward_function
-from tests.graded import graded
+from tests.support.graded import graded
 
 
 def boxed(answer: str) -> str:

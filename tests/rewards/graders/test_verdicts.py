@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.rewards.python_reward import load_reward_function
-from tests.graded import is_known_error
-from tests.tiers import slow_except
+from tests.support.graded import is_known_error
+from tests.support.tiers import slow_except
 
 MODULES = {
     "Constraints": "constraints", "ExactMatch": "texts", "MathAnswer": "maths", "MultipleChoice": "texts",

@@ -16,7 +16,7 @@ from nemo_aligner.layers.norm import Norm
 from nemo_aligner.layers.spec import Layer, ScaledDotProductAttention, get_block_spec
 from nemo_aligner.models import restore
 from nemo_aligner.testing.utils import Utils
-from tests.tiny import load_actor
+from tests.support.tiny import load_actor
 
 MISSING = r"model\.decoder\.layers{}\._extra_state/shard_0_4 is missing from the weights \(and 3 more\)"
 
