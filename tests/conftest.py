@@ -18,6 +18,8 @@ import pytest
 from nemo_aligner.launch.fast_imports import long_lived_objects, owning_the_process
 from nemo_aligner.log import log, warn_once
 
+pytest.register_assert_rewrite("tests.support")  # its checks show their values when they fail
+
 _MODEL_CACHE = tempfile.TemporaryDirectory(prefix="model_cache_")  # the tests must not evict the user's models
 os.environ["HF_ASSETS_CACHE"] = huggingface_hub.constants.HF_ASSETS_CACHE = _MODEL_CACHE.name
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")

@@ -3,7 +3,7 @@
 One `Family` says which settings of a config.json a family has, and what they are called here. Converter, exporter and
 the table of models in the documentation are made from it; the tests run each through generation and training.
 
-To add a relative of Llama, describe it here, and add a line to `tests/convert/test_families.py`.
+To add a relative of Llama, describe it here, and add a line to `tests/support/families.py`.
 """
 
 import math

@@ -27,6 +27,7 @@ from nemo_aligner.rollout import Prompt, Rollout
 from tests.support.fake_trainer import (
     EOS,
     FakeModel,
+    FlakyReward,
     OutOfTimeAfter,
     Prompts,
     SecondTokenReward,
@@ -135,23 +136,6 @@ def test_a_failing_reward_stops_before_training_and_keeps_the_rollouts(function,
     assert trainer.logger.finalized == 1
     assert trainer.model.batches == [] and trainer.step == 0 and trainer.ckpt_callback.saved == []
     assert [each["response"] for each in saved_rollouts(tmp_path, "train", 0)] == [[50, EOS]] * 4
-
-
-class FlakyReward(SecondTokenReward):
-    """Fails the requests with these numbers, counted from 0."""
-
-    def __init__(self, failing):
-        super().__init__()
-        self.failing = failing
-
-    def infer_rm(self, rollouts):
-        future = super().infer_rm(rollouts)
-        if len(self.batches) - 1 in self.failing:
-            future.result = self.fail
-        return future
-
-    def fail(self):
-        raise RewardError("the server is away")
 
 
 ANSWERS = {0: ([50, EOS], [60, EOS], [70, EOS]), 1: ([71, EOS], [61, EOS], [51, EOS])}

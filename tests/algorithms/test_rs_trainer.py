@@ -13,20 +13,9 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.monitoring import health
 from nemo_aligner.monitoring.step_clock import OTHER, PHASES, TOTAL
-from tests.support.fake_trainer import EOS, FakeModel, OutOfTimeAfter, Prompts, make_trainer, noting
+from tests.support.fake_trainer import EOS, FakeModel, OutOfTimeAfter, Prompts, make_trainer, noting, trained_rows
 
 pytestmark = pytest.mark.usefixtures("one_process")
-
-
-def trained_rows(trainer) -> list[tuple[list[int], list[int]]]:
-    """For every row that reached the loss: its tokens without padding, and the positions of the tokens trained on."""
-    rows = []
-    for batch in trainer.model.batches:
-        for tokens, mask in zip(batch["response_tokens"].tolist(), batch["mask"], strict=True):
-            while len(tokens) > 1 and tokens[-1] == tokens[-2] == EOS:
-                tokens.pop()
-            rows.append((tokens, (mask.nonzero().flatten() + 1).tolist()))
-    return rows
 
 
 # ---- selection

@@ -6,8 +6,7 @@ import pytest
 from megatron.core import parallel_state
 
 from nemo_aligner.errors import RewardError
-from tests.algorithms.test_rs_interruptions import FlakyReward
-from tests.support.fake_trainer import SecondTokenReward, make_trainer
+from tests.support.fake_trainer import FlakyReward, SecondTokenReward, make_trainer
 from tests.support.launch import run_ranks
 
 

@@ -23,8 +23,7 @@ from nemo_aligner.checkpoint.weights import read_weights
 from nemo_aligner.compat.torch.checkpoint_pickles import read_pickle
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.errors import ConfigError
-
-WEIGHTS = "model_weights"
+from tests.support.archives import WEIGHTS, Evil, files_in, saved, with_part, write_folder
 
 
 def read(path: Path) -> dict[str, bytes]:
@@ -34,10 +33,6 @@ def read(path: Path) -> dict[str, bytes]:
         with naming(checkpoint.where):
             read_weights(checkpoint.folder)
         return files_in(checkpoint.folder)
-
-
-def files_in(folder: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def write_tar(path: Path, files: dict[str, bytes], *more: tarfile.TarInfo) -> Path:
@@ -95,13 +90,6 @@ def refusal(path: Path, read=read) -> str:
     kind = "folder" if path.is_dir() else "archive"
     assert message.startswith(f"pretrained_checkpoint.restore_from_path: the {kind} {path}") and "\n" not in message
     return message
-
-
-def write_folder(path: Path, files: dict[str, bytes]) -> Path:
-    for name, content in files.items():
-        (path / name).parent.mkdir(parents=True, exist_ok=True)
-        (path / name).write_bytes(content)
-    return path
 
 
 # ---- reading
@@ -319,17 +307,6 @@ def test_chunks_of_zarr(zarr_files, box, keep):
 # ---- pickles
 
 
-class Evil:
-    def __reduce__(self):
-        return open, ("ran", "w")
-
-
-def saved(value) -> bytes:
-    content = io.BytesIO()
-    torch.save(value, content)
-    return content.getvalue()
-
-
 def as_tensor(content: bytes) -> torch.Tensor:
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
@@ -341,15 +318,6 @@ def evil(box):
     pickle.loads(content).close()
     Path("ran").unlink()
     return content
-
-
-def with_part(files: dict[str, bytes], ending: str, content: bytes) -> dict[str, bytes]:
-    """The files with new content for the part whose name ends in `ending`, appended to the file of the old one."""
-    metadata = pickle.loads(files[f"{WEIGHTS}/.metadata"])
-    (place,) = (place for index, place in metadata.storage_data.items() if index.fqn.endswith(ending))
-    name = f"{WEIGHTS}/{place.relative_path}"
-    place.offset, place.length = len(files[name]), len(content)
-    return {**files, name: files[name] + content, f"{WEIGHTS}/.metadata": pickle.dumps(metadata)}
 
 
 STATE = "linear_fc1._extra_state/shard_0_4"

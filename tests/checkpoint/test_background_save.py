@@ -29,11 +29,7 @@ from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.run.policy import load_policy
-
-OVERRIDES = [
-    "model.encoder_seq_length=128", "model.rs.length_params.max_length=8",
-    "exp_manager.checkpoint_callback_params.save_top_k=1",
-]  # fmt: skip
+from tests.support.saving import OVERRIDES
 
 
 @pytest.fixture(scope="module")

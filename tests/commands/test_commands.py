@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from nemo_aligner import load_policy
 from nemo_aligner.commands.main import app
 from nemo_aligner.errors import ConfigError
-from tests.support.launch import ForkedScript
+from tests.support.commands import in_a_process
 
 ROOT = Path(__file__).parents[2]
 REWARDS = "def length(responses):\n    return [len(response) / 10 for response in responses]\n"
@@ -43,15 +43,6 @@ def run(tmp_path, monkeypatch):
         return result.output
 
     return invoke
-
-
-def in_a_process(*arguments) -> str:
-    """Run a command in the working directory; returns what it printed."""
-    command = [sys.executable, Path(sys.executable).with_name("megatron-rs"), *arguments]
-    process = ForkedScript(command, Path.cwd(), {**os.environ, "PYTHONPATH": str(ROOT)})
-    printed = "".join(process.communicate())
-    assert process.returncode == 0, printed
-    return printed
 
 
 def test_responses(policy):

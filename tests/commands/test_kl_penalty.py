@@ -10,7 +10,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from nemo_aligner.workers.process import environment_outside_the_job
-from tests.offline.conftest import read, write
+from tests.support.files import read, write
 from tests.support.launch import run_forked
 
 pytestmark = pytest.mark.slow

@@ -10,8 +10,7 @@ from nemo_aligner.configuration.command_line import mapping
 from nemo_aligner.data.nlp.columns import value_of
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import escaped, protected, unprotected, with_escapes_protected
-from tests.commands.test_commands import in_a_process
-from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
+from tests.support.commands import DATA, dry_run, in_a_process, invoke  # noqa: F401
 
 TEXTS = ["${oc.env:HOME}", "a \\${b} \\\\${c", "$${x}}", "???", "cost: $5 {a}\\"]
 

@@ -19,7 +19,8 @@ from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
 from nemo_aligner.storage.run_folder import saved_settings
-from tests.offline.conftest import read, server, write  # noqa: F401
+from tests.support.files import files, read, write
+from tests.support.mock_endpoint import server  # noqa: F401
 from tests.support.stopped_commands import RECIPE, Command, newest_state, weights_of
 
 REWARDS = "def length(responses, unit):\n    return [len(each) / unit for each in responses]\n\nother = length\n"
@@ -161,12 +162,6 @@ class Workplace(RuleBasedStateMachine):
             assert len(read(place)) == NUM_PROMPTS
             if command.words[0] == "score":
                 assert {row["reward"] for row in read(place)} == {3 / json.loads(flags["--kwargs"])["unit"]}
-
-
-def files():
-    """The content of each file, and None for each folder."""
-    paths = (path for path in Path().rglob("*") if "__pycache__" not in path.parts)
-    return {str(path): path.read_bytes() if path.is_file() else None for path in paths}
 
 
 def recipe_of(run):

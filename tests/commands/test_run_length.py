@@ -12,9 +12,8 @@ from nemo_aligner.commands import train_settings
 from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.monitoring.summaries import detectable_change
 from nemo_aligner.report.best_step import reasons_to_continue
-from tests.commands.test_commands import in_a_process
-from tests.commands.test_ownership import files
-from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
+from tests.support.commands import DATA, dry_run, in_a_process, invoke  # noqa: F401
+from tests.support.files import files
 
 
 def test_a_budget_lifts_only_the_default_limit_of_steps(dry_run, tiny_nemo):  # noqa: F811

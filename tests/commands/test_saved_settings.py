@@ -6,7 +6,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from nemo_aligner.configuration import combinations
-from tests.commands.test_train_flags import DATA, dry_run, invoke  # noqa: F401
+from tests.support.commands import DATA, dry_run, invoke  # noqa: F401
 from tests.support.tiers import slow_except
 
 

@@ -1,17 +1,14 @@
 """Flags, config files and dry runs of `megatron-rs train`."""
 
-import json
 import subprocess
 from itertools import chain
 from pathlib import Path
 
 import pytest
 from omegaconf import OmegaConf
-from typer.testing import CliRunner
 
 from nemo_aligner import terminal
 from nemo_aligner.commands import train_settings
-from nemo_aligner.commands.main import app
 from nemo_aligner.commands.stored_run import StoredRun
 from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.configuration.config_checks import check_rs_config
@@ -24,28 +21,10 @@ from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.run.first_checks import check_files_and_rewards
 from nemo_aligner.run.user_code import UserCode
+from tests.support.commands import DATA, dry_run, invoke
 from tests.support.working_config import config
 
-DATA = ["--prompts", "prompts.jsonl", "--reward", "mine.py:length"]
-
-
-@pytest.fixture
-def invoke(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("COLUMNS", "400")
-    Path("mine.py").write_text("def length(responses, unit=1):\n    return [len(r) / unit for r in responses]\n")
-    Path("prompts.jsonl").write_text("".join(json.dumps({"text": f"fox {n}", "answer": n}) + "\n" for n in range(20)))
-    return lambda *arguments: CliRunner().invoke(app, list(map(str, arguments)))
-
-
-@pytest.fixture
-def dry_run(invoke):
-    def run(*arguments):
-        result = invoke("train", *arguments, "--dry-run")
-        assert result.exit_code == 0, result.output
-        return OmegaConf.create(result.stdout), result.stdout
-
-    return run
+__all__ = ["dry_run", "invoke"]  # fixtures
 
 
 def test_flags_set_their_keys_and_a_dry_run_needs_no_weights(dry_run, tiny_hf):

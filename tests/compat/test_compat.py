@@ -10,7 +10,6 @@ import json
 import logging
 import os
 import pickle
-import subprocess
 import sys
 import types
 import warnings
@@ -47,6 +46,7 @@ from nemo_aligner.compat.megatron import communicators
 from nemo_aligner.compat.nemo import log_noise, no_apex, no_transformer_engine
 from nemo_aligner.compat.torch import numpy_version, torch_version
 from nemo_aligner.layers.norm import Norm
+from tests.support.launch import run_python
 
 without_apex = pytest.mark.skipif(importlib.util.find_spec("apex") is not None, reason="Apex is installed")
 without_te = pytest.mark.skipif(megatron_gpt_model.HAVE_TE, reason="Transformer Engine is installed")
@@ -77,14 +77,6 @@ def replaced_by(apply, names, monkeypatch) -> list[bool]:
 
 
 # ---- in any order of imports, on the device of the trainer
-
-
-def run_python(code: str, *arguments, env: dict[str, str] | None = None) -> list[str]:
-    """Lines that a fresh process prints."""
-    command = [sys.executable, "-c", code, *map(str, arguments)]
-    process = subprocess.run(command, capture_output=True, text=True, env=env, timeout=300)
-    assert process.returncode == 0, process.stderr[-2000:]
-    return process.stdout.splitlines()
 
 
 def test_importing_the_package_loads_neither_torch_nor_nemo():

@@ -8,7 +8,7 @@ import pytorch_lightning
 from nemo.collections.common.tokenizers import chinese_tokenizers
 from nemo.utils import exp_manager
 
-from tests.compat.test_compat import run_python
+from tests.support.launch import run_python
 
 
 @pytest.mark.skipif(importlib.util.find_spec("jieba") is not None, reason="jieba is installed")

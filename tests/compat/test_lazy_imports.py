@@ -5,8 +5,7 @@ import sys
 
 import pytest
 
-from tests.compat.test_compat import run_python
-from tests.support.launch import run_ranks
+from tests.support.launch import run_python, run_ranks
 
 UNUSED = (
     "nemo.collections.asr", "nemo.collections.nlp.models.machine_translation", "numba",

@@ -16,7 +16,7 @@ from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.configuration.resumed_rules import resumed_rules
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.self_test import runner
-from tests.offline.conftest import write
+from tests.support.files import write
 from tests.support.tiny import load_actor
 
 ROOT = Path(__file__).parents[2]

@@ -1,9 +1,7 @@
-# ruff: noqa: RUF001  the texts are of several scripts
 """GGUF files: the same model and the same tokens as the folder they were made from, or a refusal."""
 
 import inspect
 import re
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -27,18 +25,8 @@ from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from tests.support.gguf_files import CONTROL, NORMAL, save_gguf
+from tests.support.texts import CORPUS, TEXTS
 from tests.support.tiny import save_tiny_llama
-
-TEXTS = [
-    "The quick brown fox's 12 friends (aged 3, 45 and 6789) didn't jump: they'd SLEPT!\n\n\n  Twice...",
-    "def f(x: int = 0) -> float:\n    if x >= 1_000:\n\t\treturn x ** 0.5  # sqrt\r\n    return {'a': [1, 2]}['a'][-1]",
-    "Äpfel, naïve café, e\u0301 and \u00e9; ﬁne print², ½ of x₁",
-    "Быстрая лиса — 2024 год. Γειά σου Κόσμε! שלום 123 مرحبا ١٢٣",
-    "今天天气很好、我们去公园吧。東京は12月です。한국어 텍스트입니다。 สวัสดีครับ नमस्ते दुनिया",
-    "emoji 👩‍👩‍👧 🎉🎉 \u200b zero\u00a0width \t tabs   spaces    ",
-    "<think>17 * 23 = 391</think> <|im_start|>user\nhi<|im_end|> <s> </s>",
-]
-CORPUS = (Path(__file__).parents[2] / "docs/rewards.md").read_text(encoding="utf-8").splitlines()
 
 
 def by(words: Regex):

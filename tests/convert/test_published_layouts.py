@@ -14,7 +14,7 @@ from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.source_config import read_config
 from nemo_aligner.memory.model_size import cache_sizes, num_parameters
-from tests.convert.test_families import MODELS
+from tests.support.families import MODELS
 from tests.support.tiny import SIZES, load_actor, save_tiny_llama, save_tokenizer
 
 QWEN_3_5_122B = {

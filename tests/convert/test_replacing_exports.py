@@ -17,8 +17,8 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
-from tests.convert.test_families import IMAGES, MODELS, QWEN_3_5
-from tests.models.test_lora import adapted, randomize_
+from tests.support.adapters import adapted, randomize_
+from tests.support.families import IMAGES, MODELS, QWEN_3_5
 from tests.support.tiers import slow_except
 from tests.support.tiny import convert_on_cpu, save_tiny_llama, save_tokenizer
 

@@ -12,8 +12,8 @@ from nemo_aligner.convert.hf_source import folder_tokenizer
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
-from tests.convert.test_gguf import CORPUS, TEXTS
 from tests.support.gguf_files import CONTROL, NORMAL, save_gguf
+from tests.support.texts import CORPUS, TEXTS
 from tests.support.tiny import save_tiny_llama
 
 TURNS = ["[INST] Hi there [/INST] Hello</s>", "<s>[INST] Hi[/INST]Hello</s>[INST]x", "a</s>  b", "hello"]

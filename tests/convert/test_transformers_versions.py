@@ -14,7 +14,7 @@ from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
 from nemo_aligner.convert.hf_to_nemo import model_config
 from nemo_aligner.convert.source_config import read_config
-from tests.convert.test_families import MODELS
+from tests.support.families import MODELS
 from tests.support.tiny import save_tiny_llama, save_tokenizer
 
 # Configs that transformers 4.57.6 wrote, with the settings that release 6c3a2ab read from them.

@@ -20,7 +20,7 @@ from nemo_aligner.data.nlp.data_files import check_prompt_files
 from nemo_aligner.data.nlp.datasets import RLHFDataset
 from nemo_aligner.data.nlp.samplers import RandomBatchSampler, SequentialBatchSampler
 from nemo_aligner.log import log
-from tests.data.test_datasets import LetterTokenizer
+from tests.support.letter_tokenizer import LetterTokenizer
 
 EOS = LetterTokenizer.eos_id
 

@@ -9,20 +9,8 @@ from nemo_aligner.data.nlp.prompt_tokens import beginning_in_words, text_of_reco
 from nemo_aligner.data.nlp.samplers import PaddingRow
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from tests.support.letter_tokenizer import LetterTokenizer
 from tests.support.tokenizers_like import END, llama_3, sentence_piece
-
-
-class LetterTokenizer:
-    """One token per character: a is 1, b is 2, and so on."""
-
-    eos_id = 0
-    vocab_size = 27
-
-    def text_to_ids(self, text):
-        return [ord(character) - ord("a") + 1 for character in text]
-
-    def ids_to_text(self, ids):
-        return "".join(chr(ord("a") + id - 1) for id in ids)
 
 
 def make_dataset(texts, max_length=6, seq_length=10, documents=None, data=None, tokenizer=None, **data_switches):

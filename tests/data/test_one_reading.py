@@ -30,8 +30,9 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile, read_response
 from nemo_aligner.literal_text import protected
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.offline.scored_file import ResponseFile
-from tests.commands.test_commands import in_a_process
-from tests.offline.conftest import read, reply, server, write  # noqa: F401
+from tests.support.commands import in_a_process
+from tests.support.files import read, write
+from tests.support.mock_endpoint import reply, server  # noqa: F401
 
 TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"

@@ -9,7 +9,8 @@ import pytest
 import torch
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from tests.end_to_end.test_training_script import N, command, environment, rollouts, scalars, workplace
+from tests.support.launch import environment
+from tests.support.training_runs import N, command, rollouts, scalars, workplace
 from tests.support.zygote import Zygote
 
 pytestmark = pytest.mark.slow

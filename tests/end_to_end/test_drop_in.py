@@ -6,9 +6,9 @@ from functools import partial
 from pathlib import Path
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from tests.end_to_end.test_training_script import G, N, command, environment, rollouts, workplace
 from tests.support.hurtable_server import HurtableServer
-from tests.support.launch import ForkedScript
+from tests.support.launch import ForkedScript, environment
+from tests.support.training_runs import G, N, command, rollouts, workplace
 
 __all__ = ["workplace"]  # a fixture
 SCRIPT = Path(__file__).parents[1] / "support/drop_in/train.py"

@@ -1,7 +1,6 @@
 """A run that is killed repeatedly ends with exactly the result of an undisturbed run, bit for bit."""
 
 import contextlib
-import json
 import os
 import shutil
 import signal
@@ -12,9 +11,8 @@ import pytest
 import torch
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from tests.end_to_end.test_training_script import G, K, command, environment, rollouts, scalars, workplace
-from tests.support.launch import SCRIPT
-from tests.support.tiny import load_actor
+from tests.support.launch import SCRIPT, environment
+from tests.support.training_runs import G, K, command, rollouts, scalars, trajectory, weights, workplace
 from tests.support.zygote import Zygote
 
 __all__ = ["workplace"]  # a fixture
@@ -48,27 +46,6 @@ def undisturbed(workplace, zygote):
     started = time.monotonic()
     run(zygote, workplace, "undisturbed")
     return workplace / "undisturbed", time.monotonic() - started
-
-
-def weights(folder: Path) -> dict[str, torch.Tensor]:
-    one_process = {
-        "tensor_model_parallel_size": 1, "pipeline_model_parallel_size": 1,
-        "virtual_pipeline_model_parallel_size": None, "optim.name": "adamw",
-    }  # fmt: skip
-    model = load_actor(folder / "checkpoints/tiny.nemo", **one_process)
-    return {name: value.clone() for name, value in model.named_parameters()}
-
-
-def trajectory(folder: Path) -> dict:
-    """Rollouts with rewards and selections by step, losses by optimizer step; each is there once."""
-    losses = scalars(folder)["train_optim/loss"]
-    found = {"loss": dict(losses)}
-    assert len(found["loss"]) == len(losses)
-    for split in ("train", "val"):
-        lines = rollouts(folder, split)
-        for step in {line["step"] for line in lines}:
-            found[split, step] = sorted(json.dumps(line) for line in lines if line["step"] == step)
-    return found
 
 
 def assert_equal_runs(folder: Path, expected: Path) -> None:

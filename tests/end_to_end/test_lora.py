@@ -15,21 +15,16 @@ from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.models.nlp.gpt.lora import adapters_of, load_adapters_, read_adapters
-from tests.end_to_end.test_kill_and_resume import trajectory
-from tests.end_to_end.test_parallel_layouts import training_batch
-from tests.end_to_end.test_training_script import REWARD, SCRIPT, G, K, command, environment, rollouts
-from tests.models.test_loss import hf_logprobs, token_loss
-from tests.support.launch import ForkedScript, run_ranks
+from tests.support.adapters import LORA
+from tests.support.launch import SCRIPT, ForkedScript, environment, run_ranks
 from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.support.tiny import load_actor, prompt_batch, save_tiny_llama
+from tests.support.training_runs import REWARD, G, K, command, rollouts, trajectory
+from tests.support.training_steps import hf_logprobs, token_loss, training_batch
 
 pytestmark = pytest.mark.slow
 
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
-LORA = {
-    "target_modules": ["all"], "adapter_dim": 4, "alpha": 8, "adapter_dropout": 0.0, "column_init_method": "xavier",
-    "row_init_method": "zero", "layer_selection": None, "weight_tying": False, "position_embedding_strategy": None,
-}  # fmt: skip
 
 # ---- the training script
 

@@ -11,10 +11,9 @@ from transformers import OlmoeConfig, OlmoeForCausalLM
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.convert.hf_to_nemo import convert
-from tests.end_to_end.test_kill_and_resume import trajectory, weights
-from tests.end_to_end.test_training_script import SMOOTH_ADAM, G, K, run_script, scalars, workplace
 from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.support.tiny import save_tiny_llama
+from tests.support.training_runs import SMOOTH_ADAM, G, K, run_script, scalars, trajectory, weights, workplace
 
 pytestmark = pytest.mark.slow
 

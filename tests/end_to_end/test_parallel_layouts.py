@@ -6,7 +6,6 @@ Each launch of processes runs several layouts in turn, because importing NeMo ta
 import re
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -24,15 +23,14 @@ from transformers import (
 from nemo_aligner.layers.mixture_layer import mixtures_of
 from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.convert.test_families import MODELS
+from tests.support.families import MODELS
 from tests.support.launch import end_layout, run_ranks
 from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.support.tiers import slow_except
 from tests.support.tiny import convert_on_cpu, load_actor, prompt_batch, save_gpt2_like, save_tiny_llama
+from tests.support.training_steps import ROW_LENGTHS, training_batch
 
 PROMPTS = ["the quick brown", "one two three four five six", "a good", "kind and it ends"]
-# prompt and response lengths of the training rows; the longest row has 23 tokens, an odd width
-ROW_LENGTHS = [(3, 14), (6, 9), (1, 20), (4, 17), (2, 21), (5, 5), (8, 3), (7, 12)]
 # tokens that fit into a pack, as micro-batches have one row
 ROW_WIDTH = 24
 CLIP_VALUE, LEARNING_RATE = 0.2, 1e-3
@@ -45,7 +43,7 @@ class Layout:
     """`model` is "llama" (tied embeddings, RoPE, RMSNorm), "gpt2" (separate output layer, learned positions, LayerNorm,
     biases; twice as many layers), "qwen3" (normalized heads, biases in attention alone, a window, scaled RoPE, a
     vocabulary that needs padding), "gemma3" (norms on both sides, layers that differ in window and RoPE, soft caps) or
-    "olmoe" (experts, norms of all heads together), or one of `RECENT` as in test_families.py."""
+    "olmoe" (experts, norms of all heads together), or one of `RECENT` as in tests/support/families.py."""
 
     model: str
     tp: int = 1
@@ -281,25 +279,6 @@ def training_only(values: dict[str, object]) -> set[str]:
         if value and (is_switch or "recompute_" in key or key.startswith("activations_checkpoint_")):
             found.add(key)
     return found
-
-
-def training_batch(model, dp_rank: int, dp_size: int) -> dict[str, torch.Tensor]:
-    """This replica's share of eight rows, as the trainer stacks them."""
-    from nemo_aligner.algorithms.rs import RSTrainer
-    from nemo_aligner.rollout import RolloutBatch
-
-    generator = torch.Generator().manual_seed(5)
-    lengths = torch.tensor(ROW_LENGTHS)
-    rollouts = {
-        "response_tokens": torch.randint(1, 300, (len(lengths), int(lengths.sum(dim=1).max())), generator=generator),
-        "prompt_tokens": torch.ones(len(lengths), 8, dtype=torch.int64),
-        "prompt_lengths": lengths[:, 0],
-        "response_lengths": lengths.sum(dim=1),
-    }
-    share = {key: value.chunk(dp_size)[dp_rank] for key, value in rollouts.items()}
-    trainer = SimpleNamespace(model=model, rollout_batch_seq_length=None, acceptance=None)
-    rows = RSTrainer._training_rows(trainer, RolloutBatch.of(share).rollouts)
-    return {name: rows[name] for name in ("response_tokens", "mask")}
 
 
 def local_gradients(model) -> dict[str, torch.Tensor]:

@@ -15,11 +15,11 @@ from transformers import LlamaForSequenceClassification
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.storage.run_lock import hold_log_dir
-from tests.end_to_end.test_training_script import command, workplace
 from tests.support.launch import ForkedScript, environment
 from tests.support.ports import free_port
 from tests.support.serving import MODEL, client, wait_until_ready
 from tests.support.tiny import save_tiny_llama
+from tests.support.training_runs import command, workplace
 
 pytestmark = pytest.mark.slow
 

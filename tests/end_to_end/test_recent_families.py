@@ -8,9 +8,9 @@ from safetensors.torch import load_file
 
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
-from tests.convert.test_families import MODELS
-from tests.end_to_end.test_training_script import REWARD, run_script
+from tests.support.families import MODELS
 from tests.support.tiny import save_tiny_llama
+from tests.support.training_runs import REWARD, run_script
 
 pytestmark = pytest.mark.slow
 

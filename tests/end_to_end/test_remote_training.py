@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from tests.end_to_end.test_training_script import G, N, command, environment, rollouts, run_script, workplace
 from tests.support.hurtable_server import HurtableServer
-from tests.support.launch import ForkedScript
+from tests.support.launch import ForkedScript, environment
 from tests.support.ports import free_port
+from tests.support.training_runs import G, N, command, rollouts, run_script, workplace
 
 pytestmark = pytest.mark.slow
 

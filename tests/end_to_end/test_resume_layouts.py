@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from tests.end_to_end.test_kill_and_resume import trajectory, weights
-from tests.end_to_end.test_training_script import SMOOTH_ADAM, G, K, command, environment, run_script, workplace
-from tests.support.launch import ForkedScript
+from tests.support.launch import ForkedScript, environment
+from tests.support.training_runs import SMOOTH_ADAM, G, K, command, run_script, trajectory, weights, workplace
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.generation.environments import Outcome
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.python_reward import start_reward_function
-from nemo_aligner.rewards.scoring import scores_of
 from nemo_aligner.rewards.trl import ChatText
+from tests.support.episodes import CHAT, ask, play, score
 
 CODE = '''
 import functools, os, sqlite3, time
@@ -101,7 +101,6 @@ def tool_results(completions, **others):
 def clock() -> str:
     """Tell the time."""
 '''
-CHAT = {"messages": [{"role": "user", "content": "?"}]}
 
 
 @pytest.fixture
@@ -110,26 +109,6 @@ def closing(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with contextlib.ExitStack() as stack:
         yield lambda resource: stack.enter_context(contextlib.closing(resource))
-
-
-def ask(pool, request, *arguments, episode=0):
-    getattr(pool, request)(episode, *arguments)
-    while not (answers := pool.answers(1.0)):
-        continue
-    return answers[0][1]
-
-
-def play(pool, *texts, record=CHAT, episode=0):
-    ask(pool, "begin", record, 0, episode=episode)
-    outcome = ask(pool, "call", [Call("write", {"text": text}) for text in texts], episode=episode)
-    assert outcome.texts == ["noted"] * len(texts)
-    return ask(pool, "end", episode=episode)
-
-
-def score(function, states, response="ok"):
-    size = len(states)
-    columns = {"response_tokens": [[1]] * size, "records": [CHAT] * size, "finished": [True] * size}
-    return scores_of(function, ["?"] * size, [response] * size, **columns, environments=states)
 
 
 def events():

@@ -14,7 +14,7 @@ from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.find_function import Source, find_named
 from nemo_aligner.rewards.python_reward import load_reward_function, start_reward_function
 from nemo_aligner.run.user_code import UserCode
-from tests.environments.test_life_cycle import play, score
+from tests.support.episodes import play, score
 
 OBJECTS = '''
 import copy, dataclasses, pickle, threading

@@ -4,7 +4,6 @@ from itertools import pairwise
 
 import pytest
 import torch
-from transformers import LlamaForCausalLM
 
 from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.generation.need import Judgement, Need
@@ -13,7 +12,7 @@ from nemo_aligner.layers.packing import pack_batch, rows_of
 from nemo_aligner.rollout import RolloutBatch
 from nemo_aligner.workers.failure import Failure
 from tests.support import conversing
-from tests.support.conversing import END_IDS, NUM_TURNS, TOOL, Echo, needs_of, prompts
+from tests.support.conversing import END_IDS, NUM_TURNS, TOOL, Echo, check_log_probabilities, needs_of, prompts
 from tests.support.tiny import END, load_actor
 
 NUM_NEW_TOKENS = 12
@@ -41,22 +40,7 @@ def converse(actor, monkeypatch):
 
 
 def test_log_probabilities_equal_those_of_one_pass_over_the_episode(converse, actor, tiny_hf):
-    episodes = converse(Echo(), needs_of(prompts()))
-    assert len(episodes) == 20 and max(len(each.turns) for each in episodes) == NUM_TURNS
-    assert len({len(each.turns) for each in episodes}) > 2
-    model = LlamaForCausalLM.from_pretrained(tiny_hf).eval()
-    for episode in episodes:
-        with torch.no_grad():
-            logits = model(episode.tokens[None]).logits[0, :-1]
-        logprobs = logits.log_softmax(-1).gather(1, episode.tokens[1:, None]).squeeze(1)
-        first = len(episode.before) - 1
-        own = sum(logprobs[first + start : first + end].sum() for start, end in episode.turns)
-        assert episode.logprob == pytest.approx(own.item(), abs=1e-3)
-        expected = torch.zeros(len(logprobs))
-        for start, end in episode.turns:
-            expected[first + start : first + end] = 1
-        episode.is_end, episode.is_empty, episode.reward = True, False, 1.0
-        assert torch.equal(episode.loss_mask(), expected)
+    check_log_probabilities(converse, actor, tiny_hf)
 
 
 def test_between_two_answers_stands_what_the_template_writes_there(converse, actor):

@@ -31,58 +31,28 @@ from nemo_aligner.layers import weights
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.weights import find_weights_of_chunks, unsupported_by_engine
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
-from tests.generation.test_sampling import PROBABILITIES, assert_drawn_from, uniforms
+from tests.support.draws import PROBABILITIES, assert_drawn_from, uniforms
+from tests.support.engine import (
+    NUM_NEW_TOKENS,
+    actor,
+    batch_of,
+    bytes_per_page,
+    generating,
+    ids_with,
+    ragged_prompts,
+    responses_of,
+)
 from tests.support.pacing import LIKE_A_GPU, pace
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
-from tests.support.tiny import load_actor, prompt_batch, prompts_of
+from tests.support.tiny import load_actor, prompts_of
 
-NUM_PROMPTS, NUM_NEW_TOKENS = 64, 64
+__all__ = ["actor", "generating"]  # fixtures
+
 RARE = "g01"  # characters that end most rows, at different times
-
-
-@pytest.fixture(scope="module")
-def actor(tiny_nemo):
-    rs = {"length_params.max_length": NUM_NEW_TOKENS, "sampling_params.end_strings": []}
-    actor = load_actor(tiny_nemo, rs=rs, micro_batch_size=2, global_batch_size=4)
-    actor.prepare_for_inference()
-    return actor
-
-
-@pytest.fixture
-def generating(actor, monkeypatch):
-    """generating(backend, max_rows) -> the actor with these settings and its own engine."""
-
-    def change(backend="engine", max_rows=256):
-        monkeypatch.setattr(actor, "_rollout_generator", RolloutGenerator(actor, GenerationSettings(backend, max_rows)))
-        return actor
-
-    return change
-
-
-def ragged_prompts(number: int = NUM_PROMPTS, longest: int = 30) -> list[list[int]]:
-    """Prompts of 1 to `longest` tokens; some adjacent ones are equal."""
-    generator = torch.Generator().manual_seed(7)
-    prompts = []
-    while len(prompts) < number:
-        length = int(torch.randint(1, longest + 1, (), generator=generator))
-        prompt = torch.randint(1, 300, (length,), generator=generator).tolist()
-        prompts += [prompt] * int(torch.randint(1, 4, (), generator=generator))
-    return prompts[:number]
 
 
 def addresses_of(actor) -> tuple:
     return find_weights_of_chunks([actor.model])[0].pointers()
-
-
-def responses_of(rollouts) -> list[list[int]]:
-    if isinstance(rollouts, list):
-        return [rollout.response.tolist() for rollout in rollouts]
-    bounds = zip(rollouts["prompt_lengths"].tolist(), rollouts["response_lengths"].tolist(), strict=True)
-    return [row[start:end].tolist() for row, (start, end) in zip(rollouts["response_tokens"], bounds, strict=True)]
-
-
-def batch_of(actor, prompts, **more):
-    return {**prompt_batch(prompts, actor.tokenizer.eos_id, actor._length_params["max_length"]), **more}
 
 
 # The tokens
@@ -101,12 +71,6 @@ def hf_responses(tiny_hf, actor):
         suppress_tokens=list(range(actor.tokenizer.vocab_size, 384)),
     )  # fmt: skip
     return generated[:, width:].tolist()
-
-
-def ids_with(characters: str, tokenizer) -> set[int]:
-    """The ids that end a row if the characters are end strings: tokens that have one of them, and the end token."""
-    texts = [tokenizer.ids_to_text([token]) for token in range(tokenizer.vocab_size)]
-    return {tokenizer.eos_id, *(token for token, text in enumerate(texts) if set(text) & set(characters))}
 
 
 def test_greedy_tokens_equal_the_schedules_and_transformers_with_rows_ending_and_joining_at_all_times(
@@ -307,11 +271,6 @@ def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, 
     assert engine is actor._rollout_generator._engine
     assert ending == responses_of(generating("nemo").infer(batch_of(actor, prompts)))
     assert len({len(row) for row in ending}) > 3
-
-
-def bytes_per_page(actor) -> int:
-    cache = actor._rollout_generator._engine.micro_batches[0]._cache
-    return cache.num_bytes // (cache.num_pages + 1)
 
 
 @pytest.mark.slow

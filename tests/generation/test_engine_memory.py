@@ -8,11 +8,10 @@ import torch
 from nemo_aligner.generation import kv_cache
 from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation.cuda_graph import StepGraphs
-from tests.generation import test_engine
-from tests.generation.test_engine import batch_of, bytes_per_page, ragged_prompts, responses_of
+from tests.support.engine import actor, batch_of, bytes_per_page, generating, ragged_prompts, responses_of
 from tests.support.tiny import load_actor
 
-actor, generating = test_engine.actor, test_engine.generating
+__all__ = ["actor", "generating"]  # fixtures
 
 
 @pytest.mark.slow

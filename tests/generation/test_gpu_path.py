@@ -19,9 +19,8 @@ from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.scheduler import Scheduler
 from nemo_aligner.generation.sequence import Decoding, Sequence, shared_prompts
 from nemo_aligner.generation.settings import GenerationSettings
-from tests.generation.test_engine import ragged_prompts
-from tests.generation.test_need import NO_STOP_STRINGS
 from tests.support import by_need
+from tests.support.engine import NO_STOP_STRINGS, ragged_prompts
 from tests.support.pacing import pace
 from tests.support.tiny import load_actor, prompts_of
 

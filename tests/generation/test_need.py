@@ -4,19 +4,17 @@ import heapq
 import random
 from collections import deque
 from dataclasses import dataclass, field
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.scheduler import Scheduler
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
+from tests.support.engine import NO_STOP_STRINGS
 
 MAX_ROLLOUTS, LENGTH = 32, 40
-NO_STOP_STRINGS = EndStrings((), SimpleNamespace(eos_id=0))
 
 
 @dataclass

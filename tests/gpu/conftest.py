@@ -11,8 +11,10 @@ import pytest
 import torch
 from filelock import FileLock
 
-# Kernels run in Triton's interpreter on a CPU; only modules that set RUNS_INTERPRETED are tested this way.
-INTERPRETED = os.environ.get("TRITON_INTERPRET") == "1"
+from tests.support.kernel_setup import INTERPRETED, by_kernels, limits_of_an_h100, normal
+
+__all__ = ["by_kernels", "limits_of_an_h100", "normal"]  # fixtures
+
 
 # Each value of these parameters is a feature of its own, such as a model family or a parallel layout.
 FEATURES = ("name", "converted", "optimizer", "layout")
@@ -57,20 +59,6 @@ def exact_matmuls():
     os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # Transformer Engine ignores torch's flags; cuBLAS reads this at first use
 
 
-@pytest.fixture(autouse=True)
-def limits_of_an_h100(monkeypatch):
-    if INTERPRETED:
-        monkeypatch.setattr("nemo_aligner.layers.kernels.launch.num_multiprocessors", lambda device: 132)
-        monkeypatch.setattr("nemo_aligner.layers.kernels.launch.shared_memory", lambda device: 227 * 1024)
-
-
-@pytest.fixture
-def by_kernels(monkeypatch):
-    """Operations take their kernels in the interpreter, too, where tensors are on the CPU."""
-    if INTERPRETED:
-        monkeypatch.setattr("nemo_aligner.layers.dispatch.has_kernels", lambda x: True)
-
-
 @pytest.fixture(params=[False, True], ids=["any GPU", "Hopper"])
 def for_hopper(request, monkeypatch) -> bool:
     """For operations that have a second kernel in `kernels/hopper`."""
@@ -81,13 +69,6 @@ def for_hopper(request, monkeypatch) -> bool:
     elif INTERPRETED or not hopper.can_run(torch.device("cuda")):
         pytest.skip("needs an H100 or H200, and a Triton with Gluon")
     return request.param
-
-
-@pytest.fixture
-def normal() -> Callable[..., torch.Tensor]:
-    """`normal(*shape, dtype=...)`: random numbers on the CPU."""
-    generator = torch.Generator().manual_seed(0)
-    return lambda *shape, dtype: torch.randn(shape, generator=generator).to(dtype)
 
 
 @pytest.fixture(scope="session")

@@ -11,7 +11,8 @@ import torch
 from nemo_aligner.generation.pacing import PAGE_SIZE
 from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
 from nemo_aligner.layers.packed_attention import PackedSequences, attention_of_heads
-from tests.gpu.test_kernels import BOUND, DEVICE, DTYPES, HALF, assert_close
+from tests.support.kernel_checks import attention, check_packed_attention
+from tests.support.kernel_setup import BOUND, DEVICE, DTYPES, HALF
 
 decoding = pytest.importorskip("nemo_aligner.layers.kernels.decode_attention")
 packed = pytest.importorskip("nemo_aligner.layers.kernels.packed_attention")
@@ -22,16 +23,6 @@ OPTIONS = pytest.mark.parametrize(
     [ALL_BEFORE, AttentionOptions(scale=0.2, window=70), AttentionOptions(scale=0.2, softcap=1.5)],
     ids=["all", "window", "softcap"],
 )
-
-
-def attention(query_SGQD, key_TGD, value_TGD, options):
-    """Of the last S of T positions, [S, G * Q, D]."""
-    scores = torch.einsum("sgqd,tgd->gqst", query_SGQD, key_TGD) * (options.scale or key_TGD.size(2) ** -0.5)
-    if options.softcap:
-        scores = options.softcap * (scores / options.softcap).tanh()
-    distance = torch.arange(len(key_TGD))[-len(query_SGQD) :, None] - torch.arange(len(key_TGD))
-    weights = scores.masked_fill((distance < 0) | (distance > (options.window or 10**9)), -torch.inf).softmax(-1)
-    return torch.einsum("gqst,tgd->sgqd", weights, value_TGD).flatten(1, 2)
 
 
 def rows_with_common_pages(B: int, T: int) -> tuple[list[int], torch.Tensor]:
@@ -99,28 +90,7 @@ def test_a_new_token_attends_to_its_row_and_reads_no_more(
 @pytest.mark.parametrize(("G", "Q", "D"), [(2, 1, 128), (2, 3, 64), (1, 2, 80), (1, 2, 256), (2, 2, 8)])
 @pytest.mark.parametrize("kibibytes", [None, 99], ids=["this GPU", "little shared memory"])
 def test_sequences_attend_to_themselves_and_to_their_prompt(normal, monkeypatch, options, G, Q, D, kibibytes):
-    if kibibytes:
-        monkeypatch.setattr(packed.launch, "shared_memory", lambda device: kibibytes * 1024)
-    lengths, starts = [300, 9, 131, 1, 128, 64], [0, 140, 140, 0, 0, 64]
-    heads, grad = normal(sum(lengths), G, Q + 2, D, dtype=HALF), normal(sum(lengths), G * Q, D, dtype=HALF)
-    exact, contexts = heads.double().requires_grad_(), []
-    for own, start in zip(exact.split(lengths), starts, strict=True):
-        if start == 0:
-            whole = own
-        contexts.append(attention(own[:, :, :Q], *torch.cat([whole[:start], own])[:, :, Q:].unbind(2), options))
-    torch.cat(contexts).backward(grad.double())
-
-    sequences = PackedSequences.of(lengths, starts).to(torch.device(DEVICE))
-    context, gradient = packed.attention_of_heads(heads.to(DEVICE), sequences, options)
-    (found,) = gradient(grad.to(DEVICE))
-    assert_close(context.cpu(), torch.cat(contexts), HALF)
-    for part in (slice(Q), Q, Q + 1):
-        assert_close(found.cpu()[:, :, part], exact.grad[:, :, part], HALF)
-
-    leaf = heads.to(DEVICE).requires_grad_()  # with autograd, and to the bit
-    again = packed.packed_attention(leaf[:, :, :Q].flatten(1, 2), *leaf[:, :, Q:].unbind(2), sequences, 0.0, options)
-    again.backward(grad.to(DEVICE))
-    assert torch.equal(again, context) and torch.equal(leaf.grad, found)
+    check_packed_attention(normal, monkeypatch, options, G, Q, D, kibibytes)
 
 
 @pytest.mark.parametrize("window", [None, 70])

@@ -9,34 +9,18 @@ import pytest
 import torch
 
 from nemo_aligner.layers import embedding
-from tests.gpu.conftest import INTERPRETED
-from tests.gpu.test_layer_kernels import DTYPES, SUMMED, error, on_device
-
-embedding_kernels = pytest.importorskip("nemo_aligner.layers.kernels.embedding")
+from tests.support.kernel_checks import IDS, check_added_rows
+from tests.support.kernel_errors import DTYPES
+from tests.support.kernel_setup import INTERPRETED
 
 RUNS_INTERPRETED = True
-IDS = {
-    "one": [3],
-    "all different": list(range(40, 0, -1)),
-    "all the same": [5] * 37,
-    "first and last": [49, 0, 49, 0, 0, 1, 48],
-    "some often": [7, 2] * 20 + [7] * 9 + [1, 30, 2, 8, 8, 8, 8, 8, 8, 8, 8],
-}
 
 
 @DTYPES
 @pytest.mark.parametrize("kind", IDS)
 @pytest.mark.parametrize("H", [64, 1100])
 def test_rows_are_added(normal, dtype, kind, H):
-    ids_M = torch.tensor(IDS[kind])
-    rows_MH, sum_VH = normal(len(ids_M), H, dtype=dtype) + 0.5, normal(50, H, dtype=torch.float32)
-    exact_VH = sum_VH.double().index_add(0, ids_M, rows_MH.double())
-    ours_VH = on_device(sum_VH)
-    embedding_kernels.add_rows_(ours_VH, on_device(ids_M), on_device(rows_MH))
-    is_touched = torch.zeros(50, dtype=torch.bool)
-    is_touched[ids_M] = True
-    assert torch.equal(ours_VH.cpu()[~is_touched], sum_VH[~is_touched])
-    assert error(ours_VH[on_device(is_touched)], exact_VH[is_touched]) <= SUMMED
+    check_added_rows(normal, dtype, kind, H)
 
 
 @pytest.mark.skipif(INTERPRETED, reason="the interpreter has one program after the other, on the CPU")

@@ -13,9 +13,9 @@ from nemo_aligner.generation.kv_cache import usable_memory
 from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.run.setup import init_peft
-from tests.end_to_end.test_lora import LORA
-from tests.generation.test_engine import batch_of, bytes_per_page, ids_with, ragged_prompts, responses_of
-from tests.layers.test_fused_layer import MODELS
+from tests.support.adapters import LORA
+from tests.support.engine import batch_of, bytes_per_page, ids_with, ragged_prompts, responses_of
+from tests.support.fused_layers import MODELS
 from tests.support.tiny import convert_on_cpu, load_actor, prompts_of, save_gpt2_like, save_tiny_llama
 
 NUM_NEW_TOKENS = 32

@@ -7,9 +7,8 @@ import pytest
 import torch
 
 from nemo_aligner.layers.records import map_tensors
-from tests.gpu.conftest import INTERPRETED
-from tests.gpu.test_kernels import DEVICE, DTYPES, HALF, assert_close
-from tests.layers.test_experts import by_formula, random_experts, random_tokens
+from tests.support.experts import by_formula, random_experts, random_tokens
+from tests.support.kernel_setup import DEVICE, DTYPES, HALF, INTERPRETED, assert_close
 
 kernels = pytest.importorskip("nemo_aligner.layers.kernels.experts")
 

@@ -18,12 +18,12 @@ from nemo_aligner.generation.device_batch import DeviceBatch, advance_, progress
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.sequence import Decoding, Sequence
-from nemo_aligner.layers import ops
 from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.norm import NormWeights
 from nemo_aligner.layers.ops import Branch
 from nemo_aligner.layers.products import product, product_in_parts
-from tests.gpu.conftest import INTERPRETED
+from tests.support.kernel_checks import add_norm_in_torch, check_products_in_parts
+from tests.support.kernel_setup import DEVICE, DTYPES, HALF, INTERPRETED, assert_close
 
 triton_launch = pytest.importorskip("nemo_aligner.layers.kernels.launch")
 triton_ops = pytest.importorskip("nemo_aligner.layers.kernels.ops")
@@ -31,23 +31,12 @@ triton_products = pytest.importorskip("nemo_aligner.layers.kernels.products")
 triton_sampling = pytest.importorskip("nemo_aligner.generation.sampling_kernels")
 
 RUNS_INTERPRETED = True
-DEVICE = "cpu" if INTERPRETED else "cuda"
-# Bounds: one rounding of the result, and in attention also of keys and queries after rotation by their positions.
-HALF = torch.float16 if INTERPRETED else torch.bfloat16
-BOUND = {torch.float32: 1e-6, HALF: 4e-3}
-DTYPES = pytest.mark.parametrize("dtype", [torch.float32, HALF], ids=["fp32", "half"])
-add_norm_in_torch = ops.add_norm.__wrapped__
 
 
 @pytest.fixture
 def normal():
     generator = torch.Generator(DEVICE).manual_seed(0)
     return lambda *shape, dtype: torch.randn(*shape, device=DEVICE, generator=generator).to(dtype)
-
-
-def assert_close(ours, expected, dtype):
-    ours, expected = ours.double(), expected.double()
-    assert (ours - expected).norm() <= BOUND[dtype] * expected.norm()
 
 
 @DTYPES
@@ -77,18 +66,7 @@ def test_residual_and_norm(normal, dtype, size, is_rms, zero_centered):
 )
 @pytest.mark.usefixtures("for_hopper")
 def test_products_in_parts_are_summed_with_the_residual(normal, rows, size_in, size_out):
-    dtype = HALF
-    x, weight = normal(rows, size_in, dtype=dtype), normal(size_out, size_in, dtype=dtype) / size_in**0.5
-    hidden, bias = normal(rows, size_out, dtype=dtype), normal(size_out, dtype=dtype)
-    ones = torch.ones(size_out, device=DEVICE)
-    parts = triton_products.product_in_parts(x, weight)
-    assert len(parts) > 1 and parts.shape[1:] == (rows, size_out)
-    expected = hidden.float() + x.float() @ weight.float().T + bias.float()
-    summed, normed = triton_ops.add_norm(
-        hidden.clone(), Branch(parts, bias), NormWeights(ones.to(dtype), None, 1e-5, True, False)
-    )
-    assert_close(summed, expected, dtype)
-    assert_close(normed, add_norm_in_torch(expected, None, NormWeights(ones, None, 1e-5, True, False))[1], dtype)
+    check_products_in_parts(normal, rows, size_in, size_out)
 
 
 @pytest.mark.parametrize(("rows", "size_in", "size_out"), [(64, 2048, 6144), (3, 128, 64), (17, 640, 192), (5, 80, 70)])

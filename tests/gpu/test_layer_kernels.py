@@ -18,26 +18,18 @@ from nemo_aligner.layers import heads
 from nemo_aligner.layers import ops as layer_ops
 from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.norm import Norm
-from tests.gpu.conftest import INTERPRETED
-from tests.layers.test_fused_layer import MODELS, assert_same, outcome, part_of
-from tests.layers.test_heads import KINDS, SHAPES, a_layer, exact_heads, some_angles
-from tests.layers.test_layer_spec import norm
+from tests.support.fused_layers import MODELS, assert_same, outcome, part_of
+from tests.support.heads import KINDS, SHAPES, a_layer, exact_heads, some_angles
+from tests.support.kernel_errors import DTYPES, SUMMED, check, error, on_device
+from tests.support.kernel_setup import DEVICE, INTERPRETED
+from tests.support.layer_formulas import norm
 from tests.support.tiny import load_actor, save_gpt2_like
 
 layer_kernels = pytest.importorskip("nemo_aligner.layers.kernels.ops")
 head_kernels = pytest.importorskip("nemo_aligner.layers.kernels.heads")
 
 RUNS_INTERPRETED = True
-DEVICE = "cpu" if INTERPRETED else "cuda"
-DTYPES = pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16], ids=["fp32", "fp16", "bf16"])
-# Error of sums in float32.
-SUMMED = 2e-6
 NUM_PARTS = 5
-
-
-def on_device(x):
-    """Copy to DEVICE, so that kernels may overwrite it."""
-    return x.clone().to(DEVICE) if isinstance(x, torch.Tensor) else x
 
 
 def parts(*widths: int | None) -> list[torch.Tensor | None]:
@@ -45,22 +37,6 @@ def parts(*widths: int | None) -> list[torch.Tensor | None]:
     of_all = torch.full((NUM_PARTS, sum(width or 0 for width in widths)), torch.nan, device=DEVICE)
     pieces = of_all.split([width or 0 for width in widths], dim=1)
     return [None if width is None else piece for width, piece in zip(widths, pieces, strict=True)]
-
-
-def error(ours: torch.Tensor, exact: torch.Tensor) -> float:
-    assert exact.norm() > 0 and ours.shape == exact.shape
-    return ((ours.cpu().double() - exact).norm() / exact.norm()).item()
-
-
-def check(ours: torch.Tensor, of_torch: torch.Tensor, exact: torch.Tensor, record_property, name: str) -> None:
-    """Ours must be no farther from the exact values than torch's result in the same precision."""
-    dtype = ours.dtype
-    assert of_torch.dtype == dtype
-    ours, of_torch = error(ours, exact), error(of_torch, exact)
-    record_property(name, ours)
-    record_property("torch's", of_torch)
-    cut_off = 5 if INTERPRETED and dtype == torch.bfloat16 else 1
-    assert ours <= max(1.01 * cut_off * of_torch, SUMMED), name
 
 
 def check_sums(part: torch.Tensor, exact: torch.Tensor) -> None:

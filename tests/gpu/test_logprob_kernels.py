@@ -10,8 +10,8 @@ import torch
 
 from nemo_aligner.layers import logprobs, target_logprobs
 from nemo_aligner.layers.target_logprobs import TargetLogprobs
-from tests.gpu.conftest import INTERPRETED
-from tests.gpu.test_layer_kernels import DEVICE, DTYPES, SUMMED, check, error, on_device
+from tests.support.kernel_errors import DTYPES, SUMMED, check, error, on_device
+from tests.support.kernel_setup import DEVICE, INTERPRETED
 from tests.support.tiny import load_actor
 
 logprob_kernels = pytest.importorskip("nemo_aligner.layers.kernels.target_logprobs")

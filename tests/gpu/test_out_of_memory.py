@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from nemo_aligner.optim.step import GRADIENT_RESET
-from tests.algorithms.test_out_of_memory import Step, assert_same
 from tests.support.allocations import Allocations
+from tests.support.first_step import Step, assert_same
 from tests.support.tiny import convert_on_cpu, load_actor, prompts_of, save_tiny_llama
 
 NUM_ROWS, LENGTH = 64, 100

@@ -8,7 +8,6 @@ import threading
 
 import pytest
 import torch
-from omegaconf import OmegaConf
 from transformers import LlamaForCausalLM
 
 from nemo_aligner.compat.torch import float32_accumulation
@@ -16,15 +15,12 @@ from nemo_aligner.layers import logprobs
 from nemo_aligner.layers.norm import _has_kernel
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor, passes
 from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
-from nemo_aligner.models.settings import TrainingSettings
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.layers.test_layer_spec import layer_norm_formula, norm, rms_formula
-from tests.layers.test_packing import ROW_WIDTH, ROWS
-from tests.models.test_loss import hf_logprobs, hf_training_step, make_batch, token_loss
+from tests.support.layer_formulas import layer_norm_formula, norm, rms_formula
+from tests.support.packed_steps import ROWS, SETTINGS, load_in_bfloat16, training_step
 from tests.support.tiny import load_actor
+from tests.support.training_steps import hf_logprobs, hf_training_step, make_batch, token_loss
 
-# The batch of 8 rows, in micro-batches of two, becomes two packs.
-SETTINGS = {"micro_batch_size": 2, "global_batch_size": 8}
 NUM_PACKS = 2
 
 
@@ -41,21 +37,6 @@ def of_rounded_weights(tiny_nemo):
         for parameter in actor.parameters():
             parameter.copy_(parameter.bfloat16())
     return training_step(actor, packing=False)
-
-
-def training_step(actor, packing: bool):
-    """(loss, {parameter: gradient}) of one training step without its update."""
-    actor._training = TrainingSettings(packing=packing, max_tokens_per_pack=2 * ROW_WIDTH if packing else None)
-    actor.zero_grad()
-    actor.prepare_for_training()
-    actor.prepare_for_training_step()
-    loss, _ = actor.get_loss_and_metrics(make_batch(ROWS), forward_only=False)
-    actor.finish_training_step()
-    (gpt_model,) = actor.get_model_module_list()
-    gradients = {}
-    for name, parameter in gpt_model.named_parameters():
-        gradients[name] = (parameter.main_grad if parameter.grad is None else parameter.grad).double()
-    return loss, gradients
 
 
 def test_reference_logprobs_equal_those_of_transformers_and_leave_the_weights_in_place(tiny_nemo, tiny_hf):
@@ -108,20 +89,6 @@ def test_packs_in_float32(float32, tiny_hf, monkeypatch, record_property, entrie
     packed = training_step(float32, packing=True)
     assert packed[0] == pytest.approx(exact[0], rel=1e-5)
     check_errors(packed, padded, exact, record_property)
-
-
-def load_in_bfloat16(tiny_nemo, kind: str, **settings):
-    from nemo_aligner.run.setup import init_using_ptl
-
-    if kind == "autocast":
-        return load_actor(tiny_nemo, precision="bf16", **SETTINGS, **settings)
-    optim = {"name": "mcore_distributed_optim", "lr": 1e-3, "weight_decay": 0.0, "betas": [0.9, 0.98]}
-    actor = load_actor(
-        tiny_nemo, precision="bf16", megatron_amp_O2=True, gradient_as_bucket_view=True,
-        gradient_accumulation_fusion=kind == "O2 fused", optim=OmegaConf.create(optim), **SETTINGS, **settings,
-    )  # fmt: skip
-    init_using_ptl(actor.trainer, actor, None, [])
-    return actor
 
 
 @pytest.mark.parametrize("kind", ["O2", "O2 fused", "autocast"])

@@ -8,12 +8,13 @@ from nemo_aligner.layers import dispatch
 from nemo_aligner.layers.linear_attention import delta_rule_step_
 from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import pack_batch
-from tests.convert.test_families import convert_tiny
-from tests.gpu.conftest import INTERPRETED
-from tests.gpu.test_kernels import DEVICE
-from tests.layers import test_linear_attention as scans
-from tests.layers import test_recent_families as on_cpu
+from tests.support import family_checks as on_cpu
+from tests.support import scans
+from tests.support.families import convert_tiny
+from tests.support.kernel_setup import DEVICE, INTERPRETED
 from tests.support.tiny import load_actor, prompts_of
+
+pytest.importorskip("nemo_aligner.layers.kernels.ops")
 
 RUNS_INTERPRETED = True
 pytestmark = pytest.mark.usefixtures("by_kernels")

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.generation import test_conversations
-from tests.sampling.test_by_need_parallel import load, prompts
 from tests.support import conversing
-from tests.support.by_need import SlowReward, accepted, all_rollouts, by_need, phase_of
+from tests.support.by_need import SlowReward, accepted, all_rollouts, by_need, load, phase_of, prompts
+from tests.support.conversing import check_log_probabilities
 from tests.support.tiny import load_actor
 
 
@@ -24,8 +23,7 @@ def test_adaptive_sampling_accepts_the_same_responses_as_sampling_all(tiny_nemo)
 def test_tool_episodes_have_the_log_probabilities_of_transformers(tiny_nemo, tiny_hf):
     actor = load_actor(tiny_nemo, rs={"length_params.max_length": 12}, global_batch_size=4)
     actor.prepare_for_inference()
-    compare = test_conversations.test_log_probabilities_equal_those_of_one_pass_over_the_episode
-    compare(lambda *args: conversing.converse(actor, *args), actor, tiny_hf)
+    check_log_probabilities(lambda *args: conversing.converse(actor, *args), actor, tiny_hf)
 
 
 @pytest.mark.parametrize("removal", ["sys.modules['triton'] = None", "os.environ['CC'] = 'no-such-compiler'"])

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from tests.end_to_end.test_training_script import scalars
 from tests.support.launch import ForkedScript, environment, group_environment
 from tests.support.ports import free_port
+from tests.support.training_runs import scalars
 
 ROOT = Path(__file__).parents[2]
 NUM_STEPS = 4

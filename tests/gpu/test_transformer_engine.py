@@ -8,11 +8,10 @@ import torch
 from transformers import LlamaForCausalLM
 
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
-from tests.generation.test_engine import batch_of, ragged_prompts, responses_of
-from tests.gpu.test_packing import SETTINGS, load_in_bfloat16, training_step
-from tests.layers.test_packing import ROWS
-from tests.models.test_loss import hf_logprobs, hf_training_step, make_batch, token_loss
+from tests.support.engine import batch_of, ragged_prompts, responses_of
+from tests.support.packed_steps import ROWS, SETTINGS, load_in_bfloat16, training_step
 from tests.support.tiny import load_actor
+from tests.support.training_steps import hf_logprobs, hf_training_step, make_batch, token_loss
 
 pytestmark = pytest.mark.skipif(
     importlib.util.find_spec("transformer_engine") is None, reason="needs Transformer Engine"

@@ -17,7 +17,7 @@ from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.run.policy import load_policy
 from nemo_aligner.self_test.comparison import PROMPTS, compare
 from nemo_aligner.self_test.tiny_models import save_tiny_model
-from tests.gpu.conftest import INTERPRETED, by_kernels, limits_of_an_h100, normal
+from tests.support.kernel_setup import INTERPRETED, by_kernels, limits_of_an_h100, normal
 from tests.support.pacing import pace
 from tests.support.tiny import convert_on_cpu
 
@@ -26,8 +26,8 @@ if not INTERPRETED:
 
 from triton.runtime.interpreter import InterpretedFunction
 
-from tests.gpu import test_attention_kernels, test_embedding_kernels, test_kernels
 from tests.support.compile_kernels import all_kernels
+from tests.support.kernel_checks import check_added_rows, check_packed_attention, check_products_in_parts
 
 __all__ = ["by_kernels", "limits_of_an_h100", "normal"]  # fixtures
 pytestmark = pytest.mark.usefixtures("by_kernels")
@@ -73,11 +73,9 @@ def test_every_kernel_runs_and_gives_the_results_of_pytorch(step, launched, norm
     assert not any("plain PyTorch" in line for line in log_lines)
     # A step in float32 leaves these to torch.
     options = AttentionOptions(window=70)
-    test_attention_kernels.test_sequences_attend_to_themselves_and_to_their_prompt(
-        normal, monkeypatch, options, G=1, Q=2, D=64, kibibytes=None
-    )
-    test_kernels.test_products_in_parts_are_summed_with_the_residual(normal, rows=3, size_in=2048, size_out=64)
-    test_embedding_kernels.test_rows_are_added(normal, torch.float16, "some often", H=64)
+    check_packed_attention(normal, monkeypatch, options, G=1, Q=2, D=64, kibibytes=None)
+    check_products_in_parts(normal, rows=3, size_in=2048, size_out=64)
+    check_added_rows(normal, torch.float16, "some often", H=64)
     assert launched == {name for name in all_kernels() if ".hopper." not in name}
 
 

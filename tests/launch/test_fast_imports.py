@@ -1,6 +1,6 @@
 """Speeding up a command's imports and exit must not affect a program that calls the command."""
 
-from tests.compat.test_compat import run_python
+from tests.support.launch import run_python
 
 PROGRAM = """
 from nemo_aligner.launch.fast_imports import long_lived_objects

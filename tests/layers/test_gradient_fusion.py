@@ -15,9 +15,9 @@ from omegaconf import OmegaConf
 from nemo_aligner.layers import embedding, logprobs
 from nemo_aligner.layers.embedding import embed
 from nemo_aligner.layers.target_logprobs import TargetLogprobs
-from tests.layers.test_packing import ROW_WIDTH, ROWS
-from tests.models.test_loss import make_batch
+from tests.support.packed_steps import ROW_WIDTH, ROWS
 from tests.support.tiny import load_actor, save_gpt2_like
+from tests.support.training_steps import make_batch
 
 
 @pytest.fixture(scope="module")

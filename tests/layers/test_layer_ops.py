@@ -9,7 +9,7 @@ from torch.nn import functional as F
 
 from nemo_aligner.layers.activation import Activation, activate
 from nemo_aligner.layers.ops import Branch, ColumnSums, activation_gradient, add_norm, norm_gradient
-from tests.layers.test_layer_spec import norm
+from tests.support.layer_formulas import norm
 
 FLOAT32 = {"rtol": 1e-5, "atol": 1e-5}
 

@@ -16,24 +16,12 @@ from nemo_aligner.layers.target_logprobs import TargetLogprobs, add_piece_
 from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor, passes
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.settings import TrainingSettings
-from tests.models.test_loss import END_ID, assert_same, make_batch, training_step
+from tests.support.packed_steps import ROW_WIDTH, ROWS
 from tests.support.rounding import assert_only_rounding
 from tests.support.tiny import load_actor, save_gpt2_like
+from tests.support.training_steps import assert_same, make_batch, training_step
 
-# with small packs, a micro-batch of n rows has room for n times ROW_WIDTH tokens; the longest row has LONGEST
-ROW_WIDTH = 24
 LONGEST = 23
-# lengths from 2 to 23 tokens, including rows without a response
-ROWS = [
-    ([5, 6, 7], [8, 9, 10, 11, 12, END_ID]),
-    ([13], [14]),
-    ([15, 16] * 4, [17, 18, 19] * 5),
-    ([50, 51, 52], None),
-    ([20] * 5, [21, 22]),
-    ([23], [24, 25, 26, 27, 28, 29, 30, END_ID]),
-    ([31, 32], [33] * 9),
-    ([34], None),
-]
 
 
 def with_small_packs(actor, tokens_of_a_row: int):

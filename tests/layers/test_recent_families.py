@@ -9,7 +9,6 @@ import shutil
 import pytest
 import torch
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM
 
 from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.nemo_to_hf import export
@@ -17,13 +16,11 @@ from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation import micro_batch, scheduler
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
-from nemo_aligner.layers.packed_forward import packed_forward
-from nemo_aligner.layers.packing import pack_batch
-from nemo_aligner.layers.spec import fuses_all_layers
-from tests.convert.test_families import convert_tiny
-from tests.generation.test_engine import ragged_prompts, responses_of
-from tests.models.test_lora import adapted, randomize_
 from tests.support import conversing
+from tests.support.adapters import adapted, randomize_
+from tests.support.engine import ragged_prompts, responses_of
+from tests.support.families import convert_tiny
+from tests.support.family_checks import check_lora, check_shared_prompts, logprobs_of
 from tests.support.pacing import pace
 from tests.support.tiers import slow_except
 from tests.support.tiny import load_actor, prompt_batch, prompts_of
@@ -36,10 +33,6 @@ def converted(request, tmp_path_factory):
     folder, reference, actor = convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
     actor._length_params["max_length"] = 12
     return folder, reference, actor
-
-
-def logprobs_of(reference, tokens: torch.Tensor) -> torch.Tensor:
-    return reference(tokens[None]).logits[0, :-1].log_softmax(-1).gather(1, tokens[1:, None]).squeeze(1)
 
 
 @pytest.fixture
@@ -108,58 +101,8 @@ def test_the_modules_decode_the_same_and_so_does_an_engine_with_little_memory(co
     actor.finish_inference()
 
 
-def rows_with_shared_prompts() -> list[tuple[torch.Tensor, torch.Tensor]]:
-    generator, rows = torch.Generator().manual_seed(0), []
-    for prompt_length, response_lengths in ((70, (30, 1, 9)), (5, (20,)), (66, (3, 50))):
-        prompt = torch.randint(1, 300, (prompt_length,), generator=generator)
-        for length in response_lengths:
-            tokens = torch.cat([prompt, torch.randint(1, 300, (length,), generator=generator)])
-            rows.append((tokens, (torch.arange(len(tokens) - 1) >= prompt_length - 1).float()))
-    return rows
-
-
-def check_shared_prompts(actor, reference) -> None:
-    """Fused layers on a pack with shared prompts: transformers' log-probabilities, the modules' gradients."""
-    (model,), rows = actor.get_model_module_list(), rows_with_shared_prompts()
-    (pack,) = pack_batch(rows, 1, max_tokens=1000, share_up_to=1000)
-    assert fuses_all_layers(model.train()) and sum(start > 0 for start in pack.sequences.starts) == 3
-    trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-    device = next(model.parameters()).device
-    logprobs = packed_forward(model, pack.to(device))
-    with torch.no_grad():
-        expected = torch.cat([logprobs_of(reference, tokens)[mask > 0] for tokens, mask in rows])
-    torch.testing.assert_close(logprobs.cpu(), expected, rtol=0, atol=1e-4)
-    total = 0
-    for tokens, mask in ((tokens.to(device), mask.to(device)) for tokens, mask in rows):
-        logits = model(tokens[None], torch.arange(len(tokens), device=device)[None], None)[0, :-1]
-        total = total + (logits.log_softmax(-1).gather(1, tokens[1:, None]).squeeze(1) * mask).sum()
-    gradients = (torch.autograd.grad(x, list(trained.values())) for x in (logprobs.sum(), total))
-    for name, ours, plain in zip(trained, *gradients, strict=True):
-        assert (ours - plain).norm() <= 1e-4 * plain.norm(), name
-        assert plain.any() or "local_experts" in name, name
-
-
 def test_training_on_shared_prompts(converted):
     check_shared_prompts(converted[2], converted[1])
-
-
-def check_lora(folder, output):
-    """Returns the actor with adapters on all layers, which computes what the merged model does in transformers."""
-    actor = adapted(folder / "model.nemo", alpha=12)
-    randomize_(actor, scale=0.05)
-    actor.save_to(str(output / "adapters.nemo"))
-    export(folder / "model.nemo", output / "merged", lora_path=output / "adapters.nemo")
-    merged = AutoModelForCausalLM.from_pretrained(output / "merged", attn_implementation="eager").eval()
-    if merged.config.model_type == "gpt_oss":  # transformers 5.17 ignores the config's limit
-        for layer in merged.model.layers:
-            layer.mlp.experts.limit = merged.config.swiglu_limit
-    check_shared_prompts(actor, merged)
-    actor.prepare_for_inference()
-    for each in next(iter(actor.roll_out([prompts_of([[5, 6, 7], list(range(1, 70))])], 1))):
-        expected = logprobs_of(merged, each.tokens)[len(each.prompt.tokens) - 1 :].sum()
-        assert each.logprob == pytest.approx(expected.item(), abs=2e-4)
-    actor.finish_inference()
-    return actor
 
 
 @pytest.mark.slow

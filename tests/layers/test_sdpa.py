@@ -7,7 +7,7 @@ from torch.nn import functional as F
 
 from nemo_aligner.compat.torch.sdpa import scaled_dot_product_attention
 from nemo_aligner.layers.packed_attention import PackedSequences, packed_attention
-from tests.layers.test_layer_spec import attention, random_qkv
+from tests.support.layer_formulas import attention, random_qkv
 
 OURS, TORCHS = ["flash", "math", "mem_efficient"], ["cudnn", "flash", "math", "mem_efficient"]
 

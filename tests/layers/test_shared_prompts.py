@@ -5,8 +5,15 @@ from transformers import MistralForCausalLM
 
 from nemo_aligner.layers import shared_prompts
 from nemo_aligner.layers.packing import pack_batch, rows_of
-from tests.models.test_loss import assert_same, hf_logprobs, hf_training_step, make_batch, token_loss, training_step
 from tests.support.tiny import load_actor
+from tests.support.training_steps import (
+    assert_same,
+    hf_logprobs,
+    hf_training_step,
+    make_batch,
+    token_loss,
+    training_step,
+)
 
 PROMPT, OTHER = list(range(10, 80)), list(range(11, 81))
 ROWS = [(PROMPT, [5, 6, 7]), (OTHER, [8, 9]), (PROMPT, [4]), (PROMPT, None), ([3], [2]), (PROMPT, [9] * 20)]

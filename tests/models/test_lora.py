@@ -18,6 +18,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora import _join, _split, adapters_of, load_adapters_, read_adapters
 from nemo_aligner.models.nlp.gpt.lora_settings import check_peft
 from nemo_aligner.run.setup import init_peft
+from tests.support.adapters import adapted, lora_tuning, randomize_
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
 from tests.support.tiny import load_actor, prompt_batch, save_tiny_llama
 
@@ -37,30 +38,6 @@ TARGETS = {
     "mlp": {"linear_fc1", "linear_fc2"},
     "all": {"linear_qkv", "linear_proj", "linear_fc1", "linear_fc2"},
 }
-
-
-def lora_tuning(**changes) -> dict:
-    return {
-        "target_modules": ["all"], "adapter_dim": 8, "adapter_dropout": 0.0, "column_init_method": "xavier",
-        "row_init_method": "zero", "layer_selection": None, "weight_tying": False, "position_embedding_strategy": None,
-        **changes,
-    }  # fmt: skip
-
-
-def adapted(nemo_path, restore_from_path=None, model=None, **lora):
-    """The tiny actor with adapters."""
-    peft = {"peft_scheme": "lora", "restore_from_path": restore_from_path, "lora_tuning": lora_tuning(**lora)}
-    actor = load_actor(nemo_path, peft=peft, micro_batch_size=2, global_batch_size=4, **(model or {}))
-    init_peft(actor, actor.cfg)
-    return actor
-
-
-def randomize_(actor, seed: int = 3, scale: float = 0.1) -> None:
-    generator = torch.Generator().manual_seed(seed)
-    with torch.no_grad():
-        for adapter in adapters_of(actor):
-            for weight in adapter.module.parameters():
-                weight.copy_(scale * torch.randn(weight.shape, generator=generator))
 
 
 def with_merged_weights(hf_folder, actor, alpha_over_dim: float) -> LlamaForCausalLM:

@@ -29,8 +29,8 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import tokenizer_config
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
 from nemo_aligner.testing.utils import Utils
-from tests.checkpoint.test_archive import Evil, files_in, with_part, write_folder
-from tests.checkpoint.test_archive import saved as saved_by
+from tests.support.archives import Evil, files_in, with_part, write_folder
+from tests.support.archives import saved as saved_by
 from tests.support.tiny import load_actor, rs_config
 
 EVIL = saved_by(Evil())

@@ -9,8 +9,7 @@ import torch
 from nemo_aligner.monitoring.summaries import trained
 from nemo_aligner.monitoring.text_watch import TextWatch, repetition
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.algorithms.test_rs_trainer import trained_rows
-from tests.support.fake_trainer import EOS, FakeModel, make_trainer
+from tests.support.fake_trainer import EOS, FakeModel, make_trainer, trained_rows
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

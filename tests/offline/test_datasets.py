@@ -12,7 +12,8 @@ import pytest
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.offline.writing import writing
-from tests.offline.conftest import read, reply, write
+from tests.support.files import read, write
+from tests.support.mock_endpoint import reply
 
 SCORED = [
     ("a", "x", 0.1, True), ("b", "u", 0.0, True), ("a", "y", 0.9, True), ("a", " y\n", 1.0, True),

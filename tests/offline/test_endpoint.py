@@ -11,7 +11,8 @@ import pytest
 from nemo_aligner.offline import sampler
 from nemo_aligner.offline.endpoint_episodes import seed_of
 from nemo_aligner.workers import retry
-from tests.offline.conftest import error, read, reply, seeded, write
+from tests.support.files import read, write
+from tests.support.mock_endpoint import error, reply, seeded
 
 EVEN = "--prompts chats.jsonl --reward mine.py:even"
 KEY = "sk-secret-123"

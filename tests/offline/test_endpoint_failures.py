@@ -15,7 +15,8 @@ from nemo_aligner.endpoints import service
 from nemo_aligner.offline import endpoint
 from nemo_aligner.offline.endpoint_episodes import seed_of
 from nemo_aligner.workers import retry
-from tests.offline.conftest import error, is_control, read, reply, seeded, write
+from tests.support.files import read, write
+from tests.support.mock_endpoint import error, is_control, reply, seeded
 
 JOB = "--prompts chats.jsonl --output out.jsonl"
 

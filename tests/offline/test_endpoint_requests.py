@@ -8,7 +8,8 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from nemo_aligner.offline.chat_protocol import ToolNames
-from tests.offline.conftest import error, read, reply, write
+from tests.support.files import read, write
+from tests.support.mock_endpoint import error, reply
 
 JOB = "--prompts chats.jsonl --output out.jsonl"
 

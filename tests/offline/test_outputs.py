@@ -5,8 +5,8 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from tests.commands.test_ownership import files
-from tests.offline.conftest import error, read, reply, seeded, write
+from tests.support.files import files, read, write
+from tests.support.mock_endpoint import error, reply, seeded
 
 
 @pytest.mark.parametrize(("source", "target"), [("r.csv", "o.jsonl"), ("r.jsonl", "new/o.parquet")])

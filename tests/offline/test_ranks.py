@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.offline.conftest import read, write
+from tests.support.files import read, write
 from tests.support.launch import ForkedScript, environment, group_environment
 from tests.support.ports import free_port
 

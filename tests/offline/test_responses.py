@@ -10,7 +10,8 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.offline.work_folder import WorkFolder
 from nemo_aligner.sampling.journal import digest_of_text
-from tests.offline.conftest import error, read, reply, write
+from tests.support.files import read, write
+from tests.support.mock_endpoint import error, reply
 
 PARTS = [{"type": "thinking", "thinking": [{"type": "text", "text": "Guess 41."}]}, {"type": "text", "text": "42"}]
 MESSAGE = {"role": "assistant", "content": "42", "reasoning": "Guess 41."}

@@ -11,7 +11,8 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer, Llam
 from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.rewards.sources import reward_sources
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
-from tests.offline.conftest import read, reply, write
+from tests.support.files import read, write
+from tests.support.mock_endpoint import reply
 from tests.support.ports import free_port
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
 from tests.support.tiny import save_tiny_llama

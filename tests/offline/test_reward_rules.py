@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.offline.conftest import error, read, reply, write
+from tests.support.files import read, write
+from tests.support.mock_endpoint import error, reply
 
 TEXT = "<think>so</think>8"
 SEEN = "def seen(responses):\n    return [{'score': 1, 'text': str(each)} for each in responses]\n"

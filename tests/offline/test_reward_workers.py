@@ -10,7 +10,7 @@ import torch
 from nemo_aligner.rewards.function_process import start_reward_function
 from nemo_aligner.rewards.function_workers import FunctionWorkers, default_num_workers
 from nemo_aligner.workers import retry
-from tests.offline.conftest import read, write
+from tests.support.files import read, write
 
 # A call returns only once two processes have been called, so calls that do not overlap time out.
 TOGETHER = """

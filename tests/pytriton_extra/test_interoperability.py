@@ -5,8 +5,8 @@ import pytest
 
 from nemo_aligner.errors import RewardError
 from nemo_aligner.servers import http_communicator
-from tests.rewards.test_reward_outages import connect, expected, one_process, rollouts  # noqa: F401
 from tests.support.hurtable_server import TRITON, HurtableServer, skip_if_triton_cannot_run
+from tests.support.reward_clients import connect, expected, one_process, rollouts  # noqa: F401
 from tests.support.serving import MODEL, tokens_request
 
 pytriton_client = pytest.importorskip("pytriton.client", reason="run `make test-pytriton`")

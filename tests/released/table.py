@@ -21,7 +21,7 @@ import numpy as np
 from omegaconf import OmegaConf
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
-from tests.project.test_api_names import NAMES, SIGNATURES
+from tests.support.contract import NAMES, SIGNATURES
 
 REPOSITORY = Path(__file__).parents[2]
 # Values with which each setting is tried: whoever uses one of them must be able to go on.

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.test_runs import command
+from tests.support.commands import command
 from tests.support.launch import ForkedScript, environment
 from tests.support.tiers import NEWEST_RELEASE, slow_except
 

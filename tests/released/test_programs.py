@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.offline.conftest import read, write
 from tests.released.programs import (
     PAUSED,
     PROGRAMS,
@@ -20,6 +19,7 @@ from tests.released.programs import (
     run_program,
     write_inputs,
 )
+from tests.support.files import read, write
 from tests.support.launch import environment, run_forked
 from tests.support.tiers import NEWEST_RELEASE, slow_except
 

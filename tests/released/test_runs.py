@@ -10,13 +10,12 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
-from typer.testing import CliRunner
 
-from nemo_aligner.commands.main import app
 from nemo_aligner.convert import nemo_to_hf
-from tests.end_to_end.test_training_script import rollouts, scalars
+from tests.support.commands import command
 from tests.support.launch import environment
 from tests.support.tiers import NEWEST_RELEASE, slow_except
+from tests.support.training_runs import rollouts, scalars
 from tests.support.zygote import Zygote
 
 HERE = Path(__file__).parent
@@ -109,12 +108,6 @@ def test_a_finished_run_is_loaded_converted_evaluated_and_reported(stored, tmp_p
     before = rollouts(Path("finished"), "train")
     command("score", "finished/rollouts/train_rank0.jsonl", "--reward", "rewards.py:length")
     assert [line["reward"] for line in rollouts(Path("finished"), "train")] == [line["reward"] for line in before]
-
-
-def command(*arguments: str) -> str:
-    result = CliRunner().invoke(app, arguments)
-    assert result.exit_code == 0, result.output
-    return result.output
 
 
 def test_the_scripts_find_what_they_import(stored):

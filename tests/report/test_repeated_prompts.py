@@ -8,8 +8,10 @@ import pytest
 
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.scores import by_prompt
-from tests.offline.conftest import cli, reply, server, write  # noqa: F401
+from tests.support.commands import cli  # noqa: F401
 from tests.support.fake_trainer import EOS, make_trainer
+from tests.support.files import write
+from tests.support.mock_endpoint import reply, server  # noqa: F401
 
 REWARDS = [1.0, 0.0, 1.0, 0.0, 1.0, 0.0]
 ERROR = statistics.stdev(REWARDS) / 6**0.5

@@ -1,7 +1,5 @@
 """Sampling by need accepts the same rollouts in every parallel layout, over gloo."""
 
-import string
-
 import pytest
 import torch
 from megatron.core import parallel_state
@@ -9,9 +7,8 @@ from megatron.core import parallel_state
 from nemo_aligner.algorithms.optimizer_batches import mean_logprob
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
-from tests.support.by_need import SlowReward, accepted, all_rollouts, by_need, phase_of
+from tests.support.by_need import SlowReward, accepted, all_rollouts, by_need, load, phase_of, prompts
 from tests.support.launch import end_layout, run_ranks
-from tests.support.tiny import load_actor, prompts_of
 
 pytestmark = pytest.mark.slow
 
@@ -29,25 +26,6 @@ class BrokenReward(SlowReward):
 
     def fail(self):
         raise RewardError("no rewards today")
-
-
-def load(archive, world_size: int, tp: int = 1, pp: int = 1, virtual: int | None = None):
-    rs = {
-        "length_params.max_length": 12, "sampling_params.use_greedy": False, "sampling_params.temperature": 3.0,
-        "sampling_params.end_strings": list(string.ascii_lowercase),
-    }  # fmt: skip
-    actor = load_actor(
-        archive, world_size, rs=rs, tensor_model_parallel_size=tp, pipeline_model_parallel_size=pp,
-        virtual_pipeline_model_parallel_size=virtual, micro_batch_size=1, global_batch_size=4,
-    )  # fmt: skip
-    actor.prepare_for_inference()
-    actor.seed_sampling(3)
-    return actor
-
-
-def prompts() -> list:
-    generator = torch.Generator().manual_seed(7)
-    return prompts_of([torch.randint(1, 300, (1 + 5 * row % 17,), generator=generator).tolist() for row in range(12)])
 
 
 def accepted_in_layouts(rank: int, archive: str) -> dict[str, dict]:

@@ -1,6 +1,7 @@
 """Sampling by need with a real model and a reward that takes its time, beside sampling everything."""
 
 import itertools
+import string
 
 import torch
 
@@ -12,6 +13,7 @@ from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.sampling.selection import Acceptance, Selection
 from nemo_aligner.sampling.settings import SelectionSettings
+from tests.support.tiny import load_actor, prompts_of
 
 NUM_WANTED, MAX_ROLLOUTS = 2, 16
 
@@ -78,3 +80,22 @@ def all_rollouts(model, prompts: list[Prompt]) -> list[Rollout]:
     for rollout in rollouts:
         rollout.reward = reward_of(rollout)
     return rollouts
+
+
+def load(archive, world_size: int, tp: int = 1, pp: int = 1, virtual: int | None = None):
+    rs = {
+        "length_params.max_length": 12, "sampling_params.use_greedy": False, "sampling_params.temperature": 3.0,
+        "sampling_params.end_strings": list(string.ascii_lowercase),
+    }  # fmt: skip
+    actor = load_actor(
+        archive, world_size, rs=rs, tensor_model_parallel_size=tp, pipeline_model_parallel_size=pp,
+        virtual_pipeline_model_parallel_size=virtual, micro_batch_size=1, global_batch_size=4,
+    )  # fmt: skip
+    actor.prepare_for_inference()
+    actor.seed_sampling(3)
+    return actor
+
+
+def prompts() -> list:
+    generator = torch.Generator().manual_seed(7)
+    return prompts_of([torch.randint(1, 300, (1 + 5 * row % 17,), generator=generator).tolist() for row in range(12)])

@@ -3,8 +3,10 @@
 from collections import deque
 from unittest import mock
 
+import pytest
 import torch
 from omegaconf import OmegaConf
+from transformers import LlamaForCausalLM
 
 from nemo_aligner.chat.messages import Call
 from nemo_aligner.generation import conversations
@@ -103,3 +105,22 @@ def converse(
             if stream.is_done:
                 return sorted(episodes, key=lambda each: (each.prompt.index, each.number))
         raise AssertionError("the episodes do not end")
+
+
+def check_log_probabilities(converse, actor, tiny_hf):
+    episodes = converse(Echo(), needs_of(prompts()))
+    assert len(episodes) == 20 and max(len(each.turns) for each in episodes) == NUM_TURNS
+    assert len({len(each.turns) for each in episodes}) > 2
+    model = LlamaForCausalLM.from_pretrained(tiny_hf).eval()
+    for episode in episodes:
+        with torch.no_grad():
+            logits = model(episode.tokens[None]).logits[0, :-1]
+        logprobs = logits.log_softmax(-1).gather(1, episode.tokens[1:, None]).squeeze(1)
+        first = len(episode.before) - 1
+        own = sum(logprobs[first + start : first + end].sum() for start, end in episode.turns)
+        assert episode.logprob == pytest.approx(own.item(), abs=1e-3)
+        expected = torch.zeros(len(logprobs))
+        for start, end in episode.turns:
+            expected[first + start : first + end] = 1
+        episode.is_end, episode.is_empty, episode.reward = True, False, 1.0
+        assert torch.equal(episode.loss_mask(), expected)

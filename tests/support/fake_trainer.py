@@ -8,6 +8,7 @@ from nemo_aligner.data.nlp.builders import build_dataloader, collate_with_pad_to
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
 from nemo_aligner.monitoring.health import ALL_EQUAL
+from nemo_aligner.rewards.python_reward import RewardError
 
 EOS = 9  # neither 0 nor 1, so that a mask padded with it, or with the default padding, is noticed
 
@@ -227,3 +228,31 @@ def make_trainer(
         rm=rm or SecondTokenReward(events),
         rollout_dir=rollout_dir,
     )
+
+
+class FlakyReward(SecondTokenReward):
+    """Fails the requests with these numbers, counted from 0."""
+
+    def __init__(self, failing):
+        super().__init__()
+        self.failing = failing
+
+    def infer_rm(self, rollouts):
+        future = super().infer_rm(rollouts)
+        if len(self.batches) - 1 in self.failing:
+            future.result = self.fail
+        return future
+
+    def fail(self):
+        raise RewardError("the server is away")
+
+
+def trained_rows(trainer) -> list[tuple[list[int], list[int]]]:
+    """For every row that reached the loss: its tokens without padding, and the positions of the tokens trained on."""
+    rows = []
+    for batch in trainer.model.batches:
+        for tokens, mask in zip(batch["response_tokens"].tolist(), batch["mask"], strict=True):
+            while len(tokens) > 1 and tokens[-1] == tokens[-2] == EOS:
+                tokens.pop()
+            rows.append((tokens, (mask.nonzero().flatten() + 1).tolist()))
+    return rows

@@ -181,3 +181,11 @@ def _script_main(arguments: list[str], cwd: Path, env: dict[str, str], outputs: 
     sys.argv = arguments
     sys.path.insert(0, str(Path(arguments[0]).parent))
     runpy.run_path(arguments[0], run_name="__main__")
+
+
+def run_python(code: str, *arguments, env: dict[str, str] | None = None) -> list[str]:
+    """Lines that a fresh process prints."""
+    command = [sys.executable, "-c", code, *map(str, arguments)]
+    process = subprocess.run(command, capture_output=True, text=True, env=env, timeout=300)
+    assert process.returncode == 0, process.stderr[-2000:]
+    return process.stdout.splitlines()
