@@ -1,10 +1,28 @@
 """The folders of the package depend on each other in one direction; `pyproject.toml` says in which."""
 
+import ast
 import subprocess
 import sys
 from pathlib import Path
+
+REPOSITORY = Path(__file__).parents[2]
 
 
 def test_folders_import_only_what_stands_below_them():
     linter = subprocess.run([Path(sys.executable).with_name("lint-imports")], capture_output=True, text=True)
     assert linter.returncode == 0, linter.stdout
+
+
+def test_no_module_imports_a_test_module_or_a_conftest():
+    """What test modules share belongs in tests/support."""
+    paths = [path for folder in ("tests", "benchmarks") for path in (REPOSITORY / folder).rglob("*.py")]
+    forbidden = {path.stem for path in paths if path.stem.startswith("test_")} | {"conftest"}
+    found = [
+        f"{path.relative_to(REPOSITORY)}:{node.lineno}"
+        for path in paths
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
+        if forbidden & set(f"{getattr(node, 'module', '')}.{alias.name}".split("."))
+    ]
+    assert found == []
