@@ -29,7 +29,6 @@ MOVED = {
     "algorithms.selection": "sampling.selection",
     "algorithms.selection_watch": "monitoring.selection_watch",
     "algorithms.step_clock": "monitoring.step_clock",
-    "algorithms.step_observer": "monitoring.step_observer",
     "algorithms.step_profile": "monitoring.step_profile",
     "algorithms.step_report": "monitoring.step_report",
     "algorithms.summaries": "monitoring.summaries",

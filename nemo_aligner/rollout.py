@@ -6,10 +6,9 @@ Legend: B rollouts, S their padded width, P that of their prompts.
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 
@@ -168,13 +167,15 @@ class Rollout:
         return mask
 
 
-class RolloutBatch(Mapping[str, torch.Tensor]):
+class RolloutBatch(MutableMapping[str, torch.Tensor]):
     """Rollouts and, as a mapping, the columns in which NeMo-Aligner knows them, made when they are asked for.
 
     int64: `response_tokens` [B, S] (prompt, response and padding), `prompt_tokens` [B, P], `response_lengths` [B] (with
     the prompt), `prompt_lengths` [B], `prompt_index` [B]. bool [B]: `is_end`, `is_fit`, `is_padding`. float32: `mask`
     [B, S - 1] (see `Rollout.loss_mask`) and, once they are scored, `rewards` [B] and its parts as `reward_<name>`.
     `weights`, float32 [B], is present if any differs from 1. `records` is a list of B dicts.
+
+    Once a column is changed, even in place, the columns count and not the rollouts; see `is_intact`.
 
     Args:
         pad_id: the token behind rows.
@@ -185,11 +186,12 @@ class RolloutBatch(Mapping[str, torch.Tensor]):
     def __init__(self, rollouts: Sequence[Rollout], pad_id: int, width: int = 0, step: int | None = None):
         self.rollouts, self.pad_id, self.step = rollouts, pad_id, step
         self.width = max([width, *(len(each.tokens) for each in rollouts)])
+        self._made: tuple[dict, dict] | None = None  # the columns, and a copy that shows whether they were changed
 
     @classmethod
     def of(cls, columns: Mapping) -> "RolloutBatch":
         """The rollouts in columns of tensors on any device; all but tokens and lengths are optional."""
-        if isinstance(columns, cls):
+        if is_intact(columns):
             return columns
         columns = {key: value.cpu() if isinstance(value, torch.Tensor) else value for key, value in columns.items()}
         tokens, size = columns["response_tokens"], len(columns["response_tokens"])
@@ -206,12 +208,21 @@ class RolloutBatch(Mapping[str, torch.Tensor]):
         for row, (start, end) in enumerate(zip(starts, ends, strict=True)):
             prompt = Prompt(tokens[row, :start], int(index[row]), records[row], is_padding=is_padding[row])
             of_row = {name: part[row] for name, part in parts.items()}
+            prompt.is_open_ended = "is_fit" in columns and is_fit[row] and not is_end[row]
             response, is_empty = tokens[row, start:end], not is_fit[row]
             rollouts.append(Rollout(prompt, response, is_end[row], is_empty, rewards[row], of_row, weight=weights[row]))
+            if "mask" in columns and rollouts[-1].is_in_loss:
+                _set_turns(rollouts[-1], columns["mask"][row, start - 1 : end - 1])
         return cls(rollouts, pad_id=0, width=tokens.size(1))
 
     def __getitem__(self, name: str) -> torch.Tensor:
         return self._columns[name]
+
+    def __setitem__(self, name: str, column: torch.Tensor) -> None:
+        self._columns[name] = column
+
+    def __delitem__(self, name: str) -> None:
+        del self._columns[name]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._columns)
@@ -219,8 +230,15 @@ class RolloutBatch(Mapping[str, torch.Tensor]):
     def __len__(self) -> int:
         return len(self._columns)
 
-    @cached_property
+    @property
     def _columns(self) -> dict:
+        if self._made is None:
+            columns = self._make_columns()
+            copies = {name: x.clone() if isinstance(x, torch.Tensor) else x for name, x in columns.items()}
+            self._made = columns, copies
+        return self._made[0]
+
+    def _make_columns(self) -> dict[str, Any]:
         rollouts = self.rollouts
         prompts = [rollout.prompt for rollout in rollouts]
         prompt_lengths = torch.tensor([len(rollout.before) for rollout in rollouts], dtype=torch.int64)
@@ -235,7 +253,7 @@ class RolloutBatch(Mapping[str, torch.Tensor]):
             "is_padding": torch.tensor([prompt.is_padding for prompt in prompts], dtype=torch.bool),
             "is_end": torch.tensor([rollout.is_end for rollout in rollouts], dtype=torch.bool),
             "is_fit": torch.tensor([rollout.is_fit for rollout in rollouts], dtype=torch.bool),
-            "mask": batch_pad_to_fixed_len([rollout.loss_mask() for rollout in rollouts], self.width - 1, 0.0),
+            "mask": batch_pad_to_fixed_len([rollout.loss_mask() for rollout in rollouts], max(0, self.width - 1), 0.0),
             "records": [prompt.record for prompt in prompts],
         }
         if (weights := sequence_weights(self)) is not None:
@@ -247,13 +265,38 @@ class RolloutBatch(Mapping[str, torch.Tensor]):
         return columns
 
 
+def is_intact(batch: Mapping) -> TypeGuard[RolloutBatch]:
+    """Whether it is a `RolloutBatch` whose columns nobody has changed, so that its rollouts can stand for them."""
+    return isinstance(batch, RolloutBatch) and (batch._made is None or are_equal_columns(*batch._made))
+
+
+def are_equal_columns(first: Mapping, second: Mapping) -> bool:
+    """Whether they have the same keys, with equal tensors (NaN equals NaN) or the very same objects."""
+
+    def are_equal(a: object, b: object) -> bool:
+        if not (isinstance(a, torch.Tensor) and isinstance(b, torch.Tensor)):
+            return a is b
+        is_alike = (a.shape, a.dtype, a.device) == (b.shape, b.dtype, b.device)
+        return is_alike and bool(((a == b) | (a.isnan() & b.isnan())).all())
+
+    return first.keys() == second.keys() and all(are_equal(first[name], second[name]) for name in first)
+
+
+def _set_turns(rollout: Rollout, mask: torch.Tensor) -> None:
+    """Have only those tokens of the response trained on at which `mask` [L] is not 0."""
+    edges = torch.nn.functional.pad((mask != 0).int(), (1, 1)).diff().nonzero().flatten().tolist()
+    if edges != [0, len(mask)]:
+        rollout.turns = list(zip(edges[::2], edges[1::2], strict=True))
+        rollout.is_empty |= not edges
+
+
 def sequence_weights(batch: Mapping[str, torch.Tensor]) -> torch.Tensor | None:
     """The loss weight of each row, float32 [B] on the CPU; None for an unweighted batch.
 
     Raises:
         ValueError: if `weights` is not one finite number per row, or `mask` has a negative value.
     """
-    if isinstance(batch, RolloutBatch):
+    if is_intact(batch):
         weights = torch.tensor([each.weight for each in batch.rollouts], dtype=torch.float32)
         return weights if (weights != 1).any() else None
     if (batch["mask"] < 0).any():

@@ -1,1 +1,1 @@
-"""The training loop, `RSTrainer`, with the logs, metrics and warnings that observe it."""
+"""The training loop, `RSTrainer`."""

@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.generation.given_responses import GivenRollouts, GivenStream
@@ -45,11 +44,11 @@ class OwnAnswers:
         return Rollout(prompt, torch.tensor(ids, dtype=torch.int64), is_end=fits)
 
 
-def given_responses(model_cfg: DictConfig, dataset: Any, tokenizer: Any) -> GivenRollouts | OwnAnswers | None:
+def given_responses(model_cfg: Any, dataset: Any, tokenizer: Any) -> GivenRollouts | OwnAnswers | None:
     """What answers the prompts of a run's supervised steps; None if it has none."""
-    if OmegaConf.select(model_cfg, "data.data_impl") == "rollouts":
+    if (model_cfg.get("data") or {}).get("data_impl") == "rollouts":
         return GivenRollouts(tokenizer, model_cfg.data.seq_length)
     if not RSSettings.view(model_cfg.rs).sft_steps:
         return None
-    max_length = OmegaConf.select(model_cfg, "rs.length_params.max_length", default=model_cfg.data.seq_length)
+    max_length = (model_cfg.rs.get("length_params") or {}).get("max_length", model_cfg.data.seq_length)
     return OwnAnswers(dataset, tokenizer, model_cfg.data.seq_length, max_length)

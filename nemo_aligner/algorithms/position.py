@@ -1,7 +1,8 @@
 """Where a run stands in its steps, prompts and time, and what is due there."""
 
+from typing import Any
+
 import torch
-from omegaconf import DictConfig
 from torch.utils.data import DataLoader
 
 from nemo_aligner.algorithms.progress import (
@@ -29,18 +30,18 @@ class Position:
         is_limited_by_time: whether `max_steps` is an estimate of the steps that fit in `trainer.rs.max_minutes`.
     """
 
-    def __init__(self, cfg: DictConfig, train_dataloader: DataLoader, run_timer: Timer, num_sft_steps: int):
+    def __init__(self, cfg: Any, train_dataloader: DataLoader, run_timer: Timer, num_sft_steps: int):
         self.cfg, self.train_dataloader, self.run_timer = cfg, train_dataloader, run_timer
         self.num_sft_steps = num_sft_steps
         self.step = self.rs_optimization_step = self.consumed_samples = 0
         self._num_steps_before = 0  # prompts consumed, in steps of the present size, minus `step`
-        self._is_time_up = self._is_warm_up_cut_short = self.is_limited_by_time = False
+        self.is_time_up = self._is_warm_up_cut_short = self.is_limited_by_time = False
         self.num_prompts_per_step = train_dataloader.batch_sampler.global_batch_size
         self.num_steps_per_epoch = compute_num_steps_per_epoch(train_dataloader.batch_sampler)
         self.set_max_steps()
 
     @property
-    def _loop(self) -> LoopSettings:
+    def loop_settings(self) -> LoopSettings:
         return LoopSettings.view(self.cfg)
 
     @property
@@ -52,16 +53,16 @@ class Position:
         return Step(self.step, self.max_steps, (self.step + self._num_steps_before) / self.num_steps_per_epoch)
 
     def set_max_steps(self) -> None:
-        self.max_steps = self.num_steps_per_epoch * self._loop.max_epochs - self._num_steps_before
-        limit = self._loop.max_steps
+        self.max_steps = self.num_steps_per_epoch * self.loop_settings.max_epochs - self._num_steps_before
+        limit = self.loop_settings.max_steps
         if limit >= 0:
             self.max_steps = min(self.max_steps, self.num_sft_steps + limit)
 
     def _fit_time_budget(self, num_steps: int, seconds: float) -> None:
         """Limit `max_steps` to those that fit in `max_minutes`, at the pace of `num_steps` in `seconds`. Collective."""
-        if self._loop.max_minutes is None:
+        if self.loop_settings.max_minutes is None:
             return
-        seconds_left = 60 * self._loop.max_minutes - self.run_timer.get_time_elapsed()
+        seconds_left = 60 * self.loop_settings.max_minutes - self.run_timer.get_time_elapsed()
         self.set_max_steps()
         num_left = min(self.max_steps - self.step, max(0.0, seconds_left) * num_steps / seconds)
         last_step = self.step + int(over_ranks("MIN", int(num_left)))
@@ -71,29 +72,34 @@ class Position:
         self.is_limited_by_time, self.max_steps = finished_at < self.max_steps, finished_at
 
     @property
-    def _reason_to_pause(self) -> str:
+    def reason_to_pause(self) -> str:
         if not self._is_warm_up_cut_short:
             return "the time of exp_manager.max_time_per_run is up"
         done = f"{self.step} of {self.num_sft_steps} steps of the SFT warm-up"
         return f"paused: the time budget (--max-minutes) is used up after {done}, before any rejection sampling"
 
     @property
-    def _saves_before_end(self) -> bool:
+    def saves_before_end(self) -> bool:
         """Whether a checkpoint is due after one of the remaining steps, other than the last."""
-        interval = self._loop.save_interval
+        interval = self.loop_settings.save_interval
         return interval > 0 and (self.step // interval + 1) * interval < self.max_steps
 
-    def _what_is_due(self) -> tuple[bool, bool, bool]:
+    def what_is_due(self) -> tuple[bool, bool, bool]:
         """After a step: whether to validate, whether to save, and whether training is over."""
-        self._is_time_up = self.run_timer.is_finished() or self._is_warm_up_cut_short
+        self.is_time_up = self.run_timer.is_finished() or self._is_warm_up_cut_short
         validates, saves, is_train_end = check_progress(
-            self.step, self.max_steps, self._loop.val_check_interval, self._loop.save_interval, 1.0, self._is_time_up
+            self.step,
+            self.max_steps,
+            self.loop_settings.val_check_interval,
+            self.loop_settings.save_interval,
+            1.0,
+            self.is_time_up,
         )
         # what the answers have taught
-        validates |= self.step == self.num_sft_steps and self._loop.val_check_interval > 0
-        return validates, saves or is_train_end or self._is_time_up, is_train_end  # a run always leaves its model
+        validates |= self.step == self.num_sft_steps and self.loop_settings.val_check_interval > 0
+        return validates, saves or is_train_end or self.is_time_up, is_train_end  # a run always leaves its model
 
-    def _place(self) -> str:
+    def step_in_words(self) -> str:
         return f"step {self.step:>{len(str(self.max_steps))}}/{self.max_steps}".ljust(10)
 
     def state_dict(self) -> dict[str, int]:
@@ -125,10 +131,10 @@ class Position:
     def _report_other_step_size(self, state_dict: dict, num_skipped: int) -> None:
         """Warn if the step size does not fit the checkpoint's position in the prompts."""
         key = f"model.rs.num_rollout_samples={self.num_prompts_per_step}"
-        if self.epoch >= self._loop.max_epochs and has_other_step_size(state_dict, self.num_prompts_per_step):
+        if self.epoch >= self.loop_settings.max_epochs and has_other_step_size(state_dict, self.num_prompts_per_step):
             log.warning(
-                f"no step of {key} is left in trainer.rs.max_epochs={self._loop.max_epochs}; lower the one or raise "
-                "the other to train further"
+                f"no step of {key} is left in trainer.rs.max_epochs={self.loop_settings.max_epochs}; lower the one or "
+                "raise the other to train further"
             )
         elif num_skipped:
             log.warning(f"the checkpoint lies inside a step of {key}; {num_skipped} of its prompts are skipped")

@@ -1,6 +1,7 @@
 """The choice of the checkpoint to resume from, and what it says of the run that wrote it."""
 
 import contextlib
+import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -106,6 +107,8 @@ def read_counters(ckpt_path: str | Path) -> dict[str, int]:
 def read_run_state(ckpt_path: str | Path) -> dict:
     """The RS counters of a checkpoint and, under `settings`, the settings of the run that wrote it.
 
+    Other keys are those that a subclass of the trainer has added to its `state_dict`.
+
     Checkpoints of the original NeMo-Aligner and of this library's first versions have no settings.
 
     Raises:
@@ -121,7 +124,7 @@ def read_run_state(ckpt_path: str | Path) -> dict:
     counters, settings = stored.get("rs_trainer"), stored.get("rs_settings")
     if counters is None:
         counters = {name: extract_value_from_ckpt(name, str(ckpt_path)) for name in COUNTERS}
-    state = {name: int(counters[name]) for name in COUNTERS}
+    state = json.loads(stored.get("rs_extra_state", "{}")) | {name: int(counters[name]) for name in COUNTERS}
     return state if settings is None else {**state, "settings": settings}
 
 

@@ -24,7 +24,7 @@ from nemo_aligner.generation.invalid_logits import INVALID_TOKEN, InvalidLogitsE
 from nemo_aligner.generation.kv_cache import bytes_per_position, min_over_ranks, num_ranks_of_replica, usable_memory
 from nemo_aligner.generation.sequence import Decoding, Sequence
 from nemo_aligner.generation.stages import Pipeline
-from nemo_aligner.layers.masks import attention_mask_and_position_ids
+from nemo_aligner.layers.masks import attention_inputs
 from nemo_aligner.optim.gradients import set_sync_funcs
 
 POSITIONS_BETWEEN_CHECKS = 32
@@ -120,7 +120,7 @@ class ModuleDecoder:
             tokens_Rt, cache_of = next(data_iterator)
             cache = cache_of[id(chunk)]  # attention layers are numbered within their chunk
             cache.sequence_len_offset = seen
-            mask, position_ids = attention_mask_and_position_ids(tokens_Rt, model.tokenizer.eos_id, **model.resets)
+            mask, position_ids = attention_inputs(model, tokens_Rt)
             mask = None if mask is None else mask[:, :, seen:]
             output = chunk(tokens_Rt[:, seen:], position_ids[:, seen:], mask, inference_params=cache)
             if not parallel_state.is_pipeline_last_stage():

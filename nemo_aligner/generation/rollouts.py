@@ -21,6 +21,7 @@ from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, shared_prompts
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.layers.masks import unusual_attention
 from nemo_aligner.layers.mixture_layer import check_gathered
 from nemo_aligner.layers.weights import unsupported_by_engine
 from nemo_aligner.log import warn_once
@@ -117,7 +118,7 @@ class RolloutGenerator:
         check_gathered(self._model.get_model_module_list())
         if self._settings.backend == "nemo":
             return False
-        reason = "model.data.reset_attention_mask or reset_position_ids" if any(self._model.resets.values()) else None
+        reason = unusual_attention(self._model)
         reason = reason or next(filter(None, map(unsupported_by_engine, self._model.get_model_module_list())), None)
         if min_over_ranks(int(reason is None)):
             return True

@@ -1,6 +1,10 @@
 """Attention masks, and position ids of right-padded rows; documents may reset them."""
 
+from typing import Any
+
 import torch
+
+from nemo_aligner.overrides import is_overridden
 
 
 def attention_mask_and_position_ids(
@@ -33,3 +37,23 @@ def attention_mask_and_position_ids(
 def blocked_later(num_tokens: int, device: torch.device) -> torch.Tensor:
     """The mask of purely causal attention, where one is asked for: bool [1, 1, S, S], True for later positions."""
     return torch.ones(1, 1, num_tokens, num_tokens, dtype=torch.bool, device=device).triu(1)
+
+
+def has_own_masks(policy: Any) -> bool:
+    """Whether the user's code has replaced the policy's `get_ltor_masks_and_position_ids`."""
+    return hasattr(policy, "get_ltor_masks_and_position_ids") and is_overridden(policy.get_ltor_masks_and_position_ids)
+
+
+def unusual_attention(policy: Any) -> str | None:
+    """What makes the policy's attention other than purely causal, for messages; None if nothing does."""
+    if has_own_masks(policy):
+        return f"{type(policy).__name__}.get_ltor_masks_and_position_ids"
+    return "model.data.reset_attention_mask or reset_position_ids" if any(policy.resets.values()) else None
+
+
+def attention_inputs(policy: Any, tokens: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor]:
+    """`attention_mask_and_position_ids` with the policy's resets, or from its override."""
+    if has_own_masks(policy):
+        mask, _, position_ids = policy.get_ltor_masks_and_position_ids(tokens)
+        return mask, position_ids
+    return attention_mask_and_position_ids(tokens, policy.tokenizer.eos_id, **policy.resets)

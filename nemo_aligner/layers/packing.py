@@ -14,7 +14,7 @@ import torch
 
 from nemo_aligner.layers.packed_attention import PackedSequences
 from nemo_aligner.layers.shared_prompts import bundles_of
-from nemo_aligner.rollout import RolloutBatch
+from nemo_aligner.rollout import is_intact
 from nemo_aligner.tensors import round_up, to_device_async
 
 
@@ -47,7 +47,7 @@ class Pack:
 
 def rows_of(batch: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
     """Each row's tokens int64 [S] and the weight of each token but the first in the loss, float [S - 1], on the CPU."""
-    if isinstance(batch, RolloutBatch):
+    if is_intact(batch):
         return [(rollout.tokens, rollout.loss_mask()) for rollout in batch.rollouts]
     return list(zip(batch["response_tokens"].cpu(), batch["mask"].cpu(), strict=True))
 

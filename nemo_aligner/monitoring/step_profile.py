@@ -22,7 +22,7 @@ def traced(half: str) -> Callable:
     def decorate(method: Callable) -> Callable:
         @functools.wraps(method)
         def with_trace(self, *args, **kwargs):
-            with self.timer("trace"), self.profile.trace(half, self.step + 1), self.timer(OTHER):
+            with self.timer("trace"), self.monitor.profile.trace(half, self.step + 1), self.timer(OTHER):
                 return method(self, *args, **kwargs)
 
         return with_trace

@@ -9,8 +9,6 @@ from nemo_aligner.distributed.timers import max_over_ranks
 from nemo_aligner.monitoring.memory_peaks import MemoryPeaks
 from nemo_aligner.monitoring.step_clock import StepClock
 from nemo_aligner.monitoring.step_profile import StepProfile
-from nemo_aligner.monitoring.summaries import example
-from nemo_aligner.rollout import Rollout
 
 MAX_TABLE_ROWS = 100
 
@@ -22,28 +20,34 @@ class StepReport:
         tables: a rollout of each of the last steps, by the same.
     """
 
-    def __init__(self, logger: Any, tokenizer: Any, timer: StepClock, profile: StepProfile):
-        self._logger, self._tokenizer, self._timer, self._profile = logger, tokenizer, timer, profile
+    def __init__(self, logger: Any, timer: StepClock, profile: StepProfile):
+        self._logger, self._timer, self._profile = logger, timer, profile
         self.memory = MemoryPeaks()
         self.metrics: dict[str, dict] = {}
         columns = ["step", "prompt", "response", "reward"]
         self.tables = {split: pd.DataFrame(columns=columns) for split in ("train", "val")}
 
-    def log_rollouts(self, phase: str, step: int, metrics: dict, shown: Rollout) -> None:
-        """Log the metrics of a phase, `train`, `sft` or `val`, and one of its rollouts."""
-        self._logger.log_metrics(metrics, step=step, prefix=f"{phase}_rollouts/")
-        split, row = "val" if phase == "val" else "train", example(shown, self._tokenizer)
-        table = pd.concat([self.tables[split], pd.DataFrame([{"step": step, **row}])])
-        self.tables[split] = table.reset_index(drop=True).tail(MAX_TABLE_ROWS)
-        self._logger.log_table(key=f"table/{split}_rollouts", dataframe=self.tables[split], step=step)
-        self.metrics[split] = {**metrics, "table": row}
+    def log_rollouts(self, phase: str, step: int, metrics: dict, own: dict) -> None:
+        """Log the metrics of a phase, `train`, `sft` or `val`, and the rollout under their key `table`.
+
+        Args:
+            own: the metrics before any override. Checkpoints may be ranked by one that the override has left out.
+        """
+        numbers = {key: value for key, value in metrics.items() if key != "table"}
+        self._logger.log_metrics(numbers, step=step, prefix=f"{phase}_rollouts/")
+        split = "val" if phase == "val" else "train"
+        if "table" in metrics:
+            table = pd.concat([self.tables[split], pd.DataFrame([{"step": step, **metrics["table"]}])])
+            self.tables[split] = table.reset_index(drop=True).tail(MAX_TABLE_ROWS)
+            self._logger.log_table(key=f"table/{split}_rollouts", dataframe=self.tables[split], step=step)
+        self.metrics[split] = {**own, **metrics}
 
     def measured(self) -> dict[str, torch.Tensor]:
         """What a checkpoint may be named after and ranked by: the metrics and times of this step."""
         metrics = {
             f"{split}_{key}": value for split, of in self.metrics.items() for key, value in of.items() if key != "table"
         }
-        return {key: torch.tensor(value) for key, value in {**metrics, **max_over_ranks(self._timer.parts())}.items()}
+        return {key: torch.as_tensor(value) for key, value in (metrics | max_over_ranks(self._timer.parts())).items()}
 
     def end_step(self, step: int) -> None:
         """Log where the time and the memory of the step went, and forget its metrics."""
@@ -57,8 +61,8 @@ class StepReport:
 
 
 def table_of(split: str) -> property:
-    """One of the `tables` of a trainer's `report` as an attribute of its own, where scripts know it."""
+    """One of the `tables` of a trainer's report as an attribute of its own, where scripts know it."""
     return property(
-        lambda trainer: trainer.report.tables[split],
-        lambda trainer, table: trainer.report.tables.update({split: table}),
+        lambda trainer: trainer.monitor.report.tables[split],
+        lambda trainer, table: trainer.monitor.report.tables.update({split: table}),
     )

@@ -93,7 +93,7 @@ def tell_beginning(
     given = trainer.given_responses if trainer.is_supervised else None
     with contextlib.suppress(OSError, ConfigError):  # the step that reads this prompt ends the run on all ranks
         dataset = trainer.train_dataloader.dataset
-        trainer.example.show(first_example(dataset, model.tokenizer, given, trainer.acceptance))
+        trainer.monitor.example.show(first_example(dataset, model.tokenizer, given, trainer.acceptance))
     if model.trainer.ckpt_path is not None:
         note(f"continues  {model.trainer.ckpt_path}")
     loop, num_steps = settings.trainer.rs, trainer.max_steps - trainer.num_sft_steps
@@ -144,10 +144,11 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: P
     for line in [*first_examples(heldout), *changes_in_words(heldout), *compared]:
         note(line)
     if trainer.has_updated is False:
-        note(f"caution    these steps did not change the model: {trainer.selection_watch.cause}")
-    elif trainer.text.suspects_hacking:
+        cause = trainer.monitor.selection.cause or "an override left no token in the loss"
+        note(f"caution    these steps did not change the model: {cause}")
+    elif trainer.monitor.text.suspects_hacking:
         note("caution    the responses degenerated while the reward rose; read some before you use this model")
-    elif trainer.held_out.reason_to_stop() is None:
+    elif trainer.monitor.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:
             note(f"budget     {settings.trainer.rs.max_minutes:g} minutes are used up; the same command trains further")
         num_prompts = trainer.train_dataloader.batch_sampler.total_samples if trainer.epoch == 0 else 0

@@ -5,6 +5,7 @@ Legend: B rows of a batch, S padded token width, P padded prompt width, V vocabu
 
 import contextlib
 import functools
+import json
 import random
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -42,7 +43,12 @@ from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.layers.config import check_longest
 from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, without_padding
-from nemo_aligner.layers.masks import attention_mask_and_position_ids, blocked_later
+from nemo_aligner.layers.masks import (
+    attention_inputs,
+    attention_mask_and_position_ids,
+    blocked_later,
+    unusual_attention,
+)
 from nemo_aligner.layers.mixture_layer import check_gathered, mixtures_of
 from nemo_aligner.layers.packed_forward import packed_forward, unsupported_by_packing
 from nemo_aligner.layers.packing import Pack, rows_of
@@ -51,6 +57,7 @@ from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
 from nemo_aligner.models.nlp.gpt import direct_use
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
 from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, fill_missing_keys, switch_off_O2_in_float32
+from nemo_aligner.models.nlp.gpt.length_strategy import respond_by_generate
 from nemo_aligner.models.nlp.gpt.lora import adapter_state, sharded_adapters
 from nemo_aligner.models.nlp.gpt.passes import PackedPasses, run_schedule
 from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
@@ -65,8 +72,9 @@ from nemo_aligner.optim.gradients import (
 )
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.settings import kind_of
+from nemo_aligner.overrides import is_overridden, overridable
 from nemo_aligner.package_info import __version__
-from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch, sequence_weights
+from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch, is_intact, sequence_weights
 
 
 class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenerativeInterface):
@@ -109,6 +117,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         )
         self.seed_sampling()
         self.rs_trainer_state: dict[str, int] | None = None
+        self.rs_extra_state: dict = {}  # what a subclass of the trainer adds to its `state_dict`
         self.rs_settings: dict | None = None  # settings that determine the run's results; set by `init_using_ptl`
         self._is_saving_archive = False
         self._reference: ReferenceWeights | None = None
@@ -174,6 +183,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """Add the trainer's counters, which the caller has stored in `rs_trainer_state`, and the run's settings."""
         super().on_save_checkpoint(checkpoint)
         checkpoint["rs_trainer"] = self.rs_trainer_state
+        checkpoint["rs_extra_state"] = json.dumps(self.rs_extra_state, default=_as_plain)
         checkpoint["rs_settings"] = self.rs_settings
         checkpoint["rs_version"] = __version__
 
@@ -223,6 +233,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     # Training
 
+    @overridable
     def get_loss_and_metrics(self, batch: Mapping, forward_only: bool) -> tuple[float, dict]:
         """Run forward, and backward unless `forward_only`, over this replica's rows of one global batch.
 
@@ -255,7 +266,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         if is_weighted and self._is_loss_per_micro_batch():
             raise ValueError("a batch with weights needs model.rs.loss_normalization=global_batch")
         if is_packing:
-            width = batch.width if isinstance(batch, RolloutBatch) else batch["response_tokens"].size(1)
+            width = batch.width if is_intact(batch) else batch["response_tokens"].size(1)
             if weights is not None:
                 rows = [(tokens, mask * weight) for (tokens, mask), weight in zip(rows, weights, strict=True)]
             step_for = functools.partial(self._packed_forward_output_and_loss_func, num_loss_tokens)
@@ -301,17 +312,14 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         return reason is None
 
     def _why_not_packed(self) -> str | None:
-        step = "get_actor_forward_output_and_loss_func"
-        own_way = getattr(getattr(self, step), "__func__", None)  # overridden by a subclass or on this object
-        if own_way is not getattr(MegatronGPTRSModel, step):
-            return f"{type(self).__name__}.{step}"
-        if any(self.resets.values()):
-            return "model.data.reset_attention_mask or reset_position_ids"
-        return unsupported_by_packing(self.get_model_module_list()[0])
+        if is_overridden(self.get_actor_forward_output_and_loss_func):
+            return f"{type(self).__name__}.get_actor_forward_output_and_loss_func"
+        return unusual_attention(self) or unsupported_by_packing(self.get_model_module_list()[0])
 
     @property
     def trains_on_packs(self) -> bool:
-        return self._is_packing() and not self._is_loss_per_micro_batch()
+        may_differ = not (self._is_loss_per_micro_batch() or is_overridden(self.get_loss_and_metrics))
+        return self._is_packing() and may_differ
 
     @property
     def _gpt_model(self) -> torch.nn.Module:
@@ -341,6 +349,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
         return forward_output_and_loss_func
 
+    @overridable
     def get_actor_forward_output_and_loss_func(self) -> Callable:
         """The pipeline step `f(data_iterator, model) -> (output, loss_func)` over one micro-batch.
 
@@ -395,7 +404,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     def _stage_inputs(self, microbatch: dict) -> dict:
         """The inputs of a micro-batch that this pipeline stage needs, on its device; None for the rest."""
         tokens = microbatch["response_tokens"].to(current_device(), non_blocking=True)
-        attention_mask, position_ids = attention_mask_and_position_ids(tokens, self.tokenizer.eos_id, **self.resets)
+        attention_mask, position_ids = attention_inputs(self, tokens)
         is_first, is_last = parallel_state.is_pipeline_first_stage(), parallel_state.is_pipeline_last_stage()
         return {
             "attention_mask": attention_mask,
@@ -477,6 +486,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     respond, sample, learn = direct_use.respond, direct_use.sample, direct_use.learn
     sampling = direct_use.sampling
 
+    @overridable
     def generate(self, inputs, length_params, sampling_params=None, *, strategy=None):
         """NeMo's `generate`, except that texts begin like the prompts of a dataset, whatever `add_BOS` says."""
         check_gathered(self.get_model_module_list())
@@ -487,6 +497,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             inputs = tuple(torch.tensor(column, device=current_device()) for column in columns)
         return super().generate(inputs, length_params, sampling_params, strategy=strategy)
 
+    @overridable
     @torch.no_grad()
     def infer(self, inference_batch: dict, check: Callable[[], object] | None = None) -> dict[str, torch.Tensor]:
         """Generate one response for each row. All ranks of a replica call it together with the same batch.
@@ -516,7 +527,10 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             row_ids = [(replica, self._num_rows_sampled + row) for row in range(len(prompts))]
         self._num_rows_sampled += len(prompts)
         self._check_lengths(prompts)
-        rollouts = self._rollout_generator.respond(prompts, self._random_numbers(row_ids), check)
+        if is_overridden(self.generate):
+            rollouts = respond_by_generate(self, prompts)
+        else:
+            rollouts = self._rollout_generator.respond(prompts, self._random_numbers(row_ids), check)
         batch = RolloutBatch(rollouts, self.tokenizer.eos_id)
         names = ("response_tokens", "response_lengths", "prompt_lengths", "is_end")
         return {name: batch[name].to(current_device()) for name in names}
@@ -527,13 +541,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         check: Callable[[], object] | None = None,
         on_last_rows: Callable[[], object] | None = None,
     ) -> Iterator[dict[str, torch.Tensor]]:
-        infer = functools.partial(self.infer, check=check) if self._has_own_infer else self.infer
-        return map(infer, batches)
-
-    @property
-    def _has_own_infer(self) -> bool:
-        """Whether no subclass overrides it."""
-        return type(self).infer is MegatronGPTRSModel.infer
+        return map(self.infer if is_overridden(self.infer) else functools.partial(self.infer, check=check), batches)
 
     def begin_rollouts(
         self,
@@ -550,16 +558,18 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         def random_numbers(prompt: Prompt, *number: int) -> torch.Tensor:
             return self._random_numbers([(prompt.index, *number)])[0]
 
-        has_engine = self._has_own_infer and self._rollout_generator.has_engine()
+        has_engine = not is_overridden(self.infer) and self._rollout_generator.has_engine()
         if self.environments is not None:
             if not has_engine or self._has_position_table:
                 raise ConfigError(
                     "model.rs.environment: tool calling requires model.rs.generation.backend=engine, and a model with "
                     "rotary position embeddings that the engine supports"
                 )
+            if is_overridden(self.generate):
+                warn_once(f"episodes with tools are sampled by the engine, not by {type(self).__name__}.generate")
             longest = min(self.cfg.data.seq_length, self.cfg.encoder_seq_length)
             return self._rollout_generator.converse(needs, self.environments, longest, random_numbers)
-        if not has_engine:
+        if not has_engine or is_overridden(self.generate):
             return super().begin_rollouts(batches, needs, check)
         self._check_lengths(list(needs))
         return self._rollout_generator.begin(needs, random_numbers)
@@ -591,6 +601,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             )
         check_longest(self.transformer_config, longest + max_length, self.cfg.data.seq_length)
 
+    @overridable
     def get_ltor_masks_and_position_ids(self, tokens: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Attention mask bool [B, 1, S, S] (True = blocked), loss mask of ones [B, S] and position ids int64 [B, S]."""
         mask, position_ids = attention_mask_and_position_ids(tokens, self.tokenizer.eos_id, **self.resets)
@@ -660,6 +671,14 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def _offloads(self) -> bool:
         return self.to_offload_adam_states and self.with_distributed_adam and self._optimizer is not None
+
+
+def _as_plain(value: object) -> object:
+    if not isinstance(value, torch.Tensor | np.ndarray | np.generic):
+        raise TypeError(
+            f"state_dict() has a {type(value).__name__}; a checkpoint stores numbers, text, lists and dicts"
+        )
+    return value.tolist()
 
 
 def _global_mean(losses: list[dict[str, torch.Tensor]], name: str) -> float:

@@ -1,0 +1,107 @@
+"""The metrics of a training step's or a validation's rollouts. Each function is collective over the replicas."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import pandas as pd
+
+from nemo_aligner.monitoring.health import health_metrics
+from nemo_aligner.monitoring.rollout_metrics import (
+    acceptance_metrics,
+    pass_metrics,
+    rollout_metrics,
+    rollout_table,
+    selection_metrics,
+)
+from nemo_aligner.monitoring.summaries import example
+from nemo_aligner.monitoring.text_watch import repetition
+from nemo_aligner.rollout import Rollout
+from nemo_aligner.sampling.selection import Acceptance
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """
+    Attributes:
+        rollouts: those of this replica that `summary` is about.
+        table: all rollouts of all replicas, from `rollout_table`.
+        summary: as from `summarize`.
+        details: further metrics, which depend on the selection or the threshold.
+    """
+
+    rollouts: list[Rollout]
+    table: pd.DataFrame
+    summary: dict[str, Any]
+    details: dict[str, float]
+
+    @property
+    def metrics(self) -> dict[str, Any]:
+        return {**self.summary, **self.details}
+
+
+@dataclass
+class SampledStep:
+    """The rollouts of a training step on this replica.
+
+    Attributes:
+        chosen: those that were selected.
+        num_comparable: the samples that every prompt has. A hard prompt may get more, but weighs no more in metrics.
+        max_samples: the k of pass@k.
+        is_supervised: the responses are the data's, not the model's.
+    """
+
+    rollouts: Sequence[Rollout]
+    chosen: Sequence[Rollout]
+    num_prompts: int
+    num_comparable: int
+    max_samples: int
+    is_supervised: bool
+    measurement: Measurement | None = None
+
+    @property
+    def scored(self) -> list[Rollout]:
+        """Without the surplus of adaptive sampling."""
+        return [each for each in self.rollouts if each.reward is not None or "unjudged" in each.details]
+
+    @property
+    def kept(self) -> list[Rollout]:
+        """Logs offer these as examples to imitate."""
+        return [each for each in self.chosen if each.weight > 0]
+
+
+def summarize(rollouts: Sequence[Rollout], tokenizer: Any) -> dict[str, Any]:
+    """`rollout_metrics` and, under `table`, the first rollout of this replica, if it has one."""
+    shown = {"table": example(rollouts[0], tokenizer)} if rollouts else {}
+    return {**shown, **rollout_metrics(rollout_table(rollouts))}
+
+
+def measure_step(step: SampledStep, acceptance: Acceptance | None, tokenizer: Any) -> Measurement:
+    table = rollout_table(step.rollouts, step.kept, acceptance)
+    comparable = table[table.number < step.num_comparable]
+    details = {
+        **selection_metrics(table[table.kept == 1]),
+        **health_metrics(table, comparable),
+        "tokens": table.response_length.sum(),
+    }
+    if acceptance is not None:
+        details |= pass_metrics(table, step.max_samples, step.num_comparable)
+        details |= acceptance_metrics(table, step.num_prompts)
+    if not step.is_supervised:
+        share = repetition([each for each in step.scored if each.number < step.num_comparable])
+        details |= {} if math.isnan(share) else {"repetition": share}
+    summary = {**rollout_metrics(comparable), "table": example((step.kept or step.rollouts)[0], tokenizer)}
+    own = [each for each in step.rollouts if each.number < step.num_comparable and not each.prompt.is_padding]
+    return Measurement(own, table, summary, details)
+
+
+def measure_validation(
+    rollouts: Sequence[Rollout], num_per_prompt: int, acceptance: Acceptance | None, tokenizer: Any
+) -> Measurement:
+    """Without a threshold, pass@k counts a reward of 1 as correct."""
+    acceptance = acceptance or (Acceptance(at_least=1.0) if num_per_prompt > 1 else None)
+    table = rollout_table(rollouts, (), acceptance)
+    summary = {**rollout_metrics(table), "table": example(rollouts[0], tokenizer)}
+    details = {} if acceptance is None else pass_metrics(table, num_per_prompt)
+    return Measurement([each for each in rollouts if not each.prompt.is_padding], table, summary, details)

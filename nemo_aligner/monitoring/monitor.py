@@ -1,0 +1,228 @@
+"""All that a trainer logs, shows and warns of. It never changes what is trained on."""
+
+import contextlib
+import math
+from collections.abc import Callable, Collection, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
+from nemo_aligner.generation.settings import SamplingParams
+from nemo_aligner.log import note
+from nemo_aligner.monitoring.distance import StartingPoint
+from nemo_aligner.monitoring.example_watch import ExampleWatch
+from nemo_aligner.monitoring.health import HealthWatch
+from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, Validation
+from nemo_aligner.monitoring.measurement import Measurement, SampledStep
+from nemo_aligner.monitoring.rollout_log import TRAINED_ON, RolloutLog
+from nemo_aligner.monitoring.selection_watch import TRUNCATED, SelectionWatch
+from nemo_aligner.monitoring.step_clock import StepClock
+from nemo_aligner.monitoring.step_profile import StepProfile
+from nemo_aligner.monitoring.step_report import StepReport
+from nemo_aligner.monitoring.summaries import detectable_change, held_out, taught, trained
+from nemo_aligner.monitoring.text_watch import TextWatch, remedy_for_hacking
+from nemo_aligner.report.background import BackgroundPage
+from nemo_aligner.rollout import Rollout
+from nemo_aligner.sampling.selection import Acceptance
+from nemo_aligner.terminal import ProgressLine
+
+if TYPE_CHECKING:
+    from nemo_aligner.algorithms.settings import LoopSettings, RSSettings
+
+_STEPS_BETWEEN_TEXT_LINES = 10  # in a run without validation
+
+
+class Monitor:
+    """Its methods are collective over the job.
+
+    Args:
+        folder: of the rollout logs; None writes none.
+        record_keys: the dataset columns that the reward takes.
+        inference: context manager in which `loss` may be called.
+        loss: the forward-only loss of rollouts that all ranks have.
+
+    Attributes:
+        sampled: the current step's rollouts, until they are logged. An override may sample more than once.
+    """
+
+    def __init__(
+        self,
+        model: Any,
+        logger: Any,
+        timer: StepClock,
+        loop: "LoopSettings",
+        rs: "RSSettings",
+        folder: Path | None,
+        record_keys: Collection[str],
+        inference: Callable[[], contextlib.AbstractContextManager],
+        loss: Callable[[list[Rollout]], float],
+    ):
+        self._model, self._logger, self._timer, self._loop = model, logger, timer, loop
+        self._inference, self._loss = inference, loss
+        self._acceptance = Acceptance.of(rs.accept, tuple(rs.rewards or ()))
+        is_first, log_dir = torch.distributed.get_rank() == 0, model.log_dir
+        has_tools = getattr(model, "environments", None) is not None
+        self.profile = StepProfile(loop.profile, None if log_dir is None else log_dir / "profile")
+        self.report = StepReport(logger, timer, self.profile)
+        self.rollout_log = RolloutLog(
+            folder, model.tokenizer, model.sampling_params["end_strings"], get_model_parallel_src_rank(), record_keys
+        )
+        self.page = BackgroundPage(log_dir if is_first and loop.report else None)
+        self.progress = ProgressLine(is_shown=is_first)
+        self.health = HealthWatch(has_tools)
+        self.selection = SelectionWatch(self._acceptance, has_tools, rs.selection.at_random)
+        self.example = ExampleWatch(model.tokenizer, folder)
+        self.held_out = HeldOutWatch(loop.stop_at_reward, loop.patience)
+        self.text = TextWatch(folder, remedy_for_hacking(rs.accept.at_least, bool(rs.rewards), rs.selection.kl_penalty))
+        self._first_validation = StartingPoint(folder, loop.model_gbs or 0)
+        self._first_step = StartingPoint(folder, loop.model_gbs or 0, "first_step.pt")
+        self._has_first_step = False
+        self.sampled: list[SampledStep] = []
+        self._unlogged: tuple[str, int, Sequence[Rollout]] | None = None
+        self._step_in_words: Callable[[float], str] = _loss_in_words
+        self._validation: tuple[Measurement, bool] | None = None
+        self._validation_metrics: dict = {}
+
+    @contextlib.contextmanager
+    def running(self, num_steps: int | None, step: int) -> Iterator[None]:
+        """Context manager for all steps of a start; `num_steps` is None if it is not known yet."""
+        with self.progress.running(num_steps, step):
+            try:
+                yield
+            finally:
+                self.profile.close()
+                self._logger.finalize()
+                self.page.finish()
+
+    def resume(self, step: int, repeats_validation: bool) -> None:
+        """Set aside what an earlier start logged of steps that are repeated, and take up its validations."""
+        for split in ("sft", "train", TRAINED_ON):
+            self.rollout_log.set_aside(split, step)
+        self.rollout_log.set_aside("val", step if repeats_validation else step + 1)
+        self.held_out.restore(self.rollout_log)
+
+    # Training steps
+
+    def expect(self, split: str, step: int, rollouts: Sequence[Rollout]) -> None:
+        """Note the rollouts that `logging_on_error` writes."""
+        self._unlogged = split, step, rollouts
+
+    @contextlib.contextmanager
+    def logging_on_error(self) -> Iterator[None]:
+        """Context manager that logs the expected rollouts if an error prevents `log_step`."""
+        try:
+            yield
+        except BaseException:
+            unlogged, self._unlogged, self.sampled = self._unlogged, None, []
+            if unlogged is not None:
+                self.rollout_log.write(*unlogged)
+            raise
+
+    def before_update(self) -> None:
+        """Show an example; and once, unless validation does it, keep responses from which drift is measured."""
+        for step in self.sampled[:1]:
+            self.example.look(step.chosen)
+            if self._has_first_step or step.is_supervised or self._validation_measures_drift:
+                return
+            self._has_first_step, in_loss = True, {each for each in step.chosen if each.is_in_loss}
+            needed = () if self._unlogged is None else self._unlogged[2]
+            usable = [each for each in needed if each.is_judged or each.reward is None]
+            others = {each.prompt: each for each in reversed(usable) if each not in in_loss}
+            with self._timer("reference"):
+                self._distance(self._first_step, list(reversed(others.values())))
+
+    def log_step(
+        self, split: str, step: int, metrics: dict, trained_among: Callable[[Sequence[Rollout]], list[Rollout]]
+    ) -> None:
+        """Log the `sampled` rollouts and these metrics, and warn of what is wrong with them.
+
+        Args:
+            split: "train" or "sft".
+            trained_among: those of the kept rollouts that reached the optimizer.
+        """
+        sampled, self.sampled, self._unlogged, own = self.sampled, [], None, {}
+        self._step_in_words = _loss_in_words
+        for each in sampled:
+            assert each.measurement is not None
+            self.rollout_log.write(split, step, each.scored, trained_among(each.kept))
+            self._watch(split, step, each, each.measurement)
+            own, num_prompts, in_words = each.measurement.metrics, each.num_prompts, (trained, taught)[split == "sft"]
+        self.report.log_rollouts(split, step, metrics, own)
+        if sampled:
+            self._step_in_words = lambda loss: in_words({**own, **metrics}, num_prompts, loss)
+
+    def _watch(self, split: str, step: int, sampled: SampledStep, measurement: Measurement) -> None:
+        table = measurement.table
+        source = "model" if not sampled.is_supervised else "answers" if split == "sft" else "file"
+        self.selection.look(step, table, sampled.rollouts, source)
+        if not sampled.is_supervised:
+            self.health.has_lost_to_truncation |= self.selection.kind == TRUNCATED  # which is said already
+            self.health.look_at_truncation(table[table.number < sampled.num_comparable])
+            self.health.look(step, measurement.metrics, table.reward)
+            self.text.look(step, measurement.metrics)
+
+    def show_step(self, place: str, loss: float, num_steps: int) -> None:
+        """Print the line of the step that was logged last."""
+        note(f"{place} {self._step_in_words(loss)}")
+        self.progress.advance(total=num_steps)
+
+    def show_text(self, step: int, is_due: bool) -> None:
+        """Print how the responses have changed, if that `is_due`, and regularly in a run without validation."""
+        if not (is_due or (self._loop.val_check_interval <= 0 and step % _STEPS_BETWEEN_TEXT_LINES == 0)):
+            return
+        drift = self.report.metrics.get("val", {}).get("distance_from_start", math.nan)
+        if self._has_first_step:
+            with self._timer("reference"):
+                drift = self._distance(self._first_step, [])
+            if not math.isnan(drift):
+                self._logger.log_metrics({"distance_from_start": drift}, step=step, prefix="drift/")
+        if line := self.text.in_words(drift):
+            note(line)
+
+    # Validation
+
+    def add_validation(self, step: int, measurement: Measurement, is_plain_sample: bool) -> None:
+        """Log its rollouts. `is_plain_sample`: they were drawn from the unchanged distribution, so they show drift."""
+        self.rollout_log.write("val", step, measurement.rollouts)
+        self._validation = measurement, is_plain_sample
+
+    def complete_validation(self, metrics: dict) -> dict:
+        """The metrics with the drift, which is measured once the KV cache is free."""
+        if self._validation is not None and self._validation[1]:
+            first_ones = [each for each in self._validation[0].rollouts if each.number == 0]
+            metrics = {**metrics, "distance_from_start": self._distance(self._first_validation, first_ones)}
+        self._validation_metrics = metrics
+        return metrics
+
+    def log_validation(self, step: int, metrics: dict | None, num_passes: float, lr: float) -> None:
+        """
+        Args:
+            metrics: what `run_validation` returned. None, from an override, stands for those that it was given.
+            num_passes: over the training prompts, so far.
+        """
+        metrics = self._validation_metrics if metrics is None else metrics
+        validation, self._validation, self._validation_metrics = self._validation, None, {}
+        if validation is None:  # an override has its own way to validate
+            self.report.log_rollouts("val", step, metrics, {})
+            return
+        table, own = validation[0].table, validation[0].metrics
+        note(f"validation {held_out(own, self.held_out.first_reward, self._acceptance is not None)}")
+        if step == 0 and (line := detectable_change(own, table.problem.nunique())):
+            note(f"{'':11}{line}")
+        self.report.log_rollouts("val", step, metrics, own)
+        self.held_out.look(Validation.of(step, table), num_passes, lr, self.health.has_lost_to_truncation)
+
+    @property
+    def _validation_measures_drift(self) -> bool:
+        is_plain = SamplingParams.of({**self._model.sampling_params, **self._model.val_sampling_params}).is_plain
+        return is_plain and self._loop.val_at_start and self._loop.val_check_interval > 0
+
+    def _distance(self, start: StartingPoint, rollouts: Sequence[Rollout]) -> float:
+        with torch.no_grad(), self._inference():
+            return start.distance(rollouts, self._loss)
+
+
+def _loss_in_words(loss: float) -> str:
+    return f"loss {loss:.3f}"
