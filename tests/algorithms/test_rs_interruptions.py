@@ -213,7 +213,7 @@ def test_stored_rollouts_that_were_not_reached_before_sigterm_are_kept(tmp_path,
         raise StopRequested
 
     with monkeypatch.context() as patch:
-        patch.setattr(second.termination, "sync", asked_to_stop)
+        patch.setattr(second.recovery.termination, "sync", asked_to_stop)
         with pytest.raises(StopRequested):
             second.fit()
     kept = saved_rollouts(tmp_path, "train", 0)
@@ -247,7 +247,7 @@ def test_signals_are_answered_in_the_middle_of_a_microbatch(tmp_path, signum, co
 
 def test_ctrl_c_while_training_ends_the_run_behind_that_step(tmp_path, monkeypatch):
     messages = []
-    monkeypatch.setattr("nemo_aligner.algorithms.rs.note", messages.append)
+    monkeypatch.setattr("nemo_aligner.algorithms.recovery.note", messages.append)
 
     class Model(FakeModel):
         def get_loss_and_metrics(self, batch, forward_only):
@@ -318,7 +318,7 @@ def test_rollouts_of_another_run_are_not_taken_for_this_ones(tmp_path, change, m
     _, second = run_until_scored(tmp_path, failing={1})
     generated = len(second.model.requests)
     if change == "settings":
-        second.unscored.made_with = {**second.unscored.made_with, "length_params": {"max_length": 5}}
+        second.recovery.unscored.made_with = {**second.recovery.unscored.made_with, "length_params": {"max_length": 5}}
     else:
         second.train_dataloader.dataset.prompts = ((7,), (8,), (7,), (8,))
     second.fit()

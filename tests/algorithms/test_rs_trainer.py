@@ -352,7 +352,7 @@ def test_number_of_steps(max_epochs, max_steps, done):
 @pytest.fixture
 def messages(monkeypatch):
     caught = []
-    monkeypatch.setattr("nemo_aligner.algorithms.rs.note", caught.append)
+    monkeypatch.setattr("nemo_aligner.algorithms.recovery.note", caught.append)
     return caught
 
 
@@ -428,7 +428,7 @@ def test_writing_a_trace_is_a_phase_of_its_own():
         yield
         at_the_end.append((half, step, trainer.timer.phase))
 
-    trainer.profile.trace = trace
+    trainer.monitor.profile.trace = trace
     trainer.fit()
     assert at_the_end == [("rollouts", 1, "trace"), ("training", 1, "trace")]
 

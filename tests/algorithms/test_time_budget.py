@@ -32,8 +32,8 @@ def test_a_run_pauses_instead_of_finishing_within_its_warm_up(monkeypatch, secon
     trainer.num_sft_steps, trainer.step = 2, 1
     monkeypatch.setattr(trainer.run_timer, "get_time_elapsed", lambda: 60 - seconds_left)
     trainer._fit_time_budget(1, 1.0)
-    _, saves, is_train_end = trainer._what_is_due()
-    assert (trainer.max_steps, trainer._is_time_up) == expected and saves == expected[1] and not is_train_end
+    _, saves, is_train_end = trainer.what_is_due()
+    assert (trainer.max_steps, trainer.is_time_up) == expected and saves == expected[1] and not is_train_end
 
 
 @pytest.mark.usefixtures("one_process")

@@ -16,12 +16,12 @@ from omegaconf import OmegaConf
 
 
 def apply():
-    from nemo_aligner.algorithms import rs
+    from nemo_aligner.algorithms import recovery
 
     _parse_each_yaml_once()
     # Each client of an endpoint loads the system's certificates, although the tests' servers use plain HTTP.
     ssl.create_default_context = functools.cache(ssl.create_default_context)
-    rs.gc_frozen = contextlib.nullcontext  # the heap is frozen already, and the end of a run would unfreeze it
+    recovery.gc_frozen = contextlib.nullcontext  # the heap is frozen already, and the end of a run would unfreeze it
     importlib.import_module("sympy.physics.units")  # or each forked math grader imports it
 
 
