@@ -10,6 +10,7 @@ for a configuration without the setting. Where that file says something else, th
 import difflib
 import json
 import math
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import is_dataclass
 from functools import partial
@@ -20,6 +21,7 @@ from pydantic import BeforeValidator, ConfigDict, Field, TypeAdapter, Validation
 from typing_extensions import Self
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned, named
 
 # Beside the type of a section: null stands for its defaults.
 NULL_IS_EMPTY = BeforeValidator(lambda section: {} if section is None else section)
@@ -119,6 +121,21 @@ def leaves(value, key: str = "", branches: type | tuple[type, ...] = dict) -> It
         yield from leaves(part, f"{key}.{name}".lstrip("."), branches)
 
 
+def value_at(values: Mapping | None, key: str, default: Any = None) -> Any:
+    """The value at a dotted key of nested mappings or of a config; lists and sections as plain ones."""
+    value: Any = values
+    for name in key.split("."):
+        if not isinstance(value, Mapping) or name not in value:
+            return default
+        value = value[name]
+    return _plain(value) if OmegaConf.is_config(value) else value
+
+
+def plain(values: Any) -> Any:
+    """A config as nested dicts and lists, whose lookups are far faster; interpolations stay as they are."""
+    return OmegaConf.to_container(values) if OmegaConf.is_config(values) else values
+
+
 def check_multiple(number: Mapping[str, int], of: Mapping[str, int]) -> None:
     """Refuse sizes by name unless the product of the first is a multiple of the product of the others.
 
@@ -126,7 +143,7 @@ def check_multiple(number: Mapping[str, int], of: Mapping[str, int]) -> None:
         ConfigError: with all names and values.
     """
     if math.prod(number.values()) % math.prod(of.values()):
-        product, factors = (" * ".join(f"{name}={size}" for name, size in sizes.items()) for sizes in (number, of))
+        product, factors = (" * ".join(assigned(name, size) for name, size in sizes.items()) for sizes in (number, of))
         raise ConfigError(f"{product} must be a multiple of {factors}")
 
 
@@ -161,7 +178,9 @@ def _message(section: type[Section], path: str, error: dict) -> str:
     for theirs, ours in _PLAIN_WORDS.items():
         words = words.replace(theirs, ours)
     if error["type"] == "value_error":
-        return f"{key}.{words}"
+        setting, rest = re.match(r"([\w.]*)(.*)", words, re.DOTALL).groups()
+        return assigned(f"{key}.{setting}", rest[1:]) if rest.startswith("=") else named(f"{key}.{setting}") + rest
+    is_missing = error["type"] == "missing"
     # the first sentence alone
     about = f" ({fields[name].description.split('. ')[0]})" if name in fields and fields[name].description else ""
-    return f"{key} is not set{about}" if error["type"] == "missing" else f"{key}={error['input']!r} {words}{about}"
+    return f"{named(key)} is not set{about}" if is_missing else f"{assigned(key, repr(error['input']))} {words}{about}"

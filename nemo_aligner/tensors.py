@@ -8,11 +8,12 @@ import functools
 import gc
 import math
 import mmap
-import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import torch
+
+from nemo_aligner.stored_files import replacing
 
 _LAZY_BYTES = 2**24  # smaller tensors are filled in milliseconds
 _COPIED_BYTES = 2**28
@@ -124,13 +125,5 @@ def gc_frozen():
 def save_whole(content, path: Path) -> None:
     """`torch.save`, after which there is the whole file or, on a failure, what was there before."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_suffix(".partial")
-    try:
-        with open(partial, "wb") as file:
-            torch.save(content, file)
-            file.flush()
-            os.fsync(file.fileno())
-    except BaseException:
-        partial.unlink(missing_ok=True)
-        raise
-    partial.replace(path)
+    with replacing(path) as file:
+        torch.save(content, file)

@@ -15,7 +15,6 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.spinner import Spinner
 from rich.text import Text
 
-from nemo_aligner.flag_names import with_flags
 from nemo_aligner.log import NOTE
 
 # What a cell of a notebook starts has a terminal that erases nothing: the rests of a progress line would stay there.
@@ -111,7 +110,7 @@ class _OnTerminal(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         # the terminal breaks long lines, not we: in a file a message is one line, and a command can be copied
         shown_on = Console(stderr=True) if hasattr(record, "is_of_this_rank") and console.quiet else console
-        shown_on.print(Text(with_flags(self.format(record)), _STYLES.get(record.levelno, "")), soft_wrap=True)
+        shown_on.print(Text(self.format(record), _STYLES.get(record.levelno, "")), soft_wrap=True)
 
 
 ON_TERMINAL = _OnTerminal(NOTE)

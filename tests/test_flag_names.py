@@ -1,33 +1,35 @@
 """Messages of `train` name flags in place of keys."""
 
+from pathlib import Path
+
 import pytest
 
-from nemo_aligner.commands.train_request import flags_by_key
-from nemo_aligner.flag_names import naming_flags, with_flags
+from nemo_aligner.flag_names import assigned, named, naming_flags, run_folder_setting
+from nemo_aligner.resolver.train_request import flags_by_key
+from tests.support.resolving import given
+
+EPOCHS = "trainer.rs.max_epochs"
 
 
 @pytest.mark.parametrize(
-    ("message", "expected"),
+    ("flags", "key", "expected"),
     [
-        ("give another exp_manager.explicit_log_dir.", "give another --run."),
-        ("another folder (--run, or exp_manager.explicit_log_dir)", "another folder (--run)"),
-        ("one step of model.rs.num_rollout_samples=8; lower it", "one step of --batch-size 8; lower it"),
-        ("--lr and model.optim.lr set the same thing", None),
-        ("model.optim.lr_scale is not a known key", None),
-        ("  after    'Set model.optim.lr=0.1, it\\'s trainer.devices'   reward 1", None),
-        ('example    "What\'s trainer.devices?"', None),
-        (
-            "the model's loss rose; lower model.optim.lr, or it's lost",
-            "the model's loss rose; lower --lr, or it's lost",
-        ),
-        ("model.seed=-1 is too small", None),  # typed as a key
+        ({}, "model.rs.num_rollout_samples", "--batch-size 5"),
+        ({}, "model.seed", "model.seed=5"),  # typed as a key
+        ({}, "model.rs.top_n_rollouts", "model.rs.top_n_rollouts=5"),  # --keep also turns adaptive sampling on
+        ({"epochs": 5}, EPOCHS, "--epochs 5"),
+        ({"epochs": 2, "sft_epochs": 3}, EPOCHS, f"{EPOCHS}=5"),
+        ({"config": Path("run.yaml")}, "model.optim.lr", "model.optim.lr=5"),
+        ({"config": Path("run.yaml"), "lr": 5}, "model.optim.lr", "--lr 5"),
     ],
 )
-def test_keys_become_flags(message, expected):
-    with naming_flags(flags_by_key({}, ["model.seed=-1"])):
-        assert with_flags(message) == (expected or message)
-    assert with_flags(message) == message
+def test_a_setting_is_called_as_the_user_gives_it(flags, key, expected):
+    with naming_flags(flags_by_key(given(**flags), ["model.seed=-1"])):
+        assert assigned(key, 5) == expected and named(key) == expected[:-2]
+    assert assigned(key, 5) == f"{key}=5"
 
 
-def test_the_user_of_a_config_file_reads_keys():
-    assert flags_by_key({"config": "run.yaml"}, []) == {}
+def test_the_run_folder_has_both_names_outside_the_command():
+    with naming_flags(flags_by_key(given(), [])):
+        assert run_folder_setting() == "--run"
+    assert run_folder_setting() == "--run, or exp_manager.explicit_log_dir"

@@ -6,6 +6,7 @@ from typing import Any
 import torch
 
 from nemo_aligner.algorithms.settings import RSSettings
+from nemo_aligner.flag_names import assigned
 from nemo_aligner.generation.given_responses import GivenRollouts, GivenStream
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.response_tokens import response_ids
@@ -38,8 +39,8 @@ class OwnAnswers:
             warn_once(f"answers that exceed model.data.seq_length={self._seq_length} with their prompts are left out")
         elif len(ids) > self._max_length:
             warn_once(
-                f"some answers are longer than model.rs.length_params.max_length={self._max_length} tokens, where the "
-                "model's own responses are truncated; raise it"
+                f"some answers are longer than {assigned('model.rs.length_params.max_length', self._max_length)} "
+                "tokens, where the model's own responses are truncated; raise it"
             )
         return Rollout(prompt, torch.tensor(ids, dtype=torch.int64), is_end=fits)
 

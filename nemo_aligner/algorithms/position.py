@@ -16,6 +16,7 @@ from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.timers import Timer
+from nemo_aligner.flag_names import assigned
 from nemo_aligner.log import log
 from nemo_aligner.rewards.trl import Step
 
@@ -130,11 +131,11 @@ class Position:
 
     def _report_other_step_size(self, state_dict: dict, num_skipped: int) -> None:
         """Warn if the step size does not fit the checkpoint's position in the prompts."""
-        key = f"model.rs.num_rollout_samples={self.num_prompts_per_step}"
+        key = assigned("model.rs.num_rollout_samples", self.num_prompts_per_step)
         if self.epoch >= self.loop_settings.max_epochs and has_other_step_size(state_dict, self.num_prompts_per_step):
             log.warning(
-                f"no step of {key} is left in trainer.rs.max_epochs={self.loop_settings.max_epochs}; lower the one or "
-                "raise the other to train further"
+                f"no step of {key} is left in {assigned('trainer.rs.max_epochs', self.loop_settings.max_epochs)}; "
+                "lower the one or raise the other to train further"
             )
         elif num_skipped:
             log.warning(f"the checkpoint lies inside a step of {key}; {num_skipped} of its prompts are skipped")

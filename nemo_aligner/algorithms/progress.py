@@ -1,8 +1,11 @@
 """Step arithmetic of a training run: valid sizes, steps per epoch, and what is due after a step."""
 
+from collections.abc import Mapping
+
 from megatron.core import parallel_state
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned
 from nemo_aligner.settings import check_multiple
 
 # Keys of a checkpoint's settings.
@@ -41,7 +44,7 @@ def check_num_prompts(num_prompts: int, num_per_step: int) -> None:
     if num_prompts < num_per_step:
         raise ConfigError(
             f"model.data.data_prefix: the {num_prompts} training prompts are fewer than one step of "
-            f"model.rs.num_rollout_samples={num_per_step}; lower it or add prompts"
+            f"{assigned('model.rs.num_rollout_samples', num_per_step)}; lower it or add prompts"
         )
 
 
@@ -123,7 +126,7 @@ def check_progress(
     return run_validation, save_model, is_train_end
 
 
-def data_position(state: dict, num_prompts: int, prompts_per_step: int) -> tuple[int, int]:
+def data_position(state: Mapping, num_prompts: int, prompts_per_step: int) -> tuple[int, int]:
     """Where a run resumes in the stream of prompts over all epochs.
 
     An epoch consists of whole steps only, so with a different step size or number of prompts the position is

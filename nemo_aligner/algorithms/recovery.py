@@ -13,6 +13,7 @@ from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, savi
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAllRanks, explaining_out_of_memory
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
+from nemo_aligner.flag_names import named, run_folder_setting
 from nemo_aligner.log import note
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.tensors import gc_frozen
@@ -130,8 +131,8 @@ class Recovery:
             validate()
         if step >= trainer.max_steps and not (is_validation_pending or has_stopped):
             note(
-                f"step {step} of {trainer.max_steps}: nothing left to train; raise trainer.rs.max_steps or "
-                "trainer.rs.max_epochs, or give another folder (--run, or exp_manager.explicit_log_dir)"
+                f"step {step} of {trainer.max_steps}: nothing left to train; raise {named('trainer.rs.max_steps')} or "
+                f"{named('trainer.rs.max_epochs')}, or give another folder ({run_folder_setting()})"
             )
 
     def _end_early(self, reason: str, rollouts: str = "") -> None:

@@ -293,6 +293,7 @@ class RSTrainer(Position):
         self.consumed_samples += self.num_prompts_per_step
         return rollouts
 
+    @overridable
     def select(self, rollouts: list[Rollout]) -> list[Rollout]:
         """The K best rollouts of each prompt, or with `model.rs.accept` those of them that are accepted."""
         # a prompt has a single reference answer, so there is nothing to choose from

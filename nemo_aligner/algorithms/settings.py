@@ -196,7 +196,7 @@ class RSSettings(OpenSection):
         by_need = f"max_rollouts_per_prompt={most}"
         one_of = f"one of {', '.join(names)}" if names else "null, as there is a single reward"
         signed = f"selection.method={selection.method}", selection.method != "raft"
-        penalty = f"selection.kl_penalty={selection.kl_penalty:g} (--kl-penalty)", selection.kl_penalty > 0
+        penalty = f"selection.kl_penalty={selection.kl_penalty:g}", selection.kl_penalty > 0
         truncated = "selection.train_on_truncated (--train-on-truncated)", selection.train_on_truncated
         has_choice = self.num_rollouts_per_prompt > self.top_n_rollouts and not is_greedy
         check_needs(

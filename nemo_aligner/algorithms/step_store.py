@@ -15,13 +15,12 @@ from nemo_aligner.distributed.agreement import fail_on_all_ranks, is_replica_sou
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.out_of_memory import OutOfMemoryOnAllRanks
 from nemo_aligner.distributed.termination import StopRequested
-from nemo_aligner.errors import PromptError, RewardError, one_line
+from nemo_aligner.errors import ConfigError, PromptError, RewardError, one_line
+from nemo_aligner.legacy.reward_identity import earlier_identities, identity_in_0_4
 from nemo_aligner.legacy.rollouts import read_legacy
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.grader_versions import RELEASES, as_in_release
-from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, Key
 from nemo_aligner.sampling.saved_rollout import SavedRollout, token_line
@@ -163,20 +162,20 @@ class UnscoredRollouts:
             made_with, saved = read_legacy(path) if is_legacy else (journal.settings(), journal.saved())
             # even episodes that have a reward, because micro-batches are scored as a whole
             usable = {key: each for key, each in saved.items() if each.can_be_scored(self._environment)}
+        except ConfigError as error:
+            raise RewardError(str(error)) from None
         except Exception as error:
             raise RewardError(
                 f"{path} could not be read ({type(error).__name__}); move it away to generate its rollouts again"
             ) from None
         earlier = _as_json_values(made_with)
         changed = [name for name, value in self.made_with.items() if earlier.get(name) != value]
-        if repr(earlier.get("reward")) in (as_in_release(repr(self.made_with.get("reward")), x) for x in RELEASES):
-            changed = [name for name in changed if name != "reward"]
+        before, now = repr(earlier.get("reward")), repr(self.made_with.get("reward"))
         if is_legacy:
-            is_same = repr(earlier.get("reward")) == as_in_release(repr(self.made_with.get("reward")), "0.4").replace(
-                identity_suffix("full"), ""
-            )
-            changed = [name for name in changed if name != "reward"]
-            changed += [] if is_same and self._sees_reasoning else ["reward"]
+            is_same = before == identity_in_0_4(now, "full") and self._sees_reasoning
+        else:
+            is_same = "reward" not in changed or before in earlier_identities(now)
+        changed = [name for name in changed if name != "reward"] + ([] if is_same else ["reward"])
         if step > 0:  # the weights are those of a checkpoint
             changed = [name for name in changed if not name.endswith("restore_from_path")]
         if changed and changed != ["reward"]:

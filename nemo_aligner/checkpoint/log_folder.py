@@ -16,6 +16,7 @@ from tensorboard.summary.writer.record_writer import RecordWriter
 from nemo_aligner.checkpoint.resuming import check_can_resume, newest_complete_checkpoint, read_counters
 from nemo_aligner.compat.nemo.resume import WANDB_ID
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import named
 from nemo_aligner.log import log
 
 # Tags that every start logs.
@@ -42,7 +43,7 @@ def starting_in(
     if newest is not None and not resume_if_exists:
         raise ConfigError(
             f"exp_manager.resume_if_exists=False, but {newest} belongs to a run in this folder; to "
-            "keep the runs apart, give another exp_manager.explicit_log_dir, or resume_if_exists=True"
+            f"keep the runs apart, give another {named('exp_manager.explicit_log_dir')}, or resume_if_exists=True"
         )
     if newest is not None:
         resume_if_exists, resume_from = False, str(newest)

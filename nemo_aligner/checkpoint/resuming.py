@@ -17,6 +17,7 @@ from nemo_aligner.checkpoint.model_part import OPTIMIZER
 from nemo_aligner.checkpoint.weights import read_distributed, reason_of
 from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import named
 
 # Errors raised while reading a checkpoint that do not mean the checkpoint is damaged.
 NOT_DAMAGE = (ConfigError, MemoryError, torch.OutOfMemoryError, torch.distributed.DistError)
@@ -90,7 +91,7 @@ def _not_restored(ckpt_path: str | Path, cause: BaseException, verdict: str) -> 
     return ConfigError(
         f"the checkpoint {ckpt_path} could not be restored ({type(cause).__name__}: {reason_of(cause)}): it is "
         f"{verdict}; move it away to resume from an older one, if there is one, or give another "
-        "exp_manager.explicit_log_dir"
+        f"{named('exp_manager.explicit_log_dir')}"
     )
 
 
@@ -142,7 +143,7 @@ def check_can_resume(ckpt_path: str | Path) -> None:
             raise ConfigError(
                 f"{ckpt_path} holds a model without the optimizer's state, so no run can resume from it; to train that "
                 "model further, give this path as the model of a run in another folder (--run, or "
-                "exp_manager.explicit_log_dir)"
+                f"{named('exp_manager.explicit_log_dir')})"
             )
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,6 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 import torch
-from omegaconf import OmegaConf
 
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.configuration.command_line import exit_on_config_error
@@ -23,25 +23,35 @@ from nemo_aligner.loading.pretrained import as_archive, is_checkpoint, locate
 from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.loading.trained import base_and_adapters
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
+from nemo_aligner.settings import value_at
 from nemo_aligner.storage.claim import explaining_a_full_disk, report_displaced
 from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.terminal import console
 
 
+@dataclass(frozen=True)
+class Conversion:
+    """The arguments and flags of `megatron-rs convert`, with all models on this machine."""
+
+    source: Path
+    precision: str
+    tokenizer: Path | None
+    lora: Path | None
+    original: Path | None
+    all_stop_strings: bool
+
+
 @exit_on_config_error()
-def convert(
-    source: Path,
-    target: Path,
-    precision: str,
-    tokenizer: Path | None,
-    lora: Path | None,
-    original: Path | None,
-    all_stop_strings: bool = False,
-) -> None:
+def convert(job: Conversion, target: Path) -> None:
     show_only_notes()
+    source, precision, tokenizer = job.source, job.precision, job.tokenizer
     is_export = target.suffix != ".nemo"
-    for flag, value in (("--lora", lora), ("--original", original), ("--all-stop-strings", all_stop_strings or None)):
-        if value is not None and not is_export:
+    for flag, value in (
+        ("--lora", job.lora),
+        ("--original", job.original),
+        ("--all-stop-strings", job.all_stop_strings),
+    ):
+        if value and not is_export:
             raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
     precisions = nemo_to_hf.PRECISIONS if is_export else hf_to_nemo.PRECISIONS
     if precision not in precisions:
@@ -54,7 +64,7 @@ def convert(
         raise ConfigError(f"{target}: the output is a folder; give a file name ending in .nemo")
     with explaining_a_full_disk("repeat the command"), outputs.writing(target) as staged:
         if is_export:
-            _export(source, staged, precision, tokenizer, lora, original, all_stop_strings)
+            _export(job, staged)
         else:
             try:
                 hf_to_nemo.convert(str(source), str(staged), precision, tokenizer_path=tokenizer and str(tokenizer))
@@ -64,16 +74,9 @@ def convert(
     report_displaced(outputs)
 
 
-def _export(
-    source: Path,
-    target: Path,
-    precision: str,
-    tokenizer: Path | None,
-    lora: Path | None,
-    original: Path | None,
-    all_stop_strings: bool,
-) -> None:
-    with _as_archives(source, lora) as (archive, lora):
+def _export(job: Conversion, target: Path) -> None:
+    original, all_stop_strings = job.original, job.all_stop_strings
+    with _as_archives(job.source, job.lora) as (archive, lora):
         are_adapters = lora is None and holds_adapters(archive)
         if original is not None and are_adapters:
             with as_archive(original) as base:
@@ -81,9 +84,9 @@ def _export(
         elif original is not None:
             export_into_original(archive, target, original, lora, all_stop_strings)
         elif are_adapters:
-            export_adapters(archive, target, precision)
+            export_adapters(archive, target, job.precision)
         else:
-            nemo_to_hf.export(archive, target, precision, lora and str(lora), tokenizer, all_stop_strings)
+            nemo_to_hf.export(archive, target, job.precision, lora and str(lora), job.tokenizer, all_stop_strings)
             nemo_to_hf.mention_omitted(stored_config(archive))
 
 
@@ -109,7 +112,7 @@ def _is_conversion_of(source: Path, archive: Path) -> bool:
             cfg = found.config()
         if "rs" in cfg:
             return False
-        if name := OmegaConf.select(cfg, "hf_base_model.name"):
+        if name := value_at(cfg, "hf_base_model.name"):
             return isinstance(model, HFFolder) and name == model.origin()["name"]
         if nemo_to_hf.differing_settings(cfg, model.config.settings()):
             return False

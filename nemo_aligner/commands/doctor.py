@@ -2,36 +2,37 @@
 
 import bisect
 import contextlib
-import copy
 import importlib.metadata
 import os
 import platform
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
 import torch
-from omegaconf import DictConfig
 
-from nemo_aligner.commands.train_settings import for_hardware, take
 from nemo_aligner.configuration.combinations import APEX, has_package
 from nemo_aligner.configuration.command_line import configuration, exit_on_config_error
+from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.device import lacks_bf16, triton_problem
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.dispatch import linear_attention_problem
 from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
 from nemo_aligner.memory.model_size import cache_sizes
-from nemo_aligner.memory.plan import SCHEME, plan_in_words, plan_training, training_problem
+from nemo_aligner.memory.plan import plan_in_words, plan_training, training_problem
+from nemo_aligner.memory.sizing import SCHEME, Sizing
 from nemo_aligner.offline.layout import parallel_sizes
 from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.package_info import __version__
+from nemo_aligner.resolver.automatic import for_hardware
 from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.self_test.runner import checks_for_this_machine, run_checks
 from nemo_aligner.terminal import waiting
@@ -107,16 +108,17 @@ def report_on_model(model: Path) -> list[str]:
     lines.append(_line("rollouts", _rollout_caches(config)))
     lines.append(_line("sampling", _sampling(config)))
     for scheme, name in (("none", "full fine-tuning"), ("lora", "LoRA")):
-        cfg = configuration("gpt_rs_actor", [f"{SCHEME}={scheme}"])
-        take(for_hardware(config, cfg, ()), cfg)
-        lines.append(_line(name, _training(config, cfg)))
+        draft = Draft(configuration("gpt_rs_actor", [f"{SCHEME}={scheme}"]))
+        draft.choose(for_hardware(config, draft))
+        run = Sizing.of(draft.values)
+        lines.append(_line(name, _training(config, run, draft.settings.model.encoder_seq_length)))
         if scheme == "none":
-            size = memory_of_run(config, cfg).checkpoint
+            size = memory_of_run(config, run).checkpoint
             lines.append(_line("", f"a checkpoint takes {size / GIB:.1f} GiB of disk space"))
     return lines
 
 
-def _sampling(config: DictConfig) -> str:
+def _sampling(config: Mapping) -> str:
     try:
         sizes = parallel_sizes(config, Resources(), Sampling.max_length)
     except ConfigError as error:
@@ -124,26 +126,23 @@ def _sampling(config: DictConfig) -> str:
     return "fits" if sizes == (1, 1) else "fits with TP={}, PP={}".format(*sizes)
 
 
-def _training(config: DictConfig, cfg: DictConfig) -> str:
-    if (problem := training_problem(config, cfg)) is not None:
+def _training(config: Mapping, run: Sizing, context: int) -> str:
+    if (problem := training_problem(config, run)) is not None:
         return f"does not fit: {problem}"
-    plan = plan_in_words(cfg)
+    plan = plan_in_words(run)
     fits = f"fits with {plan}" if plan else "fits"
 
     def fails(num_tokens: int) -> bool:
-        longer = copy.deepcopy(cfg)
-        longer.model.rs.length_params.max_length = num_tokens // 2
-        take((plan_training(config, longer, lambda key: False) or {}).items(), longer)
-        needed, streams = memory_of_run(config, longer), longer.model.rs.training.stream_adam_states
-        return needed.in_training(tokens_at_a_time(longer), streams) > memory_there(cfg)
+        longer = replace(run, max_length=num_tokens // 2)
+        longer = longer.with_settings(plan_training(config, longer, lambda key: False) or {})
+        return memory_of_run(config, longer).in_training(tokens_at_a_time(longer), longer.streams) > memory_there(run)
 
-    context = cfg.model.encoder_seq_length
     lengths = [*(2**power for power in range(7, context.bit_length()) if 2**power < context), context]
     count = bisect.bisect_left(lengths, True, key=fails)
     return f"{fits}; sequences of up to {lengths[count - 1]:,} tokens can be trained" if count else f"{fits}, barely"
 
 
-def _rollout_caches(config: DictConfig) -> str:
+def _rollout_caches(config: Mapping) -> str:
     of_token, of_sequence = cache_sizes(config)
     states = f"; recurrent state: {4 * of_sequence / 2**20:,.1f} MiB per sequence" if of_sequence else ""
     return f"KV cache: {2 * of_token / 2**10:,.1f} KiB per token in bf16{states}"

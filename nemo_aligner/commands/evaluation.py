@@ -23,7 +23,7 @@ from nemo_aligner.offline.evaluation_folder import WORK, EvaluationFolder
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
-from nemo_aligner.offline.job_rules import JobRules, version_of_jobs
+from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
@@ -67,7 +67,7 @@ def evaluate(
     with JobFolder(folder / WORK) as owner:
         rules = JobRules()
         if output is not None:  # otherwise it is new, and only rank 0 knows its name yet
-            rules = JobRules.read(owner.folder, version_of_jobs(owner.folder.glob("*/")))
+            rules = JobRules.of_sampling(owner.folder, owner.folder.glob("*/"))
         results = EvaluationFolder(folder, owner, named)
         with Job(settings, list(sampled.values()), rules) as job, contextlib.ExitStack() as stack:
             results.notes = _notes(replace(settings, rewards=job.rewards.settings), bool(sampled))
@@ -228,8 +228,9 @@ def _notes(settings: OfflineSettings, samples: bool) -> dict[str, object]:
     form = {**asdict(settings.form), "columns": dict(settings.form.columns)}
     notes: dict[str, object] = {"prompts": [*settings.prompts], **{key: form[key] for key in _OF_READING if form[key]}}
     notes["reward"] = [*settings.rewards.targets]
-    notes |= {"weights": [*settings.rewards.weights]} if settings.rewards.weights else {}
-    notes |= {"reward_sees": [*settings.rewards.sees]} if settings.rewards.sees else {}
+    sources = settings.rewards.sources.values()
+    notes |= {"weights": [each.weight for each in sources]} if settings.rewards.has_weights else {}
+    notes |= {"reward_sees": [each.sees for each in sources]} if any(each.sees != "auto" for each in sources) else {}
     if settings.rewards.environment_weight is not None:
         notes["environment_weight"] = settings.rewards.environment_weight
     if samples:

@@ -17,7 +17,7 @@ from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
-from nemo_aligner.offline.job_rules import JobRules, version_of_jobs
+from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.settings import DatasetSettings, OfflineSettings, is_endpoint
@@ -35,7 +35,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
     if is_endpoint(model) and not is_first_process():
         return
     with JobFolder(folder) as owner:
-        rules = JobRules.read(folder, version_of_jobs([folder]))
+        rules = JobRules.of_sampling(folder, [folder])
         paths = {"rollouts": rollouts, "dataset": output if is_dataset else None, "failed": sibling(output, "failed")}
         is_released_job = rules.version is not None
         for path in () if is_released_job else filter(None, paths.values()):

@@ -1,40 +1,46 @@
-"""Placeholders such as PATH and N in `--help`, where Typer would print Python types."""
+"""Our changes to Typer's commands: no Python types in `--help`, and answers to the options of other libraries."""
 
 from typing import Any
 
-from typer.core import TyperGroup
+import typer
+from typer.core import TyperCommand, TyperGroup
 
-# Options that are not listed take a count.
-_PLACEHOLDERS = {
-    "PATH": "prompts rollouts validation output",
-    "FILE": "config lora",
-    "FOLDER": "run",
-    "YAML": "columns kwargs",
-    "TEXT": "system_prompt end",
-    "CHARACTER": "delimiter",
-    "NAME": "encoding reward environment tools tokenizer",
-    "SECONDS": "timeout tools_timeout",
-    "NUMBER": "min_reward temperature top_p lr",
-    "TOKENS": "max_length",
-    "HOST": "address",
-    "32|bf16": "precision",
-    "FORMAT": "output_format",
-}
-_BY_OPTION = {name: placeholder for placeholder, names in _PLACEHOLDERS.items() for name in names.split()}
+from nemo_aligner.resolver.other_names import pointer
+
+_MAPPINGS = ("--columns", "--extra-body")
 
 
-def set_placeholders(parameters: list[Any]) -> None:
-    """Change how these options and arguments of a command are displayed."""
+def _hide_types(parameters: list[Any]) -> None:
     for parameter in parameters:
         if parameter.param_type_name == "argument":  # its metavar would replace its name, not its type
             parameter.display_type_rich = lambda ctx: None
-        elif parameter.metavar is None:
-            parameter.metavar = "" if parameter.is_flag else _BY_OPTION.get(parameter.name, "N")
+        elif parameter.is_flag:
+            parameter.metavar = ""
 
 
-class GroupWithPlaceholders(TyperGroup):
+class Group(TyperGroup):
     """The top-level command."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        set_placeholders(self.get_params(ctx))
+        _hide_types(self.get_params(ctx))
+        super().format_help(ctx, formatter)
+
+
+class Command(TyperCommand):
+    """Answers an unknown option that TRL or vLLM has with our name for it, and warns of a repeated mapping."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        known = {name for parameter in self.params for name in parameter.opts}
+        given = [argument.partition("=")[0] for argument in args if argument.startswith("--")]
+        for name in given:
+            if name not in known and (advice := pointer(name)):
+                raise typer.BadParameter(advice, ctx)
+        for name in _MAPPINGS:
+            if given.count(name) > 1:
+                warning = f"only the last {name} is used; put all entries in one mapping, as in '{{a: b, c: d}}'"
+                typer.echo(f"warning: {warning}", err=True)
+        return super().parse_args(ctx, args)
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        _hide_types(self.get_params(ctx))
         super().format_help(ctx, formatter)

@@ -1,9 +1,7 @@
 """`megatron-rs score`: rewards for a file of responses, in memory that grows by a few numbers per row."""
 
 import contextlib
-import hashlib
 import itertools
-import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,19 +17,19 @@ from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.legacy.jobs import version_of_scores
+from nemo_aligner.legacy.scores import migrate_scores
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.saved_environment import COLUMN, SavedEnvironmentReward
-from nemo_aligner.offline.scored_file import ResponseFile, Row
+from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.scorer import RunningRewards, running_rewards
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.writing import rewriter, text_digest
 from nemo_aligner.report.scores import by_prompt, with_error
 from nemo_aligner.rewards.arguments import OF_A_RUN
-from nemo_aligner.rewards.grader_versions import as_in_release
-from nemo_aligner.rewards.reasoning_view import identity_suffix
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.sampling.journal import DISCARDED, Journal
 from nemo_aligner.storage.claim import report_displaced
@@ -52,7 +50,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
     saved = target.with_name(f".rewards-{target.name}")
     with JobFolder(target.with_name(f".scoring-{target.name}"), saved) as owner:
         owner.outputs.adopt(path) if output is None else owner.claim_output(output)
-        rules = JobRules.read(owner.folder, _version_of(saved))
+        rules = JobRules.read(owner.folder, version_of_scores(saved))
         rewards, form = rules.applied_to(rewards, has_environment=False), rules.reading(form)
         file = ResponseFile(str(path), form, default_reward=1.0)
         survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
@@ -68,7 +66,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                 console.print(line, soft_wrap=True)
             with owner.working(rules, running.settings):
                 journal = Journal(saved, (environment.identity, file.records.fingerprint, form))
-                _migrate(journal, file, running)
+                migrate_scores(journal, file, running)
                 if next(journal.read(), None) is None and (count := journal.num_discarded()):
                     console.print(f"warning: {count:,} {DISCARDED} (a changed file does that, too)", soft_wrap=True)
                 num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
@@ -91,14 +89,6 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
         console.print(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
     report_failures(num_failed, len(file), "responses", "their reward is null, and the same command retries only these")
     report_displaced(owner.outputs)
-
-
-def _version_of(journal: Path) -> str | None:
-    """For `JobRules.read`. The first line of version 0.4.0 is a hash."""
-    if not journal.exists() or journal.stat().st_size == 0:
-        return None
-    with open(journal, "rb") as file:
-        return "0.5" if file.read(1) == b"{" else "0.4"
 
 
 def _carry_over(old: Journal, new: Journal) -> None:
@@ -189,33 +179,3 @@ def _score_remaining(
             journal.add_rewards(rollouts)
             num_failed += sum(SCORING_FAILED in rollout.details for rollout in rollouts)
     return num_failed
-
-
-def _migrate(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> None:
-    """Version 0.4.0 saved a hash of the reward and the rows, followed by one line of scores per row."""
-    if not journal.path.exists():
-        return
-    with open(journal.path, encoding="utf-8") as saved:
-        first = saved.readline()
-        if first.startswith("{"):
-            return
-        scores = [json.loads(line) for line in saved if line.endswith("\n")]
-    descriptions = {name: of.signature.description for name, of in rewards.functions.items()}
-    call = hashlib.sha256(as_in_release(repr(descriptions), "0.4").replace(identity_suffix("as_sent"), "").encode())
-    sees_the_same = all(of.signature.view == "as_sent" for of in rewards.functions.values())
-    for row in file.rows("looking for saved scores of"):
-        call.update(repr(_as_in_0_4(row, file)).encode(errors="backslashreplace"))
-        if not sees_the_same and row.number < len(scores) and row.rollout().parsed.answer.has_reasoning:
-            del scores[row.number :]  # that version judged the reasoning too
-    journal.path.unlink()
-    if first.strip() == call.hexdigest():
-        journal.add_scores([(number, 0, fields) for number, fields in enumerate(scores)])
-    elif scores:
-        console.print(f"warning: {len(scores):,} {DISCARDED}", soft_wrap=True)
-
-
-def _as_in_0_4(row: Row, file: ResponseFile) -> dict[str, Any]:
-    given = {"step": row.fields.get("step"), "raw_response": row.fields.get("raw_response")}
-    known = ("response", "reward", "finished", "response_tokens", "messages", "is_sampled")
-    response = {key: value for key, value in row.response.items() if key in known}
-    return {**response, "prompt": row.prompt, **given, "record": row.record, "place": file.records.place(row.number)}

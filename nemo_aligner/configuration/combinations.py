@@ -9,6 +9,7 @@ from nemo_aligner.algorithms.progress import check_sizes
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned, named
 from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.settings import check_multiple, check_needs
@@ -118,7 +119,7 @@ def _check_parallel_experts(model: DictConfig, run: RunSettings, of_replica: dic
     check_needs(
         (key, True, "an MoE model, but this one is dense", model.get("num_moe_experts")),
         (key, True, "mcore_distributed_optim or adamw as model.optim.name", not is_of_apex),
-        (f"{key} with {TP}", is_split, "model.sequence_parallel=True", ours.sequence_parallel),
+        (f"{key} with {named(TP)}", is_split, "model.sequence_parallel=True", ours.sequence_parallel),
         (f"{key} in bf16", in_bf16, "model.megatron_amp_O2=True", ours.megatron_amp_O2),
     )
     check_multiple({"model.num_moe_experts": model.num_moe_experts}, {EP: size})
@@ -145,9 +146,9 @@ def _check_model(model: DictConfig, run: RunSettings) -> None:
         (f"{precision} on a CPU", in_bf16 and not on_gpu, "model.megatron_amp_O2=True", ours.megatron_amp_O2),
         # Transformer Engine's causal attention reads no mask
         ("model.data.reset_attention_mask", ours.data.reset_attention_mask, "transformer_engine=False", not uses_te),
-        ("model.sequence_parallel=True", ours.sequence_parallel, f"{TP} of 2 or more", num_ranks > 1),
+        ("model.sequence_parallel=True", ours.sequence_parallel, f"{named(TP)} of 2 or more", num_ranks > 1),
         # otherwise Megatron takes the gradient norm of one part of the model
-        (f"{TP}={num_ranks}", num_ranks > 1, "model.perform_initialization=True", is_initialized),
+        (assigned(TP, num_ranks), num_ranks > 1, "model.perform_initialization=True", is_initialized),
         (VPP, is_virtual, f"{PP} of 2 or more", num_stages > 1),
         (f"{VPP} with {precision}", is_virtual and in_bf16, "model.megatron_amp_O2=True", ours.megatron_amp_O2),
         # otherwise activations and gradients are confused

@@ -16,7 +16,6 @@ from omegaconf import DictConfig, OmegaConf, errors
 from nemo_aligner.configuration.interpolations import protect_escapes, register_resolvers
 from nemo_aligner.configuration.typed_text import check_backslashes, check_overrides, read_escapes
 from nemo_aligner.errors import ConfigError, one_line
-from nemo_aligner.flag_names import with_flags
 from nemo_aligner.settings import leaves
 
 OF_THE_USER = r"model\.rs\.rewards|model\.rs\.reward\.kwargs|reward\.kwargs"
@@ -30,7 +29,7 @@ def exit_on_config_error():
     try:
         yield
     except ConfigError as error:
-        print(with_flags(f"error: {error}"), file=sys.stderr)
+        print(f"error: {error}", file=sys.stderr)
         sys.exit(error.exit_code)
     except yaml.YAMLError as error:  # it names the file, if it was read from one
         place, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None)
@@ -170,10 +169,3 @@ def mapping(option: str, text: str | None) -> dict:
     if not isinstance(value, dict):
         raise ConfigError(f"{option}={text!r} is not a YAML mapping, such as '{{name: value}}'")
     return value
-
-
-def reward_kwargs(texts: Sequence[str], num_rewards: int) -> list[dict]:
-    """The values of `--kwargs`, one mapping for each `--reward`."""
-    if len(texts) > num_rewards:
-        raise ConfigError(f"got {len(texts)} --kwargs for {num_rewards} --reward; give at most one for each, in order")
-    return [mapping("--kwargs", text) for text in texts] + [{} for _ in range(num_rewards - len(texts))]

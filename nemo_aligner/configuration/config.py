@@ -7,8 +7,9 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.checkpoint.archive import KEY
 from nemo_aligner.configuration.config_checks import check_rs_config
-from nemo_aligner.configuration.continuing import continue_settings
+from nemo_aligner.configuration.continuing import draft_of_script, resume
 from nemo_aligner.configuration.interpolations import resolve_interpolations
+from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.configuration.typed_text import read_escapes
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
@@ -26,6 +27,10 @@ class RunConfig:
 
     settings: RunSettings
     values: DictConfig
+
+    @property
+    def scoring(self) -> Scoring:
+        return Scoring.of(self.values)
 
     def for_nemo(self) -> DictConfig:
         """A writable copy, as NeMo edits the config that it is given."""
@@ -54,7 +59,7 @@ def resolve_config(given: DictConfig, stored: DictConfig | None = None) -> RunCo
 
 def resolve_in_place(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
     """As `resolve_config`, for a script that has merged the model's config itself and goes on using `cfg`."""
-    continue_settings(cfg)
+    resume(draft_of_script(cfg))
     lower_rate_to_hold(cfg.model.optim)
     resolve_interpolations(cfg)
     read_escapes(cfg, "model.rs.sampling_params.end_strings")

@@ -22,6 +22,7 @@ from nemo_aligner.configuration.combinations import check_combinations
 from nemo_aligner.configuration.settings import MachineSettings, RunSettings, check_settings
 from nemo_aligner.data.nlp.data_files import check_prompt_files, count_split_prompts
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora_settings import check_peft
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, ScheduleSettings
@@ -89,7 +90,7 @@ def _warn_of_settings_without_effect(cfg: DictConfig, run: RunSettings) -> None:
         if value != limit:
             log.warning(
                 f"trainer.{key}={value} sets the length of the learning-rate schedule alone; the run ends by "
-                f"trainer.rs.{key}={limit}"
+                f"{assigned(f'trainer.rs.{key}', limit)}"
             )
     if run.model.rs.offload_adam_states and not kind_of(run.model.optim.name).is_distributed:
         log.info(f"model.rs.offload_adam_states=True does nothing with model.optim.name={run.model.optim.name}")
@@ -139,15 +140,16 @@ def check_machine(cfg: MachineSettings | DictConfig) -> None:
         )
     if environments.TorchElasticEnvironment.detect() and int(os.environ["LOCAL_WORLD_SIZE"]) != trainer.devices:
         raise ConfigError(
-            f"trainer.devices={trainer.devices} must be {os.environ['LOCAL_WORLD_SIZE']}, as many processes as "
-            "torchrun has started on this node (--nproc-per-node)"
+            f"{assigned('trainer.devices', trainer.devices)} must be {os.environ['LOCAL_WORLD_SIZE']}, as many "
+            "processes as torchrun has started on this node (--nproc-per-node)"
         )
     # Lightning takes the variables of SLURM's batch script for those of srun, and starts no processes of its own.
     num_tasks, num_ranks = int(os.environ.get("SLURM_NTASKS") or 1), trainer.devices * trainer.num_nodes
     is_task = environments.SLURMEnvironment.detect() and not environments.TorchElasticEnvironment.detect()
     if is_task and num_tasks != num_ranks:
         raise ConfigError(
-            f"trainer.devices={trainer.devices} and trainer.num_nodes={trainer.num_nodes} need {num_ranks} tasks, but "
+            f"{assigned('trainer.devices', trainer.devices)} and trainer.num_nodes={trainer.num_nodes} need "
+            f"{num_ranks} tasks, but "
             f"SLURM has {num_tasks}; ask for --ntasks-per-node={trainer.devices} and start the command with srun, or, "
             "if there is one node, with SLURM_JOB_NAME=bash before it"
         )
@@ -169,7 +171,9 @@ def _check_optimizer(cfg: DictConfig) -> None:
         # With constant steps, NeMo's cosine schedule is Megatron's, which rejects equal rates.
         must_differ = sched.name == "CosineAnnealing" and bool(sched.get("constant_steps"))
         if min_lr > optim.lr or (min_lr == optim.lr and must_differ):
-            raise ConfigError(f"model.optim.sched.min_lr={min_lr} must be less than model.optim.lr={optim.lr}")
+            raise ConfigError(
+                f"model.optim.sched.min_lr={min_lr} must be less than {assigned('model.optim.lr', optim.lr)}"
+            )
     in_bf16 = cfg.model.megatron_amp_O2 and "bf16" in str(cfg.trainer.precision)
     own, sent_as = torch.bfloat16 if in_bf16 else torch.float32, optim.get("param_sync_dtype")
     if optim.get("contiguous_param_buffer") and sent_as is not None and str_to_dtype(sent_as) != own:

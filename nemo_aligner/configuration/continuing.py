@@ -5,7 +5,7 @@ A default may be another one than it was when the run began, or the command may 
 
 import copy
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from hydra.core.hydra_config import HydraConfig
@@ -15,68 +15,70 @@ from omegaconf.errors import OmegaConfBaseException
 from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.configuration.command_line import CONFIGS
+from nemo_aligner.configuration.draft import Draft, Origin
 from nemo_aligner.configuration.resumed_rules import resumed_rules
 from nemo_aligner.configuration.run_settings import (
     ADD_REWARD,
     PRETRAINED,
     UNTRACKED_KEYS,
     is_rule,
-    with_implicit_settings,
 )
 from nemo_aligner.configuration.stored_code import check_stored_setting
+from nemo_aligner.legacy.run_settings import with_implicit_settings
 from nemo_aligner.log import log
+from nemo_aligner.rewards.reasoning_view import UNDECIDED
 from nemo_aligner.settings import leaves
 
 # The length of a schedule follows from that of the run.
 _OF_EACH_START = {PRETRAINED, NUM_PROMPTS, "model.optim.sched.max_steps", *UNTRACKED_KEYS}
 # Whoever gives one of these says where all rewards come from.
 _REWARDS = ("model.rs.reward.target", "model.rs.rewards", "remote_rm")
+_AS_BEFORE = "as in the resumed run"
 
 
-def continue_settings(cfg: DictConfig, given: Sequence[str] | None = None) -> list[str]:
-    """Set what determines a run's results, and is not given, as the checkpoint has it that `cfg` resumes from.
+def resume(draft: Draft, own_keys: Sequence[str] = ()) -> list[str]:
+    """Set what determines a run's results, and is not given, as the checkpoint has it that the draft resumes from.
 
     Call it before interpolations are resolved: one that the checkpoint's value fits stays, so that it follows settings
     that are given.
 
     Args:
-        cfg: the whole configuration, changed in place.
-        given: keys and sections that the user has set. None asks Hydra; without it, all of `cfg` counts as given.
+        own_keys: keys and sections that never come from the checkpoint.
 
     Returns:
-        The keys that the checkpoint has set.
+        The keys that the checkpoint has changed, apart from the rules.
     """
-    if given is None and _is_weight_overridden() and OmegaConf.select(cfg, ADD_REWARD) is None:
-        _set(cfg, ADD_REWARD, True)
-    given = _given_to_hydra() if given is None else given
-    checkpoint = checkpoint_to_resume(cfg)
+    checkpoint = checkpoint_to_resume(draft.values)
     if checkpoint is None:
         return []
-    changed = [] if given is None else _continue_unless_given(cfg, given, checkpoint)
-    for key, value in resumed_rules(cfg, checkpoint).items():
+    stored = read_run_state(checkpoint).get("settings")
+    if stored is None:
+        return []
+    changed = _take_stored(draft, own_keys, with_implicit_settings(stored), checkpoint)
+    for key, value in resumed_rules(draft.values, stored, checkpoint).items():
         check_stored_setting(key, value, checkpoint)
-        _set(cfg, key, value)
+        # A new run from the saved config decides these rules again.
+        origin = Origin.AUTOMATIC if is_rule(key) and value not in UNDECIDED else Origin.RESUMED
+        draft.overwrite(key, value, origin, _AS_BEFORE)
     return changed
 
 
-def _continue_unless_given(cfg: DictConfig, given: Sequence[str], checkpoint: Path) -> list[str]:
-    stored = with_implicit_settings(read_run_state(checkpoint).get("settings") or {})
-    if any(key.startswith(_REWARDS) for key in given):
-        given = [*given, "model.rs.reward", "model.rs.rewards"]
-    sections = tuple(f"{key}." for key in given)
+def _take_stored(draft: Draft, own_keys: Sequence[str], stored: dict, checkpoint: Path) -> list[str]:
+    if any(key.startswith(_REWARDS) for key in (*draft.given_keys, *own_keys)):
+        own_keys = [*own_keys, "model.rs.reward", "model.rs.rewards"]
+    cfg, sections = draft.values, tuple(f"{key}." for key in own_keys)
     wanted = {key: value for key, value in stored.items() if key not in _OF_EACH_START and not is_rule(key)}
-    as_it_was = copy.deepcopy(cfg)
+    open_keys = [key for key in wanted if not (draft.is_given(key) or f"{key}.".startswith(sections))]
+    if not open_keys:
+        return []
+    as_it_was, changed = copy.deepcopy(cfg), []
     for key, value in wanted.items():
         if not _is_interpolation(cfg, key):
-            _set(as_it_was, key, value)
-    changed = []
-    for key, value in wanted.items():
-        if (
-            not f"{key}.".startswith(sections)
-            and _value(as_it_was if _is_interpolation(cfg, key) else cfg, key) != value
-        ):
-            check_stored_setting(key, value, checkpoint)
-            _set(cfg, key, value)
+            OmegaConf.update(as_it_was, key, value, merge=False, force_add=True)
+    for key in open_keys:
+        if _value(as_it_was if _is_interpolation(cfg, key) else cfg, key) != wanted[key]:
+            check_stored_setting(key, wanted[key], checkpoint)
+            draft.set(key, wanted[key], Origin.RESUMED, _AS_BEFORE)
             changed.append(key)
     if changed:
         values = ", ".join(f"{key}={wanted[key]}" for key in changed)
@@ -84,23 +86,25 @@ def _continue_unless_given(cfg: DictConfig, given: Sequence[str], checkpoint: Pa
     return changed
 
 
-def _is_weight_overridden() -> bool:
-    """Whether a script's command line has the environment's weight; a copy of the default config has it, too."""
-    overrides = HydraConfig.get().overrides.task if HydraConfig.initialized() else ()
-    return any(override.lstrip("+").startswith("model.rs.environment.reward_weight=") for override in overrides)
-
-
-def _given_to_hydra() -> list[str] | None:
-    """Keys of the command line's overrides, and of a configuration file that is not one of this library's."""
+def draft_of_script(cfg: DictConfig) -> Draft:
+    """A draft that changes `cfg` in place, with the origins that Hydra knows. Without Hydra, all of `cfg` is given."""
+    draft = Draft(cfg)
     if not HydraConfig.initialized():
-        return None
+        draft.mark([""], Origin.FILE)
+        return draft
     hydra = HydraConfig.get()
-    keys = [override.lstrip("+~").partition("=")[0] for override in hydra.overrides.task]
     for source in hydra.runtime.config_sources:
         path = Path(source.path, f"{hydra.job.config_name}.yaml".replace(".yaml.yaml", ".yaml"))
         if source.provider == "main" and path.is_file() and not _is_ours(path):
-            keys += _keys(OmegaConf.to_container(OmegaConf.load(path), resolve=False))
-    return keys
+            draft.mark((key for key, _ in leaves(OmegaConf.to_container(OmegaConf.load(path)))), Origin.FILE)
+    draft.mark((override.lstrip("+~").partition("=")[0] for override in hydra.overrides.task), Origin.COMMAND_LINE)
+    # Only on the command line, as a copy of the default config has the weight too.
+    has_weight = any(
+        each.lstrip("+").startswith("model.rs.environment.reward_weight=") for each in hydra.overrides.task
+    )
+    if has_weight and draft[ADD_REWARD] is None:
+        draft.overwrite(ADD_REWARD, True, Origin.IMPLIED)
+    return draft
 
 
 def _is_ours(path: Path) -> bool:
@@ -108,13 +112,9 @@ def _is_ours(path: Path) -> bool:
     return ours.is_file() and ours.read_bytes() == path.read_bytes()
 
 
-def _keys(content: dict) -> Iterable[str]:
-    return (key for key, _ in leaves(content))
-
-
 def checkpoint_to_resume(cfg: DictConfig) -> Path | None:
     """As NeMo's exp_manager will choose it."""
-    manager, newest = cfg.get("exp_manager") or {}, None
+    manager, newest = cfg.get("exp_manager") or DictConfig({}), None
     if manager.get("resume_if_exists"):
         folder = OmegaConf.select(manager, "checkpoint_callback_params.dirpath")
         newest = newest_complete_checkpoint(folder or _log_dir(manager) / "checkpoints", settles=False)
@@ -132,7 +132,7 @@ def _log_dir(manager: DictConfig) -> Path:
 def _is_interpolation(cfg: DictConfig, key: str) -> bool:
     section, _, name = key.rpartition(".")
     holder = _value(cfg, section)
-    return OmegaConf.is_dict(holder) and name in holder and OmegaConf.is_interpolation(holder, name)
+    return isinstance(holder, DictConfig) and name in holder and OmegaConf.is_interpolation(holder, name)
 
 
 def _value(cfg: DictConfig, key: str) -> object:
@@ -142,7 +142,3 @@ def _value(cfg: DictConfig, key: str) -> object:
         return OmegaConf.to_container(value, resolve=True) if OmegaConf.is_list(value) else value
     except OmegaConfBaseException:  # what it refers to is not set
         return None
-
-
-def _set(cfg: DictConfig, key: str, value: object) -> None:
-    OmegaConf.update(cfg, key, value, merge=False, force_add=True)

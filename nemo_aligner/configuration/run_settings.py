@@ -10,6 +10,8 @@ from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned, run_folder_setting
+from nemo_aligner.legacy.run_settings import LEGACY_READING, unknown_settings, with_implicit_settings
 from nemo_aligner.log import log
 from nemo_aligner.models.settings import (
     DISTRIBUTED_OPTIMIZER_KEYS,
@@ -31,10 +33,6 @@ TRACKED_KEYS = (
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.
 UNTRACKED_KEYS = {f"model.optim.{key}" for key in DISTRIBUTED_OPTIMIZER_KEYS if key != "grad_sync_dtype"}
-# Version 0.1.0 had these settings, but did not store them.
-NOT_STORED_BEFORE = {*(f"trainer.{key}" for key in TRACKED_TRAINER_KEYS), *(f"model.{key}" for key in DROPOUTS)}
-SYSTEM_COLUMN = "model.data.system_column"
-LEGACY_READING = "model.data.legacy_reading"
 _ENVIRONMENT = "model.rs.environment"
 _REWARD_WEIGHT = f"{_ENVIRONMENT}.reward_weight"
 ADD_REWARD = f"{_ENVIRONMENT}.add_reward"
@@ -77,27 +75,14 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
             plain = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
             settings.update(leaves(plain, f"model.{key}"))
     settings["model.peft.peft_scheme"] = settings["model.peft.peft_scheme"] or "none"
-    settings[LEGACY_READING] = bool(settings.get(LEGACY_READING))  # its absence marks a run from before 0.7.0
-    if settings.get(f"{_ENVIRONMENT}.target"):  # its absence marks a run of version 0.3.0
+    # These two are always stored, as `legacy/run_settings.py` tells earlier releases by their absence.
+    settings[LEGACY_READING] = bool(settings.get(LEGACY_READING))
+    if settings.get(f"{_ENVIRONMENT}.target"):
         settings.setdefault(_REWARD_WEIGHT, _DEFAULTS[_REWARD_WEIGHT])
     targets = settings.get(TARGET_MODULES)
     if targets is not None:
         settings[TARGET_MODULES] = sorted({module for target in targets for module in TARGETS[target]})
     return {key: value for key, value in settings.items() if ".remote_rm." not in key}
-
-
-def with_implicit_settings(stored: dict) -> dict:
-    """A checkpoint's settings, and those that its release had no key for.
-
-    Until version 0.2.0, the last that did not store the precision, a column `system` was ordinary data. Version 0.3.0,
-    whose environment section has no weight, did not add `get_reward` to the reward.
-    """
-    implicit: dict[str, object] = {}
-    if stored and "trainer.precision" not in stored:
-        implicit[SYSTEM_COLUMN] = False
-    if stored.get(f"{_ENVIRONMENT}.target") and f"{_ENVIRONMENT}.num_at_once" in stored:
-        implicit[_REWARD_WEIGHT] = 0.0
-    return {**implicit, **stored}
 
 
 def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
@@ -118,9 +103,8 @@ def _is_reward_rule(key: str) -> bool:
 
 def changed_settings(stored: dict, own: dict) -> list[str]:
     """The keys that differ between a checkpoint's settings and this run's, both from `tracked_settings`."""
-    # Version 0.1.0 had fewer settings, and stored none that was null.
     as_it_was, as_it_is = {**_DEFAULTS, **with_implicit_settings(stored)}, {**_DEFAULTS, **own}
-    not_compared = UNTRACKED_KEYS | ({*NOT_STORED_BEFORE, SYSTEM_COLUMN} - stored.keys())
+    not_compared = UNTRACKED_KEYS | unknown_settings(stored)
     not_compared |= {
         key for key in filter(is_rule, {**stored, **own}) if stored.get(key) in UNDECIDED or own.get(key) in UNDECIDED
     }
@@ -136,16 +120,16 @@ def _has_no_schedule(settings: dict) -> bool:
 
 
 def changes_in_words(keys: list[str], stored: dict, own: dict) -> str:
-    return ", ".join(f"{key}={own.get(key)} (was {stored.get(key)})" for key in keys)
+    return ", ".join(f"{assigned(key, own.get(key))} (was {stored.get(key)})" for key in keys)
 
 
 def check_immutable(stored: dict, own: dict, ckpt_path: str | Path) -> None:
     """Raise ConfigError if a checkpoint with the `stored` settings cannot be continued with this run's."""
     for key in (key for key in changed_settings(stored, own) if key in IMMUTABLE_KEYS):
         raise ConfigError(
-            f"{key}={own.get(key)}: the checkpoint to resume from was made with {stored.get(key)} and cannot be "
-            f"continued with another; set it back, or start anew in another folder (--run, or "
-            f"exp_manager.explicit_log_dir) ({ckpt_path})"
+            f"{assigned(key, own.get(key))}: the checkpoint to resume from was made with {stored.get(key)} and cannot "
+            f"be continued with another; set it back, or start anew in another folder ({run_folder_setting()}) "
+            f"({ckpt_path})"
         )
 
 

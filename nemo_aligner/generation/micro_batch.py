@@ -21,6 +21,7 @@ from megatron.core import parallel_state
 
 from nemo_aligner.compat.torch import captured_collectives
 from nemo_aligner.distributed.out_of_memory import Backoff, out_of_memory_error
+from nemo_aligner.flag_names import named
 from nemo_aligner.generation.attention import DecodeAttention, PrefillAttention
 from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size
 from nemo_aligner.generation.device_batch import DeviceBatch, Snapshot, advance_
@@ -288,8 +289,8 @@ class MicroBatch:
             if num_pages == pages_per_row + 1:
                 raise out_of_memory_error(
                     f"rollouts: no memory for keys and values of a single row of {capacity} tokens and its prompt, "
-                    f"{(num_pages + 1) * bytes_per_page / 2**20:.0f} MiB; lower model.rs.length_params.max_length or "
-                    "raise model.tensor_model_parallel_size"
+                    f"{(num_pages + 1) * bytes_per_page / 2**20:.0f} MiB; lower "
+                    f"{named('model.rs.length_params.max_length')} or raise {named('model.tensor_model_parallel_size')}"
                 )
             num_pages = max(num_pages // 2, pages_per_row + 1)
         self._cache, self._last_made, self._is_limited = made, (request, num_pages), num_pages < wanted

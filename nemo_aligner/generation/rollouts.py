@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from nemo_aligner.distributed.out_of_memory import Backoff
+from nemo_aligner.flag_names import named
 from nemo_aligner.generation.conversations import ConversationStream
 from nemo_aligner.generation.ends import EndStrings, end_strings_of
 from nemo_aligner.generation.engine import OUT_OF_MEMORY_WARNING, Engine
@@ -110,7 +111,8 @@ class RolloutGenerator:
         shown = text if len(text) <= _SHOWN_CHARACTERS else text[:_SHOWN_CHARACTERS] + "..."
         return (
             f"rollouts: the logits of token {error.num_generated + 1} of a response to {shown!r} are NaN or infinite: "
-            "the weights have probably become so; begin again from an earlier checkpoint with a lower model.optim.lr"
+            "the weights have probably become so; begin again from an earlier checkpoint with a lower "
+            f"{named('model.optim.lr')}"
         )
 
     def has_engine(self) -> bool:

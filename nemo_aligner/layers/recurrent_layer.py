@@ -9,6 +9,7 @@ import torch
 from megatron.core.tensor_parallel.layers import ColumnParallelLinear, RowParallelLinear
 from megatron.core.transformer.transformer_config import TransformerConfig
 
+from nemo_aligner.flag_names import assigned
 from nemo_aligner.layers.adapters import with_adapter
 from nemo_aligner.layers.packed_attention import PackedSequences
 from nemo_aligner.layers.recurrence import GatedDeltaNet, Mamba2, Recurrence, StateSpec
@@ -28,8 +29,8 @@ def state_spec(config: TransformerConfig) -> StateSpec | None:
         return None
     if sizes["num_groups"] % num_ranks:
         raise ValueError(
-            f"model.tensor_model_parallel_size={num_ranks} must divide the {sizes['num_groups']} groups of heads in "
-            "the model's recurrent layers"
+            f"{assigned('model.tensor_model_parallel_size', num_ranks)} must divide the {sizes['num_groups']} groups "
+            "of heads in the model's recurrent layers"
         )
     num_groups, num_heads = sizes["num_groups"] // num_ranks, sizes["num_heads"] // num_ranks
     return StateSpec(num_groups, num_heads, sizes["key_dim"], sizes["value_dim"], sizes["conv_size"])

@@ -17,7 +17,7 @@ from nemo_aligner import convert
 from nemo_aligner.loading.converting import convert_apart
 from nemo_aligner.package_info import __version__
 from nemo_aligner.storage.checksums import checksums
-from nemo_aligner.storage.outputs import write_atomically
+from nemo_aligner.stored_files import write_atomically
 
 MAX_MODELS = 4
 # A conversion needs two copies at its peak, and float32 doubles the size of most published weights.

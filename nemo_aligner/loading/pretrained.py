@@ -13,6 +13,7 @@ from nemo_aligner.checkpoint.archive import CONFIG_FILE, check_archive
 from nemo_aligner.convert.hub import check_given, has_weights, local_model
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.legacy.run_folder import converted_model
 from nemo_aligner.loading.model_cache import cache_entry, convert_cached
 from nemo_aligner.log import log
 from nemo_aligner.storage.run_folder import kept_for
@@ -136,8 +137,7 @@ def is_same_model(first: str, second: str, run: Path) -> bool:
 
 def _kept_archive(model: str | Path, run: Path) -> Path:
     folder = kept_for(run)
-    of_earlier_run = folder / f"{Path(model).stem}.nemo"  # version 0.1 gave this name; the run resumes with it
-    if of_earlier_run.exists():
+    if (of_earlier_run := converted_model(model, folder)) is not None:
         return of_earlier_run
     of_local = folder / f"{Path(model).resolve().relative_to('/')}.nemo"
     is_local = Path(model).exists() or Path(model).is_absolute() or of_local.exists()

@@ -44,9 +44,8 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
     Raises:
         ConfigError: one line, if it is damaged, or the model that its run began with is gone.
     """
-    began_with = beginning_of(checkpoint)
-    write_archive(checkpoint, archive, like=began_with)
-    if holds_adapters(archive):
+    began_with, has_adapters = _unmerged(checkpoint, archive)
+    if has_adapters:
         with tempfile.TemporaryDirectory(dir=archive.parent) as folder:
             merged = Path(folder) / "merged"
             nemo_to_hf.export(began_with, merged, "32", archive)
@@ -57,11 +56,17 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
 @contextlib.contextmanager
 def base_and_adapters(checkpoint: Path) -> Iterator[tuple[Path, Path | None]]:
     """Context manager: a checkpoint as an archive and None, or as the archives of its base model and its adapters."""
-    began_with = beginning_of(checkpoint)
     with tempfile.TemporaryDirectory() as folder:
         with waiting(f"converting {checkpoint}"):
-            write_archive(checkpoint, archive := Path(folder, "model.nemo"), like=began_with)
-        yield (began_with, archive) if holds_adapters(archive) else (archive, None)
+            began_with, has_adapters = _unmerged(checkpoint, archive := Path(folder, "model.nemo"))
+        yield (began_with, archive) if has_adapters else (archive, None)
+
+
+def _unmerged(checkpoint: Path, archive: Path) -> tuple[Path, bool]:
+    """Write the checkpoint's weights as an archive; returns its base model, and whether they are adapters."""
+    began_with = beginning_of(checkpoint)
+    write_archive(checkpoint, archive, like=began_with)
+    return began_with, holds_adapters(archive)
 
 
 def beginning_of(checkpoint: Path) -> Path:

@@ -9,10 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from omegaconf import DictConfig, OmegaConf
-
 from nemo_aligner.checkpoint.background_save import bytes_left_over
-from nemo_aligner.configuration.combinations import uses_transformer_engine
 from nemo_aligner.device import gpu_memory
 from nemo_aligner.generation.pacing import BYTES_PER_LOGIT, PREFILL_STEP, concurrent_sequences
 from nemo_aligner.generation.sampling import FILTER_BYTES
@@ -26,6 +23,7 @@ from nemo_aligner.memory.model_size import (
     num_parameters,
     saved_per_token,
 )
+from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.optim.settings import kind_of
 
@@ -33,29 +31,10 @@ GIB = 2**30
 REST = 3 * GIB  # CUDA's context, kernels, and what a step needs for a moment
 # NCCL's buffers for one process group: 9 MiB for each direction of up to 32 channels.
 _PER_COMMUNICATOR = GIB // 2
-RESERVED, LONGEST_PROMPT = "model.rs.memory.reserved_gib", "model.rs.memory.longest_prompt"
-RECOMPUTED = {
-    "model.activations_checkpoint_granularity": "full", "model.activations_checkpoint_method": "uniform",
-    "model.activations_checkpoint_num_layers": 1,
-}  # fmt: skip
 # Bytes per parameter of weights and gradients, and of the optimizer's state.
 _IN_FLOAT32 = 4 + 4, 8
 _IN_BF16 = 2 + 4, 12  # float32 gradients, weights and two moments
 _OF_APEX = 2 + 2, 11  # 16 bits are enough to restore the weights from those in bf16
-_OF_THE_RUN = (
-    "optim", "tensor_model_parallel_size", "pipeline_model_parallel_size", "activations_checkpoint_granularity", "peft",
-    "expert_model_parallel_size",
-)  # fmt: skip
-_KL_PENALTY = "model.rs.selection.kl_penalty"
-# What the estimates read of a run's config.
-SIZING_KEYS = (
-    *(f"model.{key}" for key in _OF_THE_RUN if key != "optim"), "model.optim.name", "model.micro_batch_size",
-    "model.num_moe_experts", "model.data.seq_length", "model.rs.length_params.max_length", "model.rs.training",
-    "model.rs.loss_normalization", "model.rs.offload_adam_states", _KL_PENALTY, "trainer.precision",
-    "trainer.accelerator", "trainer.devices", "trainer.num_nodes", RESERVED, LONGEST_PROMPT,
-    "model.rs.sampling_params", "model.rs.generation.max_rows_in_flight", "model.rs.environment",
-    "model.data.data_impl", "model.transformer_engine", "model.own_layers",
-)  # fmt: skip
 
 
 @dataclass(frozen=True)
@@ -104,18 +83,19 @@ class RunMemory:
         return self.held + passing + (0 if streams else self.state) + REST + self.graphs + self.communication
 
 
-def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
-    """For the config of a model, as archives have it, and that of a run."""
-    own = {**model, **{key: cfg.model[key] for key in _OF_THE_RUN if key in cfg.model}}
-    in_bf16, optimizer = "bf16" in str(cfg.trainer.precision), kind_of(own["optim"]["name"])
+def memory_of_run(model: Mapping, run: Sizing) -> RunMemory:
+    """For the config of a model, as archives have it."""
+    own = run.over(model)
+    in_bf16, optimizer = run.in_bf16, kind_of(run.optimizer)
     weight = 2 if in_bf16 else 4
     held, state = (_OF_APEX if optimizer.stores_remainders else _IN_BF16) if in_bf16 else _IN_FLOAT32
     of_trained, in_checkpoint, num_adapted = held + state, weight + state, 0
-    if _has_adapters(own):  # their optimizer state is too small to be worth offloading, so it counts as held
-        held, state, num_adapted = weight, 0, num_in_adapters(own, _lora(own))
+    if run.has_lora:  # their optimizer state is too small to be worth offloading, so it counts as held
+        lora = {"target_modules": run.lora_targets, "adapter_dim": run.lora_rank, "layer_selection": run.lora_layers}
+        held, state, num_adapted = weight, 0, num_in_adapters(own, lora)
     tensor_size, num_stages = (own.get(f"{kind}_model_parallel_size") or 1 for kind in ("tensor", "pipeline"))
     shards = tensor_size * num_stages
-    num_replicas = cfg.trainer.devices * cfg.trainer.num_nodes // shards if optimizer.is_distributed else 1
+    num_replicas = run.num_ranks // shards if optimizer.is_distributed else 1
     whole, num_sharing = num_parameters(own), own.get("expert_model_parallel_size") or 1
     of_experts = num_in_experts(own) if num_sharing > 1 else 0
     of_rank = num_on_largest_rank(own, tensor_size, num_stages)
@@ -125,8 +105,8 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
     under_way = (
         own["hidden_size"] * (4 * mlp_inner(own) + 4 * (own.get("override_vocab_size") or 0) // 3) // tensor_size
     )
-    num_trained = num_adapted // shards if _has_adapters(own) else held_here
-    on_gpu, num_ranks = cfg.trainer.accelerator == "gpu", cfg.trainer.devices * cfg.trainer.num_nodes
+    num_trained = num_adapted // shards if run.has_lora else held_here
+    is_recomputed = own.get("activations_checkpoint_granularity") == "full"
     held_bytes = held * held_here + of_trained * num_adapted // shards
     return RunMemory(
         held=held_bytes,
@@ -134,12 +114,12 @@ def memory_of_run(model: Mapping, cfg: DictConfig) -> RunMemory:
         passing=min(state_here, state * under_way) if optimizer.saves_from_host else None,
         gathered=weight * of_experts // shards,
         # the first stage has a share of the layers, but as many micro-batches under way as there are stages
-        per_token=weight * saved_per_token(own, _is_fused(cfg), _is_recomputed(own)) // tensor_size,
-        checkpoint=in_checkpoint * (num_adapted if _has_adapters(own) else whole),
-        on_gpu=on_gpu,
-        graphs=_graph_pool(own, cfg, weight, held_bytes, shards) if on_gpu else 0,
-        communication=communication_bytes(num_ranks, tensor_size, num_stages, num_sharing) if on_gpu else 0,
-        reference=weight * num_trained if OmegaConf.select(cfg, _KL_PENALTY) else 0,
+        per_token=weight * saved_per_token(own, run.is_fused, is_recomputed) // tensor_size,
+        checkpoint=in_checkpoint * (num_adapted if run.has_lora else whole),
+        on_gpu=run.on_gpu,
+        graphs=_graph_pool(own, run, weight, held_bytes, shards) if run.on_gpu else 0,
+        communication=communication_bytes(run.num_ranks, tensor_size, num_stages, num_sharing) if run.on_gpu else 0,
+        reference=weight * num_trained if run.kl_penalty else 0,
     )
 
 
@@ -150,73 +130,55 @@ def communication_bytes(num_ranks: int, tensor_size: int, num_stages: int, num_s
     return _PER_COMMUNICATOR * sum(size > 1 for size in sizes)
 
 
-def _graph_pool(model: Mapping, cfg: DictConfig, weight_bytes: int, held: int, shards: int) -> int:
+def _graph_pool(model: Mapping, run: Sizing, weight_bytes: int, held: int, shards: int) -> int:
     """For as many sequences as the engine runs with the shortest prompts, beside `held` bytes on each GPU."""
-    params = cfg.model.rs.sampling_params
-    is_filtered = params.use_greedy or params.top_k or 0 < params.top_p < 1 or params.repetition_penalty != 1
+    params = run.sampling
+    is_filtered = (
+        params["use_greedy"] or params["top_k"] or 0 < params["top_p"] < 1 or params["repetition_penalty"] != 1
+    )
     of_logits = (model.get("override_vocab_size") or 0) * (BYTES_PER_LOGIT if is_filtered else 2 * weight_bytes)
     of_layer = 2 * weight_bytes * (mlp_inner(model) + 4 * model["hidden_size"])
     per_token, of_state = cache_sizes(model)
-    of_sequence = weight_bytes * per_token * (PREFILL_STEP + cfg.model.rs.length_params.max_length) + 4 * of_state
-    free, num_logits = max(0, memory_there(cfg) - held), model.get("override_vocab_size") or 1
-    num_rows = OmegaConf.select(cfg, "model.rs.generation.max_rows_in_flight")
-    num_rows = num_rows or concurrent_sequences(free, of_sequence // shards, num_logits)
+    of_sequence = weight_bytes * per_token * (PREFILL_STEP + run.max_length) + 4 * of_state
+    free, num_logits = max(0, memory_there(run) - held), model.get("override_vocab_size") or 1
+    num_rows = run.max_rows_in_flight or concurrent_sequences(free, of_sequence // shards, num_logits)
     return num_rows * (of_logits + of_layer) + (FILTER_BYTES if is_filtered else 0)
 
 
-def longest_sequence(cfg: DictConfig) -> int:
+def longest_sequence(run: Sizing) -> int:
     """Tokens. Unless that is known, prompts count as no longer than responses, and tool results as empty."""
-    max_length, prompt = cfg.model.rs.length_params.max_length, OmegaConf.select(cfg, LONGEST_PROMPT)
-    tools, response = OmegaConf.select(cfg, "model.rs.environment") or {}, max_length
-    if prompt and cfg.model.data.data_impl == "rollouts":
+    max_length, prompt = run.max_length, run.longest_prompt
+    tools, response = run.environment or {}, max_length
+    if prompt and run.data_impl == "rollouts":
         response = 0
     elif tools.get("target") or tools.get("tools"):
         response = tools.get("max_tokens") or (tools.get("max_turns") or 1) * max_length
-    return min(cfg.model.data.seq_length, (prompt or max_length) + response)
+    return min(run.seq_length, (prompt or max_length) + response)
 
 
-def tokens_at_a_time(cfg: DictConfig) -> int:
+def tokens_at_a_time(run: Sizing) -> int:
     """Of the longest packs."""
-    num_rows = cfg.model.micro_batch_size * (2 if _is_fused(cfg) and not cfg.model.get("num_moe_experts") else 1)
-    return cfg.model.rs.training.max_tokens_per_pack or num_rows * longest_sequence(cfg)
+    num_rows = run.micro_batch_size * (2 if run.is_fused and not run.num_experts else 1)
+    return run.tokens_per_pack or num_rows * longest_sequence(run)
 
 
-def _has_adapters(model: Mapping) -> bool:
-    return (model.get("peft") or {}).get("peft_scheme") == "lora"
-
-
-def _lora(model: Mapping) -> Mapping:
-    return (model["peft"].get("lora_tuning") or {}) if _has_adapters(model) else {}
-
-
-def _is_fused(cfg: DictConfig) -> bool:
-    has_nemo_layers = cfg.trainer.accelerator == "gpu" and uses_transformer_engine(cfg.model)
-    return not (has_nemo_layers or _lora(cfg.model).get("adapter_dropout"))
-
-
-def _is_recomputed(model: Mapping) -> bool:
-    return model.get("activations_checkpoint_granularity") == "full"
-
-
-def memory_there(cfg: DictConfig) -> int:
+def memory_there(run: Sizing) -> int:
     """Bytes that each process has: those of its GPU that are not reserved, or its share of the machine's."""
-    if cfg.trainer.accelerator == "gpu":
-        return max(0, gpu_memory(0) - int((OmegaConf.select(cfg, RESERVED) or 0) * GIB))
-    return host_memory() // cfg.trainer.devices
+    if run.on_gpu:
+        return max(0, gpu_memory(0) - int((run.reserved_gib or 0) * GIB))
+    return host_memory() // run.devices
 
 
-def on_host(needed: RunMemory, cfg: DictConfig) -> int:
+def on_host(needed: RunMemory, run: Sizing) -> int:
     """Bytes of a machine's memory for the state and the reference weights of all its GPUs."""
-    offloads = needed.on_gpu and cfg.model.rs.offload_adam_states and kind_of(cfg.model.optim.name).is_distributed
-    return (needed.state * offloads + needed.reference * needed.on_gpu) * cfg.trainer.devices
+    offloads = needed.on_gpu and run.offloads and kind_of(run.optimizer).is_distributed
+    return (needed.state * offloads + needed.reference * needed.on_gpu) * run.devices
 
 
-def check_disk(cfg: DictConfig, needed: RunMemory) -> None:
+def check_disk(folder: Path, needed: RunMemory) -> None:
     """Warn if the run's checkpoints will not fit."""
-    folder = Path(cfg.exp_manager.get("explicit_log_dir") or cfg.exp_manager.get("exp_dir") or ".").absolute()
+    folder = folder.absolute()
     free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
-    if not cfg.exp_manager.create_checkpoint_callback:
-        return
     free += bytes_left_over(folder / "checkpoints")
     takes = f"a checkpoint takes {needed.checkpoint / GIB:.0f} GiB, and there are {free / GIB:.0f} for {folder}"
     if free < needed.checkpoint:

@@ -16,7 +16,8 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process, started_layout
 from nemo_aligner.loading.pretrained_config import config_and_tokenizer
 from nemo_aligner.log import warn_once
-from nemo_aligner.memory.estimates import GIB, LONGEST_PROMPT
+from nemo_aligner.memory.estimates import GIB
+from nemo_aligner.memory.sizing import LONGEST_PROMPT
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rewards.graders.classifier import BATCH_TOKENS, RewardModel
 from nemo_aligner.rewards.model_loading import RewardModelFiles

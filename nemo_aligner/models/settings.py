@@ -211,3 +211,8 @@ class ModelSettings(OpenSection):
     data: DataSettings = Field(description="dataset settings")
     optim: OptimizerSettings = Field(description="optimizer settings")
     peft: PeftSettings | None = None
+
+
+def has_adapters(model: ModelSettings) -> bool:
+    """Whether LoRA adapters are trained instead of all weights."""
+    return model.peft is not None and getattr(model.peft, "peft_scheme", None) == "lora"

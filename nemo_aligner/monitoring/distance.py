@@ -8,6 +8,7 @@ import torch
 from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.log import log
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.stored_files import FORMAT_KEY, check_format
 from nemo_aligner.tensors import save_whole
 
 
@@ -60,7 +61,9 @@ class StartingPoint:
         if self._path is not None and torch.distributed.get_rank() == 0 and self._path.exists():
             try:
                 kept = torch.load(self._path, weights_only=True)
+                check_format(kept.pop(FORMAT_KEY, 0), 1, self._path)
             except Exception as error:  # whatever a damaged file raises
+                kept = None
                 log.warning(
                     f"{self._path} could not be read ({type(error).__name__}); KL divergence is measured from this step"
                 )
@@ -72,6 +75,6 @@ class StartingPoint:
         if self._path is None or torch.distributed.get_rank() != 0:
             return
         try:
-            save_whole(kept, self._path)
+            save_whole({**kept, FORMAT_KEY: 1}, self._path)
         except (OSError, RuntimeError) as error:  # RuntimeError: torch could not finish the zip file
             log.warning(f"{self._path} could not be written; a resumed run measures KL from its own start: {error}")

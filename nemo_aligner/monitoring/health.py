@@ -4,6 +4,7 @@ import math
 
 import pandas as pd
 
+from nemo_aligner.flag_names import named
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.monitoring.rollout_metrics import EQUAL
 
@@ -109,5 +110,5 @@ class HealthWatch:
         ]
         log.warning(
             f"the policy has collapsed: since step {began + 1}, train_rollouts/{', '.join(changes)}; start a new "
-            "run with a lower model.optim.lr, from the original model or a checkpoint before the collapse"
+            f"run with a lower {named('model.optim.lr')}, from the original model or a checkpoint before the collapse"
         )

@@ -7,6 +7,7 @@ import pandas as pd
 import torch
 from typing_extensions import Self
 
+from nemo_aligner.flag_names import assigned
 from nemo_aligner.log import log
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.report.best_step import difference
@@ -128,10 +129,12 @@ class HeldOutWatch:
 def _likely_cause(best: Validation, now: Validation, num_passes: float, lr: float) -> str:
     if now.finished < best.finished - 0.1:
         change = f"{1 - best.finished:.0%} of the responses were truncated then, {1 - now.finished:.0%} are now"
-        return f"a learning rate that is too high (model.optim.lr={lr:g}), as {change}"
+        return f"a learning rate that is too high ({assigned('model.optim.lr', format(lr, 'g'))}), as {change}"
     if now.entropy < best.entropy / 2:
         change = f"its entropy has fallen from {best.entropy:.2f} to {now.entropy:.2f}"
-        return f"it repeats itself, as {change}; lower model.optim.lr={lr:g}, or take fewer steps"
+        return (
+            f"it repeats itself, as {change}; lower {assigned('model.optim.lr', format(lr, 'g'))}, or take fewer steps"
+        )
     if num_passes >= 2:
         return f"too few prompts, as it has been trained {num_passes:.0f} times on each; add some, or take fewer steps"
-    return f"a learning rate that is too high (model.optim.lr={lr:g})"
+    return f"a learning rate that is too high ({assigned('model.optim.lr', format(lr, 'g'))})"

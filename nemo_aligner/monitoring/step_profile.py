@@ -9,6 +9,7 @@ import torch
 
 from nemo_aligner import device
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import named
 from nemo_aligner.log import log
 from nemo_aligner.monitoring.step_clock import OTHER, phase_table
 
@@ -72,7 +73,8 @@ class StepProfile:
         if path.stat().st_size > MAX_TRACE_BYTES:
             log.warning(
                 f"{path.name} would have {path.stat().st_size / 1e6:.0f} MB and is not kept; lower "
-                "model.rs.num_rollout_samples or model.rs.length_params.max_length for a trace that can be read"
+                f"{named('model.rs.num_rollout_samples')} or {named('model.rs.length_params.max_length')} for a trace "
+                "that can be read"
             )
             path.unlink()
 

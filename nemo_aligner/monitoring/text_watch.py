@@ -1,6 +1,5 @@
 """How a run's responses change in length and variety, and a warning when they degenerate while the reward rises."""
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -13,6 +12,7 @@ from megatron.core import parallel_state
 from nemo_aligner.log import log
 from nemo_aligner.report.scores import SURE
 from nemo_aligner.rollout import Rollout
+from nemo_aligner.stored_files import read_record, write_record
 
 # The share of repeated pairs grows with the amount of text, so that is bounded. Loops show at the end of a response.
 _MOST_RESPONSES, _LAST_TOKENS = 128, 64
@@ -119,13 +119,13 @@ class TextWatch:
         if self._path is None or torch.distributed.get_rank() != 0:
             return now
         try:
-            if (first := StepText(**json.loads(self._path.read_text()))).step < now.step:
+            if (first := StepText(**read_record(self._path))).step < now.step:
                 return first
         except (OSError, ValueError, TypeError):
-            pass  # a new run, one of an earlier version, or a write that did not finish
+            pass  # there is no such file yet, or it cannot be used
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            self._path.write_text(json.dumps(asdict(now)))
+            write_record(self._path, asdict(now))
         except OSError as error:
             log.warning(f"{self._path} could not be written; a resumed run compares with its own first step: {error}")
         return now

@@ -22,7 +22,7 @@ from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
-from nemo_aligner.offline.scorer import running_rewards, sources_of
+from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.work_folder import WorkFolder
@@ -60,7 +60,7 @@ class Job(contextlib.ExitStack):
     def __init__(self, settings: OfflineSettings, models: Sequence[str], rules: JobRules):
         super().__init__()
         self._layouts: dict[str, tuple[int, int]] = {}  # of the local models; the first process plans them
-        self._may_drop_options = rules.version == "0.4"
+        self._may_drop_options = rules.of_release.drops_options
         settings = replace(settings, form=rules.reading(settings.form))
         self.settings, self._local_models = settings, [model for model in models if not is_endpoint(model)]
         has_endpoint, needed = any(map(is_endpoint, models)), "an endpoint as the model"
@@ -170,9 +170,7 @@ class Job(contextlib.ExitStack):
         longest = reserved = 0
         if torch.cuda.device_count() > 0:
             longest = longest_prompt(self.prompts.files, model, config.encoder_seq_length) or 0
-            num_workers = settings.rewards.num_workers or 1
-            sources = [replace(each, num_workers=num_workers) for each in sources_of(settings.rewards).values()]
-            reserved = max(reward_model_bytes(sources), used_by_others())
+            reserved = max(reward_model_bytes(settings.rewards.sources.values()), used_by_others())
         return parallel_sizes(config, settings.resources, settings.sampling.max_length, longest, reserved)
 
     def check(self, model: str, folder: Path) -> None:

@@ -1,15 +1,16 @@
 """How a resumed job reads its rows, what its rewards see, and the weight of `get_reward`: as when it began."""
 
-import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.legacy.jobs import RULES_OF, ReleaseRules, rules_today, version_of_jobs
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.work_folder import JOB
 from nemo_aligner.rewards.reasoning_view import Sees
-from nemo_aligner.storage.outputs import write_atomically
+from nemo_aligner.rewards.sources import RewardSource
+from nemo_aligner.stored_files import read_record, write_record
 
 RULES = "rules.json"  # in a job's work folder
 
@@ -32,13 +33,19 @@ class JobRules:
     @classmethod
     def read(cls, folder: Path, version: str | None) -> "JobRules":
         """Those in a work folder. Without any, the job is new, or one of this `version`."""
-        file = folder / RULES
-        if not file.exists():
-            return cls(version, legacy_reading=version is not None)
-        return cls(**{"legacy_reading": True, **json.loads(file.read_text())})
+        return cls(**rules_today(read_record(folder / RULES), version))
+
+    @classmethod
+    def of_sampling(cls, folder: Path, work_folders: Iterable[Path]) -> "JobRules":
+        """As `read`, for a job whose sampled models have these work folders."""
+        return cls.read(folder, version_of_jobs(each / JOB for each in work_folders))
 
     def write(self, folder: Path) -> None:
-        write_atomically(folder / RULES, json.dumps(asdict(self), indent=1))
+        write_record(folder / RULES, asdict(self))
+
+    @property
+    def of_release(self) -> ReleaseRules:
+        return RULES_OF[self.version]
 
     def reading(self, form: RecordForm) -> RecordForm:
         """The command's form, with the job's own reading."""
@@ -46,24 +53,20 @@ class JobRules:
 
     def applied_to(self, rewards: Rewards, has_environment: bool) -> Rewards:
         """The rewards with these rules in place of those that the command leaves undecided."""
-        of_version: dict[str | None, Sees] = {"0.4": "as_sent", "0.5": "auto_0.5"}
-        sees = [self.sees.get(key, of_version.get(self.version, "auto")) for key in _keys(rewards)]
-        always_added = 1.0 if has_environment and self.version == "0.4" else None
-        weights = (rewards.environment_weight, self.environment_weight, always_added)
+        sees = {
+            name: self.sees.get(_key(name, each), self.of_release.sees) if each.sees == "auto" else each.sees
+            for name, each in rewards.sources.items()
+        }
+        of_release = self.of_release.environment_weight if has_environment else None
+        weights = (rewards.environment_weight, self.environment_weight, of_release)
         weight = next((each for each in weights if each is not None), None)
-        return replace(rewards, sees=rewards.sees or sees, environment_weight=weight)
+        return replace(rewards.seeing(sees), environment_weight=weight)
 
     def decided(self, rewards: Rewards) -> "JobRules":
         """These rules, updated to those of `RunningRewards.settings`."""
-        sees = {**self.sees, **dict(zip(_keys(rewards), rewards.sees, strict=True))}
+        sees = {**self.sees, **{_key(name, each): each.sees for name, each in rewards.sources.items()}}
         return replace(self, sees=sees, environment_weight=rewards.environment_weight)
 
 
-def version_of_jobs(folders: Iterable[Path]) -> str | None:
-    """For `JobRules.read`, from the work folders of sampled models; None if none has begun."""
-    jobs = [json.loads(file.read_text() or "{}") for folder in folders if (file := folder / JOB).exists()]
-    return next(("0.5" if "--extra-body" in job else "0.4" for job in jobs if job), None)
-
-
-def _keys(rewards: Rewards) -> list[str]:
-    return [f"{name}={target}" for name, target in rewards.by_name.items()]
+def _key(name: str, source: RewardSource) -> str:
+    return f"{name}={source.target}"

@@ -5,13 +5,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
-from nemo_aligner.configuration.command_line import reward_kwargs
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.arguments import check_records
 from nemo_aligner.rewards.build import build_scorer
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits
+from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.function_workers import default_num_workers, start_processes
 from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rewards.sources import RewardSource
@@ -65,7 +64,7 @@ def running_rewards(
         weight = rewards.environment_weight
         is_added = None if weight is None else True
         sources = user_code.with_environment_reward(
-            sources_of(rewards), tools, 1.0 if weight is None else weight, is_added
+            dict(rewards.sources), tools, 1.0 if weight is None else weight, is_added
         )
         functions = {name: user_code.function(source) for name, source in sources.items()}
         all_processes: list[FunctionProcess] = []
@@ -90,26 +89,8 @@ def running_rewards(
         identity: list[object] = [(name, function.signature.description) for name, function in functions.items()]
         if tools is not None and tools.has_reward and sources and ENVIRONMENT_REWARD not in rewards.targets:
             weight = sources["environment"].weight if len(sources) > len(rewards.targets) else 0.0
-        decided = replace(
-            rewards, sees=[functions[x].signature.decided_sees for x in rewards.by_name], environment_weight=weight
-        )
+        sees = {name: functions[name].signature.decided_sees for name in rewards.sources}
+        decided = replace(rewards.seeing(sees), environment_weight=weight)
         identity += [weights] if is_weighted else []
         in_words = user_code.reward_in_words(sources, tools)
         yield RunningRewards(scorer, functions, identity, decided, in_words, user_code.signatures, all_processes)
-
-
-def sources_of(rewards: Rewards) -> dict[str, RewardSource]:
-    """By name, without the environment's reward."""
-    source = RewardSource("reward", "", completions=rewards.completions)
-    if (seconds := rewards.timeout_s) is not None:
-        first, total = max(TimeLimits.first_call, seconds), max(TimeLimits.total, 2 * seconds)
-        source = replace(source, first_timeout_s=first, timeout_s=seconds, total_timeout_s=total)
-    kwargs, weights = (
-        reward_kwargs(rewards.kwargs, len(rewards.targets)),
-        rewards.weights or [1.0] * len(rewards.targets),
-    )
-    views = rewards.sees or [source.sees] * len(rewards.targets)
-    return {
-        name: replace(source, name=name, target=target, kwargs=own, weight=weight, sees=sees)
-        for (name, target), own, weight, sees in zip(rewards.by_name.items(), kwargs, weights, views, strict=True)
-    }

@@ -1,13 +1,14 @@
 """The immutable settings of `generate` and `evaluate`. Imports neither torch nor NeMo."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.names import is_majority_vote, reward_names
+from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.rewards.reasoning_view import Sees
+from nemo_aligner.rewards.sources import RewardSource
 
 Format = Literal["rollouts", "sft", "preference"]
 
@@ -16,11 +17,11 @@ Format = Literal["rollouts", "sft", "preference"]
 class Sampling:
     """How each response is drawn. Saved responses are reused only with equal values."""
 
-    max_length: int = 256
-    temperature: float = 1.0  # 0 is greedy decoding
+    max_length: int = Flags.max_length
+    temperature: float = Flags.temperature  # 0 is greedy decoding
     top_p: float | None = None
     end_strings: Sequence[str] = ()
-    seed: int = 0
+    seed: int = Flags.seed
     extra_body: Mapping[str, Any] | None = None  # further fields of the requests to an endpoint
 
     @property
@@ -59,21 +60,25 @@ class DatasetSettings:
 
 @dataclass(frozen=True)
 class Rewards:
-    """The values of `--reward` and the flags that go with it. `kwargs` are YAML; `sees` is empty or one per reward."""
+    """
+    Attributes:
+        sources: by name, in the order of `--reward`. Their `sees` is "auto" unless it is given or decided.
+        environment_weight, num_workers: None is automatic.
+        has_weights: `--weight` was given.
+    """
 
-    targets: Sequence[str] = ()
-    kwargs: Sequence[str] = ()
-    timeout_s: float | None = None
-    num_workers: int | None = None
-    weights: Sequence[float] = ()
-    sees: Sequence[Sees] = ()
+    sources: Mapping[str, RewardSource] = field(default_factory=dict)
     environment_weight: float | None = None
-    completions: str = "text"
+    num_workers: int | None = None
+    has_weights: bool = False
 
     @property
-    def by_name(self) -> dict[str, str]:
-        named = reward_names(self.targets).items()
-        return {"environment" if target == ENVIRONMENT_REWARD else name: target for name, target in named}
+    def targets(self) -> list[str]:
+        return [str(each.target) for each in self.sources.values()]
+
+    def seeing(self, sees: Mapping[str, Sees]) -> "Rewards":
+        """With what each reward sees, by its name."""
+        return replace(self, sources={name: replace(each, sees=sees[name]) for name, each in self.sources.items()})
 
     @property
     def is_vote(self) -> bool:
@@ -87,8 +92,8 @@ class Tools:
 
     environment: str | None = None
     tools: Sequence[str] = ()
-    max_turns: int = 8
-    timeout_s: float = 60
+    max_turns: int = Flags.max_turns
+    timeout_s: float = Flags.tools_timeout
 
 
 @dataclass(frozen=True)
@@ -104,8 +109,8 @@ class Resources:
     devices: int | None = None
     tensor_parallel: int | None = None
     pipeline_parallel: int | None = None
-    concurrency: int = 16
-    api_key_env: str = "OPENAI_API_KEY"
+    concurrency: int = Flags.concurrency
+    api_key_env: str = Flags.api_key_env
     token_budget: int | None = None
 
 

@@ -22,7 +22,7 @@ from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, digest_of_text
 from nemo_aligner.sampling.saved_rollout import text_line
-from nemo_aligner.storage.outputs import write_atomically
+from nemo_aligner.stored_files import read_record, write_record
 
 JOB = "job.json"
 # Glob patterns
@@ -48,7 +48,7 @@ class WorkFolder:
         """Raise ConfigError if the folder has responses that were sampled with other `settings`."""
         if not self.has_responses:
             return
-        earlier, settings = json.loads((self.path / JOB).read_text()), json.loads(json.dumps(settings))
+        earlier, settings = read_record(self.path / JOB), json.loads(json.dumps(settings))
         for name in (name for name in settings if earlier.get(name) != settings[name]):
             raise ConfigError(
                 f"{self.path} has responses of an unfinished job with a different {name} ({earlier.get(name)}, now "
@@ -63,12 +63,12 @@ class WorkFolder:
         """
         self.check(settings)
         if self.has_responses:
-            return json.loads((self.path / JOB).read_text())["chunk_size"]
+            return read_record(self.path / JOB)["chunk_size"]
         self.path.mkdir(parents=True, exist_ok=True)
         # They have only failures, perhaps because of other settings.
         for of_chunk in (*self.path.glob(MARKERS), *self.path.glob(JOURNALS)):
             of_chunk.unlink()
-        write_atomically(self.path / JOB, json.dumps({**settings, "chunk_size": chunk_size}, indent=1))
+        write_record(self.path / JOB, {**settings, "chunk_size": chunk_size})
         return chunk_size
 
     @property

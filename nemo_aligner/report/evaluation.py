@@ -15,6 +15,7 @@ from rich.text import Text
 from nemo_aligner.report.chats import question_of
 from nemo_aligner.report.run_files import rollout_table, texts_of
 from nemo_aligner.report.scores import PASSES, comparison, count_in_words, first_and_last
+from nemo_aligner.stored_files import FORMAT_KEY, check_format
 
 NOTES = "evaluation.yaml"
 THRESHOLD = "min_reward"  # its key in the notes, unless it is `PASSES`
@@ -27,14 +28,17 @@ def write_notes(folder: Path, models: Mapping[str, str], settings: Mapping[str, 
     Args:
         models: by name, what was given for each.
     """
-    text = yaml.safe_dump({"models": {**models}, **settings}, sort_keys=False, allow_unicode=True)
+    text = yaml.safe_dump({"models": {**models}, **settings, FORMAT_KEY: 1}, sort_keys=False, allow_unicode=True)
     (folder / NOTES).write_text(text, encoding="utf-8")
 
 
 def read_notes(folder: Path) -> dict:
     """The same, with the models under `models`; empty if the folder is none of an evaluation."""
     path = folder / NOTES
-    return yaml.safe_load(path.read_text(encoding="utf-8")) if path.exists() else {}
+    notes = yaml.safe_load(path.read_text(encoding="utf-8")) if path.exists() else {}
+    if isinstance(notes, dict):
+        check_format(notes.pop(FORMAT_KEY, 0), 1, path)
+    return notes
 
 
 def responses_file(folder: Path, model: str) -> Path:

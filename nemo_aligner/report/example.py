@@ -1,11 +1,12 @@
 """One training example as the model gets it, with the tokens that the loss covers."""
 
-import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-_FILE, _FORMAT = "example.json", 1
+from nemo_aligner.stored_files import read_record, write_record
+
+_FILE = "example.json"
 _WIDTH = 69  # characters, so that a line with its label has 80
 
 
@@ -41,14 +42,12 @@ class Example:
 
     def save(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / _FILE).write_text(json.dumps({"format": _FORMAT, **asdict(self)}))
+        write_record(folder / _FILE, asdict(self))
 
     @classmethod
     def read(cls, folder: Path) -> "Example | None":
-        """None for a run from before 0.7.0, or while the file is being written."""
-        try:
-            saved = json.loads((folder / _FILE).read_text())
-        except (FileNotFoundError, ValueError):
+        """None for a run from before 0.7.0."""
+        if not (saved := read_record(folder / _FILE)):
             return None
         return cls([tuple(piece) for piece in saved["pieces"]], saved["num_in_prompt"], saved["num_in_loss"])
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pandas as pd
 
+from nemo_aligner.legacy.logs import add_missing_columns
 from nemo_aligner.terminal import counting
 
 PAGE = "report.html"
@@ -56,10 +57,7 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     rollouts = rollout_table(sorted((run / "rollouts").glob(f"{split}_rank*.jsonl")))
     if rollouts.empty:
         return rollouts
-    if "number" not in rollouts:  # of an earlier version, which had as many for each prompt
-        rollouts["number"] = rollouts.groupby(["step", "prompt"]).cumcount()
-    if "trained_on" not in rollouts:  # likewise
-        rollouts["trained_on"] = rollouts.kept & rollouts.finished
+    add_missing_columns(rollouts)
     return rollouts.sort_values(["step", "prompt", "number"], ignore_index=True)
 
 

@@ -19,7 +19,6 @@ from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.attribute_use import attributes_used
 from nemo_aligner.rewards.environment_state import environment_reward
 from nemo_aligner.rewards.find_function import GRADERS, Source, digest_of_files, find_function, is_grader_class
-from nemo_aligner.rewards.grader_versions import version_tag
 from nemo_aligner.rewards.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
 from nemo_aligner.rewards.texts import as_sent, with_reasoning
 
@@ -476,3 +475,8 @@ def _guess(named: list[Parameter], known: dict[str, str], constants: dict) -> di
         if name in names - guessed.keys() and column not in {*known.values(), *guessed.values()}:
             guessed[name] = column
     return guessed
+
+
+def version_tag(grader: type) -> str:
+    """Stands in the description of a built-in grader, where a user's function has the checksum of its files."""
+    return f"<{grader.__module__.rpartition('.')[2]}.{grader.__name__} version {grader.version}>"

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from itertools import chain
 
-from omegaconf import DictConfig
-
+from nemo_aligner.configuration.draft import Draft
+from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile, first_records
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
@@ -15,7 +15,7 @@ from nemo_aligner.workers.process import place_on_node
 
 
 def check_files_and_rewards(
-    cfg: DictConfig, user_code: UserCode, trained: Sequence[str], validation: Sequence[str], learns_answers: bool
+    draft: Draft, user_code: UserCode, trained: Sequence[str], validation: Sequence[str], learns_answers: bool
 ) -> None:
     """In the first process on a machine: the others come by the same checks later, as part of their run.
 
@@ -28,8 +28,8 @@ def check_files_and_rewards(
     """
     if place_on_node() > 0:
         return
-    prompts, rollouts = ([], trained) if cfg.model.data.data_impl == "rollouts" else (trained, [])
-    form, scored = RecordForm.of(cfg.model.data), [*prompts, *validation]
+    prompts, rollouts = ([], trained) if draft.settings.model.data.data_impl == "rollouts" else (trained, [])
+    form, scored = RecordForm.of(draft.values.model.data), [*prompts, *validation]
     for path in rollouts:
         RolloutFile(path, form)
     for path in scored:
@@ -38,12 +38,12 @@ def check_files_and_rewards(
             file.check_answers()
     if scored:
         records = list(chain(*(first_records(path, NUM_CHECKED_RECORDS, form) for path in scored)))
-        _check_reward_settings(cfg.model.rs)
+        _check_reward_settings(draft)
         if is_first_process():  # another node's first rank may never score
-            user_code.try_out(cfg, records)
+            user_code.try_out(Scoring.of(draft.values), records)
 
 
-def _check_reward_settings(rs: DictConfig) -> None:
-    RewardFunction.of(rs.reward, "model.rs.reward")
-    for name, settings in (rs.rewards or {}).items():
+def _check_reward_settings(draft: Draft) -> None:
+    RewardFunction.of(draft["model.rs.reward"], "model.rs.reward")
+    for name, settings in (draft["model.rs.rewards"] or {}).items():
         WeightedReward.of(settings, f"model.rs.rewards.{name}")

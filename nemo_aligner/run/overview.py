@@ -11,35 +11,40 @@ from pathlib import Path
 
 import torch
 from megatron.core import parallel_state
-from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.progress import count_validated
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.checkpoint.to_archive import step_of_archive
+from nemo_aligner.configuration.config import RunConfig
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.data.nlp.data_files import data_in_words
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned
 from nemo_aligner.log import log, note
 from nemo_aligner.memory.plan import plan_in_words
+from nemo_aligner.memory.sizing import Sizing
+from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.monitoring.example_watch import first_example
+from nemo_aligner.overrides import is_overridden
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue
 from nemo_aligner.report.evaluation import first_examples
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
+from nemo_aligner.settings import value_at
 from nemo_aligner.storage.run_folder import saved_settings
 
 
 def tell_beginning(
-    cfg: DictConfig,
-    settings: RunSettings,
+    config: RunConfig,
     reward: Iterable[str],
     model,
     trainer: RSTrainer,
     log_dir: Path,
 ) -> None:
     """Print the banner, with these lines on the `reward`. Collective over all ranks."""
+    settings, sizing = config.settings, Sizing.of(config.values)
     rs, max_rollouts = settings.model.rs, trainer.max_rollouts_per_prompt
     size = _millions(model.parameters())
     name = Path(settings.pretrained_checkpoint.restore_from_path).stem
@@ -64,23 +69,25 @@ def tell_beginning(
         kept = f"up to {rs.top_n_rollouts} correct and wrong responses per prompt, weighted by {rs.selection.method}"
     if trainer.has_responses and (most := rs.num_rollouts_per_prompt) > rs.top_n_rollouts:
         kept += f"; prompts have up to {most} responses, and --keep {most} trains on all of them"
-    if rs.selection.train_on_truncated:
+    if is_overridden(trainer.select):
+        kept = f"what {type(trainer).__name__}.select keeps"
+    elif rs.selection.train_on_truncated:
         kept += ", even if truncated"
     machine = f"{current_device().type}, precision {settings.trainer.precision}"
     if (num_ranks := torch.distributed.get_world_size()) > 1:
         machine += f", {num_ranks} processes"
     note(f"model      {name}, {size:,.{0 if size >= 10 else 1}f} million parameters; {machine}")
-    if _has_lora(settings):
-        lora, trainable = cfg.model.peft.lora_tuning, _millions(x for x in model.parameters() if x.requires_grad)
-        targets = ", ".join(lora.target_modules)
-        note(f"LoRA       rank {lora.adapter_dim}, targets {targets}; {trainable:,.1f} million trainable parameters")
-    if plan := plan_in_words(cfg):
+    if has_adapters(settings.model):
+        trainable = _millions(x for x in model.parameters() if x.requires_grad)
+        targets = ", ".join(sizing.lora_targets or ())
+        note(f"LoRA       rank {sizing.lora_rank}, targets {targets}; {trainable:,.1f} million trainable parameters")
+    if plan := plan_in_words(sizing):
         note(f"memory     {plan}")
     note(f"prompts    {_prompts_in_words(trainer)}")
     if (left_out := _num_left_out(trainer)) > 0:
         which = "the last" if settings.model.data.in_order else "a random"
         note(f"           each epoch skips {which} {left_out} of them, which do not fill a step")
-    for line in (*(f"read as    {understood}" for understood in data_in_words(cfg.model.data)), *reward):
+    for line in (*(f"read as    {understood}" for understood in data_in_words(config.values.model.data)), *reward):
         note(textwrap.fill(line, width=80, subsequent_indent=" " * 11, break_on_hyphens=False))
     if trainer.num_sft_steps:
         note(f"SFT        the first {trainer.num_sft_steps} steps train on the reference answers")
@@ -99,8 +106,8 @@ def tell_beginning(
     loop, num_steps = settings.trainer.rs, trainer.max_steps - trainer.num_sft_steps
     if num_steps < loop.max_steps:
         log.warning(
-            f"trainer.rs.max_epochs={loop.max_epochs} ends the run after {max(0, num_steps)} steps, before "
-            f"trainer.rs.max_steps={loop.max_steps}; raise the number of epochs to take all of them"
+            f"{assigned('trainer.rs.max_epochs', loop.max_epochs)} ends the run after {max(0, num_steps)} steps, "
+            f"before {assigned('trainer.rs.max_steps', loop.max_steps)}; raise the number of epochs to take all of them"
         )
 
 
@@ -108,10 +115,6 @@ def _millions(parameters: Iterable[torch.Tensor]) -> float:
     """Summed over the shards of a replica."""
     own = sum(parameter.numel() for parameter in parameters)
     return over_ranks("SUM", own, parallel_state.get_model_parallel_group()) / 1e6
-
-
-def _has_lora(settings: RunSettings) -> bool:
-    return settings.model.peft is not None and settings.model.peft.peft_scheme == "lora"
 
 
 def _prompts_in_words(trainer: RSTrainer) -> str:
@@ -161,7 +164,7 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: P
     archive = own if own.exists() else next((log_dir / "checkpoints").glob("*.nemo"), None)
     if archive is None:
         return
-    remarks = ["LoRA adapters only"] if _has_lora(settings) else []
+    remarks = ["LoRA adapters only"] if has_adapters(settings.model) else []
     if len(compared) > 1:  # the best is not the last
         remarks.append("the last" if step_of_archive(archive) is None else "the best")
     note(f"model      {archive}" + (f" ({'; '.join(remarks)})" if remarks else ""))
@@ -175,11 +178,11 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: P
 def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, model: Path) -> str:
     """`model` is the run's archive, or its folder, which stands for the best checkpoint."""
     arguments: list[object] = [model]
-    if model != log_dir and _has_lora(settings):
+    if model != log_dir and has_adapters(settings.model):
         arguments = [settings.pretrained_checkpoint.restore_from_path, "--lora", model]
     arguments.append(log_dir / "hugging_face")
-    if OmegaConf.select(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
-        arguments += ["--original", OmegaConf.select(trainer.model.cfg, "hf_base_model.name") or "MODEL"]
+    if value_at(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
+        arguments += ["--original", value_at(trainer.model.cfg, "hf_base_model.name") or "MODEL"]
     return shlex.join([_command(), "convert", *map(str, arguments)])
 
 

@@ -41,6 +41,7 @@ from nemo_aligner.memory.plan import check_room
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_from_nemo
+from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.overview import tell_beginning, tell_end
@@ -63,7 +64,14 @@ from nemo_aligner.storage.run_lock import hold_log_dir
 
 
 class Supervisor:
-    """What the caller of `run` does when a run starts, saves and ends. This one locks the folder, and nothing else."""
+    """What the caller of `run` does when a run starts, saves and ends. This one locks the folder, and nothing else.
+
+    Attributes:
+        trainer_class, model_class: subclasses of `RSTrainer` and `MegatronGPTRSModel` to use in their place.
+    """
+
+    trainer_class: type[RSTrainer] | None = None
+    model_class: type[MegatronGPTRSModel] | None = None
 
     @property
     def output(self) -> Path | None:
@@ -104,8 +112,8 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
         rules, model = {}, config.settings.model
         is_own_replica = model.tensor_model_parallel_size == model.pipeline_model_parallel_size == 1
         if is_first_process() or is_own_replica:  # the others learn only in `_join_user_code` whether they score
-            check_user_code(config.values, user_code)
-            rules = user_code.reward_rules(config.values)
+            check_user_code(config, user_code)
+            rules = user_code.reward_rules(config.scoring)
         for_nemo = config.for_nemo()
         trainer = create_trainer(for_nemo, "rs")
         check_room(config.values)
@@ -124,7 +132,7 @@ def _check_checkpoint(cfg: DictConfig) -> None:
             check_immutable(stored, tracked_settings(cfg.model, None, 0), checkpoint)
 
 
-def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = None) -> None:
+def check_user_code(config: RunConfig, user_code: UserCode, model: str | None = None) -> None:
     """Try the reward functions and tools with the model's tokenizer, and check the reference answers that it will use.
 
     Args:
@@ -133,11 +141,11 @@ def check_user_code(cfg: DictConfig, user_code: UserCode, model: str | None = No
     Raises:
         ConfigError: one line with the function, the place and the fix.
     """
-    records = list(first_scored_records(cfg.model.data, NUM_CHECKED_RECORDS))
-    model = model or cfg.pretrained_checkpoint.restore_from_path
+    records, scoring = list(first_scored_records(config.values.model.data, NUM_CHECKED_RECORDS)), config.scoring
+    model = model or config.settings.pretrained_checkpoint.restore_from_path
     check_chat_template(model, records)
-    functions = user_code.try_out(cfg, records, lambda *given: _tokenized(load_tokenizer(model), *given))
-    check_references(functions, chain(records, used_prompts(cfg)), len(user_code.reward_sources(cfg)))
+    functions = user_code.try_out(scoring, records, lambda *given: _tokenized(load_tokenizer(model), *given))
+    check_references(functions, chain(records, used_prompts(config)), len(user_code.reward_sources(scoring)))
     warn_of_hidden_keys(functions, records)
 
 
@@ -145,32 +153,32 @@ def _tokenized(tokenizer: Any, record: dict, response: str) -> tuple[str, list[i
     return with_text(record, tokenizer)["text"], [*tokenizer.text_to_ids(response), tokenizer.eos_id]
 
 
-def _join_user_code(cfg: DictConfig, user_code: UserCode, tokenizer: Any) -> None:
+def _join_user_code(config: RunConfig, user_code: UserCode, tokenizer: Any) -> None:
     """Load the rewards on the ranks that score, before a KV cache takes their memory. Collective over the job."""
     signatures = from_first_process(lambda: user_code.signatures)
     if torch.distributed.get_rank() > 0:
         user_code.adopt(signatures)
-        records = list(first_scored_records(cfg.model.data, NUM_CHECKED_RECORDS))
-        user_code.try_out(cfg, records, partial(_tokenized, tokenizer), scores=is_replica_source())
+        records = list(first_scored_records(config.values.model.data, NUM_CHECKED_RECORDS))
+        user_code.try_out(config.scoring, records, partial(_tokenized, tokenizer), scores=is_replica_source())
 
 
 def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode, supervisor: Supervisor) -> bool:
-    settings, cfg = config.settings, config.values
+    settings, cfg, scoring = config.settings, config.values, config.scoring
     rs, restore_path = settings.model.rs, settings.pretrained_checkpoint.restore_from_path
     log_dir = exp_manager(trainer, for_nemo.exp_manager)
     if settings.exp_manager.explicit_log_dir is None:
         supervisor.lock(log_dir)
     logger = CustomLoggerWrapper(trainer.loggers)
 
+    model_class = supervisor.model_class or MegatronGPTRSModel
     # New adapters continue the random stream of the initialization, and a seed has to give the same ones as before.
-    has_adapters = OmegaConf.select(cfg, "model.peft.peft_scheme") not in (None, "none")
-    with nullcontext() if has_adapters else uninitialized_weights():
-        model = load_from_nemo(MegatronGPTRSModel, for_nemo.model, trainer, strict=True, restore_path=restore_path)
+    with nullcontext() if has_adapters(settings.model) else uninitialized_weights():
+        model = load_from_nemo(model_class, for_nemo.model, trainer, strict=True, restore_path=restore_path)
     init_peft(model, for_nemo.model)
     resumed_state = retrieve_custom_trainer_state_dict(trainer)
     init_distributed(trainer, model, cfg.model.get("transformer_engine", False))
-    _join_user_code(cfg, user_code, model.tokenizer)
-    trainer.tracked_settings |= user_code.reward_rules(cfg)
+    _join_user_code(config, user_code, model.tokenizer)
+    trainer.tracked_settings |= user_code.reward_rules(scoring)
 
     train_ds, train_dataloader, val_dataloader = build_data(cfg, model, resumed_state, log_dir)
     init_using_ptl(trainer, model, dummy_dataloader(cfg, train_ds), train_ds)
@@ -182,13 +190,13 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
         repeat_curves(trainer.loggers, log_dir)
     logger.log_hyperparams(OmegaConf.to_container(cfg))
 
-    sources = user_code.reward_sources(cfg)
-    reward_lines = user_code.reward_in_words(sources, user_code.tools(cfg))
+    sources = user_code.reward_sources(scoring)
+    reward_lines = user_code.reward_in_words(sources, user_code.tools(scoring))
     rm = user_code.enter_context(closing(build_reward(cfg, model.tokenizer, sources, user_code.function)))
-    model.environments = user_code.tools(cfg)
+    model.environments = user_code.tools(scoring)
     if not is_replica_source():
         user_code.close_tools()  # this rank calls none
-    rs_trainer = RSTrainer(
+    rs_trainer = (supervisor.trainer_class or RSTrainer)(
         cfg=cfg.trainer.rs,
         model=model,
         optimizer=optimizer,
@@ -205,7 +213,7 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
     )
     if resumed_state is not None:
         rs_trainer.load_state_dict(resumed_state)
-    tell_beginning(cfg, settings, reward_lines, model, rs_trainer, log_dir)
+    tell_beginning(config, reward_lines, model, rs_trainer, log_dir)
     rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():

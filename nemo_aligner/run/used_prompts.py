@@ -1,28 +1,33 @@
 """The prompts that a run will sample responses to, known before its model is loaded."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import numpy as np
-from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.algorithms.settings import LoopSettings, RSSettings
+from nemo_aligner.configuration.config import RunConfig
 from nemo_aligner.data.nlp.builders import build_train_valid_test_rlhf_datasets
 from nemo_aligner.data.nlp.datasets import BlendedDataset, RLHFDataset
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.samplers import epoch_order
-from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.terminal import counting
 
 
-def used_prompts(cfg: DictConfig) -> Iterator[tuple[str, dict]]:
+def used_prompts(config: RunConfig) -> Iterator[tuple[str, dict]]:
     """The records of the validation set and of the training steps, each with its place. Only prompt files have any."""
-    model, data = cfg.model, cfg.model.data
-    splits = None if OmegaConf.is_dict(data.data_prefix) else data.splits_string  # the run itself warns of both
+    model, data = config.settings.model, config.settings.model.data
+    splits = None if isinstance(data.data_prefix, Mapping) else data.splits_string  # the run itself warns of both
     train, validation, _ = build_train_valid_test_rlhf_datasets(
-        model, data.data_prefix, data.data_impl, splits, [-1, -1, -1], data.seq_length, model.seed, None
+        config.values.model,
+        config.values.model.data.data_prefix,
+        data.data_impl,
+        splits,
+        [-1, -1, -1],
+        data.seq_length,
+        model.seed,
+        None,
     )
-    rs, max_steps = RSSettings.view(model.rs), LoopSettings.view(cfg.trainer.rs).max_steps
-    order = epoch_order(len(train), None if DataSettings.view(data).in_order else model.seed, epoch=0).numpy()
+    rs, max_steps = model.rs, config.settings.trainer.rs.max_steps
+    order = epoch_order(len(train), None if data.in_order else model.seed, epoch=0).numpy()
     num_used = (rs.sft_steps + max_steps) * rs.num_rollout_samples
     is_within_one_epoch = max_steps >= 0 and num_used <= len(train)
     yield from _records(validation, np.arange(len(validation))[: rs.num_val_samples])

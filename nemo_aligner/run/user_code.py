@@ -5,8 +5,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from itertools import product
 
-from omegaconf import DictConfig
-
+from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.environments.pool import EnvironmentPool, pool_of
 from nemo_aligner.environments.settings import KEY, AddReward, EnvironmentSettings
 from nemo_aligner.errors import ConfigError
@@ -16,7 +15,7 @@ from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.formula import reward_in_words
 from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.reasoning_view import UNDECIDED
-from nemo_aligner.rewards.sources import RewardSource, reward_sources, with_environment_reward
+from nemo_aligner.rewards.sources import RewardSource, with_environment_reward
 from nemo_aligner.rewards.trial import Records, Tokenize, try_functions
 
 # Of each file, for a user's function: a later prompt without a key that it needs stops the run when it is scored.
@@ -64,18 +63,18 @@ class UserCode(contextlib.ExitStack):
         self._functions[identity] = source, process
         return process
 
-    def tools(self, cfg: DictConfig) -> EnvironmentPool | None:
+    def tools(self, scoring: Scoring) -> EnvironmentPool | None:
         """The pool of the configured tools, if there are any. Raises ConfigError if they cannot be loaded."""
-        settings = EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY)
+        settings = scoring.environment
         if self._tools is None or self._tools[0] != settings:  # a checkpoint may have changed them since the trial
             self.close_tools()
             self._tools = settings, pool_of(settings)
         return self._tools[1]
 
-    def reward_sources(self, cfg: DictConfig) -> dict[str, RewardSource]:
+    def reward_sources(self, scoring: Scoring) -> dict[str, RewardSource]:
         """The configured rewards, and the environment's own if that is added."""
-        settings = EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY)
-        sources, tools = reward_sources(cfg), self.tools(cfg)
+        settings = scoring.environment
+        sources, tools = dict(scoring.sources), self.tools(scoring)
         return self.with_environment_reward(sources, tools, settings.reward_weight, settings.add_reward)
 
     def with_environment_reward(
@@ -98,9 +97,9 @@ class UserCode(contextlib.ExitStack):
             is_added = (is_added is None and weight != 1) or tools.needs_reward_added(functions)
         return with_environment_reward(sources, weight) if is_added else sources
 
-    def reward_rules(self, cfg: DictConfig) -> dict[str, object]:
+    def reward_rules(self, scoring: Scoring) -> dict[str, object]:
         """What the settings that may be left undecided have come to, by their keys."""
-        sources, tools = self.reward_sources(cfg), self.tools(cfg)
+        sources, tools = self.reward_sources(scoring), self.tools(scoring)
         functions = [each for each in sources.values() if each.target not in (None, ENVIRONMENT_REWARD)]
         rules: dict[str, object] = {
             f"{each.key}.sees": self.function(each).signature.decided_sees for each in functions
@@ -121,7 +120,7 @@ class UserCode(contextlib.ExitStack):
             pool.close()
 
     def try_out(
-        self, cfg: DictConfig, records: Records, tokenize: Tokenize | None = None, scores: bool = True
+        self, scoring: Scoring, records: Records, tokenize: Tokenize | None = None, scores: bool = True
     ) -> dict[str, FunctionProcess]:
         """Try the tools and reward functions on real prompts; returns the functions by their names in messages.
 
@@ -132,7 +131,7 @@ class UserCode(contextlib.ExitStack):
         Raises:
             ConfigError: one line with the function, the place and the fix.
         """
-        sources, tools = self.reward_sources(cfg).values(), self.tools(cfg)
+        sources, tools = self.reward_sources(scoring).values(), self.tools(scoring)
         functions = {f"{each.key}.target={each.target!r}": self.function(each) for each in sources if each.target}
         if tools is not None:
             for _, record in records:

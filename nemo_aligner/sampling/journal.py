@@ -2,7 +2,7 @@
 
 Each line is an event: {"response": line}, or {"rewards": [[prompt, number, fields], ...], "by": digest of the reward}.
 The journal of a training step begins with {"settings": ...}.
-Rewards also have "format": 2, except those of version 0.4.0, which judged a response together with its reasoning.
+Events also have "format": 2. Rewards without it are of version 0.4.0, which judged the reasoning too.
 """
 
 import hashlib
@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nemo_aligner.chat.completion import Completion
-from nemo_aligner.rewards.grader_versions import RELEASES, as_in_release
-from nemo_aligner.rewards.reasoning_view import identity_suffix
+from nemo_aligner.legacy.reward_identity import earlier_identities, identity_in_0_4
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.saved_rollout import SavedRollout
+from nemo_aligner.stored_files import FORMAT_KEY, check_format
 
 Key = tuple[int, int]  # a rollout's prompt index and number
 
-_BLOCK = 1 << 16
+_FORMAT, _BLOCK = 2, 1 << 16
 DISCARDED = "saved rewards are discarded, as the reward's code, options or version have changed; scoring again"
 
 
@@ -47,9 +47,8 @@ class Journal:
 
     def __init__(self, path: Path, reward: object):
         self.path, self._reward = path, digest_of_text(repr(reward))
-        self._same_rewards = {self._reward, *(digest_of_text(as_in_release(repr(reward), x)) for x in RELEASES)}
-        # Version 0.4.0 had no name for what its rewards saw.
-        in_0_4 = digest_of_text(as_in_release(repr(reward), "0.4").replace(identity_suffix("as_sent"), ""))
+        self._same_rewards = {self._reward, *map(digest_of_text, earlier_identities(repr(reward)))}
+        in_0_4 = digest_of_text(identity_in_0_4(repr(reward), "as_sent"))
         self._reward_in_0_4 = None if in_0_4 in self._same_rewards else in_0_4
         self._file: io.BufferedWriter | None = None
 
@@ -59,7 +58,7 @@ class Journal:
             if (line := event.get("response")) is not None:
                 yield Entry((line["prompt_index"], line["number"]), line)
             elif self._is_of_this_reward(event):
-                judged_reasoning = "format" not in event and event["by"] in self._same_rewards
+                judged_reasoning = FORMAT_KEY not in event and event["by"] in self._same_rewards
                 for prompt, number, fields in event["rewards"]:
                     yield Entry((prompt, number), None, fields, judged_reasoning)
 
@@ -78,11 +77,13 @@ class Journal:
     def _events(self) -> Iterator[dict[str, Any]]:
         if self.path.exists():
             with open(self.path, "rb") as file:
-                yield from (json.loads(text) for text in file if text.endswith(b"\n"))  # a kill may tear the last one
+                for event in (json.loads(text) for text in file if text.endswith(b"\n")):  # a kill may tear the last
+                    check_format(event.get(FORMAT_KEY, 0), _FORMAT, self.path)
+                    yield event
 
     def _is_of_this_reward(self, event: dict[str, Any]) -> bool:
         by = event.get("by", "")
-        return by in self._same_rewards or ("format" not in event and by == self._reward_in_0_4)
+        return by in self._same_rewards or (FORMAT_KEY not in event and by == self._reward_in_0_4)
 
     def saved(self) -> dict[Key, SavedRollout]:
         """The newest line of each rollout, with its scores if it has any."""
@@ -109,7 +110,7 @@ class Journal:
 
     def add_scores(self, scores: Sequence[tuple[int, int, dict[str, Any]]]) -> None:
         """`scores`: of each rollout, its prompt's index, its number and its `score_fields`."""
-        self._append([{"rewards": scores, "by": self._reward, "format": 2}] if scores else [])
+        self._append([{"rewards": scores, "by": self._reward}] if scores else [])
 
     def close(self) -> None:
         """Sync the file to disk."""
@@ -124,7 +125,7 @@ class Journal:
         if self._file is None:
             self._drop_torn_line()
             self._file = open(self.path, "ab")  # noqa: SIM115
-        self._file.write("".join(json.dumps(event) + "\n" for event in events).encode())
+        self._file.write("".join(json.dumps({**event, FORMAT_KEY: _FORMAT}) + "\n" for event in events).encode())
         self._file.flush()
 
     def _drop_torn_line(self) -> None:

@@ -8,7 +8,6 @@ import contextlib
 import errno
 import hashlib
 import itertools
-import json
 import os
 import shutil
 from collections.abc import Collection, Iterator
@@ -17,21 +16,9 @@ from pathlib import Path
 from nemo_aligner.convert.output_folder import TAKEN, move_files, rename_folder
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.storage.checksums import checksums, hashing
+from nemo_aligner.stored_files import read_record, write_record
 
 Checksums = dict[str, str]  # by the path of each file within an output; "." for an output that is a file
-
-
-def write_atomically(file: Path, text: str) -> None:
-    """After a kill or an error, the file has either its earlier content or all of `text`."""
-    partial = file.with_name(f".partial-{file.name}")
-    try:
-        with open(partial, "w", encoding="utf-8") as content:
-            content.write(text)
-            content.flush()
-            os.fsync(content.fileno())
-        partial.replace(file)
-    finally:
-        partial.unlink(missing_ok=True)
 
 
 class Outputs:
@@ -47,7 +34,7 @@ class Outputs:
 
     def __init__(self, record: Path | None):
         self._record, self.displaced, self.has_written = record, dict[Path, Path](), False
-        stored = json.loads(record.read_text()) if record is not None and record.exists() else {}
+        stored = {} if record is None else read_record(record)
         self._claimed: list[str] = stored.get("claimed", [])
         # While an output is being replaced, each of its files may be the old or the new one.
         self._written: dict[str, list[Checksums]] = stored.get("written", {})
@@ -93,7 +80,7 @@ class Outputs:
         if self._record is not None:
             self._record.parent.mkdir(exist_ok=True)
             content = {"claimed": self._claimed, "written": self._written, "sources": self._sources}
-            write_atomically(self._record, json.dumps(content, indent=1))
+            write_record(self._record, content)
 
     def holds(self, path: Path, source: str) -> bool:
         """Whether `path` is a complete and unchanged output that was made from `source`."""

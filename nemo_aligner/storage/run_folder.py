@@ -19,7 +19,6 @@ import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Any
 
 import yaml
 from omegaconf import DictConfig, OmegaConf
@@ -29,16 +28,16 @@ from typing_extensions import Self
 from nemo_aligner.configuration.interpolations import protect_escapes
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.legacy import run_folder as legacy
 from nemo_aligner.storage.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.storage.claim import Claim
-from nemo_aligner.storage.outputs import checksums_in, write_atomically
 from nemo_aligner.storage.run_lock import LOCK
+from nemo_aligner.stored_files import read_record, write_atomically, write_record
 
 _STATE = ".megatron-rs"
 _SETTINGS, _INPUTS, _PENDING = "settings.yaml", "inputs.json", "pending.json"
-_ORIGIN, _RELEASED_SETTINGS = "origin.json", "released_settings.yaml"
+_ORIGIN = "origin.json"
 _HEADER = "# Written by megatron-rs train, which never replaces this file once it is edited. Checksum: "
-_RELEASED_COMMENTS = ("# These values were chosen automatically", "# To set one yourself")
 _OWN_FOLDERS = (_STATE, ".lock", "rollouts")
 
 
@@ -99,6 +98,8 @@ class RunFolder(Claim):
         super().__enter__()
         try:
             self._files_before = self._prepared_files()
+            for name in (_ORIGIN, _INPUTS, _PENDING):  # refuses a later format while nothing has changed
+                read_record(self._state / name)
             self._check_names_are_free()
             if not _has_checkpoint(self.folder):
                 self.outputs.disown()
@@ -121,26 +122,26 @@ class RunFolder(Claim):
 
     @property
     def began_before_0_6(self) -> bool:
-        """Whether the run in the folder did. Version 0.6.0 left no word of it, but kept the earlier settings."""
+        """Whether the run in the folder did."""
         if not _has_weights(self.folder):
             return False
-        by_files = not (self._state / _SETTINGS).exists() or (self._state / _RELEASED_SETTINGS).exists()
-        return _read(self._state / _ORIGIN).get("before_0.6", by_files and earlier_settings(self.folder) is not None)
+        by_files = legacy.lacks_own_state(self._state / _SETTINGS) and earlier_settings(self.folder) is not None
+        return read_record(self._state / _ORIGIN).get("before_0.6", by_files)
 
     def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
         """The names of the `inputs` that were different when the newest weights were trained."""
-        earlier = _read(self._state / _INPUTS) if _has_weights(self.folder) else {}
+        earlier = read_record(self._state / _INPUTS) if _has_weights(self.folder) else {}
         return [name for name, value in json.loads(json.dumps(inputs)).items() if earlier.get(name, value) != value]
 
     def begin(self, settings: str, inputs: Mapping[str, object], step: int) -> None:
         """Accept a start that resumes at `step`, with these settings as YAML."""
         self.accept()
         if is_first_process():
-            write_atomically(self._state / _ORIGIN, json.dumps({"format": 1, "before_0.6": self.began_before_0_6}))
+            write_record(self._state / _ORIGIN, {"before_0.6": self.began_before_0_6})
             self.weights_saved(step)  # an earlier start may have been killed just after a checkpoint
             after_step = step if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
-            write_atomically(self._state / _PENDING, json.dumps(pending))
+            write_record(self._state / _PENDING, pending)
             self.weights_saved(step)
 
     def weights_saved(self, step: int | None = None) -> None:
@@ -149,16 +150,16 @@ class RunFolder(Claim):
         Args:
             step: None at the end of a run, when the archive is that start's in any case.
         """
-        pending = _read(self._state / _PENDING) if is_first_process() else {}
+        pending = read_record(self._state / _PENDING) if is_first_process() else {}
         if not pending or (step is not None and step <= pending["after_step"]):
             return
         text = self._with_header(pending["settings"])
         if self._owns_copy():
             if self._copy.exists() and not (released := self._copy.read_text(encoding="utf-8")).startswith(_HEADER):
-                write_atomically(self._state / _RELEASED_SETTINGS, released)  # an edit of a value does not show
+                write_atomically(self._state / legacy.RELEASED_SETTINGS, released)  # an edit of a value does not show
             write_atomically(self._copy, text)
         write_atomically(self._state / _SETTINGS, text)
-        write_atomically(self._state / _INPUTS, json.dumps(pending["inputs"]))
+        write_record(self._state / _INPUTS, pending["inputs"])
         (self._state / _PENDING).unlink()
 
     @property
@@ -216,17 +217,8 @@ class RunFolder(Claim):
             raise ConfigError(f"--output {output} is a folder; give another name for the archive")
         may_be_released = self.began_before_0_6 or (_has_checkpoint(self.folder) and not self._record.exists())
         if may_be_released and not self.outputs.has_record_of(output):
-            self._adopt_released_output(output)
+            legacy.adopt_output(output, self.folder, self.outputs)
         self.claim_output(output)
-
-    def _adopt_released_output(self, output: Path) -> None:
-        """Versions before 0.6.0 recorded an output's modification time, in a file that later starts moved away."""
-        for record in (*self.folder.glob("run_*/output.json"), self.folder / "output.json"):
-            if output.exists() and _read(record).get(str(output.absolute())) == output.stat().st_mtime_ns:
-                files, written_at = checksums_in(output), record.stat().st_mtime_ns
-                self.outputs.adopt(
-                    output, {x: files[x] for x in files if (output / x).stat().st_mtime_ns <= written_at}
-                )
 
     def _owns_copy(self) -> bool:
         if not os.path.lexists(self._copy):
@@ -238,9 +230,7 @@ class RunFolder(Claim):
             return True
         if own.exists():  # the run may have been renamed, together with its file
             return own.read_bytes() == self._copy.read_bytes()
-        # Earlier versions wrote no checksum, and no comment but the one on `automatic`.
-        is_annotated = any("#" in line and not line.startswith(_RELEASED_COMMENTS) for line in text.splitlines())
-        return not is_annotated and earlier_settings(self.folder) is not None
+        return not legacy.is_annotated(text) and earlier_settings(self.folder) is not None
 
     def _with_header(self, settings: str) -> str:
         """The checksum includes the run's name, as a copy that is kept under another name is the user's."""
@@ -264,7 +254,3 @@ def _has_checkpoint(folder: Path) -> bool:
 
 def _has_weights(folder: Path) -> bool:
     return _has_checkpoint(folder) or any(folder.glob("checkpoints/*.nemo"))
-
-
-def _read(file: Path) -> dict[str, Any]:
-    return json.loads(file.read_text()) if file.is_file() else {}

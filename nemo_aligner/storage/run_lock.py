@@ -7,6 +7,7 @@ import socket
 from pathlib import Path
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import named
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.log import log
 
@@ -15,7 +16,7 @@ LOCK = Path(".lock", "holder")
 
 def hold_log_dir(log_dir: str | Path, setting: str = "exp_manager.explicit_log_dir") -> None:
     """On global rank 0, lock the folder as `lock_folder` does, until this process ends in whatever way."""
-    if is_first_process() and (descriptor := lock_folder(Path(log_dir), setting)) is not None:
+    if is_first_process() and (descriptor := lock_folder(Path(log_dir), named(setting))) is not None:
         name_holder(descriptor)
 
 

@@ -10,10 +10,11 @@ from typer.testing import CliRunner
 
 from nemo_aligner.commands.doctor import report
 from nemo_aligner.commands.main import app
-from nemo_aligner.commands.train_settings import for_machine
 from nemo_aligner.compat.megatron import install
 from nemo_aligner.device import triton_problem
 from nemo_aligner.layers.dispatch import has_kernels
+from nemo_aligner.resolver.automatic import for_machine
+from tests.support.resolving import values_of
 
 MODEL = OmegaConf.create({"hidden_size": 8, "ffn_hidden_size": 8, "num_layers": 1, "encoder_seq_length": 8})
 
@@ -36,7 +37,7 @@ def test_missing_gpu_features_are_reported_and_avoided(monkeypatch, request, tmp
     lines = dict(line.split(maxsplit=1) for line in report())
     assert message in lines["triton"] and ("bf16" in lines) == (missing == "bf16")
     assert has_kernels(SimpleNamespace(is_cuda=True)) == (missing is None)
-    assert dict(for_machine(MODEL)).get("trainer.precision") == (32 if missing == "bf16" else None)
+    assert values_of(for_machine(MODEL)).get("trainer.precision") == (32 if missing == "bf16" else None)
 
 
 def test_missing_megatron_names_the_command_that_installs_it(monkeypatch):

@@ -3,16 +3,16 @@
 import pandas as pd
 import pytest
 
-from nemo_aligner.commands.offline_request import passing_reward
-from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.report.evaluation import THRESHOLD, scores
+from nemo_aligner.resolver.offline_request import passing_reward, rewards_of
 
 
 @pytest.mark.parametrize(
     ("targets", "given", "expected"), [(["math"], None, 1), (["mine.py:f"], None, None), (["mine.py:f"], 0.9, 0.9)]
 )
 def test_threshold(targets, given, expected):
-    assert passing_reward(Rewards(targets), given) == expected
+    assert passing_reward(rewards_of(Flags(reward=targets)), given) == expected
 
 
 @pytest.mark.parametrize(("notes", "expected"), [({}, "0.500"), ({THRESHOLD: 0.9}, "1.000"), ({THRESHOLD: None}, "")])

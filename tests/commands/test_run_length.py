@@ -8,12 +8,12 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from nemo_aligner.commands import train_settings
-from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.monitoring.summaries import detectable_change
 from nemo_aligner.report.best_step import reasons_to_continue
+from nemo_aligner.resolver import automatic as train_settings
 from tests.support.commands import DATA, dry_run, in_a_process, invoke  # noqa: F401
 from tests.support.files import files
+from tests.support.resolving import request_of
 
 
 def test_a_budget_lifts_only_the_default_limit_of_steps(dry_run, tiny_nemo):  # noqa: F811
@@ -100,8 +100,8 @@ def test_validation_takes_a_tenth_of_the_sampling_up_to_an_error_of_one_point(tm
     file = tmp_path / "prompts.jsonl"
     file.write_text("".join(json.dumps({"text": f"fox {n}", "answer": n}) + "\n" for n in range(15_000)))
     flags = {"prompts": [str(file)], "reward": [reward]}
-    request = train_request("model", flags, ["trainer.num_nodes=1", *settings], tmp_path / "run")
-    assert train_settings._num_held_out([str(file)], request.cfg) == expected
+    request = request_of("model", flags, ["trainer.num_nodes=1", *settings], tmp_path / "run")
+    assert train_settings._num_held_out([str(file)], request.draft) == expected
 
 
 def test_a_noisy_validation_says_what_it_can_detect():
@@ -159,7 +159,7 @@ def test_a_resumed_run_keeps_its_samples_per_kept_response(tmp_path, keep, expec
     (tmp_path / "run/checkpoints/run.nemo").touch()
     (tmp_path / "run.yaml").write_text("{trainer: {}, model: {rs: {max_rollouts_per_prompt: 32, top_n_rollouts: 1}}}")
     flags = {"prompts": [str(tmp_path / "prompts.jsonl")], "reward": ["math"], "keep": keep}
-    assert train_request("model", flags, [], tmp_path / "run").cfg.model.rs.max_rollouts_per_prompt == expected
+    assert request_of("model", flags, [], tmp_path / "run").draft.values.model.rs.max_rollouts_per_prompt == expected
 
 
 @pytest.mark.slow

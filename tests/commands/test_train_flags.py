@@ -8,20 +8,21 @@ import pytest
 from omegaconf import OmegaConf
 
 from nemo_aligner import terminal
-from nemo_aligner.commands import train_settings
-from nemo_aligner.commands.stored_run import StoredRun
-from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.configuration.config_checks import check_rs_config
 from nemo_aligner.configuration.run_settings import with_implicit_settings
+from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process, started_layout
 from nemo_aligner.package_info import __version__
+from nemo_aligner.resolver import automatic as train_settings
+from nemo_aligner.resolver.stored_run import StoredRun
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.run.first_checks import check_files_and_rewards
 from nemo_aligner.run.user_code import UserCode
 from tests.support.commands import DATA, dry_run, invoke
+from tests.support.resolving import request_of, values_of
 from tests.support.working_config import config
 
 __all__ = ["dry_run", "invoke"]  # fixtures
@@ -43,8 +44,8 @@ def test_flags_set_their_keys_and_a_dry_run_needs_no_weights(dry_run, tiny_hf):
 
 @pytest.mark.parametrize(("rewards", "is_off"), [(["judge"], True), (["math", "judge"], True), (["math"], False)])
 def test_a_judge_gets_no_speculative_samples(rewards, is_off):
-    request = train_request("model", {"prompts": ["prompts.jsonl"], "reward": rewards}, [], Path("run"))
-    chosen = dict(train_settings._for_reward(request.cfg.model.rs, request.given))
+    request = request_of("model", {"prompts": ["prompts.jsonl"], "reward": rewards}, [], Path("run"))
+    chosen = values_of(train_settings.for_reward(request.draft))
     assert chosen.get("model.rs.generation.speculative_samples", True) != is_off
 
 
@@ -118,9 +119,10 @@ def test_a_run_with_several_rewards_resumes_with_other_limits_but_not_with_other
     Path("run/checkpoints").mkdir(parents=True)
     Path("run/checkpoints/run.nemo").touch()
     OmegaConf.save(earlier, "run.yaml")
-    StoredRun(Path("run"), {}, changed).check([], bool)
+    request = request_of("model", {"prompts": ["prompts.jsonl"], "reward": ["math"]})
+    StoredRun(Path("run"), {}, changed).check(request, bool)
     with pytest.raises(ConfigError, match=r"run holds a run with another model\.rs\.rewards"):
-        StoredRun(Path("run"), {}, other).check([], bool)
+        StoredRun(Path("run"), {}, other).check(request, bool)
 
 
 @pytest.mark.slow
@@ -178,10 +180,10 @@ def test_an_environment_can_give_the_task_and_the_reward(invoke):
         "    def move(self) -> str:\n        'Move.'\n        return 'ok'\n"
     )
     for rewards, names in (([], [""]), (["mine.py:length"], ["length", "environment"])):
-        request = train_request("model", {"environment": "game.py:Game", "reward": rewards}, [], Path("runs/game"))
+        request = request_of("model", {"environment": "game.py:Game", "reward": rewards}, [], Path("runs/game"))
         with UserCode() as user_code:
-            check_files_and_rewards(request.cfg, user_code, request.data.trained, [], learns_answers=False)
-            sources = user_code.reward_sources(request.cfg)
+            check_files_and_rewards(request.draft, user_code, request.data.trained, [], learns_answers=False)
+            sources = user_code.reward_sources(Scoring.of(request.draft.values))
         assert list(sources) == names and sources[names[-1]].target == ENVIRONMENT_REWARD
 
 

@@ -11,12 +11,12 @@ from omegaconf import OmegaConf
 from packaging.requirements import Requirement
 
 from nemo_aligner import device
-from nemo_aligner.commands.train import complete_settings
-from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.configuration.resumed_rules import resumed_rules
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
+from nemo_aligner.resolver.resolve import resolve
 from nemo_aligner.self_test import runner
 from tests.support.files import write
+from tests.support.resolving import request_of
 from tests.support.tiny import load_actor
 
 ROOT = Path(__file__).parents[2]
@@ -48,7 +48,7 @@ def config_of_run(archive, tmp_path, *settings, is_released=False):
         stored = OmegaConf.masked_copy(stored, [key for key in stored if key != "own_layers"])
     write(tmp_path / "p.jsonl", [{"text": f"{n} +", "answer": n} for n in range(200)])
     flags = {"prompts": [str(tmp_path / "p.jsonl")], "reward": ["math"]}
-    cfg = complete_settings(train_request(str(archive), flags, settings, tmp_path / "run"), stored)[0]
+    cfg = resolve(request_of(str(archive), flags, settings, tmp_path / "run"), stored).draft.values
     return cfg, override_model_config(stored, cfg.model)
 
 
@@ -72,7 +72,7 @@ def test_a_run_resumes_with_the_layers_that_it_began_with(tiny_nemo, tmp_path, b
     (checkpoint := tmp_path / "step=1-last").mkdir()
     torch.save({"rs_trainer": counters, "rs_settings": {}, "hyper_parameters": stored}, checkpoint / "common.pt")
     (checkpoint / "metadata.json").touch()
-    assert resumed_rules(cfg, checkpoint).get("model.own_layers") is expected
+    assert resumed_rules(cfg, {}, checkpoint).get("model.own_layers") is expected
 
 
 def test_the_self_test_computes_without_tf32(monkeypatch):

@@ -4,7 +4,8 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from nemo_aligner.configuration.continuing import continue_settings
+from nemo_aligner.configuration.continuing import draft_of_script, resume
+from tests.support.resolving import draft_of
 
 STORED = {
     "model.optim.lr": 1e-4,
@@ -38,7 +39,7 @@ def cfg(tmp_path):
 
 
 def test_what_the_command_leaves_open_comes_from_the_checkpoint(cfg):
-    changed = continue_settings(cfg, ["model.rs.num_rollout_samples"])
+    changed = resume(draft_of(cfg, ["model.rs.num_rollout_samples"]))
     assert cfg.model.hidden_dropout == 0.1  # which our configurations leave to the model
     assert cfg.model.optim.lr == 1e-4 and cfg.model.optim.sched.warmup_steps == 10
     assert cfg.model.optim.sched.min_lr == 1e-5 and cfg.model.rs.reward.target == "r.py:f"
@@ -48,21 +49,21 @@ def test_what_the_command_leaves_open_comes_from_the_checkpoint(cfg):
 
 def test_what_the_command_gives_stays_and_interpolations_follow_it(cfg):
     cfg.model.rs.num_rollout_samples, cfg.model.optim.lr = 16, 3e-4
-    continue_settings(cfg, ["model.rs.num_rollout_samples", "model.optim", "model.rs.reward.target"])
+    resume(draft_of(cfg, ["model.rs.num_rollout_samples", "model.optim", "model.rs.reward.target"]))
     assert cfg.model.rs.num_val_samples == 8  # as it was, though the default is now 16
     assert cfg.model.optim.lr == cfg.model.optim.sched.min_lr == 3e-4 and cfg.model.optim.sched.warmup_steps == 0
     assert "reward" not in cfg.model.rs
 
 
 def test_an_interpolation_that_fitted_stays_one(cfg):
-    continue_settings(cfg, [])
+    resume(draft_of(cfg, []))
     cfg.model.rs.num_rollout_samples = 4
     assert cfg.model.rs.num_val_samples == 4
 
 
 def test_a_new_run_and_one_without_hydra_keep_their_settings(cfg):
     before = OmegaConf.to_container(cfg)
-    assert continue_settings(cfg) == []
+    assert resume(draft_of_script(cfg)) == []
     before["model"]["data"] = {"legacy_reading": True}  # a resumed run keeps its reading in any case
     cfg.exp_manager.resume_from_checkpoint = None
-    assert continue_settings(cfg, []) == [] and cfg.model == before["model"]
+    assert resume(draft_of(cfg, [])) == [] and cfg.model == before["model"]

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from nemo_aligner.commands.train_request import train_request
-from nemo_aligner.configuration.continuing import continue_settings
+from nemo_aligner.configuration.continuing import resume
+from tests.support.resolving import request_of
 
 SEES, ADDS = "model.rs.reward.sees", "model.rs.environment.add_reward"
 STORED = {"trainer.precision": 32, "model.rs.reward.target": "r.py:f", "model.rs.environment.reward_weight": 1.0}
@@ -34,13 +34,13 @@ def test_rules(tmp_path, monkeypatch, common, logged, flags, expected):
     Path("run/rollouts").mkdir()
     Path("run/rollouts/train_rank0.jsonl").write_text(json.dumps(dict.fromkeys(logged)) + "\n")
     flags = {"prompts": ["p.jsonl"], "reward": ["r.py:f"], "environment": "r.py:Game", **flags}
-    request = train_request("model", flags, ["exp_manager.explicit_log_dir=run"], Path("run"))
-    continue_settings(request.cfg, request.given)
-    assert (request.cfg.model.rs.reward.sees, request.cfg.model.rs.environment.add_reward) == expected
+    request = request_of("model", flags, ["exp_manager.explicit_log_dir=run"], Path("run"))
+    resume(request.draft)
+    assert (request.draft.values.model.rs.reward.sees, request.draft.values.model.rs.environment.add_reward) == expected
 
 
 @pytest.mark.parametrize(("saved", "expected"), [("", True), ("automatic: []", None)])
 def test_a_weight_in_a_file_is_explicit_unless_a_run_has_saved_it(tmp_path, saved, expected):
     (tmp_path / "c.yaml").write_text(f"model: {{rs: {{environment: {{reward_weight: 1.0}}}}}}\n{saved}")
     flags = {"prompts": ["p.jsonl"], "reward": ["r.py:f"], "environment": "r.py:Game", "config": tmp_path / "c.yaml"}
-    assert train_request("model", flags, [], tmp_path / "run").cfg.model.rs.environment.add_reward == expected
+    assert request_of("model", flags, [], tmp_path / "run").draft.values.model.rs.environment.add_reward == expected

@@ -6,15 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.configuration.run_settings import with_implicit_settings
+from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.environments.pool import with_tools
 from nemo_aligner.offline.scorer import running_rewards
-from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.resolver.offline_request import rewards_of
 from nemo_aligner.rewards.find_function import Source, find_named
 from nemo_aligner.rewards.python_reward import load_reward_function, start_reward_function
 from nemo_aligner.run.user_code import UserCode
 from tests.support.episodes import play, score
+from tests.support.resolving import given, request_of
 
 OBJECTS = '''
 import copy, dataclasses, pickle, threading
@@ -244,16 +245,16 @@ def test_get_reward_is_added_unless_the_reward_calls_it(lake, name):
 
 @pytest.mark.parametrize(("name", "added"), [("direct", []), ("other_method", ["environment"])])
 def test_generate_and_evaluate_count_get_reward_once(lake, name, added):
-    with running_rewards(Rewards([f"lakes.py:{name}"]), [], tools=lake) as rewards:
+    with running_rewards(rewards_of(given(reward=[f"lakes.py:{name}"])), [], tools=lake) as rewards:
         assert list(rewards.functions) == [name, *added]
 
 
 def test_training_calls_get_reward_once(closing):
     flags = {"environment": "lakes.py:Lake", "reward": ["lakes.py:direct"], "prompts": ["prompts.jsonl"]}
-    cfg = train_request("model", flags, [], Path("run")).cfg
+    cfg = request_of("model", flags, [], Path("run")).draft.values
     with UserCode() as user_code:
-        (source,) = user_code.reward_sources(cfg).values()
-        function, pool = user_code.function(source), user_code.tools(cfg)
+        (source,) = user_code.reward_sources(Scoring.of(cfg)).values()
+        function, pool = user_code.function(source), user_code.tools(Scoring.of(cfg))
         pool.prepare_for([function.signature])
         assert score(function, [play(pool)]).rewards.tolist() == [0.5]
 

@@ -13,8 +13,6 @@ from typer.testing import CliRunner
 
 from nemo_aligner.commands import doctor
 from nemo_aligner.commands.main import app
-from nemo_aligner.commands.train import complete_settings
-from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.configuration import command_line
 from nemo_aligner.configuration.config import resolve_config
 from nemo_aligner.convert import hub
@@ -26,9 +24,12 @@ from nemo_aligner.memory import inputs as memory_inputs
 from nemo_aligner.memory.estimates import GIB
 from nemo_aligner.memory.model_size import num_parameters
 from nemo_aligner.memory.plan import check_room, plan_in_words
+from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.offline import layout
 from nemo_aligner.offline.settings import Resources
+from nemo_aligner.resolver.resolve import resolve
 from tests.support.published import PUBLISHED
+from tests.support.resolving import request_of
 from tests.support.tiers import slow_except
 from tests.support.tiny import save_tokenizer
 
@@ -67,9 +68,9 @@ def folder_of(name) -> Path:
 
 def planned(name, *settings, **flags):
     """The config with which `train` would start, after all checks of a run."""
-    request = train_request(name, {"prompts": ["prompts.jsonl"], "reward": ["math"], **flags}, settings, Path("run"))
+    request = request_of(name, {"prompts": ["prompts.jsonl"], "reward": ["math"], **flags}, settings, Path("run"))
     stored = stored_config(folder_of(name))
-    cfg = resolve_config(complete_settings(request, stored)[0], stored).values
+    cfg = resolve_config(resolve(request, stored).draft.values, stored).values
     check_room(cfg)
     return cfg
 
@@ -94,7 +95,7 @@ def test_doctor_and_the_commands_agree(machine, name):
                     layout.parallel_sizes(stored, Resources(), 256)
                     words = ""
                 else:
-                    words = plan_in_words(planned(name, **flags))
+                    words = plan_in_words(Sizing.of(planned(name, **flags)))
             except ConfigError as error:
                 assert verdicts[kind] == f"does not fit: {error}" and share > 0.4, (count, size, kind)
                 is_hopeless = (name, size) == ("Qwen3-235B-A22B", 24)  # 4 KV heads and 2 x 47 layers allow 8 shards
@@ -119,7 +120,7 @@ def test_doctor_and_the_commands_agree(machine, name):
 )
 def test_plans(machine, name, count, size, flags, expected):
     machine(count, size)
-    assert plan_in_words(planned(name, **flags)) == expected
+    assert plan_in_words(Sizing.of(planned(name, **flags))) == expected
 
 
 def test_given_settings_are_kept_and_the_advice_works(machine):
@@ -186,7 +187,7 @@ def test_a_model_that_cannot_fit_is_not_downloaded(machine, monkeypatch, command
 def test_the_reference_policy_takes_the_trained_weights_once_more(machine, flags, gigabytes):
     machine(1, 141)
     without, with_kl = (planned("Llama-3.1-8B", **flags, **more) for more in ({}, {"kl_penalty": 0.1}))
-    plain, needed = (memory.memory_of_run(cfg.model, cfg) for cfg in (without, with_kl))
+    plain, needed = (memory.memory_of_run(cfg.model, Sizing.of(cfg)) for cfg in (without, with_kl))
     assert plain.reference == 0 and needed.reference / 1e9 == pytest.approx(gigabytes, rel=0.01)
     assert needed.in_training(0, True) - plain.in_training(0, True) == needed.reference
     assert memory.on_host(needed, with_kl) - memory.on_host(plain, with_kl) == needed.reference
@@ -241,11 +242,14 @@ def test_refusals_name_the_reserved_memory(machine):
 def test_the_longest_prompt_that_is_used_decides(machine):
     machine(1, 24)
     save_tokenizer(folder_of("Qwen2.5-7B"))
-    assert plan_in_words(planned("Qwen2.5-7B", lora=True)) == ""
+    assert plan_in_words(Sizing.of(planned("Qwen2.5-7B", lora=True))) == ""
     with Path("prompts.jsonl").open("a") as file:  # each character is a token; the second prompt is over-long
         file.writelines(json.dumps({"text": "#" * count, "answer": 1}) + "\n" for count in (1500, 2100))
     cfg = planned("Qwen2.5-7B", "model.data.seq_length=2048", lora=True)
-    assert memory.longest_sequence(cfg) == 1500 + 256 and plan_in_words(cfg) == "activation checkpointing"
+    assert (
+        memory.longest_sequence(Sizing.of(cfg)) == 1500 + 256
+        and plan_in_words(Sizing.of(cfg)) == "activation checkpointing"
+    )
 
 
 def test_the_limit_is_planned_for_if_the_longest_prompts_all_exceed_it(machine, monkeypatch):
@@ -254,7 +258,7 @@ def test_the_limit_is_planned_for_if_the_longest_prompts_all_exceed_it(machine, 
     with Path("prompts.jsonl").open("a") as file:
         file.writelines(json.dumps({"text": "#" * count, "answer": 1}) + "\n" for count in [700, *range(800, 850)])
     monkeypatch.setattr(memory_inputs, "_MOST_TOKENIZED", 40)
-    assert memory.longest_sequence(planned("Qwen2.5-7B", "model.data.seq_length=1024", lora=True)) == 1024
+    assert memory.longest_sequence(Sizing.of(planned("Qwen2.5-7B", "model.data.seq_length=1024", lora=True))) == 1024
 
 
 def test_a_prompt_with_fewer_characters_may_have_the_most_tokens(machine):
@@ -263,7 +267,7 @@ def test_a_prompt_with_fewer_characters_may_have_the_most_tokens(machine):
     with Path("prompts.jsonl").open("a") as file:
         texts = [*["the quick brown fox " * 50] * 100, "#" * 950]
         file.writelines(json.dumps({"text": text, "answer": 1}) + "\n" for text in texts)
-    assert memory.longest_sequence(planned("Qwen2.5-7B", lora=True)) == 950 + 256
+    assert memory.longest_sequence(Sizing.of(planned("Qwen2.5-7B", lora=True))) == 950 + 256
 
 
 def test_reference_answers_count_if_they_are_trained_on(machine):
@@ -271,14 +275,14 @@ def test_reference_answers_count_if_they_are_trained_on(machine):
     save_tokenizer(folder_of("Qwen2.5-7B"))
     with Path("prompts.jsonl").open("a") as file:
         file.write(json.dumps({"text": "#" * 100, "answer": "#" * 1500}) + "\n")
-    found = [memory.longest_sequence(planned("Qwen2.5-7B", lora=True, sft_epochs=count)) for count in (0, 1)]
+    found = [memory.longest_sequence(Sizing.of(planned("Qwen2.5-7B", lora=True, sft_epochs=count))) for count in (0, 1)]
     assert found == [100 + 256, 100 + 1500]
 
 
 def test_top_p_and_nccl_are_planned(machine):
     machine(4, 80)
     configs = (planned("Llama-3.1-8B", lora=True, **flags) for flags in ({"devices": 1}, {"top_p": 0.95}))
-    plain, filtered = (memory.memory_of_run(cfg.model, cfg) for cfg in configs)
+    plain, filtered = (memory.memory_of_run(cfg.model, Sizing.of(cfg)) for cfg in configs)
     assert filtered.graphs - plain.graphs >= 512 * 128_256 * 4 and plain.communication == 0 < filtered.communication
 
 
@@ -299,4 +303,7 @@ def test_cuda_graphs_are_planned_for_as_many_sequences_as_the_engine_runs(machin
     machine(1, 141)
     cfg = planned("Llama-3.1-8B", lora=True)
     few = planned("Llama-3.1-8B", "model.rs.generation.max_rows_in_flight=512", lora=True)
-    assert memory.memory_of_run(cfg.model, cfg).graphs > 2 * memory.memory_of_run(few.model, few).graphs
+    assert (
+        memory.memory_of_run(cfg.model, Sizing.of(cfg)).graphs
+        > 2 * memory.memory_of_run(few.model, Sizing.of(few)).graphs
+    )

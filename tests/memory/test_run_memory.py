@@ -3,11 +3,11 @@
 import pytest
 from omegaconf import OmegaConf
 
-from nemo_aligner.commands import train_settings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.memory import estimates as memory
 from nemo_aligner.memory.estimates import GIB, memory_of_run, num_parameters
 from nemo_aligner.memory.plan import check_room, plan_training
+from nemo_aligner.memory.sizing import Sizing
 
 GPT_1B = {
     "num_layers": 24, "hidden_size": 2048, "ffn_hidden_size": 8192, "num_attention_heads": 16,
@@ -62,7 +62,7 @@ def test_parameters(model, billions):
     ],
 )
 def test_a_step_takes_what_was_measured(model, optimizer, num_tokens, streams, measured):
-    needed = memory_of_run(model, run_config(model, optimizer=optimizer)).in_training(num_tokens, streams)
+    needed = memory_of_run(model, Sizing.of(run_config(model, optimizer=optimizer))).in_training(num_tokens, streams)
     assert needed / GIB == pytest.approx(measured, rel=0.05)
 
 
@@ -73,7 +73,7 @@ def test_a_step_takes_what_was_measured(model, optimizer, num_tokens, streams, m
 def test_a_start_takes_what_was_measured(model, scheme, measured):
     cfg = run_config(model)
     cfg.model.peft.peft_scheme = scheme
-    assert memory_of_run(model, cfg).at_least(streams=False) / GIB == pytest.approx(measured, abs=3)
+    assert memory_of_run(model, Sizing.of(cfg)).at_least(streams=False) / GIB == pytest.approx(measured, abs=3)
 
 
 @pytest.mark.parametrize(
@@ -82,14 +82,16 @@ def test_a_start_takes_what_was_measured(model, scheme, measured):
 def test_a_start_with_a_streamed_state_takes_what_was_measured(model, of_card, of_host):
     """whole_run-h200-2026-12-25.txt"""
     cfg = run_config(model, stream_adam_states=True)
-    needed = memory_of_run(model, cfg)
+    needed = memory_of_run(model, Sizing.of(cfg))
     assert needed.in_training(0, streams=True) / GIB == pytest.approx(of_card, abs=2)
     assert needed.at_least(streams=True) / GIB > of_card
     assert memory.on_host(needed, cfg) / GIB == pytest.approx(of_host, abs=2)
 
 
 def test_a_checkpoint_takes_what_was_measured():
-    assert memory_of_run(SIX_LAYERS, run_config(SIX_LAYERS)).checkpoint / GIB == pytest.approx(22.3, rel=0.005)
+    assert memory_of_run(SIX_LAYERS, Sizing.of(run_config(SIX_LAYERS))).checkpoint / GIB == pytest.approx(
+        22.3, rel=0.005
+    )
 
 
 def test_a_lora_checkpoint_holds_only_the_adapters():
@@ -97,7 +99,7 @@ def test_a_lora_checkpoint_holds_only_the_adapters():
     lora = {"target_modules": ["attention", "mlp_fc2"], "adapter_dim": 16, "layer_selection": [1, 32]}
     cfg.model.peft = {"peft_scheme": "lora", "lora_tuning": lora}
     in_a_layer = 16 * ((4096 + 6144) + (4096 + 4096) + (14_336 + 4096))
-    assert memory_of_run(LLAMA_8B, cfg).checkpoint == 2 * in_a_layer * (2 + 12)
+    assert memory_of_run(LLAMA_8B, Sizing.of(cfg)).checkpoint == 2 * in_a_layer * (2 + 12)
 
 
 @pytest.fixture
@@ -154,7 +156,8 @@ def test_a_host_without_room_for_the_state_is_refused(machine, gpu, fix):
 def test_the_command_makes_room_only_as_far_as_needed(machine, gpu, scheme, streams, recomputes):
     warnings, cfg = machine(gpu=gpu), run_config(LLAMA_8B)
     cfg.model.peft.peft_scheme = scheme
-    train_settings.take(plan_training(LLAMA_8B, cfg, lambda key: False).items(), cfg)
+    for key, value in plan_training(LLAMA_8B, Sizing.of(cfg), lambda key: False).items():
+        OmegaConf.update(cfg, key, value)
     check_room(cfg)
     assert warnings == [] and cfg.model.rs.training.stream_adam_states == streams
     assert ("activations_checkpoint_granularity" in cfg.model) == recomputes
@@ -172,7 +175,7 @@ def test_adapters_are_not_told_to_stream_a_state_that_takes_no_room(machine):
 def test_parallel_experts_are_held_in_part_and_gathered_whole():
     cfg = run_config({**QWEN3_30B_A3B, "expert_model_parallel_size": 8})
     cfg.trainer.devices, of_experts = 8, 48 * 128 * 3 * 768 * 2048
-    needed = memory_of_run(cfg.model, cfg)
+    needed = memory_of_run(cfg.model, Sizing.of(cfg))
     assert needed.gathered == 2 * of_experts
     assert needed.held == 6 * (num_parameters(QWEN3_30B_A3B) - of_experts * 7 // 8)
 

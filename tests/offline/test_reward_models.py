@@ -8,12 +8,12 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, LlamaForSequenceClassification
 
-from nemo_aligner.commands.train_request import train_request
 from nemo_aligner.rewards.sources import reward_sources
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
 from tests.support.files import read, write
 from tests.support.mock_endpoint import reply
 from tests.support.ports import free_port
+from tests.support.resolving import request_of
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
 from tests.support.tiny import save_tiny_llama
 
@@ -117,7 +117,7 @@ def test_a_missing_server(cli):
 
 def test_train_takes_the_same_flags():
     flags = {"prompts": ["p"], "reward": ["math", "lab/model-0.6B"], "weight": [1, 0.3], "min_reward": "math=1"}
-    cfg = train_request("model", flags, [], Path("run")).cfg
+    cfg = request_of("model", flags, [], Path("run")).draft.values
     sources = reward_sources(cfg)
     assert {name: source.weight for name, source in sources.items()} == {"math": 1, "classifier": 0.3}
     assert sources["classifier"].target == "lab/model-0.6B"

@@ -6,6 +6,8 @@ from itertools import islice
 import pytest
 
 from nemo_aligner.configuration.command_line import configuration
+from nemo_aligner.configuration.config import RunConfig
+from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.data.nlp.builders import build_train_valid_test_rlhf_datasets
 from nemo_aligner.data.nlp.samplers import RandomBatchSampler
 from nemo_aligner.errors import ConfigError
@@ -29,13 +31,17 @@ def write_prompts(path, answers):
     return path
 
 
+def typed(cfg):
+    return RunConfig(RunSettings.of(cfg), cfg)
+
+
 def test_unusable_reference_in_last_line(tmp_path):
     answers = ["oak"] * NUM_CHECKED_RECORDS + [" "]
     files = f"[{write_prompts(tmp_path / 'prompts.jsonl', answers)}]"
     with UserCode() as user_code:
-        check_user_code(config(files, "model.data.in_order=true", "trainer.rs.max_steps=5"), user_code)
+        check_user_code(typed(config(files, "model.data.in_order=true", "trainer.rs.max_steps=5")), user_code)
         with pytest.raises(ConfigError, match=f"line {len(answers)}: the prompt's answer is empty"):
-            check_user_code(config(files), user_code)
+            check_user_code(typed(config(files)), user_code)
 
 
 @pytest.mark.parametrize("files", ["[{0}]", "[{0},{1}]", "[3,{0},1,{1}]"])
@@ -52,7 +58,7 @@ def test_the_checked_prompts_are_those_that_the_sampler_takes(tmp_path, files):
             part._prompt = lambda row: ("text", [1])  # in place of a tokenizer
     expected = {train.record(row)["answer"] for batch in islice(sampler, 4) for row in batch}
     expected |= {validation.record(row)["answer"] for row in range(2)}
-    assert {record["answer"] for _, record in used_prompts(cfg)} == expected and len(expected) == 18
+    assert {record["answer"] for _, record in used_prompts(typed(cfg))} == expected and len(expected) == 18
 
 
 def test_missing_column_suggests_mapping():

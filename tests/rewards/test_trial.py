@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
+from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards import trial
-from nemo_aligner.rewards.sources import reward_sources
 from nemo_aligner.rewards.trial import MADE_UP
 from nemo_aligner.run.user_code import UserCode
 
@@ -55,7 +55,7 @@ def user_code(tmp_path, monkeypatch):
 def config(*names: str):
     entries = {name: {"target": f"rewards.py:{name}"} for name in names}
     rs = {"rewards": entries} if len(names) > 1 else {"reward": entries[names[0]]}
-    return OmegaConf.create({"model": {"rs": rs, "data": {"data_impl": "jsonl"}}})
+    return Scoring.of(OmegaConf.create({"model": {"rs": rs, "data": {"data_impl": "jsonl"}}}))
 
 
 def tokenize(record: dict, response: str) -> tuple[str, list[int]]:
@@ -83,7 +83,7 @@ def test_a_run_goes_on_with_the_process_of_the_trial(user_code):
     records, cfg = [("a.jsonl, line 1", CHAT)], config("counts")
     user_code.try_out(cfg, records)
     (function,) = user_code.try_out(cfg, records, tokenize).values()
-    assert user_code.function(reward_sources(cfg)[""]) is function
+    assert user_code.function(cfg.sources[""]) is function
     assert function(["one?"], ["two"], records=[CHAT]) == [2]  # it was called once before
 
 

@@ -61,7 +61,9 @@ class Step:
     def result(self, trainer) -> tuple[list, torch.Tensor]:
         """The responses, and the gradient, which is the change of the weights."""
         changes = [start - each.detach() for each, start in zip(self.actor.parameters(), self.start, strict=True)]
-        return [each.response.tolist() for each in trainer.recovery.untrained], torch.cat([x.flatten() for x in changes])
+        return [each.response.tolist() for each in trainer.recovery.untrained], torch.cat(
+            [x.flatten() for x in changes]
+        )
 
     def run(self, allocations: Allocations, rollout_dir=None) -> tuple[list, torch.Tensor]:
         trainer = self.trainer(rollout_dir)

@@ -10,6 +10,7 @@ from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
 
+from nemo_aligner.configuration.config import RunConfig
 from nemo_aligner.configuration.config_checks import check_rs_config
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.training import check_user_code
@@ -45,9 +46,9 @@ def config(*overrides: str, name: str = "gpt_rs_actor"):
 
 def check_all(cfg) -> None:
     """What a run checks before it loads a model."""
-    check_rs_config(cfg)
+    settings = check_rs_config(cfg)
     with UserCode() as user_code:
-        check_user_code(cfg, user_code)
+        check_user_code(RunConfig(settings, cfg), user_code)
 
 
 def refusal(*overrides: str) -> str:

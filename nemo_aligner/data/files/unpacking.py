@@ -16,6 +16,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import BinaryIO
 
+from nemo_aligner.flag_names import assigned
+
 _HEAD_BYTES = 4096
 _NOT_UTF8, _NOT_ASCII = re.compile("[\udc80-\udcff]"), re.compile("[^\x00-\x7f]")  # as "surrogateescape" decodes them
 _ENCODINGS = "such as cp1252 for Windows in Western Europe, cp1251 for Cyrillic, cp932 for Japanese, gbk for Chinese"
@@ -89,7 +91,9 @@ def _recoded(data: bytes, marked: str | None, encoding: str | None) -> bytes:
             raise ValueError(f"line {line}: not UTF-8, though most of the file is; correct that line")
         return data.decode(encoding).encode()
     except LookupError:
-        raise ValueError(f"model.data.encoding={encoding} is not known to Python; use one {_ENCODINGS}") from None
+        raise ValueError(
+            f"{assigned('model.data.encoding', encoding)} is not known to Python; use one {_ENCODINGS}"
+        ) from None
     except UnicodeError as error:
         raise ValueError(f"not in {marked or encoding} ({error}); save the file as UTF-8") from None
 

@@ -12,6 +12,7 @@ from torch.utils.data import Dataset
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_known_text, with_text
 from nemo_aligner.data.nlp.samplers import PaddingRow
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import named
 from nemo_aligner.log import log
 
 SAMPLE_SIZE = 1000  # prompts of a dataset that are tokenized before the first step
@@ -187,7 +188,7 @@ class RLHFDataset(Dataset):
     def _none_is_admissible(self, prompts: str) -> str:
         return (
             f"{self.name}: {prompts} is empty or longer than {self.max_prompt_length} tokens; shorten the prompts, "
-            f"raise model.data.seq_length or lower model.rs.length_params.max_length"
+            f"raise model.data.seq_length or lower {named('model.rs.length_params.max_length')}"
         )
 
 
@@ -266,6 +267,6 @@ def _longest_prompt(cfg, seq_length: int) -> int:
     longest_prompt = seq_length - max_response_length
     assert longest_prompt > 0, (
         f"model.data.seq_length={seq_length} leaves no room for a prompt beside responses of up to "
-        f"{max_response_length} tokens; raise it or lower model.rs.length_params.max_length"
+        f"{max_response_length} tokens; raise it or lower {named('model.rs.length_params.max_length')}"
     )
     return longest_prompt

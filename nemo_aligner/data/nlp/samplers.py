@@ -8,6 +8,8 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
+from nemo_aligner.flag_names import named
+
 
 class PaddingRow(int):
     """A row number that only fills a batch: a dataset flags its item, so that it can be ignored."""
@@ -84,7 +86,7 @@ class RandomBatchSampler(_BatchSampler):
         if self._rows_per_epoch == 0:
             raise ValueError(
                 f"the training set has {self.total_samples} prompts, fewer than one step of {self.global_batch_size}; "
-                f"add prompts or lower model.rs.num_rollout_samples"
+                f"add prompts or lower {named('model.rs.num_rollout_samples')}"
             )
 
     def __len__(self) -> int:

@@ -7,6 +7,7 @@ from tokenizers import Regex, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from nemo_aligner.compat.transformers.tokenizers import from_pretrained
+from nemo_aligner.flag_names import named
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt import tekken
 
@@ -41,7 +42,9 @@ def read_tokenizer(folder: str | Path) -> PreTrainedTokenizerFast:
         _correct_splitting_(tokenizer, folder)
     _set_chat_template_(tokenizer, folder)
     if (folder / _SYSTEM_PROMPT).is_file():
-        log.warning(f"{folder}: chats begin with {_SYSTEM_PROMPT} only if you give it as model.data.system_prompt")
+        log.warning(
+            f"{folder}: chats begin with {_SYSTEM_PROMPT} only if you give it as {named('model.data.system_prompt')}"
+        )
     return tokenizer
 
 

@@ -1,12 +1,5 @@
 """Pointers from the argument names of TRL and vLLM to ours."""
 
-from typing import Any
-
-import typer
-from typer.core import TyperCommand
-
-from nemo_aligner.commands.help import set_placeholders
-
 _OURS = {
     "learning_rate": "--lr",
     "max_steps": "--max-steps",
@@ -59,30 +52,9 @@ _OURS = {
     "kl_coef": "--kl-penalty",
     "mask_truncated_completions": "nothing, as that is the default; --train-on-truncated turns it off",
 }
-_MAPPINGS = ("--columns", "--extra-body")
 
 
 def pointer(name: str) -> str | None:
     """What to say about another library's argument, given with or without dashes; None if it is not known."""
     ours = _OURS.get(name.lstrip("-").replace("-", "_"))
     return ours and f"{name} is not known here; use {ours}"
-
-
-class CommandWithPointers(TyperCommand):
-    """Answers an unknown option that TRL or vLLM has with our name for it, and warns of a repeated mapping."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        known = {name for parameter in self.params for name in parameter.opts}
-        given = [argument.partition("=")[0] for argument in args if argument.startswith("--")]
-        for name in given:
-            if name not in known and (advice := pointer(name)):
-                raise typer.BadParameter(advice, ctx)
-        for name in _MAPPINGS:
-            if given.count(name) > 1:
-                warning = f"only the last {name} is used; put all entries in one mapping, as in '{{a: b, c: d}}'"
-                typer.echo(f"warning: {warning}", err=True)
-        return super().parse_args(ctx, args)
-
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        set_placeholders(self.get_params(ctx))
-        super().format_help(ctx, formatter)

@@ -1,7 +1,8 @@
-"""What identifies the saved rewards of a built-in grader: its version, and before 0.7.0 the checksum of its file."""
+"""How saved rewards were identified before 0.7.0: a built-in grader by the checksum of its file, not its version."""
 
 import re
-from typing import Any
+
+from nemo_aligner.rewards.reasoning_view import identity_suffix
 
 _TAG = re.compile(r"<(\w+)\.\w+ version 1>")
 # By release and module: the checksums under which that release saved the verdicts of what is now version 1.
@@ -30,14 +31,17 @@ _CHECKSUMS = {
         "judge": "0bf11274656053348b6842e878d1efc3e1f371ded2f5f8fbc8cc0e8e44215b17",
     },
 }
-RELEASES = tuple(_CHECKSUMS)
 
 
-def version_tag(grader: Any) -> str:
-    """Stands in the description of a built-in grader, where a user's function has the checksum of its files."""
-    return f"<{grader.__module__.rpartition('.')[2]}.{grader.__name__} version {grader.version}>"
+def earlier_identities(identity: str) -> set[str]:
+    """A text with descriptions of rewards, as each release wrote it if their verdicts are still the same."""
+    return {_as_in_release(identity, release) for release in _CHECKSUMS}
 
 
-def as_in_release(identity: str, release: str) -> str:
-    """A text with descriptions of rewards, as one of `RELEASES` wrote it if their verdicts are still the same."""
+def identity_in_0_4(identity: str, sees: str) -> str:
+    """The same for 0.4.0 and earlier, which had no name for what a reward saw; that was what `sees` is today."""
+    return _as_in_release(identity, "0.4").replace(identity_suffix(sees), "")
+
+
+def _as_in_release(identity: str, release: str) -> str:
     return _TAG.sub(lambda tag: _CHECKSUMS[release].get(tag[1], tag[0]), identity)

@@ -1,34 +1,74 @@
-"""The values of the reward flags that all commands share. Imports neither torch nor NeMo."""
+"""The rewards that the flags of any command declare. Imports neither torch nor NeMo."""
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Sequence
 from typing import Any
 
+from nemo_aligner.configuration.command_line import mapping
+from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.reasoning_view import Sees
+from nemo_aligner.rewards.function_process import TimeLimits
+from nemo_aligner.rewards.names import full_target, reward_names
 
 
-def weights_of(flags: Mapping[str, Any]) -> list[float]:
-    """One weight per `--reward`, or none. Raises ConfigError for another number of them."""
-    given, num_rewards = flags.get("weight"), len(flags.get("reward") or ())
+def declared_rewards(flags: Flags) -> dict[str, dict[str, Any]]:
+    """By name, each `--reward` as keys of a `WeightedReward`: `target` and, if they are given, `kwargs` and `weight`.
+
+    Raises:
+        ConfigError: for an unknown grader, or a wrong value or number of `--kwargs` or `--weight`.
+    """
+    targets, texts = flags.reward or [], flags.kwargs or []
+    if len(texts) > len(targets):
+        raise ConfigError(f"got {len(texts)} --kwargs for {len(targets)} --reward; give at most one for each, in order")
+    rewards: dict[str, dict[str, Any]] = {name: {"target": target} for name, target in reward_names(targets).items()}
+    for entry, text in zip(rewards.values(), texts, strict=False):
+        entry |= {"kwargs": kwargs} if (kwargs := mapping("--kwargs", text)) else {}
+    for entry, weight in zip(rewards.values(), _weights(flags), strict=False):
+        entry["weight"] = weight
+    for target in targets:
+        full_target(target)
+    return rewards
+
+
+def reward_options(flags: Flags, num_rewards: int) -> list[dict[str, Any]]:
+    """For each reward function, the other keys of a `WeightedReward` that flags set.
+
+    Raises:
+        ConfigError: for a wrong value or number of `--reward-sees`.
+    """
+    of_all = {"timeout_s": flags.timeout, "num_workers": flags.reward_workers, "completions": flags.completions}
+    return [
+        {key: value for key, value in {**of_all, "sees": sees}.items() if value is not None}
+        for sees in _sees(flags, num_rewards) or [None] * num_rewards
+    ]
+
+
+def implied_limits(flags: Flags) -> dict[str, float]:
+    """The other time limits of a reward, where their defaults would cut a long `--timeout` short."""
+    seconds = flags.timeout or 0
+    limits = {"first_timeout_s": (seconds, TimeLimits.first_call), "total_timeout_s": (2 * seconds, TimeLimits.total)}
+    return {key: needed for key, (needed, default) in limits.items() if needed > default}
+
+
+def _weights(flags: Flags) -> list[float]:
+    given, num_rewards = flags.weight or [], len(flags.reward or ())
     if given and len(given) != num_rewards:
         raise ConfigError(f"got {len(given)} --weight for {num_rewards} --reward; give one for each, in order")
-    if not all(map(math.isfinite, given or ())):
+    if not all(map(math.isfinite, given)):
         raise ConfigError("--weight must be a finite number")
-    if given and num_rewards == 1 and not flags.get("environment"):
+    if given and num_rewards == 1 and not flags.environment:
         if abs(given[0]) != 1:
             raise ConfigError("--weight needs several rewards, unless it is -1, which negates a single one")
-        if given[0] == -1 and flags.get("keep") and flags.get("min_reward") is None:
+        if given[0] == -1 and flags.keep and flags.min_reward is None:
             raise ConfigError("--keep with --weight -1 needs --min-reward, a threshold for the negated reward")
-        if given[0] == -1 and "=" in str(flags.get("min_reward")):
+        if given[0] == -1 and "=" in str(flags.min_reward):
             raise ConfigError("with --weight -1, give --min-reward as a number: the threshold for the negated reward")
-    return list(given or ())
+    return given
 
 
-def sees_of(flags: Mapping[str, Any], num_rewards: int) -> list[Sees]:
-    """One value of `--reward-sees` per reward function, or none. Raises ConfigError for a wrong value or number."""
-    given = list(flags.get("reward_sees") or ())
+def _sees(flags: Flags, num_rewards: int) -> Sequence[str | None]:
+    given = flags.reward_sees or []
     for value in (value for value in given if value not in ("answer", "full")):
         raise ConfigError(f"--reward-sees {value}: give answer, or full for the reasoning and the answer")
     if given and num_rewards == 0:

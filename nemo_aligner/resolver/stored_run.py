@@ -3,14 +3,14 @@
 Another model, dataset or reward is another run. Other changes apply to the steps that remain, so they need some.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.progress import NUM_PROMPTS
-from nemo_aligner.commands.train_request import TrainRequest
+from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.configuration.run_settings import (
     PRETRAINED,
@@ -19,6 +19,7 @@ from nemo_aligner.configuration.run_settings import (
     changes_in_words,
     tracked_settings,
 )
+from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading.pretrained import is_same_model
@@ -28,9 +29,9 @@ from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
 from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, logged_validations
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
 from nemo_aligner.report.run_files import PAGE, read_rollouts
+from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
-from nemo_aligner.storage.run_folder import earlier_settings
 from nemo_aligner.terminal import console
 
 _WEIGHT = "model.rs.reward.weight"
@@ -44,23 +45,24 @@ _NOT_COMPARED = {
 }  # fmt: skip
 
 
-def check_same_model(model: str, folder: Path) -> None:
+def check_same_model(request: TrainRequest) -> None:
     """Raise ConfigError if the folder holds a run that began with another model."""
-    earlier = earlier_settings(folder)
-    if earlier is not None and not is_same_model(OmegaConf.select(earlier, PRETRAINED), model, folder):
+    earlier, folder = request.earlier, request.folder
+    if earlier is not None and not is_same_model(OmegaConf.select(earlier, PRETRAINED), request.model, folder):
         raise _another_run(folder, PRETRAINED, earlier)
 
 
-def inputs_of(request: TrainRequest, cfg: DictConfig, user_code: UserCode) -> dict[str, object]:
+def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[str, object]:
     """What identifies the contents of a run's code and data files, by their names in messages."""
-    data, sources = cfg.model.data, user_code.reward_sources(cfg).values()
+    data, scoring = draft.settings.model.data, Scoring.of(draft.values)
+    sources = user_code.reward_sources(scoring).values()
     inputs: dict[str, object] = {
-        f"the file {path}": RecordFile(path, data.get("encoding"), data.get("delimiter")).fingerprint
+        f"the file {path}": RecordFile(path, data.encoding, data.delimiter).fingerprint
         for path in (*request.data.trained, *request.data.validation)
     }
     functions = {each.target: user_code.function(each).signature for each in sources if each.target}
     inputs |= {f"the code of {target}": each.code_digest for target, each in functions.items() if not each.is_grader}
-    tools = user_code.tools(cfg)
+    tools = user_code.tools(scoring)
     return inputs | ({} if tools is None else {"the code of the tools": tools.description})
 
 
@@ -87,15 +89,14 @@ class StoredRun:
         has_ended |= self._has_stopped_early
         self.has_work_left = self.has_validation_left or not has_ended
 
-    def check(self, given: Sequence[str], writes_output: Callable[[], bool], only_warns: bool = False) -> None:
+    def check(self, request: TrainRequest, writes_output: Callable[[], bool], only_warns: bool = False) -> None:
         """Raise ConfigError if the command would continue another run, or misrepresent this one's model.
 
         Args:
-            given: the keys that the user has set.
             writes_output: whether the command would export the model; that takes time to find out.
             only_warns: of settings that a finished run never had, as versions before 0.6.0 accepted them.
         """
-        earlier = earlier_settings(self._folder)
+        earlier = request.earlier
         for key in KIND_OF_RUN:
             if earlier is not None and _identity(earlier, key) != _identity(self._cfg, key):
                 raise _another_run(self._folder, key, earlier)
@@ -103,16 +104,16 @@ class StoredRun:
             return
         try:
             self._check_unchanged()
-            self._check_length(given, writes_output)
+            self._check_length(request.draft, writes_output)
         except ConfigError as error:
             if not only_warns:
                 raise
             log.warning(f"warning: {error}")
 
-    def _check_length(self, given: Sequence[str], writes_output: Callable[[], bool]) -> None:
+    def _check_length(self, given: Draft, writes_output: Callable[[], bool]) -> None:
         loop = self._cfg.trainer.rs
-        has_more = "trainer.rs.max_steps" in given and 0 < loop.max_steps < self._num_rs_steps
-        has_more |= "trainer.rs.max_epochs" in given and loop.max_epochs < self._state["epoch"]
+        has_more = given.is_given("trainer.rs.max_steps") and 0 < loop.max_steps < self._num_rs_steps
+        has_more |= given.is_given("trainer.rs.max_epochs") and loop.max_epochs < self._state["epoch"]
         if has_more and writes_output():
             raise ConfigError(
                 f"{self._folder} has a model of {self._num_rs_steps} steps, more than this command asks for; export it "

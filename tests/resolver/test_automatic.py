@@ -6,11 +6,13 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from nemo_aligner.commands import train_settings
-from nemo_aligner.commands.train_settings import Data, choices, fit_learning_rate, for_epochs, refitted_batches, take
 from nemo_aligner.configuration.command_line import configuration
+from nemo_aligner.configuration.draft import Choice
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.resolver import automatic as train_settings
+from nemo_aligner.resolver.automatic import Data, choices, for_epochs, refitted_batches, scaled_learning_rate
+from tests.support.resolving import draft_of, values_of
 
 MODEL = OmegaConf.create(
     {"num_layers": 2, "hidden_size": 64, "ffn_hidden_size": 128, "num_attention_heads": 4, "encoder_seq_length": 256}
@@ -27,10 +29,10 @@ def chosen(tmp_path, monkeypatch):
 
     def choose(data: Data, *settings: str):
         cfg, given = configuration("gpt_rs_actor", settings), [setting.partition("=")[0] for setting in settings]
-        take(choices(MODEL, data, cfg, given), cfg, given)
-        take(for_epochs(cfg, {}), cfg, given)
-        if "model.optim.lr" not in given:
-            fit_learning_rate(cfg, None)
+        draft = draft_of(cfg, given)
+        draft.choose(choices(MODEL, data, draft))
+        draft.refit(for_epochs(draft, {}))
+        draft.refit(scaled_learning_rate(draft, None))
         return cfg
 
     return choose
@@ -40,9 +42,12 @@ def test_batches_of_a_resumed_run_change_only_if_they_no_longer_divide_a_step(ch
     cfg = chosen(Data(["train.jsonl"]))
     assert (cfg.model.rs.rollout_micro_batch_size, cfg.model.global_batch_size) == (8, 16)
     cfg.model.rs.num_rollout_samples = 32
-    assert dict(refitted_batches(cfg)) == {}
+    assert values_of(refitted_batches(draft_of(cfg))) == {}
     cfg.model.rs.num_rollout_samples = 12
-    assert dict(refitted_batches(cfg)) == {"model.rs.rollout_micro_batch_size": 4, "model.global_batch_size": 12}
+    assert values_of(refitted_batches(draft_of(cfg))) == {
+        "model.rs.rollout_micro_batch_size": 4,
+        "model.global_batch_size": 12,
+    }
 
 
 def test_all_prompts_of_a_file_to_measure_on_are_used(chosen):
@@ -100,9 +105,13 @@ def test_a_resumed_run_keeps_its_rate_for_as_many_prompts():
             },
         }
     )  # fmt: skip
-    fit_learning_rate(cfg, {"model.global_batch_size": 8, "model.rs.top_n_rollouts": 1})
+    draft_of(cfg).refit(
+        scaled_learning_rate(draft_of(cfg), {"model.global_batch_size": 8, "model.rs.top_n_rollouts": 1})
+    )
     assert cfg.model.optim.lr == 1e-5
-    fit_learning_rate(cfg, {"model.global_batch_size": 2, "model.rs.top_n_rollouts": 1})
+    draft_of(cfg).refit(
+        scaled_learning_rate(draft_of(cfg), {"model.global_batch_size": 2, "model.rs.top_n_rollouts": 1})
+    )
     assert cfg.model.optim.lr == 2e-5
 
 
@@ -122,7 +131,9 @@ def test_a_resumed_run_keeps_its_rate_for_as_many_prompts():
     ],
 )
 def test_updates_per_step(chosen, monkeypatch, num_prompts, updates, settings, expected):
-    monkeypatch.setattr(train_settings, "for_hardware", lambda *_: [("trainer.devices", 1), ("trainer.num_nodes", 1)])
+    monkeypatch.setattr(
+        train_settings, "for_hardware", lambda *_: [Choice(f"trainer.{x}", 1, "") for x in ("devices", "num_nodes")]
+    )
     Path("train.jsonl").write_text("".join(f'{{"text": "{number}", "answer": 1}}\n' for number in range(num_prompts)))
     cfg = chosen(Data(["train.jsonl"], ["val.jsonl"], updates=updates), "model.rs.reward.target=math", *settings)
     assert (cfg.model.rs.num_rollout_samples, cfg.model.global_batch_size) == expected
@@ -131,4 +142,6 @@ def test_updates_per_step(chosen, monkeypatch, num_prompts, updates, settings, e
 def test_updates_must_divide_a_step_and_apply_to_a_resumed_run(chosen):
     with pytest.raises(ConfigError, match="--batch-size that is a multiple of 3"):
         chosen(Data(["train.jsonl"], updates=3), "model.rs.num_rollout_samples=8")
-    assert dict(refitted_batches(chosen(Data(["train.jsonl"])), updates=2)) == {"model.global_batch_size": 8}
+    assert values_of(refitted_batches(draft_of(chosen(Data(["train.jsonl"]))), updates=2)) == {
+        "model.global_batch_size": 8
+    }

@@ -2,9 +2,9 @@
 
 import pytest
 
+from nemo_aligner.legacy.reward_identity import _as_in_release
 from nemo_aligner.rewards.arguments import load_function
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.grader_versions import as_in_release
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.sampling.journal import Journal
 
@@ -15,7 +15,7 @@ def description() -> str:
 
 @pytest.mark.parametrize("release", [None, "0.5", "0.6"])
 def test_saved_rewards_outlive_a_release_but_not_a_new_version(tmp_path, monkeypatch, release):
-    earlier = Journal(tmp_path / "journal", as_in_release(description(), release) if release else description())
+    earlier = Journal(tmp_path / "journal", _as_in_release(description(), release) if release else description())
     earlier.add_scores([(0, 0, {"reward": 1.0})])
     earlier.close()
     same = Journal(earlier.path, description())

@@ -1,0 +1,96 @@
+"""A run's config while it is being resolved: each value with its origin."""
+
+import copy
+from collections.abc import Iterable
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from omegaconf import DictConfig, OmegaConf
+
+from nemo_aligner.configuration.settings import RunSettings
+
+
+class Origin(IntEnum):
+    """Where a value comes from. A higher origin wins, whatever the order in which they are applied."""
+
+    DEFAULT = 0  # configs/gpt_rs_actor.yaml
+    AUTOMATIC = 1  # suits the machine, the model and the data; `--config` chooses it again
+    DERIVED = 2  # computed from a flag that has no key of its own, so a saved config must keep it
+    RESUMED = 3  # as in the run that is continued
+    IMPLIED = 4  # follows from a flag
+    FILE = 5
+    COMMAND_LINE = 6
+
+
+class Choice(NamedTuple):
+    """A value that the user has not given. `reason` is shown to users, so it has none of their text."""
+
+    key: str
+    value: Any
+    reason: str
+    origin: Origin = Origin.AUTOMATIC
+
+
+class Draft:
+    """The origin of a section holds for all keys in it; the section "" is the whole config.
+
+    Attributes:
+        values: its interpolations are not resolved. Change it only through the methods.
+        origins: of the keys and sections that are not defaults, each with its reason in words.
+    """
+
+    def __init__(self, values: DictConfig):
+        self.values = values
+        self.origins: dict[str, tuple[Origin, str]] = {}
+
+    @property
+    def settings(self) -> RunSettings:
+        """Typed access to the current values, which are not validated yet."""
+        return RunSettings.view(self.values)
+
+    def __getitem__(self, key: str) -> Any:
+        """The value at a dotted key; None if there is none."""
+        return OmegaConf.select(self.values, key)
+
+    def copy(self) -> "Draft":
+        return copy.deepcopy(self)
+
+    def origin(self, key: str) -> Origin:
+        names = key.split(".")
+        sections = (".".join(names[:count]) for count in range(len(names) + 1))
+        return max((self.origins[each][0] for each in sections if each in self.origins), default=Origin.DEFAULT)
+
+    def is_given(self, key: str) -> bool:
+        """Whether the user has decided it."""
+        return self.origin(key) >= Origin.IMPLIED
+
+    @property
+    def given_keys(self) -> list[str]:
+        return [key for key, (origin, _) in self.origins.items() if origin >= Origin.IMPLIED]
+
+    def mark(self, keys: Iterable[str], origin: Origin, reason: str = "") -> None:
+        """Note the origin of values that are there already."""
+        for key in keys:
+            if origin >= self.origin(key):
+                self.origins[key] = origin, reason
+
+    def set(self, key: str, value: Any, origin: Origin, reason: str = "") -> None:
+        """Unless the key has a higher origin."""
+        if origin >= self.origin(key):
+            self.overwrite(key, value, origin, reason)
+
+    def overwrite(self, key: str, value: Any, origin: Origin, reason: str = "") -> None:
+        """Whatever the key's origin is: for a value that stands for "undecided", or that no longer fits."""
+        OmegaConf.update(self.values, key, value, merge=False, force_add=True)
+        self.origins[key] = origin, reason
+
+    def choose(self, choices: Iterable[Choice]) -> None:
+        """`set` each one before the next is made, so that a generator can build on what was taken."""
+        for key, value, reason, origin in choices:
+            self.set(key, value, origin, reason)
+
+    def refit(self, choices: Iterable[Choice]) -> None:
+        """As `choose`, but these also replace the values of a resumed run."""
+        for key, value, reason, origin in choices:
+            if not self.is_given(key):
+                self.overwrite(key, value, origin, reason)

@@ -1,0 +1,300 @@
+"""Every flag of `train`, `generate`, `evaluate` and `score`, declared once. Imports nothing slow.
+
+A flag with a `key` needs nothing else: `commands/flag_options.py` adds it to its commands, `train` sets that key of the
+run's config, and messages call the key by the flag's name.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+from typing import Any, Literal
+
+from nemo_aligner.rewards.names import GRADERS
+
+FUNCTION = "path/to/file.py:function or package.module.function"
+REWARD_SEES = (
+    "Whether a reward gets only the answer, or the full response with its reasoning "
+    "(default: full if the function's code mentions a reasoning tag)"
+)
+_TRAIN, _OFFLINE = ("train",), ("generate", "evaluate")
+_SAMPLING = (*_TRAIN, *_OFFLINE)
+_ALL = (*_SAMPLING, "score")
+
+MAX_STEPS, MAX_EPOCHS = "trainer.rs.max_steps", "trainer.rs.max_epochs"
+BUDGET, SPLIT = "model.rs.max_rollouts_per_prompt", ("model.data.held_out", "model.data.splits_string")
+_BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
+_FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl")
+
+
+@dataclass(frozen=True)
+class Flag:
+    """
+    Attributes:
+        panel: its heading in `--help`.
+        key: the setting that it sets in `train`. Without one, `resolver/train_request.py` says what it does.
+        stands_for_key: messages may name it in place of the key; False if it does more than set that.
+        replaces: keys of a `--config` file that no longer fit once it is given; they are chosen again.
+        default_in_train: in words, where the field's default is only that of the other commands.
+        names: its spellings, if they do not follow from the field's name.
+        options: further arguments of `typer.Option`, such as `min`.
+    """
+
+    panel: str | None
+    help: str
+    commands: tuple[str, ...] = _TRAIN
+    key: str | None = None
+    stands_for_key: bool = True
+    replaces: tuple[str, ...] = ()
+    default_in_train: str | None = None
+    names: tuple[str, ...] = ()
+    metavar: str = "N"
+    required_in: tuple[str, ...] = ()
+    help_in: Mapping[str, str] = field(default_factory=dict)
+    options: Mapping[str, Any] = field(default_factory=dict)
+
+
+def flag(default: Any, panel: str | None, help: str, **more: Any) -> Any:
+    """A field of `Flags`. `more` has attributes of `Flag`, and arguments of `typer.Option`."""
+    own = {each.name: more.pop(each.name) for each in fields(Flag) if each.name in more}
+    return field(default=default, metadata={"flag": Flag(panel, help, **own, options=more)})
+
+
+# fmt: off
+@dataclass(frozen=True, kw_only=True)
+class Flags:
+    """The values of a command's flags. `given` has the names of those that are on the command line."""
+
+    given: frozenset[str] = frozenset()
+
+    config: Path | None = flag(
+        None, None, "YAML file of settings, such as the runs/NAME.yaml that a run leaves, or a part of it. Flags win",
+        metavar="FILE", exists=True, dir_okay=False, is_eager=True,
+    )
+    dry_run: bool = flag(False, None, "Print the settings, one prompt and the memory estimate, without training")
+
+    prompts: list[str] | None = flag(
+        None, "Data",
+        "Prompt dataset: a file (JSON Lines, CSV, Parquet, ...), folder, glob pattern or Hugging Face dataset; may be "
+        "repeated",
+        commands=_SAMPLING, required_in=_OFFLINE, replaces=_FILES, metavar="PATH",
+    )
+    rollouts: list[str] | None = flag(
+        None, "Data", "Instead of --prompts: train on existing responses (SFT)", replaces=_FILES, metavar="PATH"
+    )
+    validation: list[str] | None = flag(
+        None, "Data", "Validation set (default: up to a fifth of --prompts)",
+        replaces=("model.data.data_prefix", "model.data.validation_impl", *SPLIT), metavar="PATH",
+    )
+    columns: str | None = flag(
+        None, "Data", "Dataset column mapping, as YAML: '{messages: question, answer: label}'",
+        commands=_ALL, replaces=("model.data.columns",), metavar="YAML",
+    )
+    system_prompt: str | None = flag(
+        None, "Data", "System prompt for chats that have none",
+        commands=_SAMPLING, key="model.data.system_prompt", metavar="TEXT",
+    )
+    encoding: str | None = flag(
+        None, "Data", "Text encoding of the data files, such as cp1252 (default: UTF-8)",
+        commands=_ALL, key="model.data.encoding", metavar="NAME",
+    )
+    delimiter: str | None = flag(
+        None, "Data", "CSV delimiter (default: auto-detect)",
+        commands=_ALL, key="model.data.delimiter", metavar="CHARACTER",
+    )
+
+    reward: list[str] | None = flag(
+        None, "Reward",
+        f"A built-in grader ({', '.join(GRADERS)}), your function as {FUNCTION}, a Hugging Face reward model by name "
+        "or folder, or a reward server as http://host:port. Repeat it to add rewards up",
+        commands=_ALL, required_in=("evaluate", "score"), metavar="NAME",
+        replaces=("model.rs.reward.target", "model.rs.reward.kwargs", "model.rs.rewards"),
+    )
+    kwargs: list[str] | None = flag(
+        None, "Reward", "Keyword arguments of the reward, as YAML: '{normalize: true}'. One per --reward",
+        commands=_ALL, metavar="YAML",
+    )
+    weight: list[float] | None = flag(
+        None, "Reward", "Weight of a reward in the sum; -1 negates a single one (default: 1). One per --reward",
+        commands=_ALL,
+    )
+    reward_sees: list[str] | None = flag(
+        None, "Reward", f"{REWARD_SEES}. One for all rewards, or one per --reward", commands=_ALL, metavar="answer|full"
+    )
+    completions: Literal["text", "messages"] | None = flag(
+        None, "Reward",
+        "How reward functions get chats: as text that can be indexed like messages, or as TRL's lists of messages "
+        "(default: text)",
+        commands=_ALL, metavar="text|messages",
+    )
+    environment_weight: float | None = flag(
+        None, "Reward",
+        "Weight of the environment's get_reward in the sum; 0 leaves it out (default: 1, or 0 if a reward function "
+        "calls it)",
+        commands=_ALL, key="model.rs.environment.reward_weight", stands_for_key=False,
+        help_in={"score": "Add the environment's saved reward, the column reward_environment, with this weight"},
+    )
+    timeout: float | None = flag(
+        None, "Reward", "Time limit in seconds for one reward call (default: 600)",
+        commands=_ALL, min=1, metavar="SECONDS",
+    )
+    reward_workers: int | None = flag(
+        None, "Reward", "Worker processes for each reward (default: 1, or up to 8 for a built-in grader)",
+        commands=_ALL, key="model.rs.reward.num_workers", stands_for_key=False, min=1,
+    )
+    min_reward: str | None = flag(
+        None, "Reward",
+        "Acceptance threshold: the lowest reward to keep, or with NAME= that of one of several rewards (default: 1 "
+        "with --keep or a built-in grader)",
+        commands=("train", "generate"), metavar="[NAME=]VALUE",
+    )
+
+    n: int = flag(
+        1, "Sampling", "Responses to sample for each prompt",
+        commands=_SAMPLING, names=("-n", "--samples-per-prompt"), replaces=(BUDGET,), min=1,
+        default_in_train="8; with a built-in grader, as with --keep 1",
+    )
+    keep: int | None = flag(
+        None, "Sampling",
+        "Adaptive sampling: sample until a prompt has K accepted responses, at most -n times. -n then defaults to "
+        "4 x K in train, and 32 x K in generate",
+        commands=("train", "generate"), key="model.rs.top_n_rollouts", stands_for_key=False,
+        replaces=(*_BATCHES, BUDGET), min=1, metavar="K",
+    )
+    max_length: int = flag(
+        256, "Sampling", "Maximum response length in tokens",
+        commands=_SAMPLING, key="model.rs.length_params.max_length", min=1, metavar="TOKENS",
+    )
+    temperature: float = flag(
+        1.0, "Sampling", "Sampling temperature; 0 is greedy decoding",
+        commands=_SAMPLING, default_in_train="1", min=0, metavar="NUMBER",
+    )
+    top_p: float | None = flag(
+        None, "Sampling", "Nucleus sampling probability (default: 1, off)",
+        commands=_SAMPLING, key="model.rs.sampling_params.top_p", min=0, max=1, metavar="NUMBER",
+    )
+    end: list[str] | None = flag(
+        None, "Sampling", r"Stop string, with \n for a newline; may be repeated", commands=_SAMPLING, metavar="TEXT"
+    )
+    seed: int = flag(0, "Sampling", "Random seed", commands=_SAMPLING, key="model.seed", default_in_train="1234", min=0)
+
+    lr: float | None = flag(
+        None, "Training", "Learning rate (default: by model size and batch size; --dry-run shows why)",
+        key="model.optim.lr", names=("--lr", "--learning-rate"), min=0, metavar="NUMBER",
+    )
+    max_steps: int | None = flag(
+        None, "Training", "Number of sample-and-train steps (default: 20, or as --epochs needs)",
+        key=MAX_STEPS, replaces=(MAX_EPOCHS,), min=-1,
+    )
+    epochs: int | None = flag(None, "Training", "Passes over the training set", replaces=(MAX_STEPS,), min=1)
+    max_minutes: float | None = flag(
+        None, "Training", "Time budget: take as many steps as fit, within --max-steps and --epochs if given",
+        key="trainer.rs.max_minutes",
+    )
+    batch_size: int | None = flag(
+        None, "Training", "Prompts per step, over all GPUs (default: 64 to 128 x GPUs x --updates; 16 to 32 on a CPU)",
+        key="model.rs.num_rollout_samples", replaces=(*_BATCHES, MAX_EPOCHS), min=1,
+    )
+    updates: int | None = flag(
+        None, "Training", "Optimizer updates per step (default: 1; up to 4 for adaptive sampling on GPUs)",
+        replaces=("model.global_batch_size",), min=1,
+    )
+    kl_penalty: float | None = flag(
+        None, "Training",
+        "Rank responses by reward - BETA x KL from the starting model, against reward hacking (default: 0)",
+        key="model.rs.selection.kl_penalty", min=0, metavar="BETA",
+    )
+    train_on_truncated: bool = flag(
+        False, "Training", "Also train on responses that reach --max-length, without teaching a stop there",
+        key="model.rs.selection.train_on_truncated",
+    )
+    sft_epochs: int = flag(
+        0, "Training", "Epochs of SFT on the reference answers, before rejection sampling",
+        replaces=("model.rs.sft_steps", MAX_EPOCHS), min=0,
+    )
+    lora: bool = flag(False, "Training", "Train LoRA adapters instead of all weights")
+    lora_rank: int | None = flag(
+        None, "Training", "LoRA rank; implies --lora (default: 32)", key="model.peft.lora_tuning.adapter_dim", min=1
+    )
+
+    environment: str | None = flag(
+        None, "Tools", "Environment class whose methods are tools: path/to/file.py:Class or package.module.Class",
+        commands=_SAMPLING, key="model.rs.environment.target", stands_for_key=False, metavar="NAME", is_eager=True,
+    )
+    tools: list[str] | None = flag(
+        None, "Tools",
+        f"Function that the model can call ({FUNCTION}), or an MCP server (mcp:COMMAND, mcp:URL); may be repeated",
+        commands=_SAMPLING, key="model.rs.environment.tools", stands_for_key=False, metavar="NAME",
+    )
+    max_turns: int = flag(
+        8, "Tools", "Maximum assistant turns per episode, including tool calls",
+        commands=_SAMPLING, key="model.rs.environment.max_turns", min=1,
+    )
+    tools_timeout: float = flag(
+        60, "Tools", "Time limit in seconds for the tool calls of one turn",
+        commands=_SAMPLING, key="model.rs.environment.timeout_s", min=0.1, metavar="SECONDS",
+    )
+
+    devices: int | None = flag(
+        None, "Hardware", "GPUs per node, or CPU processes (default: all GPUs, or 1)",
+        commands=_SAMPLING, key="trainer.devices", min=1,
+    )
+    tensor_parallel: int | None = flag(
+        None, "Hardware", "Tensor-parallel size: GPUs that share each layer",
+        commands=_SAMPLING, key="model.tensor_model_parallel_size", min=1,
+    )
+    pipeline_parallel: int | None = flag(
+        None, "Hardware", "Pipeline-parallel size: stages that split the layers", commands=_OFFLINE, min=1
+    )
+
+    concurrency: int = flag(16, "Endpoint", "Maximum number of requests in flight", commands=_OFFLINE, min=1)
+    api_key_env: str = flag(
+        "OPENAI_API_KEY", "Endpoint", "Environment variable that holds the API key", commands=_OFFLINE, metavar="NAME"
+    )
+    extra_body: str | None = flag(
+        None, "Endpoint", "Further fields of each request, as YAML or JSON: '{reasoning_effort: high}'",
+        commands=_OFFLINE, metavar="YAML",
+    )
+    token_budget: int | None = flag(
+        None, "Endpoint", "Stop once an endpoint has used this many prompt and completion tokens; raise it to continue",
+        commands=_OFFLINE, min=1,
+    )
+
+    run: Path = flag(
+        Path("runs/rs"), "Output", "Folder for logs, rollouts and checkpoints; a run in it is resumed", metavar="FOLDER"
+    )
+    output_format: Literal["rollouts", "sft", "preference"] | None = flag(
+        None, "Output",
+        "rollouts: every response. sft: chats with the kept responses. preference: chosen/rejected pairs (default: sft "
+        "with --keep or --min-reward, otherwise rollouts)",
+        commands=("generate",), names=("--format",), metavar="FORMAT",
+    )
+    no_reasoning: bool = flag(
+        False, "Output", "Leave the responses' reasoning out of the SFT or preference dataset", commands=("generate",)
+    )
+    all_stop_strings: bool = flag(
+        False, "Output",
+        "Export all stop strings in the generation config; transformers' generate then needs the tokenizer",
+        commands=("train", "convert"),
+    )
+    best: bool = flag(
+        False, "Output", "Keep the best model on the validation set, not the last",
+        key="exp_manager.checkpoint_callback_params.save_best_model",
+    )
+    wandb: str | None = flag(
+        None, "Output", "Log to this Weights & Biases project",
+        key="exp_manager.wandb_logger_kwargs.project", stands_for_key=False, metavar="PROJECT",
+    )
+# fmt: on
+
+
+DECLARED: dict[str, Flag] = {each.name: each.metadata["flag"] for each in fields(Flags) if each.metadata}
+
+
+def spellings(name: str) -> tuple[str, ...]:
+    """How the flag for a field of `Flags` is typed."""
+    return DECLARED[name].names or (f"--{name.replace('_', '-')}",)
+
+
+def spelled(name: str) -> str:
+    """The first of its long spellings."""
+    return next(each for each in spellings(name) if each.startswith("--"))

@@ -1,0 +1,23 @@
+"""The rewards and tools of a run, as typed settings. Imports neither torch nor NeMo."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from omegaconf import DictConfig
+
+from nemo_aligner.environments.settings import KEY, EnvironmentSettings
+from nemo_aligner.rewards.sources import RewardSource, reward_sources
+
+
+@dataclass(frozen=True)
+class Scoring:
+    """`sources` are the rewards by name, without the environment's own."""
+
+    sources: Mapping[str, RewardSource]
+    environment: EnvironmentSettings
+
+    @classmethod
+    def of(cls, cfg: DictConfig) -> "Scoring":
+        """Raises ConfigError for a mistake in `model.rs.environment`."""
+        environment = EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY)
+        return cls(reward_sources(cfg), environment)

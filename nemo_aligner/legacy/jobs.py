@@ -1,0 +1,51 @@
+"""The rules of `generate`, `evaluate` and `score` jobs that an earlier release began."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from nemo_aligner.rewards.reasoning_view import Sees
+from nemo_aligner.stored_files import read_record
+
+
+@dataclass(frozen=True)
+class ReleaseRules:
+    """What holds for a job that has stored no rules. The defaults are today's.
+
+    Attributes:
+        sees: what each reward sees.
+        environment_weight: of `get_reward`; None if that depends on the rewards.
+        drops_options: sampling options that a server rejects are left out.
+    """
+
+    sees: Sees = "auto"
+    environment_weight: float | None = None
+    drops_options: bool = False
+
+
+RULES_OF: dict[str | None, ReleaseRules] = {
+    "0.4": ReleaseRules("as_sent", 1.0, drops_options=True),
+    "0.5": ReleaseRules("auto_0.5"),
+    None: ReleaseRules(),
+}
+
+
+def rules_today(stored: dict[str, Any], version: str | None) -> dict[str, Any]:
+    """The fields of `JobRules`, from the content of a job's rules file; without any, from the version that began it."""
+    if not stored:
+        return {"version": version, "legacy_reading": version is not None}
+    return {"legacy_reading": True, **stored}  # 0.6.0 had no such key
+
+
+def version_of_jobs(job_files: Iterable[Path]) -> str | None:
+    """For `rules_today`, from the `job.json` of sampled models; None if none has begun."""
+    return next(("0.5" if "--extra-body" in job else "0.4" for job in map(read_record, job_files) if job), None)
+
+
+def version_of_scores(journal: Path) -> str | None:
+    """The same for the saved work of `score`. The first line of version 0.4.0 is a hash."""
+    if not journal.exists() or journal.stat().st_size == 0:
+        return None
+    with open(journal, "rb") as file:
+        return "0.5" if file.read(1) == b"{" else "0.4"

@@ -1,0 +1,80 @@
+"""The settings that checkpoints of earlier releases did not store, because they had no key for them."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from nemo_aligner.settings import value_at
+
+SYSTEM_COLUMN, LEGACY_READING = "model.data.system_column", "model.data.legacy_reading"
+_ENVIRONMENT = "model.rs.environment"
+# Version 0.1.0 had these settings, but did not store them. It also stored none that was null.
+_NOT_STORED_BY_0_1 = {
+    "trainer.precision", "trainer.rs.gradient_clip_val", "model.hidden_dropout", "model.attention_dropout",
+    "model.ffn_dropout",
+}  # fmt: skip
+
+
+def with_implicit_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """A checkpoint's settings in today's form.
+
+    Until version 0.2.0, the last that did not store the precision, a column `system` was ordinary data. Version 0.3.0,
+    whose environment section has no weight, did not add `get_reward` to the reward.
+    """
+    implicit: dict[str, object] = {}
+    if stored and "trainer.precision" not in stored:
+        implicit[SYSTEM_COLUMN] = False
+    if stored.get(f"{_ENVIRONMENT}.target") and f"{_ENVIRONMENT}.num_at_once" in stored:
+        implicit[f"{_ENVIRONMENT}.reward_weight"] = 0.0
+    return {**implicit, **stored}
+
+
+def unknown_settings(stored: Mapping[str, Any]) -> set[str]:
+    """The keys whose values a checkpoint does not tell, so that they cannot be compared."""
+    return {*_NOT_STORED_BY_0_1, SYSTEM_COLUMN} - stored.keys()
+
+
+def has_legacy_reading(stored: Mapping[str, Any]) -> bool:
+    """Whether the run reads its rows as before 0.7.0, which is the first version to store that."""
+    return stored.get(LEGACY_READING, True)
+
+
+@dataclass(frozen=True)
+class RewardRules:
+    """What holds for a run whose checkpoint does not say. The defaults are today's.
+
+    Attributes:
+        sees, add_reward: as the settings of these names.
+        sees_any_reward: `sees` also holds for a reward that replaces the run's own.
+        adds_at_any_weight: `add_reward` also holds if the environment's weight is not 1.
+    """
+
+    sees: str = "auto"
+    add_reward: bool | str | None = None
+    sees_any_reward: bool = False
+    adds_at_any_weight: bool = False
+
+
+def reward_rules_of(checkpoint: Path, common: Mapping[str, Any]) -> RewardRules:
+    """Those of the release that wrote the checkpoint, whose `common.pt` has `common`.
+
+    Before 0.6.0, no version was stored. The default config of 0.5.0 has a new key, and its logs another order of keys.
+    """
+    if "rs_version" in common:
+        return RewardRules()
+    generation = value_at(common, "hyper_parameters.cfg.rs.generation") or {}
+    if "speculative_samples" in generation or _has_logs_of_0_5(checkpoint):
+        return RewardRules("auto_0.5", "auto_0.5", sees_any_reward=True, adds_at_any_weight=True)
+    return RewardRules("full", True, sees_any_reward=True)
+
+
+def _has_logs_of_0_5(checkpoint: Path) -> bool:
+    run = next((folder.parent for folder in checkpoint.absolute().parents if folder.name == "checkpoints"), None)
+    for log in sorted(run.glob("rollouts/train_rank*.jsonl")) if run else ():
+        with open(log, "rb") as file:
+            line = file.readline()
+        keys = [key for key in (json.loads(line) if line.endswith(b"\n") else ()) if key in ("finished", "num_tokens")]
+        return keys[:1] == ["finished"]
+    return False

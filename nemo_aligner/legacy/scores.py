@@ -1,0 +1,41 @@
+"""The saved work of a `score` job of version 0.4.0."""
+
+import hashlib
+import json
+from typing import Any
+
+from nemo_aligner.legacy.reward_identity import identity_in_0_4
+from nemo_aligner.offline.scored_file import ResponseFile, Row
+from nemo_aligner.offline.scorer import RunningRewards
+from nemo_aligner.sampling.journal import DISCARDED, Journal
+from nemo_aligner.terminal import console
+
+
+def migrate_scores(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> None:
+    """Rewrite it as a journal. It was a hash of the reward and the rows, and then one line of scores per row."""
+    if not journal.path.exists():
+        return
+    with open(journal.path, encoding="utf-8") as saved:
+        first = saved.readline()
+        if first.startswith("{"):
+            return
+        scores = [json.loads(line) for line in saved if line.endswith("\n")]
+    descriptions = {name: of.signature.description for name, of in rewards.functions.items()}
+    call = hashlib.sha256(identity_in_0_4(repr(descriptions), "as_sent").encode())
+    sees_the_same = all(of.signature.view == "as_sent" for of in rewards.functions.values())
+    for row in file.rows("looking for saved scores of"):
+        call.update(repr(_as_in_0_4(row, file)).encode(errors="backslashreplace"))
+        if not sees_the_same and row.number < len(scores) and row.rollout().parsed.answer.has_reasoning:
+            del scores[row.number :]  # that version judged the reasoning too
+    journal.path.unlink()
+    if first.strip() == call.hexdigest():
+        journal.add_scores([(number, 0, fields) for number, fields in enumerate(scores)])
+    elif scores:
+        console.print(f"warning: {len(scores):,} {DISCARDED}", soft_wrap=True)
+
+
+def _as_in_0_4(row: Row, file: ResponseFile) -> dict[str, Any]:
+    given = {"step": row.fields.get("step"), "raw_response": row.fields.get("raw_response")}
+    known = ("response", "reward", "finished", "response_tokens", "messages", "is_sampled")
+    response = {key: value for key, value in row.response.items() if key in known}
+    return {**response, "prompt": row.prompt, **given, "record": row.record, "place": file.records.place(row.number)}

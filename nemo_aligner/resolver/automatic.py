@@ -1,0 +1,383 @@
+"""The settings of `megatron-rs train` that are not given: as suits the machine, the model and the data.
+
+Each function yields choices, and may read the draft again after each: by then it has been taken, or outranked.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
+
+import numpy as np
+import torch
+from omegaconf import DictConfig
+
+from nemo_aligner.algorithms.progress import data_position
+from nemo_aligner.configuration.combinations import APEX, has_package
+from nemo_aligner.configuration.draft import Choice, Draft, Origin
+from nemo_aligner.configuration.flags import BUDGET, MAX_EPOCHS, MAX_STEPS, Flags
+from nemo_aligner.data.nlp.data_files import count_split_prompts
+from nemo_aligner.data.nlp.held_out import digests_of
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.device import lacks_bf16
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned
+from nemo_aligner.launch.launcher import started_layout
+from nemo_aligner.log import log
+from nemo_aligner.memory.estimates import GIB
+from nemo_aligner.memory.inputs import longest_prompt, longest_with_answer, reserved_bytes
+from nemo_aligner.memory.plan import plan_spare_memory, plan_training
+from nemo_aligner.memory.sizing import LONGEST_PROMPT, OPTIMIZER, RESERVED, TARGETS, Sizing
+from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_settings
+from nemo_aligner.models.settings import has_adapters
+from nemo_aligner.report.scores import TARGET_ERROR
+from nemo_aligner.resolver.train_request import SAMPLES_PER_KEPT, Data
+from nemo_aligner.rewards.function_workers import default_num_workers
+from nemo_aligner.rewards.names import built_in_threshold, is_judge, is_majority_vote
+from nemo_aligner.rewards.sources import function_sections, reward_sources
+from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
+from nemo_aligner.settings import check_multiple
+
+_PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
+_PER_PROMPT = 8  # responses
+_STEPS = 20
+_MOST_UPDATES = 4  # per step; a wider sampling phase keeps a GPU full for longer
+_FEWEST_STEPS_PER_EPOCH = 10  # with several updates, so that the default steps do not repeat a small dataset more
+_STEPS_OF_A_BUDGET = 1_000_000  # more than fit in any time budget
+_USUAL_HELD_OUT = 128
+_VALIDATION_SHARE = 0.1  # of the sampled responses
+_MOST_AT_A_TIME = 8  # prompts whose responses are scored together
+_LR, _PROMPTS, _ROWS = "model.optim.lr", "model.rs.num_rollout_samples", "model.global_batch_size"
+_SAMPLES, _FILES = "model.rs.num_rollouts_per_prompt", "model.data.data_prefix"
+
+
+def choices(stored: DictConfig, data: Data, draft: Draft) -> Iterator[Choice]:
+    """For a model with the config `stored`."""
+    yield from for_hardware(stored, draft, data)
+    yield _learning_rate(stored, draft)
+    if data.validation:
+        _warn_of_trained_prompts(data, draft)
+    if _has_responses(draft):
+        yield from _for_responses(data, draft)
+    else:
+        yield from for_reward(draft)
+        yield from _for_prompts(data, draft)
+
+
+def _each(settings: Mapping[str, object], reason: str) -> Iterator[Choice]:
+    return (Choice(key, value, reason) for key, value in settings.items())
+
+
+def _has_responses(draft: Draft) -> bool:
+    return draft.settings.model.data.data_impl == "rollouts"
+
+
+def _form(draft: Draft) -> RecordForm:
+    return RecordForm.of(draft.values.model.data)
+
+
+def _num_replicas(draft: Draft) -> int:
+    trainer, model = draft.settings.trainer, draft.settings.model
+    ranks = model.tensor_model_parallel_size * model.pipeline_model_parallel_size
+    return max(1, trainer.devices * trainer.num_nodes // ranks)
+
+
+# The learning rate
+
+
+def _learning_rate(stored: DictConfig, draft: Draft) -> Choice:
+    """Smaller models and new adapters need larger steps. Training on a model's own samples is unstable at 5e-5."""
+    hidden_size, num_mlps = stored.hidden_size, stored.get("num_moe_experts") or 1
+    num_parameters = stored.num_layers * hidden_size * (4 * hidden_size + 3 * stored.ffn_hidden_size * num_mlps)
+    if num_parameters < 5e8:
+        rate, size = (5e-5, "SFT below 0.5") if _has_responses(draft) else (2e-5, "a model below 0.5")
+    else:
+        rate, size = (1e-5, "a model of 0.5 to 4") if num_parameters < 4e9 else (2e-6, "a model above 4")
+    reason = f"{rate:g} for {size} billion parameters in its layers"
+    if has_adapters(draft.settings.model) and draft["model.peft.restore_from_path"] is None:
+        return Choice(_LR, float(f"{10 * rate:.0e}"), f"{reason}, x 10 for new LoRA adapters")
+    return Choice(_LR, rate, reason)
+
+
+def scaled_learning_rate(draft: Draft, stored: Mapping | None) -> Iterator[Choice]:
+    """Have the rate follow the square root of the number of prompts in an optimizer step.
+
+    It was chosen for the steps of a large dataset or, when a run resumes, for those that its checkpoint has `stored`.
+    """
+    model = draft.settings.model
+    before = _prompts_per_update(draft) if stored is None else stored[_ROWS] / stored["model.rs.top_n_rollouts"]
+    now = model.global_batch_size / model.rs.top_n_rollouts
+    if now != before and not draft.is_given(_LR):
+        reason = draft.origins[_LR][1] if stored is None else f"{model.optim.lr:g} in the resumed run"
+        yield Choice(
+            _LR,
+            float(f"{model.optim.lr * math.sqrt(now / before):.0e}"),
+            f"{reason}, x sqrt({now:g} / {before:g}) for {now:g} prompts per update, rounded to one digit",
+            Origin.AUTOMATIC if stored is None else Origin.RESUMED,
+        )
+
+
+# The machine
+
+
+def for_hardware(stored: DictConfig, draft: Draft, data: Data | None = None) -> Iterator[Choice]:
+    """Those of the `choices` that decide whether the run fits; without `data`, for no reward and usual prompts."""
+    yield from for_machine(stored)
+    if has_adapters(draft.settings.model):
+        yield from _for_lora(draft["model.peft.restore_from_path"])
+    if draft.settings.trainer.accelerator == "gpu":
+        sources = () if data is None else reward_sources(draft.values).values()
+        reserved = reserved_bytes(sources, draft.settings.trainer.num_nodes)
+        yield Choice(RESERVED, round(reserved / GIB, 1), "what reward models and other processes take")
+        if data is not None and not draft.is_given(LONGEST_PROMPT):
+            yield Choice(LONGEST_PROMPT, _longest_prompt(data, draft), "counted in the data")
+    plan = plan_training(stored, Sizing.of(draft.values), lambda key: draft.origin(key) > Origin.AUTOMATIC)
+    yield from _each(plan or {}, "so that the run fits in memory")
+
+
+def for_spare_memory(stored: DictConfig, draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
+    """`earlier`: the saved settings of the run that is resumed."""
+    plan = plan_spare_memory(stored, Sizing.of(draft.values), None if earlier is None else Sizing.of(earlier))
+    return _each(plan, "faster, and there is memory to spare")
+
+
+def for_machine(stored: DictConfig) -> Iterator[Choice]:
+    """For a model with the config `stored`."""
+    num_gpus = torch.cuda.device_count()
+    if num_gpus == 0:
+        yield from _each(ON_A_CPU, "there is no GPU")
+    else:
+        yield Choice("model.rs.generation.max_rows_in_flight", None, "the engine fits it to the GPU")
+    if lacks_bf16():
+        yield from _each(IN_FLOAT32, "the GPU lacks bf16")
+    num_nodes, per_node = started_layout() or (1, 1)
+    devices = per_node if per_node > 1 else max(1, num_gpus)
+    yield from _each({"trainer.num_nodes": num_nodes, "trainer.devices": devices}, "all that the job has")
+    on_gpu = "distributed_fused_adam" if has_package(APEX) else "mcore_distributed_optim"
+    yield Choice(OPTIMIZER, on_gpu if num_gpus else "adamw", "the fastest one available")
+    context = context_of(stored)
+    yield from _each(context, "the model's context length")
+    max_length = min(Flags.max_length, context["model.encoder_seq_length"] // 2)
+    yield Choice("model.rs.length_params.max_length", max_length, f"{Flags.max_length}, or half a shorter context")
+
+
+def _for_lora(restored: str | None) -> Iterator[Choice]:
+    if torch.cuda.device_count() > 0:
+        yield Choice(OPTIMIZER, "mcore_distributed_optim", "Apex's optimizer does not train adapters")
+    if restored is None:
+        yield Choice(TARGETS, ["all"], "new adapters")
+    else:
+        stored = stored_lora_settings(restored)
+        shapes = {f"model.peft.lora_tuning.{name}": getattr(stored, name) for name in stored.shapes}
+        yield from _each(shapes, "as in the restored adapters")
+
+
+def _longest_prompt(data: Data, draft: Draft) -> int | None:
+    """A reference answer counts as far as it is longer than a sampled response."""
+    settings, form = draft.settings, _form(draft)
+    model = settings.pretrained_checkpoint.restore_from_path
+    limit, max_length = settings.model.data.seq_length, settings.model.rs.length_params.max_length
+    if _has_responses(draft):
+        return longest_prompt([RolloutFile(path, form) for path in data.trained], model, limit)
+    files = [PromptFile(path, form) for path in data.trained]
+    longest = longest_prompt(files, model, limit - max_length)
+    if data.sft_epochs and (answered := longest_with_answer(files, model, limit)):
+        return max(longest or 1, answered - max_length)
+    return longest
+
+
+# The reward and the data
+
+
+def for_reward(draft: Draft) -> Iterator[Choice]:
+    """Its workers; and for a built-in grader, a threshold and adaptive sampling."""
+    rs, sections = draft.settings.model.rs, function_sections(draft.values.model.rs)
+    if not draft.is_given("model.rs.reward.num_workers"):  # --reward-workers sets it, and applies to every reward
+        for key, reward in sections.items():
+            if reward.target and (count := default_num_workers(reward.target, has_local_model=True)) > 1:
+                yield Choice(f"{key}.num_workers", count, "a built-in grader, and spare CPU cores")
+    if any(is_judge(reward.target) for reward in sections.values()):
+        yield Choice("model.rs.generation.speculative_samples", False, "a judge's calls may be paid for")
+    if rs.reward.weight == 1 and (threshold := built_in_threshold(rs.reward.target)) is not None:
+        yield Choice("model.rs.accept.at_least", threshold, "the grader's reward for a correct response")
+        selection = rs.selection
+        needs_all = selection.at_random or selection.skip_always_solved or selection.method != "raft"
+        needs_all |= bool(selection.kl_penalty) or is_majority_vote(rs.reward.target) or rs.accept.at_least is None
+        can_adapt = rs.generation.backend == "engine" and not rs.sampling_params.use_greedy
+        if can_adapt and not needs_all and not draft.is_given(_SAMPLES):
+            reason = f"adaptive sampling with a built-in grader: {SAMPLES_PER_KEPT} per kept response"
+            yield Choice(BUDGET, SAMPLES_PER_KEPT * rs.top_n_rollouts, reason)
+
+
+def _for_prompts(data: Data, draft: Draft) -> Iterator[Choice]:
+    model, rs = draft.settings.model, draft.settings.model.rs
+    is_split = model.data.held_out is not None or model.data.splits_string is not None
+    if data.validation and is_split:
+        raise ConfigError("--validation is the whole validation set; leave out model.data.held_out and splits_string")
+    files = _by_split(data.trained, data.validation) if data.validation else [*data.trained]
+    yield Choice(_FILES, files, "--prompts", Origin.DERIVED)
+    if not (data.validation or is_split):
+        yield Choice("model.data.held_out", _num_held_out(data.trained, draft), "up to a fifth of the prompts")
+    num_trained, num_held_out = count_split_prompts(draft.values.model.data, model.seed)
+    yield from _for_validation(num_held_out, draft)
+    yield Choice(_SAMPLES, max(_PER_PROMPT, rs.top_n_rollouts), f"{_PER_PROMPT}, or as many as are kept")
+    if is_majority_vote(rs.reward.target):
+        yield Choice("model.rs.num_val_rollouts_per_prompt", rs.num_rollouts_per_prompt, "a vote needs several")
+    if rs.selection.method != "raft":
+        reason = "the method weighs correct and wrong responses"
+        yield Choice("model.rs.top_n_rollouts", min(_PER_PROMPT, rs.num_rollouts_per_prompt), reason)
+    yield from _for_steps(num_trained, draft, data.updates or _num_updates(num_trained, draft), bool(data.updates))
+    sft_steps = data.sft_epochs * (num_trained // rs.num_rollout_samples)
+    yield Choice("model.rs.sft_steps", sft_steps, "--sft-epochs", Origin.DERIVED)
+    if draft.settings.trainer.rs.max_minutes is None:
+        yield Choice(MAX_STEPS, _STEPS, "the default of --max-steps")
+    else:
+        yield Choice(MAX_STEPS, _STEPS_OF_A_BUDGET, "the time budget ends the run")
+
+
+def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:
+    model = draft.settings.model
+    yield Choice(_FILES, _by_split(data.trained, data.validation or data.trained), "--rollouts", Origin.DERIVED)
+    if data.validation:
+        yield Choice("model.data.validation_impl", "jsonl", "--validation", Origin.DERIVED)
+        yield from _for_validation(count_split_prompts(draft.values.model.data, model.seed)[1], draft)
+    else:
+        unused = {"trainer.rs.val_check_interval": 0, "exp_manager.checkpoint_callback_params.save_top_k": 0}
+        yield from _each(unused, "there is no validation set")
+    files = [RolloutFile(path, _form(draft)) for path in data.trained]
+    prompts = [file[row] for file in files for row in range(len(file))]
+    most = max(len(prompt["rollouts"]) for prompt in prompts)
+    yield Choice(_SAMPLES, max(most, model.rs.top_n_rollouts), "the most that a prompt has in the file")
+    yield from _for_steps(len(prompts), draft, data.updates or 1, bool(data.updates))
+    if most > 1 and len(prompts) < model.rs.num_rollout_samples:
+        raise ConfigError(
+            f"{', '.join(data.trained)}: lines with the same prompt form a group, and the {len(prompts)} groups are "
+            f"fewer than {assigned(_PROMPTS, model.rs.num_rollout_samples)}; lower it. --keep {most} trains on all "
+            "responses of a group"
+        )
+
+
+def _by_split(trained: Sequence[str], validation: Sequence[str]) -> dict[str, list[str]]:
+    return {"train": [*trained], "validation": [*validation], "test": [*trained]}
+
+
+def _warn_of_trained_prompts(data: Data, draft: Draft) -> None:
+    """A score on prompts that are trained on says little of others."""
+    form, kind = _form(draft), RolloutFile if _has_responses(draft) else PromptFile
+    files = [kind(path, form) for path in data.trained], [PromptFile(path, form) for path in data.validation]
+    trained, measured = (np.concatenate([digests_of(file, 0, form.system_prompt) for file in of]) for of in files)
+    count = int(np.isin(measured, trained).sum())
+    if count:
+        log.warning(
+            f"{count} of the {len(measured)} validation prompts are also in the training set, which inflates "
+            "the score; remove them from one of the files"
+        )
+
+
+# Validation
+
+
+def _for_validation(num_prompts: int, draft: Draft) -> Iterator[Choice]:
+    """All of them, in batches that are alike where that is possible without tiny ones."""
+    num_replicas, reason = _num_replicas(draft), "the whole validation set, in equal batches"
+    per_replica = -(-num_prompts // num_replicas)
+    size = max(size for size in range(1, _MOST_AT_A_TIME + 1) if per_replica % size == 0)
+    if 2 * size < min(_MOST_AT_A_TIME, per_replica):
+        size = _MOST_AT_A_TIME
+    yield Choice("model.rs.val_rollout_micro_batch_size", size, reason)
+    yield Choice("trainer.rs.best_can_resume", False, "a run resumes from its last checkpoint")
+    yield Choice("model.rs.num_val_samples", -(-per_replica // size) * size * num_replicas, reason)
+
+
+def _affordable_validation(draft: Draft) -> int:
+    """Prompts for a standard error of one point at any pass rate, or as many as take a tenth of the sampling.
+
+    It does not depend on the length of the run, which keeps its validation set when it is extended.
+    """
+    trainer, rs = draft.settings.trainer, draft.settings.model.rs
+    per_step = _PER_STEP_AND_REPLICA[trainer.accelerator] * _num_replicas(draft) * _PER_PROMPT
+    per_prompt = _PER_PROMPT if is_majority_vote(rs.reward.target) else rs.num_val_rollouts_per_prompt
+    affordable = int(_VALIDATION_SHARE * per_step * trainer.rs.val_check_interval) // per_prompt
+    return max(_USUAL_HELD_OUT, min(affordable, round((0.5 / TARGET_ERROR) ** 2)))
+
+
+def _num_held_out(paths: Sequence[str], draft: Draft) -> int:
+    form, num_replicas = _form(draft), _num_replicas(draft)
+    files = [PromptFile(path, form) for path in paths]
+    digests = (digests_of(file, draft.settings.model.seed, form.system_prompt).tolist() for file in files)
+    num_prompts, num_different = sum(map(len, files)), len(set(chain(*digests)))
+    number = min(_affordable_validation(draft), num_different // 5) // num_replicas * num_replicas
+    if number == 0:
+        equal = f", of {num_prompts}," if num_different < num_prompts else ""
+        raise ConfigError(
+            f"{', '.join(paths)}: {num_different} different prompts{equal} are too few, as a fifth of them is held "
+            f"out; {5 * num_replicas} are enough. model.data.splits_string=80,20,0 holds out lines, whatever is in them"
+        )
+    return number
+
+
+# Steps and batches
+
+
+def _prompts_per_update(draft: Draft) -> int:
+    """Of a large dataset. A small sampling budget gets more prompts, so that an update has as many responses."""
+    budget = min(_PER_PROMPT, draft.settings.model.rs.max_rollouts_per_prompt or _PER_PROMPT)
+    return _PER_STEP_AND_REPLICA[draft.settings.trainer.accelerator] * _num_replicas(draft) * (_PER_PROMPT // budget)
+
+
+def _num_updates(num_prompts: int, draft: Draft) -> int:
+    """Several only where that was measured: for single-turn adaptive sampling on GPUs, with the default batches."""
+    rs = draft.settings.model.rs
+    has_sizes = draft.is_given(_PROMPTS) or draft.is_given(_ROWS)
+    has_tools = rs.environment.target or rs.environment.tools
+    has_small_budget = (rs.max_rollouts_per_prompt or math.inf) <= _PER_PROMPT
+    if draft.settings.trainer.accelerator != "gpu" or not has_small_budget or has_sizes or has_tools:
+        return 1
+    return max(1, min(_MOST_UPDATES, num_prompts // (_FEWEST_STEPS_PER_EPOCH * _prompts_per_update(draft))))
+
+
+def _for_steps(num_prompts: int, draft: Draft, updates: int, are_updates_given: bool) -> Iterator[Choice]:
+    unit, most = _num_replicas(draft) * updates, _prompts_per_update(draft) * updates
+    if updates > 1 and num_prompts < unit:
+        raise ConfigError(f"--updates {updates} needs {unit} training prompts, but there are {num_prompts}; lower it")
+    num_steps, origin = -(-num_prompts // most), Origin.DERIVED if are_updates_given else Origin.AUTOMATIC
+    reason = f"up to {most}, so that {num_prompts} prompts make equal steps"
+    yield Choice(_PROMPTS, max(1, num_prompts // num_steps // unit) * unit, reason, origin)
+    yield from _for_batches(draft, updates, origin)
+
+
+def _for_batches(draft: Draft, updates: int, origin: Origin) -> Iterator[Choice]:
+    """Raises ConfigError if the updates cannot have equal shares of a step."""
+    rs, num_replicas = draft.settings.model.rs, _num_replicas(draft)
+    check_multiple({_PROMPTS: rs.num_rollout_samples}, {"data-parallel replicas": num_replicas})
+    num_kept = rs.num_rollout_samples * rs.top_n_rollouts
+    if updates > 1 and num_kept % (updates * num_replicas):
+        on_replicas = f" on {num_replicas} replicas" if num_replicas > 1 else ""
+        raise ConfigError(
+            f"--updates {updates}{on_replicas} cannot divide a step of {rs.num_rollout_samples} prompts evenly; "
+            f"give a --batch-size that is a multiple of {updates * num_replicas}"
+        )
+    size = math.gcd(rs.num_rollout_samples // num_replicas, _MOST_AT_A_TIME)
+    yield Choice("model.rs.rollout_micro_batch_size", size, "divides a replica's prompts")
+    yield Choice(_ROWS, num_kept // updates, f"a step's {num_kept} kept responses in {updates} update(s)", origin)
+
+
+def refitted_batches(draft: Draft, updates: int | None = None) -> Iterator[Choice]:
+    """For a resumed run: those sizes of its checkpoint that do not fit its steps as they are now, or `updates`."""
+    rs = draft.settings.model.rs
+    wholes = rs.num_rollout_samples // _num_replicas(draft), rs.num_rollout_samples * rs.top_n_rollouts
+    sizes = _for_batches(draft, updates or 1, Origin.DERIVED if updates else Origin.AUTOMATIC)
+    for choice, whole in zip(sizes, wholes, strict=True):
+        if whole % draft[choice.key] or (updates and choice.key == _ROWS):
+            yield choice
+
+
+def for_epochs(draft: Draft, state: Mapping) -> Iterator[Choice]:
+    """Enough epochs for `trainer.rs.max_steps`, after those of the checkpoint with this `state` (empty: a new run)."""
+    model, max_steps = draft.settings.model, draft.settings.trainer.rs.max_steps
+    per_step = model.rs.num_rollout_samples
+    num_trained, _ = count_split_prompts(draft.values.model.data, model.seed)
+    position = data_position(state, num_trained, per_step)[0] if state else 0
+    num_steps = position // per_step + model.rs.sft_steps + max(1, max_steps) - state.get("step", 0)
+    yield Choice(MAX_EPOCHS, max(1, -(-num_steps // max(1, num_trained // per_step))), "enough for all steps")

@@ -1,0 +1,113 @@
+"""Completes what the user has given to `megatron-rs train`, from the run that it resumes and from automatic choices."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
+from nemo_aligner.configuration.continuing import resume
+from nemo_aligner.configuration.draft import Choice, Draft, Origin
+from nemo_aligner.configuration.flags import MAX_EPOCHS, MAX_STEPS, SPLIT
+from nemo_aligner.configuration.run_settings import PRETRAINED
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.loading.pretrained_config import stored_config
+from nemo_aligner.memory.plan import training_problem
+from nemo_aligner.memory.sizing import RANK, SCHEME, TARGETS, Sizing
+from nemo_aligner.resolver import automatic
+from nemo_aligner.resolver.config_file import as_yaml
+from nemo_aligner.resolver.stored_run import KIND_OF_RUN
+from nemo_aligner.resolver.train_request import TrainRequest
+from nemo_aligner.rewards.reasoning_view import UNDECIDED
+from nemo_aligner.settings import value_at
+
+_AS_BEFORE = "as in the resumed run"
+
+
+@dataclass(frozen=True)
+class Resolution:
+    """
+    Attributes:
+        draft: every setting with its origin. It names the model as the user did.
+        state: of the checkpoint to resume from; empty for a new run.
+        earlier: the saved settings of that run.
+    """
+
+    draft: Draft
+    state: Mapping[str, Any]
+    earlier: DictConfig | None
+
+    def config_for(self, archive: Path) -> Any:
+        """The config that `run` takes, with the converted model."""
+        return OmegaConf.merge(self.draft.values, {"pretrained_checkpoint": {"restore_from_path": str(archive)}})
+
+    def saved_file(self, rules: Mapping[str, object], keeps_length: bool) -> str:
+        """The text of the run's YAML.
+
+        Args:
+            rules: from `UserCode.reward_rules`.
+            keeps_length: the start takes no step, so the run stays as long as it was.
+        """
+        draft = self.draft.copy()
+        for key, value in rules.items():
+            if draft[key] in UNDECIDED:
+                draft.overwrite(key, value, Origin.AUTOMATIC, "follows from the reward's code")
+            elif draft[key] != value:
+                draft.overwrite(key, value, *draft.origins.get(key, (draft.origin(key), "")))
+        for key in (MAX_STEPS, MAX_EPOCHS, "trainer.rs.max_minutes") if keeps_length and self.earlier else ():
+            OmegaConf.update(draft.values, key, value_at(self.earlier, key), force_add=True)
+        return as_yaml(draft)
+
+
+def resolve(request: TrainRequest, stored: DictConfig) -> Resolution:
+    """Changes neither the request nor any file. `stored` is the config of the model to start from.
+
+    The checkpoint's values outrank automatic ones, and the few choices that depend on them are then refitted.
+
+    Raises:
+        ConfigError: one line with the flag, key or file and the fix.
+    """
+    draft, data, folder, earlier = request.draft.copy(), request.data, request.folder, request.earlier
+    draft.overwrite(PRETRAINED, request.model, Origin.COMMAND_LINE, "the model")
+    draft.overwrite("exp_manager.explicit_log_dir", str(folder), Origin.COMMAND_LINE, "--run")
+    draft.overwrite("exp_manager.name", folder.name, Origin.IMPLIED, "--run")
+    if earlier is not None:
+        _keep_validation_set(draft, earlier, bool(data.validation))
+        draft.choose(_same_adapters(earlier))
+    draft.choose(automatic.choices(stored, data, draft))
+    if draft.settings.exp_manager.create_wandb_logger:
+        draft.set("exp_manager.wandb_logger_kwargs.name", folder.name, Origin.AUTOMATIC, "the run's name")
+    if resume(draft, own_keys=KIND_OF_RUN):
+        draft.refit(automatic.refitted_batches(draft, data.updates))
+    draft.refit(automatic.for_spare_memory(stored, draft, earlier))
+    checkpoint = newest_complete_checkpoint(folder / "checkpoints", settles=False)
+    state = {} if checkpoint is None else read_run_state(checkpoint)
+    draft.refit(automatic.scaled_learning_rate(draft, state.get("settings")))
+    if data.sft_epochs and draft.settings.model.rs.sft_steps == 0:
+        raise ConfigError(f"{folder} holds a run that started without --sft-epochs; give another --run")
+    draft.refit(automatic.for_epochs(draft, state))
+    return Resolution(draft, state, earlier)
+
+
+def _keep_validation_set(draft: Draft, earlier: DictConfig, has_files: bool) -> None:
+    if not has_files and all(draft[key] is None for key in SPLIT):
+        for key in SPLIT:
+            if (value := OmegaConf.select(earlier, key)) is not None:
+                draft.overwrite(key, value, Origin.RESUMED, _AS_BEFORE)
+
+
+def _same_adapters(earlier: DictConfig) -> Iterator[Choice]:
+    """The memory plan of a resumed run is for the adapters that it has."""
+    for key in (SCHEME, TARGETS, RANK) if OmegaConf.select(earlier, SCHEME) == "lora" else ():
+        yield Choice(key, OmegaConf.select(earlier, key), _AS_BEFORE, Origin.RESUMED)
+
+
+def check_fits(request: TrainRequest, model: Path) -> None:
+    """Raise ConfigError if no plan fits the machine. `model` need not have its weights yet."""
+    draft, stored = request.draft.copy(), stored_config(model)
+    draft.overwrite(PRETRAINED, str(model), Origin.COMMAND_LINE)
+    draft.choose(automatic.for_hardware(stored, draft, request.data))
+    if (problem := training_problem(stored, Sizing.of(draft.values))) is not None:
+        raise ConfigError(problem)

@@ -1,0 +1,313 @@
+"""What the user asks of `megatron-rs train`: a config file, flags and key=value settings, each with its origin.
+
+Imports neither torch nor NeMo.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from huggingface_hub.utils import WeakFileLock
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from nemo_aligner.configuration.command_line import configuration, mapping, read_config_file
+from nemo_aligner.configuration.draft import Choice, Draft, Origin
+from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_STEPS, Flags, spelled
+from nemo_aligner.configuration.typed_text import with_escapes_read
+from nemo_aligner.data.nlp.prompts import write_empty_prompts
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.literal_text import protected
+from nemo_aligner.resolver.config_file import (
+    fill_null_sections,
+    read_file,
+    remove,
+    replaced_keys,
+    warn_of_reset_updates,
+)
+from nemo_aligner.resolver.other_names import pointer
+from nemo_aligner.resolver.reward_flags import (
+    check_environment_weight,
+    declared_rewards,
+    implied_limits,
+    reward_options,
+    threshold_of,
+)
+from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
+from nemo_aligner.rewards.sources import ONLY, function_sections
+from nemo_aligner.settings import leaves, value_at
+from nemo_aligner.storage.run_folder import earlier_settings, generated_prompts
+
+# The default budget of adaptive sampling. A larger one mostly adds lucky guesses at prompts that are still too hard.
+SAMPLES_PER_KEPT = 4
+_NUM_EMPTY_PROMPTS = 4096
+_ADD_REWARD, _ENVIRONMENT_WEIGHT = "model.rs.environment.add_reward", "model.rs.environment.reward_weight"
+
+
+@dataclass(frozen=True)
+class Data:
+    """Files, as `--prompts` takes them.
+
+    Attributes:
+        trained: of prompts, or with `model.data.data_impl=rollouts` of responses.
+        validation: of prompts that are all held out; without any, that is a part of `trained`.
+        sft_epochs: passes over the prompts in which their own answers are learned first.
+        updates: optimizer steps per sampling phase; None is automatic.
+    """
+
+    trained: Sequence[str]
+    validation: Sequence[str] = ()
+    sft_epochs: int = 0
+    updates: int | None = None
+
+
+@dataclass(frozen=True)
+class TrainRequest:
+    """
+    Attributes:
+        draft: the default config with the user's values.
+        model: its path, or its name on the Hugging Face hub.
+        folder: the run's.
+        earlier: the saved settings of the run that this start continues.
+    """
+
+    draft: Draft
+    model: str
+    data: Data
+    folder: Path
+    earlier: DictConfig | None = None
+
+    @property
+    def has_reward(self) -> bool:
+        rs = self.draft.settings.model.rs
+        return bool(rs.reward.target or rs.rewards) or any(key.startswith("remote_rm") for key in self.draft.given_keys)
+
+
+def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Path) -> TrainRequest:
+    """Merge what the user has given.
+
+    Args:
+        overrides: key=value settings, in Hydra's syntax.
+        folder: from `run_folder`.
+
+    Raises:
+        ConfigError: one line with the flag, key or file and the fix.
+    """
+    typed = _typed_keys(overrides)
+    _check_names(model, flags)
+    for advice in filter(None, map(pointer, typed)):
+        raise ConfigError(advice)
+    draft = Draft(configuration("gpt_rs_actor", overrides))
+    fill_null_sections(draft.values)
+    draft.mark(typed, Origin.COMMAND_LINE)
+    of_flags = list(_flag_settings(flags))
+    _check_given_once(of_flags, flags, typed)
+    of_file = {} if flags.config is None else read_file(flags.config, draft.values)
+    request = TrainRequest(draft, model, _data(flags, of_file, draft), folder, earlier_settings(folder))
+    _apply_file(draft, of_file, flags, typed)
+    for name, key, value in of_flags:
+        draft.set(key, protected(value), Origin.COMMAND_LINE, spelled(name))
+    for key, value, reason, origin in _implied_settings(flags, request):
+        if not draft.is_given(key) or (key not in typed and draft[key] is None):  # a null in a file decides nothing
+            draft.overwrite(key, value, origin, reason)
+    if (flags.environment_weight is not None or _ENVIRONMENT_WEIGHT in typed) and _ADD_REWARD not in typed:
+        draft.overwrite(_ADD_REWARD, True, Origin.IMPLIED, "the environment's reward has a weight")
+    _set_rewards(draft, flags)
+    model_settings = draft.settings.model
+    if model_settings.rs.environment.target and model_settings.data.data_impl != "rollouts":
+        request = _completed_by_environment(request)
+    _check_inputs(request)
+    targets = [reward.target or "server" for reward in function_sections(draft.values.model.rs).values()]
+    check_environment_weight(flags.environment_weight, bool(model_settings.rs.environment.target), targets)
+    return request
+
+
+def flags_by_key(flags: Flags, overrides: Sequence[str]) -> dict[str, str]:
+    """The flag that messages should name in place of each key, for `naming_flags`.
+
+    A key that the user has typed keeps its name. With a config file, so does every key whose flag is not given.
+    """
+    keys = {name: each.key for name, each in DECLARED.items() if each.key and each.stands_for_key}
+    keys = {name: key for name, key in keys.items() if not isinstance(getattr(flags, name), bool)}
+    keys["run"] = "exp_manager.explicit_log_dir"
+    if not flags.sft_epochs:  # otherwise the key counts those epochs too
+        keys["epochs"] = MAX_EPOCHS
+    typed = _typed_keys(overrides)
+    names = keys.keys() & flags.given if flags.config else keys.keys()
+    return {keys[name]: spelled(name) for name in names if keys[name] not in typed}
+
+
+def run_folder(flags: Flags) -> Path:
+    """That of `--run`, or else of the config file. Raises ConfigError if it has no name."""
+    of_file = flags.config and value_at(read_config_file(flags.config), "exp_manager.explicit_log_dir")
+    folder = Path(of_file) if of_file and "run" not in flags.given else flags.run
+    if folder.name in ("", ".."):  # the files beside the folder are named after it
+        raise ConfigError(f"--run {folder} has no name of its own; give a folder such as runs/NAME")
+    return folder
+
+
+def _typed_keys(overrides: Sequence[str]) -> list[str]:
+    return [override.lstrip("+~").partition("=")[0] for override in overrides]
+
+
+def _check_names(model: str, flags: Flags) -> None:
+    """NeMo and other libraries read these values from the config themselves, where `${` begins an interpolation."""
+    names = ("prompts", "rollouts", "validation", "reward", "environment", "run", "wandb")
+    for name, value in {"the model": model, **{spelled(name): getattr(flags, name) for name in names}}.items():
+        if "${" in str(value):
+            raise ConfigError(f"{name} is a name with ${{ in it, and flags are not interpolated; use a name without it")
+
+
+def _check_given_once(of_flags: Iterable[tuple[str, str, object]], flags: Flags, typed: Sequence[str]) -> None:
+    pairs = [(name, key) for name, key, _ in of_flags]
+    for name, key in [*pairs, *([("updates", "model.global_batch_size")] if flags.updates else [])]:
+        if key in typed:
+            raise ConfigError(f"{spelled(name)} and {key} set the same thing; give one of them")
+
+
+def _apply_file(draft: Draft, of_file: dict, flags: Flags, typed: Sequence[str]) -> None:
+    if "model.global_batch_size" not in typed:
+        warn_of_reset_updates(of_file, flags)
+    for key in [*typed, *replaced_keys(of_file, flags)]:
+        remove(of_file, key)
+    draft.mark((key for key, _ in leaves(of_file) if key), Origin.FILE)
+    if value_at(of_file, "model.data.data_prefix") is not None:
+        draft.mark(["model.data.data_prefix"], Origin.FILE)
+    with open_dict(draft.values):
+        draft.values.merge_with(of_file)
+    fill_null_sections(draft.values)
+
+
+def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
+    """Each given flag with a key that it sets, and the value."""
+    for name, flag in DECLARED.items():
+        if flag.key is not None and name in flags.given:
+            yield name, flag.key, getattr(flags, name)
+    if "n" in flags.given:
+        is_adaptive = flags.keep is not None and not any(map(is_majority_vote, flags.reward or ()))
+        yield "n", BUDGET if is_adaptive else "model.rs.num_rollouts_per_prompt", flags.n
+    if flags.min_reward is not None:
+        names = reward_names(flags.reward) if flags.reward else None
+        reward, threshold = threshold_of(flags.min_reward, names)
+        yield "min_reward", "model.rs.accept.at_least", threshold
+        if reward is not None and (names is None or _has_named_rewards(flags)):
+            yield "min_reward", "model.rs.accept.reward", reward
+    if flags.epochs is not None:
+        yield "epochs", MAX_EPOCHS, flags.epochs + flags.sft_epochs
+    if "temperature" in flags.given:
+        yield "temperature", "model.rs.sampling_params.use_greedy", flags.temperature == 0
+        yield "temperature", "model.rs.sampling_params.temperature", flags.temperature or 1.0
+    if flags.end:
+        yield "end", "model.rs.sampling_params.end_strings", list(map(with_escapes_read, flags.end))
+    if flags.columns is not None:
+        yield "columns", "model.data.columns", mapping("--columns", flags.columns) or None
+    if flags.lora or flags.lora_rank:
+        yield "lora", "model.peft.peft_scheme", "lora"
+    if flags.wandb is not None:
+        yield "wandb", "exp_manager.create_wandb_logger", True
+
+
+def _implied_settings(flags: Flags, request: TrainRequest) -> Iterator[Choice]:
+    """What follows from the flags, unless the user says otherwise."""
+    model = request.draft.settings.model
+    if flags.rollouts:
+        yield Choice("model.data.data_impl", "rollouts", "--rollouts", Origin.IMPLIED)
+    if flags.validation and model.data.data_impl == "rollouts":
+        yield Choice("model.data.validation_impl", "jsonl", "--validation", Origin.IMPLIED)
+    if flags.epochs is not None:
+        yield Choice(MAX_STEPS, -1, "--epochs", Origin.IMPLIED)
+    if flags.keep is not None and model.data.data_impl != "rollouts":
+        yield Choice("model.rs.accept.at_least", 1.0, "--keep", Origin.IMPLIED)
+        if not any(map(is_majority_vote, flags.reward or [model.rs.reward.target or ""])):
+            yield Choice(BUDGET, _budget(flags.keep, request.earlier), "--keep", Origin.IMPLIED)
+
+
+def _budget(keep: int, earlier: DictConfig | None) -> int:
+    """A resumed run keeps its samples per kept response, whatever the default is today."""
+    if earlier is None or not earlier.model.rs.get("max_rollouts_per_prompt"):
+        return SAMPLES_PER_KEPT * keep
+    return earlier.model.rs.max_rollouts_per_prompt * keep // earlier.model.rs.top_n_rollouts
+
+
+def _has_named_rewards(flags: Flags) -> bool:
+    """Whether the flags need `model.rs.rewards`. An environment may add a second reward to a single one."""
+    count, uses_name = len(flags.reward or ()), bool(flags.weight) or "=" in str(flags.min_reward)
+    return count > 1 or (count == 1 and flags.environment is not None and uses_name)
+
+
+def _set_rewards(draft: Draft, flags: Flags) -> None:
+    """key=value settings may add to the rewards of the flags, and other flags apply to a file's rewards too."""
+    rs = draft.values.model.rs
+    declared = {
+        name: protected({**entry, "target": stored_target(entry["target"])})
+        for name, entry in declared_rewards(flags).items()
+    }
+    with open_dict(rs):
+        if _has_named_rewards(flags):
+            weighted = {name: {"weight": 1.0, **entry} for name, entry in declared.items()}
+            rs.rewards = OmegaConf.merge(weighted, rs.rewards or {})
+            keys = [key for key, _ in leaves(weighted, "model.rs.rewards")]
+        else:
+            rs.reward.merge_with(*declared.values())
+            keys = [f"{ONLY}.{name}" for entry in declared.values() for name in entry]
+        draft.mark(keys, Origin.COMMAND_LINE, "--reward")
+        sections = function_sections(rs)
+        options = reward_options(flags, sum(bool(each.target) for each in sections.values()))
+        for (key, section), own in zip(sections.items(), options or [reward_options(flags, 1)[0]], strict=False):
+            section.merge_with(own if section.target else {x: own[x] for x in own if x != "completions"})
+            draft.mark((f"{key}.{name}" for name in own), Origin.COMMAND_LINE)
+            for name, seconds in implied_limits(flags).items():
+                if not draft.is_given(f"{key}.{name}"):
+                    section[name] = seconds
+                    draft.mark([f"{key}.{name}"], Origin.IMPLIED, "--timeout")
+
+
+def _completed_by_environment(request: TrainRequest) -> TrainRequest:
+    """An environment may give the reward, and the task: then the prompts are empty, or there are none."""
+    if not request.has_reward:
+        request.draft.overwrite(f"{ONLY}.target", ENVIRONMENT_REWARD, Origin.DERIVED, "--environment")
+    request.draft.set("model.data.allow_empty_prompts", True, Origin.DERIVED, "--environment")
+    if request.data.trained:
+        return request
+    path = generated_prompts(request.folder)
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with WeakFileLock(f"{path}.lock"):  # other ranks do the same
+            if not path.exists():
+                write_empty_prompts(f"{path}.partial", _NUM_EMPTY_PROMPTS)
+                Path(f"{path}.partial").rename(path)
+    if path.read_bytes().count(b"\n") != _NUM_EMPTY_PROMPTS:
+        raise ConfigError(f"{path} is not the run's file of empty prompts; give it as --prompts, or give another --run")
+    return replace(request, data=replace(request.data, trained=[str(path)]))
+
+
+def _data(flags: Flags, of_file: dict, draft: Draft) -> Data:
+    if flags.prompts and flags.rollouts:
+        raise ConfigError("give either --prompts and --reward, or --rollouts")
+    trained: Any = draft.settings.model.data.data_prefix or value_at(of_file, "model.data.data_prefix")
+    validation = None
+    if isinstance(trained, Mapping):
+        trained, validation = trained.get("train"), trained.get("validation")
+        section = value_at(of_file, "model.data") or {}
+        if validation == trained and section.get("data_impl") == "rollouts" and not section.get("validation_impl"):
+            validation = None  # such a run has no validation set, and repeats its training files there
+    own = flags.prompts or flags.rollouts
+    return Data(own or _paths(trained), flags.validation or _paths(validation), flags.sft_epochs, flags.updates)
+
+
+def _paths(files: Iterable[object] | str | None) -> list[str]:
+    """Without the weights of a blend."""
+    return [files] if isinstance(files, str) else [path for path in files or () if isinstance(path, str)]
+
+
+def _check_inputs(request: TrainRequest) -> None:
+    data, model = request.data, request.draft.settings.model
+    has_responses = model.data.data_impl == "rollouts"
+    if not data.trained or not (has_responses or request.has_reward):
+        raise ConfigError("give either --prompts and --reward, or --rollouts")
+    has_function = model.rs.reward.target or model.rs.rewards  # a saved config always has a section for a server
+    if has_responses and (not request.has_reward if data.validation else has_function):
+        raise ConfigError("with --rollouts, --validation and --reward must be given together")
+    if has_responses and data.sft_epochs:
+        raise ConfigError("--sft-epochs needs --prompts; with --rollouts, every step is SFT, so use --epochs")

@@ -1,0 +1,57 @@
+"""The library's own state files: written atomically, each with the number of its format.
+
+Raise a file's number when an older release would misread it, and convert the older form in `legacy/`. A file without a
+number is from before 0.7.0.
+"""
+
+import contextlib
+import json
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from nemo_aligner.errors import ConfigError
+
+FORMAT_KEY = "format"
+
+
+@contextlib.contextmanager
+def replacing(path: Path) -> Iterator[BinaryIO]:
+    """Context manager for a new content. After a kill or an error, the file has all of it, or its earlier content."""
+    partial = path.with_name(f".partial-{path.name}")
+    try:
+        with open(partial, "wb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def write_atomically(path: Path, text: str) -> None:
+    """As UTF-8; see `replacing`."""
+    with replacing(path) as file:
+        file.write(text.encode())
+
+
+def write_record(path: Path, content: Mapping[str, Any], number: int = 1) -> None:
+    """Write a JSON object with this format number."""
+    write_atomically(path, json.dumps({FORMAT_KEY: number, **content}, indent=1))
+
+
+def read_record(path: Path, newest: int = 1) -> dict[str, Any]:
+    """What `write_record` wrote, without the number; empty if the file is missing or empty. See `check_format`."""
+    content = json.loads(path.read_text(encoding="utf-8") or "{}") if path.is_file() else {}
+    check_format(content.pop(FORMAT_KEY, 0), newest, path)
+    return content
+
+
+def check_format(number: object, newest: int, path: Path) -> None:
+    """Raise ConfigError if the file's format is not one of those up to `newest`."""
+    if not isinstance(number, int) or number > newest:
+        raise ConfigError(
+            f"{path} has {FORMAT_KEY} {number!r}, but this version reads formats up to {newest}; use the version of "
+            "megatron-rs that wrote it, or a later one"
+        )

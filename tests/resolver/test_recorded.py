@@ -1,0 +1,58 @@
+"""Command lines resolve to the settings, or the error, in `recorded.jsonl`.
+
+A line has the settings that differ from those of the first line. Edit it if a change of behavior is intended.
+"""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+import yaml
+
+from nemo_aligner.settings import leaves
+from tests.support.commands import invoke  # noqa: F401
+from tests.support.tiers import slow_except
+
+LINES = [json.loads(line) for line in Path(__file__).with_name("recorded.jsonl").read_text().splitlines()]
+RECORDED = {line["flags"]: line for line in LINES}
+OF_THE_MACHINE = ("num_workers", "max_tokens_per_pack", "restore_from_path")
+FILES = {
+    "m.py": "def even(responses):\n    return [1.0] * len(responses)\n\n"
+    "def length(responses, unit=1):\n    return [len(r) / unit for r in responses]\n",
+    "p.jsonl": "".join(json.dumps({"text": f"fox {n}", "answer": str(n)}) + "\n" for n in range(40)),
+    "v.jsonl": "".join(json.dumps({"text": f"dog {n}", "answer": str(n)}) + "\n" for n in range(6)),
+    "lr.yaml": "model: {optim: {lr: 0.003}}",
+    "null.yaml": "model: {rs: {accept: null, reward: null}, peft: null}",
+    "bad.yaml": "modle: {seed: 1}",
+}
+
+
+def settings_in(text: str) -> dict:
+    """By dotted key; each automatic one also as "automatic KEY"."""
+    content = yaml.safe_load(text)
+    automatic = {f"automatic {entry.partition('=')[0]}": True for entry in content.pop("automatic")}
+    found = {**dict(leaves(content)), **automatic}
+    return {key: value for key, value in found.items() if not key.endswith(OF_THE_MACHINE)}
+
+
+@pytest.mark.parametrize("flags", slow_except(list(RECORDED), *list(RECORDED)[::12]))
+def test_a_command_line_resolves_as_recorded(invoke, tiny_nemo, flags):  # noqa: F811
+    for name, text in FILES.items():
+        Path(name).write_text(text)
+    result = invoke("train", tiny_nemo, "--prompts", "p.jsonl", *shlex.split(flags), "--dry-run")
+    if "error" in RECORDED[flags]:
+        assert (result.exit_code, result.stderr.splitlines()[-1]) == (2, RECORDED[flags]["error"])
+        return
+    assert result.exit_code == 0, result.output
+    found, expected = settings_in(result.stdout), {**LINES[0]["settings"], **RECORDED[flags]["settings"]}
+    assert {key: found.get(key) for key in expected} == expected
+    assert all(key in expected for key in found if key.startswith("automatic "))
+
+
+def test_a_dry_run_says_where_the_learning_rate_comes_from(invoke, tiny_nemo):  # noqa: F811
+    command = "train", tiny_nemo, "--prompts", "prompts.jsonl", "--reward", "mine.py:length", "--dry-run"
+    assert "#   model.optim.lr: command line (--lr)\n" in invoke(*command, "--lr", "0.1").stdout
+    printed = invoke(*command, "--lora", "--batch-size", "4").stdout
+    assert yaml.safe_load(printed)["model"]["optim"]["lr"] == 1e-4
+    assert "(2e-05 for a model below 0.5 billion" in printed and "x 10 for new LoRA adapters, x sqrt(4 / 16)" in printed
