@@ -32,7 +32,7 @@ class Flag:
     Attributes:
         panel: its heading in `--help`.
         key: the setting that it sets in `train`. Without one, `resolver/train_request.py` says what it does.
-        stands_for_key: messages may name it in place of the key; False if it does more than set that.
+        stands_for_key: whether messages about `key` name this flag instead. False if the flag has other effects, too.
         replaces: keys of a `--config` file that no longer fit once it is given; they are chosen again.
         default_in_train: in words, where the field's default is only that of the other commands.
         names: its spellings, if they do not follow from the field's name.

@@ -9,7 +9,7 @@ import torch
 from omegaconf import DictConfig, OmegaConf, open_dict
 from torch.optim.lr_scheduler import LRScheduler
 
-from nemo_aligner.flag_names import named
+from nemo_aligner.flag_names import assigned, named
 from nemo_aligner.log import log
 
 
@@ -59,8 +59,8 @@ def fit_schedule_to_run(sched: DictConfig, num_steps: int, resumed: Mapping = Ma
         )
     if warmup_steps >= num_steps > 0:
         log.warning(
-            f"model.optim.sched.warmup_steps={warmup_steps}: this run of {num_steps} optimizer steps ends before the "
-            f"learning rate has reached {named('model.optim.lr')}"
+            f"{assigned('model.optim.sched.warmup_steps', warmup_steps)}: this run of {num_steps} optimizer steps ends "
+            f"before the learning rate has reached {named('model.optim.lr')}"
         )
 
 
