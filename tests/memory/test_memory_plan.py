@@ -190,7 +190,8 @@ def test_the_reference_policy_takes_the_trained_weights_once_more(machine, flags
     plain, needed = (memory.memory_of_run(cfg.model, Sizing.of(cfg)) for cfg in (without, with_kl))
     assert plain.reference == 0 and needed.reference / 1e9 == pytest.approx(gigabytes, rel=0.01)
     assert needed.in_training(0, True) - plain.in_training(0, True) == needed.reference
-    assert memory.on_host(needed, with_kl) - memory.on_host(plain, with_kl) == needed.reference
+    run = Sizing.of(with_kl)
+    assert memory.on_host(needed, run) - memory.on_host(plain, run) == needed.reference
 
 
 def reward_model(**more) -> str:

@@ -85,7 +85,7 @@ def test_a_start_with_a_streamed_state_takes_what_was_measured(model, of_card, o
     needed = memory_of_run(model, Sizing.of(cfg))
     assert needed.in_training(0, streams=True) / GIB == pytest.approx(of_card, abs=2)
     assert needed.at_least(streams=True) / GIB > of_card
-    assert memory.on_host(needed, cfg) / GIB == pytest.approx(of_host, abs=2)
+    assert memory.on_host(needed, Sizing.of(cfg)) / GIB == pytest.approx(of_host, abs=2)
 
 
 def test_a_checkpoint_takes_what_was_measured():

@@ -1,7 +1,5 @@
 """Training batches, and their loss and gradients from the actor and from transformers."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 
@@ -27,8 +25,9 @@ def training_batch(model, dp_rank: int, dp_size: int) -> dict[str, torch.Tensor]
         "response_lengths": lengths.sum(dim=1),
     }
     share = {key: value.chunk(dp_size)[dp_rank] for key, value in rollouts.items()}
-    trainer = SimpleNamespace(model=model, rollout_batch_seq_length=None, acceptance=None)
-    rows = RSTrainer._training_rows(trainer, RolloutBatch.of(share).rollouts)
+    trainer = RSTrainer.__new__(RSTrainer)
+    trainer.model, trainer.rollout_batch_seq_length = model, None
+    rows = trainer._training_rows(RolloutBatch.of(share).rollouts)
     return {name: rows[name] for name in ("response_tokens", "mask")}
 
 
