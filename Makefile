@@ -57,9 +57,9 @@ PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-lo
 QUICK_FOLDERS := chat workers
 # FOLDER/NAME stands for tests/FOLDER/test_NAME.py.
 QUICK_FILES := $(addprefix algorithms/,out_of_memory rs_trainer time_budget) checkpoint/untrusted_runs \
-	commands/train_settings $(addprefix data/,hub_splits in_words one_reading prompt_forms published_forms) \
+	resolver/automatic legacy/reward_identity $(addprefix data/,hub_splits in_words one_reading prompt_forms published_forms) \
 	generation/engine layers/packing models/loss $(addprefix monitoring/,open_ended_text selection_watch) \
-	project/api_names $(addprefix rewards/,grader_versions reasoning_view reference_checks) \
+	project/api_names $(addprefix rewards/,reasoning_view reference_checks) \
 	$(addprefix rewards/,reward_model_conventions stored_environments trl_functions) \
 	$(addprefix rewards/graders/,code_tasks conclusions equations ifeval majority restatements units) \
 	$(addprefix sampling/,advantages budget by_need deferred_rewards selection) servers/connections

@@ -1,6 +1,6 @@
 """Reads a step's prompts from a data loader."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import count, islice
 
 from megatron.core import parallel_state
@@ -10,6 +10,16 @@ from nemo_aligner.errors import ConfigError, PromptError
 from nemo_aligner.rollout import Prompt
 
 _Batch = list[dict] | dict  # a dataset's items, or these collated
+
+
+def all_epochs(dataloader: Iterable[_Batch]) -> Iterator[_Batch]:
+    """The rest of the loader's epoch, and then later ones, as an override may take more than a step's prompts."""
+    is_empty = False
+    while not is_empty:
+        is_empty = True
+        for batch in dataloader:
+            is_empty = False
+            yield batch
 
 
 def read_prompts(dataloader_iter: Iterator[_Batch], num_microbatches: int, dataset: object) -> list[list[Prompt]]:

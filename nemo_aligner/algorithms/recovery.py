@@ -40,9 +40,9 @@ class Recovery:
             getattr(rm, "sees_reasoning", True),
         )  # fmt: skip
 
-    def store(self, split: str) -> StepStore:
-        """For the current step's phase "train" or "val"."""
-        return StepStore(self._trainer.monitor.rollout_log, self.unscored, split, self._trainer.step)
+    def store(self, split: str, repetition: int = 0) -> StepStore:
+        """For the current step's phase "train" or "val", which an override has sampled `repetition` times before."""
+        return StepStore(self._trainer.monitor.rollout_log, self.unscored, split, self._trainer.step, repetition)
 
     def sync(self, is_done: bool = True) -> bool:
         """Whether all ranks are done. Also answers SIGTERM and advances a background save. Collective over the job."""

@@ -1,6 +1,7 @@
 """Rejection sampling: roll out several responses per prompt, score them, train on the best, repeat."""
 
 import contextlib
+import math
 import time
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -30,11 +31,12 @@ from nemo_aligner.algorithms.progress import (
     compute_num_rollout_microbatches,
     count_validated,
 )
-from nemo_aligner.algorithms.prompt_batches import read_prompts
+from nemo_aligner.algorithms.prompt_batches import all_epochs, read_prompts
 from nemo_aligner.algorithms.recovery import Recovery
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.algorithms.step_batch import StepBatch
-from nemo_aligner.checkpoint.in_flight import COUNTERS, saves_in_background
+from nemo_aligner.checkpoint.extra_state import encoded
+from nemo_aligner.checkpoint.in_flight import saves_in_background
 from nemo_aligner.distributed.collectives import common_width, over_ranks
 from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.distributed.timers import Timer, max_over_ranks
@@ -59,7 +61,7 @@ from nemo_aligner.sampling.settings import SelectionSettings
 from nemo_aligner.tensors import round_up
 
 # First number of the key from which the random stream of a phase is derived.
-TRAINING_STREAM, VALIDATION_STREAM = 0, 1
+TRAINING_STREAM, VALIDATION_STREAM, RESAMPLING_STREAM = 0, 1, 2
 _TRAINING_COLUMNS = ("response_tokens", "mask", "prompt_tokens", "weights")
 
 
@@ -132,6 +134,7 @@ class RSTrainer(Position):
         self.has_updated: bool | None = None  # whether this start has changed the weights; None before its first step
         self._dataloader_iter: Iterator = iter(())
         self._is_in_step = self._is_in_inference = self._logs_validation_later = False
+        self._num_samplings = 0  # of the current step of `fit`; an override may sample more than once
         self._step_rows: RolloutBatch | None = None  # what `generate_rs_data` has made its tensors of
         self._trained_batches: list[Mapping] = []
         self._check_sizes()
@@ -197,7 +200,7 @@ class RSTrainer(Position):
                     metrics = {**self._measure(self.monitor.sampled[-1]), **metrics}
                 self.monitor.log_step(self._split, self.step, metrics, self._trained_among)
         finally:
-            self._is_in_step, self._trained_batches = False, []
+            self._is_in_step, self._trained_batches, self._num_samplings = False, [], 0
         return loss
 
     def _validate(self) -> None:
@@ -253,9 +256,11 @@ class RSTrainer(Position):
         prompts = read_prompts(dataloader_iter, num_microbatches, self.train_dataloader.dataset)
         consumed_samples = self.consumed_samples
         rollouts = self.generate(prompts)
-        self.consumed_samples = consumed_samples  # `generate` counts for its direct callers; here, our caller does
+        if is_overridden(self.select):  # it may run a model, and need the memory of the KV cache
+            self._leave_inference()
         with self.timer("select"):
             kept = self.select(rollouts)
+            self.consumed_samples = consumed_samples  # `generate` has counted the prompts, and our caller does, too
             num_comparable = self.top_n_rollouts if self._budget.is_adaptive else self.num_rollouts_per_prompt
             sampled = SampledStep(
                 rollouts, kept, self.num_prompts_per_step, num_comparable,
@@ -269,21 +274,25 @@ class RSTrainer(Position):
     def generate(self, batches: Sequence[list[Prompt]]) -> list[Rollout]:
         """Roll out the prompts of a step, N times each or as often as needed, and have the responses scored.
 
-        Within `fit`, adaptive sampling may leave responses that cannot be trained on to be scored during training.
+        Within `fit`, each call draws new responses, and adaptive sampling may leave those that cannot be trained on to
+        be scored during training.
         """
         phase = self.given_phase if self.is_supervised else self.rollout_phase
         settings = self.selection.settings
         for prompt in (prompt for prompts in batches for prompt in prompts):
             prompt.is_open_ended = settings.train_on_truncated and not self.is_supervised
+        repetition, self._num_samplings = self._num_samplings, self._num_samplings + self._is_in_step
+        key = (RESAMPLING_STREAM, self.step, repetition) if repetition else (TRAINING_STREAM, self.step)
         with torch.no_grad(), self._inference():
-            self.model.seed_sampling(TRAINING_STREAM, self.step)
+            self.model.seed_sampling(*key)
             rollouts = phase.run(
-                batches, self._budget, self.recovery.store("train"), self._step_for_rewards,
+                batches, self._budget, self.recovery.store("train", repetition), self._step_for_rewards,
                 self._prefetch_optimizer_states, may_defer=self._measures_after_update,
             )  # fmt: skip
         pending = set(phase.pending)
         needed = [rollout for rollout in rollouts if rollout.reward is not None or rollout in pending]
-        self.recovery.untrained = needed
+        if not repetition:
+            self.recovery.untrained = needed
         self.monitor.expect(self._split, self.step, needed)
         if settings.kl_penalty:
             self._leave_inference()
@@ -325,13 +334,14 @@ class RSTrainer(Position):
 
         Returns:
             On the CPU: `response_tokens` int64 [R, S], with the same S on all replicas, `mask` float32 [R, S - 1],
-            `prompt_tokens` int64 [R, P] and, if any differs from 1, `weights` float32 [R]. With `model.rs.accept`, the
-            accepted rollouts of all replicas are distributed evenly.
+            `prompt_tokens` int64 [R, P] and, if any differs from 1, `weights` float32 [R]. Within `fit` the rows
+            are those of the batches, in their order. Otherwise, with `model.rs.accept`, the accepted rollouts of all
+            replicas are distributed evenly.
         """
         kept = _rollouts_in(rollout_batches)
         if self._is_in_step and not is_overridden(self.generate_rollouts, self.generate_rs_data):
             return self._training_rows(kept), {}  # nobody reads the padded tensors, so they are never made
-        if self.acceptance is not None:
+        if self.acceptance is not None and not self._is_in_step:
             rank, num_ranks = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
             kept = gather_rollouts(kept)[rank::num_ranks]
         self._step_rows = self._training_rows(kept)
@@ -457,6 +467,8 @@ class RSTrainer(Position):
 
         Every validation draws the same random numbers, so the metrics change only if the model does.
         """
+        if self.monitor.has_unlogged_validation and self._logs_validation_later:  # an override validates again
+            self._log_validation(None)
         loader = self.val_dataloader
         num_microbatches = min(len(loader.batch_sampler), compute_num_rollout_microbatches(loader))
         with torch.no_grad(), self._inference():
@@ -489,12 +501,12 @@ class RSTrainer(Position):
     def save(self, extra_candidates: dict | None = None, is_train_end: bool = False) -> None:
         """Write a checkpoint, within `fit` in the background.
 
-        Its name and the choice of the best come from the counters and `extra_candidates`. Plain values that an
-        override adds to `state_dict` are stored too, and a resumed run passes them to `load_state_dict`.
+        Its name and the choice of the best come from the counters and `extra_candidates`. What an override adds
+        to `state_dict` is stored too, and a resumed run passes it to `load_state_dict`.
         """
         self.model.prepare_for_training()
         state = self.state_dict()
-        self.model.rs_extra_state = {key: value for key, value in state.items() if key not in COUNTERS}
+        self.model.rs_extra_state = encoded(state)
         numbers = {key: value for key, value in state.items() if isinstance(value, Real | torch.Tensor)}
         candidates = {**(extra_candidates or {}), **{key: torch.as_tensor(value) for key, value in numbers.items()}}
         with self.model.saving_adam_states(saves_in_background(self.ckpt_callback) and not is_train_end):
@@ -541,8 +553,10 @@ class RSTrainer(Position):
         self.recovery.termination.sync()  # so that a stop asked for during training costs no new rollouts
         self.timer.start()
         self.model.seed_step(self.step)
-        if is_first or (self.step + self._num_steps_before) % self.num_steps_per_epoch == 0:
-            self._dataloader_iter = iter(self.train_dataloader)  # of the next epoch, or the rest of one
+        # The two positions differ once an override has taken further prompts.
+        positions = self.step + self._num_steps_before, self.consumed_samples // self.num_prompts_per_step
+        if is_first or not any(position % self.num_steps_per_epoch for position in positions):
+            self._dataloader_iter = all_epochs(self.train_dataloader)
         return self._dataloader_iter
 
     @property
@@ -581,7 +595,9 @@ class RSTrainer(Position):
         self.model.prefetch_adam_states(beside_rollouts)
 
     def _loss(self, rollouts: list[Rollout]) -> float:
-        """The forward-only loss of up to one global batch, which all ranks have."""
+        """The forward-only loss of up to one global batch, which all ranks have; NaN if that cannot be had."""
+        if is_overridden(self.generate_rollouts, self.generate_rs_data) and self.model.has_own_loss:
+            return math.nan  # that loss may need columns which only the trainer's override makes
         replica, num_replicas = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
         own = self._training_rows(rollouts[replica::num_replicas])
         (batch,) = optimizer_batches(own, 1, self.cfg.model_gbs, self.model.trains_on_packs)

@@ -201,9 +201,14 @@ class StepStore:
     unscored: UnscoredRollouts
     split: str
     step: int
+    repetition: int = 0
+
+    @property
+    def _phase(self) -> str:
+        return f"{self.split}{self.repetition or ''}"
 
     def load(self, prompts: Sequence[Prompt], max_rollouts: int) -> list[Rollout]:
-        return self.unscored.load(self.split, self.step, prompts, max_rollouts)
+        return self.unscored.load(self._phase, self.step, prompts, max_rollouts)
 
     def add_responses(self, rollouts: Collection[Rollout]) -> None:
         pass
@@ -216,14 +221,14 @@ class StepStore:
         try:
             yield
         except ENDS_OF_A_RUN as error:
-            where = self.unscored.save(self.split, self.step, needed())
+            where = self.unscored.save(self._phase, self.step, needed())
             raise type(error)(f"{error}{where}") from error
         except BaseException as error:
             self.log.write(self.split, self.step, needed())
             if isinstance(error, FloatingPointError):
                 raise FloatingPointError(f"RS step {self.step}: {error}") from error
             raise
-        self.unscored.remove(self.split, self.step)
+        self.unscored.remove(self._phase, self.step)
 
 
 def _as_json_values(settings: dict[str, Any]) -> dict[str, Any]:

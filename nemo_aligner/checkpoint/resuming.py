@@ -1,7 +1,6 @@
 """The choice of the checkpoint to resume from, and what it says of the run that wrote it."""
 
 import contextlib
-import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +11,7 @@ from nemo.utils.get_rank import is_global_rank_zero
 from torch.distributed.checkpoint.api import CheckpointException
 
 from nemo_aligner.checkpoint.background_save import PARTIAL, complete_in, is_complete, settle
+from nemo_aligner.checkpoint.extra_state import decoded
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.model_part import OPTIMIZER
 from nemo_aligner.checkpoint.weights import read_distributed, reason_of
@@ -125,7 +125,7 @@ def read_run_state(ckpt_path: str | Path) -> dict:
     counters, settings = stored.get("rs_trainer"), stored.get("rs_settings")
     if counters is None:
         counters = {name: extract_value_from_ckpt(name, str(ckpt_path)) for name in COUNTERS}
-    state = json.loads(stored.get("rs_extra_state", "{}")) | {name: int(counters[name]) for name in COUNTERS}
+    state = decoded(stored.get("rs_extra_state", {})) | {name: int(counters[name]) for name in COUNTERS}
     return state if settings is None else {**state, "settings": settings}
 
 

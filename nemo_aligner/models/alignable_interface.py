@@ -98,6 +98,9 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
     # Whether the replicas may train on different numbers of rows, in any order, in an optimizer step.
     trains_on_packs = False
 
+    # Whether a subclass has replaced the loss.
+    has_own_loss = False
+
     # What replaces some of `_sampling_params` in validation; a plain dict.
     val_sampling_params: Mapping[str, object] = MappingProxyType({})
 

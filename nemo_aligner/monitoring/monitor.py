@@ -188,6 +188,10 @@ class Monitor:
         self.rollout_log.write("val", step, measurement.rollouts)
         self._validation = measurement, is_plain_sample
 
+    @property
+    def has_unlogged_validation(self) -> bool:
+        return self._validation is not None
+
     def complete_validation(self, metrics: dict) -> dict:
         """The metrics with the drift, which is measured once the KV cache is free."""
         if self._validation is not None and self._validation[1]:

@@ -229,7 +229,9 @@ def _for_prompts(data: Data, draft: Draft) -> Iterator[Choice]:
         yield Choice("model.rs.top_n_rollouts", min(_PER_PROMPT, rs.num_rollouts_per_prompt), reason)
     yield from _for_steps(num_trained, draft, data.updates or _num_updates(num_trained, draft), bool(data.updates))
     sft_steps = data.sft_epochs * (num_trained // rs.num_rollout_samples)
-    yield Choice("model.rs.sft_steps", sft_steps, "--sft-epochs", Origin.DERIVED)
+    yield Choice(
+        "model.rs.sft_steps", sft_steps, "--sft-epochs" if data.sft_epochs else "no --sft-epochs", Origin.DERIVED
+    )
     if draft.settings.trainer.rs.max_minutes is None:
         yield Choice(MAX_STEPS, _STEPS, "the default of --max-steps")
     else:

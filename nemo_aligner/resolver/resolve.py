@@ -70,9 +70,9 @@ def resolve(request: TrainRequest, stored: DictConfig) -> Resolution:
         ConfigError: one line with the flag, key or file and the fix.
     """
     draft, data, folder, earlier = request.draft.copy(), request.data, request.folder, request.earlier
-    draft.overwrite(PRETRAINED, request.model, Origin.COMMAND_LINE, "the model")
-    draft.overwrite("exp_manager.explicit_log_dir", str(folder), Origin.COMMAND_LINE, "--run")
-    draft.overwrite("exp_manager.name", folder.name, Origin.IMPLIED, "--run")
+    if draft[PRETRAINED] != request.model:  # otherwise it is the config file's
+        draft.overwrite(PRETRAINED, request.model, Origin.COMMAND_LINE, "the model")
+    draft.overwrite("exp_manager.name", folder.name, Origin.IMPLIED, "the run's folder")
     if earlier is not None:
         _keep_validation_set(draft, earlier, bool(data.validation))
         draft.choose(_same_adapters(earlier))

@@ -42,6 +42,7 @@ from nemo_aligner.storage.run_folder import earlier_settings, generated_prompts
 # The default budget of adaptive sampling. A larger one mostly adds lucky guesses at prompts that are still too hard.
 SAMPLES_PER_KEPT = 4
 _NUM_EMPTY_PROMPTS = 4096
+_FOLDER = "exp_manager.explicit_log_dir"
 _ADD_REWARD, _ENVIRONMENT_WEIGHT = "model.rs.environment.add_reward", "model.rs.environment.reward_weight"
 
 
@@ -106,6 +107,10 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
     of_file = {} if flags.config is None else read_file(flags.config, draft.values)
     request = TrainRequest(draft, model, _data(flags, of_file, draft), folder, earlier_settings(folder))
     _apply_file(draft, of_file, flags, typed)
+    if "run" in flags.given:
+        draft.overwrite(_FOLDER, str(folder), Origin.COMMAND_LINE, "--run")
+    elif draft[_FOLDER] != str(folder) or not draft.is_given(_FOLDER):
+        draft.overwrite(_FOLDER, str(folder), Origin.IMPLIED, "the run's folder")
     for name, key, value in of_flags:
         draft.set(key, protected(value), Origin.COMMAND_LINE, spelled(name))
     for key, value, reason, origin in _implied_settings(flags, request):
@@ -130,7 +135,7 @@ def flags_by_key(flags: Flags, overrides: Sequence[str]) -> dict[str, str]:
     """
     keys = {name: each.key for name, each in DECLARED.items() if each.key and each.stands_for_key}
     keys = {name: key for name, key in keys.items() if not isinstance(getattr(flags, name), bool)}
-    keys["run"] = "exp_manager.explicit_log_dir"
+    keys["run"] = _FOLDER
     if not flags.sft_epochs:  # otherwise the key counts those epochs too
         keys["epochs"] = MAX_EPOCHS
     typed = _typed_keys(overrides)
@@ -140,7 +145,7 @@ def flags_by_key(flags: Flags, overrides: Sequence[str]) -> dict[str, str]:
 
 def run_folder(flags: Flags) -> Path:
     """That of `--run`, or else of the config file. Raises ConfigError if it has no name."""
-    of_file = flags.config and value_at(read_config_file(flags.config), "exp_manager.explicit_log_dir")
+    of_file = flags.config and value_at(read_config_file(flags.config), _FOLDER)
     folder = Path(of_file) if of_file and "run" not in flags.given else flags.run
     if folder.name in ("", ".."):  # the files beside the folder are named after it
         raise ConfigError(f"--run {folder} has no name of its own; give a folder such as runs/NAME")
@@ -185,6 +190,8 @@ def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
         if flag.key is not None and name in flags.given:
             yield name, flag.key, getattr(flags, name)
     if "n" in flags.given:
+        if flags.keep is not None and flags.n < flags.keep and not flags.rollouts:
+            raise ConfigError(f"--keep {flags.keep} needs at least as many samples per prompt, not -n {flags.n}")
         is_adaptive = flags.keep is not None and not any(map(is_majority_vote, flags.reward or ()))
         yield "n", BUDGET if is_adaptive else "model.rs.num_rollouts_per_prompt", flags.n
     if flags.min_reward is not None:
@@ -203,7 +210,7 @@ def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
     if flags.columns is not None:
         yield "columns", "model.data.columns", mapping("--columns", flags.columns) or None
     if flags.lora or flags.lora_rank:
-        yield "lora", "model.peft.peft_scheme", "lora"
+        yield "lora" if flags.lora else "lora_rank", "model.peft.peft_scheme", "lora"
     if flags.wandb is not None:
         yield "wandb", "exp_manager.create_wandb_logger", True
 

@@ -26,6 +26,7 @@ from nemo_aligner.configuration.run_settings import check_immutable, has_same_da
 from nemo_aligner.data.nlp.builders import (
     build_dataloader,
     build_train_valid_test_rlhf_datasets,
+    collate_with_pad_to_max_batch,
     identity_collate,
 )
 from nemo_aligner.data.nlp.data_files import first_scored_records
@@ -180,7 +181,9 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
     _join_user_code(config, user_code, model.tokenizer)
     trainer.tracked_settings |= user_code.reward_rules(scoring)
 
-    train_ds, train_dataloader, val_dataloader = build_data(cfg, model, resumed_state, log_dir)
+    train_ds, train_dataloader, val_dataloader = build_data(
+        cfg, model, resumed_state, log_dir, supervisor.trainer_class is not None
+    )
     init_using_ptl(trainer, model, dummy_dataloader(cfg, train_ds), train_ds)
     del model._train_dl  # the dummy is no longer needed
     optimizer, scheduler = extract_optimizer_scheduler_from_ptl_model(model)
@@ -234,9 +237,15 @@ def _with_archive(cfg: DictConfig) -> DictConfig:
     return OmegaConf.merge(cfg, {"pretrained_checkpoint": {"restore_from_path": str(archive)}})
 
 
-def build_data(cfg, model, resumed_state, log_dir):
-    """The training prompts, their dataloader, and the dataloader of the validation prompts."""
+def build_data(cfg, model, resumed_state, log_dir, collates=False):
+    """The training prompts, their dataloader, and the dataloader of the validation prompts.
+
+    With `collates`, their batches are the padded tensors that NeMo-Aligner's methods got.
+    """
     rs = cfg.model.rs
+    collate = identity_collate
+    if collates:
+        collate = collate_with_pad_to_max_batch(rs.length_params.max_length, model.tokenizer.eos_id, cfg)
     stored = (resumed_state or {}).get("settings")
     kept = KeptPrompts(
         Path(log_dir, "rollouts", "held_out"),
@@ -264,7 +273,7 @@ def build_data(cfg, model, resumed_state, log_dir):
         consumed_samples=0 if resumed_state is None else resumed_state["consumed_samples"],
         mbs=rs.rollout_micro_batch_size,
         gbs=rs.num_rollout_samples,
-        collate_fn=identity_collate,
+        collate_fn=collate,
         load_gbs=False,
     )
     val_dataloader = build_dataloader(
@@ -273,7 +282,7 @@ def build_data(cfg, model, resumed_state, log_dir):
         consumed_samples=0,
         mbs=rs.val_rollout_micro_batch_size,
         gbs=rs.num_val_samples,
-        collate_fn=identity_collate,
+        collate_fn=collate,
         load_gbs=False,
         use_random_sampler=False,
     )

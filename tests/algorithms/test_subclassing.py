@@ -196,6 +196,53 @@ def test_the_rows_are_made_between_prepare_for_inference_and_its_finish():
     assert events[events.index("finish_inference") - 1] == "rows, with gradients: False"
 
 
+@in_one_process
+def test_sampling_again_in_a_step_draws_other_numbers_and_continues_into_the_next_epoch():
+    def generate_rollouts(self, prompts, count):
+        RSTrainer.generate_rollouts(self, prompts, count)
+        return RSTrainer.generate_rollouts(self, prompts, count)
+
+    trainer = fitted(generate_rollouts, max_epochs=2)
+    assert trainer.step == 2 and trainer.consumed_samples == 8 and trainer.model.weight.item() < 0
+    assert trainer.model.seeds == [(0, 0), (2, 0, 1), (0, 1), (2, 1, 1)]
+
+
+@in_one_process
+def test_an_override_of_select_runs_after_inference_with_the_prompts_counted():
+    def select(self, rollouts):
+        self.model.events.append(f"select after {self.consumed_samples}")
+        return RSTrainer.select(self, rollouts)
+
+    trainer = fitted(select)
+    assert trainer.model.events[trainer.model.events.index("finish_inference") + 1] == "select after 2"
+    assert trainer.consumed_samples == 2
+
+
+@in_one_process
+def test_each_validation_of_an_override_is_shown(monkeypatch):
+    def run_validation(self):
+        first = RSTrainer.run_validation(self)
+        return {**first, "second": RSTrainer.run_validation(self)["global_rewards"]}
+
+    lines = []
+    monkeypatch.setattr("nemo_aligner.monitoring.monitor.note", lines.append)
+    logged = fitted(run_validation, val_check_interval=1, save_interval=1).logger.of("val_rollouts/")
+    assert ["second" in metrics for _, metrics in logged] == [False, True]
+    assert sum(line.startswith("validation ") for line in lines) == 2
+
+
+@in_one_process
+def test_a_loss_that_needs_an_added_column_is_not_asked_for_the_drift():
+    def generate_rs_data(self, batches):
+        return {**RSTrainer.generate_rs_data(self, batches)[0], "bonus": torch.ones(2)}, {}
+
+    trainer = subclassed([generate_rs_data], val_check_interval=1, save_interval=1)
+    loss, trainer.model.has_own_loss = trainer.model.get_loss_and_metrics, True
+    trainer.model.get_loss_and_metrics = lambda batch, **more: batch["bonus"].all() and loss(batch, **more)
+    trainer.fit()
+    assert trainer.model.weight.item() == -6
+
+
 def test_the_turns_of_an_episode_survive_a_filter():
     episode = Rollout(Prompt(torch.tensor([1, 2])), torch.arange(10, 16), is_end=True, turns=[(0, 2), (4, 6)])
     truncated = Rollout(Prompt(torch.tensor([1]), is_open_ended=True), torch.arange(10, 13), is_end=False)
@@ -207,6 +254,23 @@ def test_the_turns_of_an_episode_survive_a_filter():
 def test_a_filter_may_leave_a_replica_without_rows():
     first, second = run_ranks(filtered_on_rank, 2)
     assert sorted(tokens[:2] for tokens, places in first + second if places) == [[1, 21]]
+
+
+@pytest.mark.slow
+def test_with_a_threshold_the_rows_are_those_of_the_replicas_own_batches():
+    assert run_ranks(rows_in_and_out, 2) == [[True], [True]]
+
+
+def rows_in_and_out(rank: int):
+    def generate_rs_data(self, batches):
+        rows, _ = RSTrainer.generate_rs_data(self, batches)
+        are_same.append(rows["prompt_tokens"].tolist() == batches[0]["prompt_tokens"].tolist())
+        return {**rows, "weights": batches[0]["rewards"]}, {}
+
+    are_same = []
+    Utils.initialize_model_parallel()
+    fitted(generate_rs_data, num_val=2, rs={"accept": {"at_least": 31}})
+    return are_same
 
 
 def filtered_on_rank(rank: int):

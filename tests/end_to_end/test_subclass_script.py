@@ -11,6 +11,8 @@ from tests.support.launch import REPOSITORY, ForkedScript
 from tests.support.training_runs import scalars
 
 SCRIPT = """
+import itertools
+import torch
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.commands.main import main
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
@@ -19,15 +21,17 @@ class Actor(MegatronGPTRSModel):
     bonus = 10
 
 class Counting(RSTrainer):
-    seen = {"calls": 0}
+    seen = {0: torch.tensor(0), 1: {"a set"}}
 
     def generate_rollouts(self, prompts, count):
-        rows, metrics = super().generate_rollouts(prompts, count)
-        self.seen = {"calls": self.seen["calls"] + self.model.bonus}
-        return {name: column[1:] for name, column in rows.items()}, {**metrics, **self.seen}
+        batches = list(itertools.islice(prompts, count))
+        assert batches[0]["text"].dim() == 2 and self.seen[1] == {"a set"}
+        rows, metrics = super().generate_rollouts(iter(batches), count)
+        self.seen[0] = self.seen[0] + self.model.bonus
+        return {name: column[1:] for name, column in rows.items()}, {**metrics, "calls": self.seen[0].item()}
 
     def state_dict(self):
-        return {**super().state_dict(), "seen": self.seen}
+        return {**super().state_dict(), "seen": self.seen, "lost": lambda: 0}
 
     def load_state_dict(self, state_dict):
         super().load_state_dict(state_dict)
@@ -47,6 +51,6 @@ def test_a_subclass_trains_and_resumes(tiny_nemo):
         command = [sys.executable, "script.py", "train", str(tiny_nemo), *flags.split(), "--max-steps", steps]
         process = ForkedScript(command, Path.cwd(), {**os.environ, "PYTHONPATH": str(REPOSITORY)})
         printed = "".join(process.communicate())
-        assert process.returncode == 0, printed
+        assert process.returncode == 0 and "the checkpoint lacks state_dict()['lost']" in printed, printed
     assert scalars(Path("runs/rs"))["train_rollouts/calls"][-1] == (2, 30)
     assert len(Path("runs/rs/rollouts/train_rank0.jsonl").read_text().split('"trained_on": true')) == 1 + 3 * 3

@@ -5,7 +5,6 @@ Legend: B rows of a batch, S padded token width, P padded prompt width, V vocabu
 
 import contextlib
 import functools
-import json
 import random
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -117,7 +116,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         )
         self.seed_sampling()
         self.rs_trainer_state: dict[str, int] | None = None
-        self.rs_extra_state: dict = {}  # what a subclass of the trainer adds to its `state_dict`
+        self.rs_extra_state: dict[str, str] = {}  # see `checkpoint/extra_state.py`
         self.rs_settings: dict | None = None  # settings that determine the run's results; set by `init_using_ptl`
         self._is_saving_archive = False
         self._reference: ReferenceWeights | None = None
@@ -183,7 +182,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """Add the trainer's counters, which the caller has stored in `rs_trainer_state`, and the run's settings."""
         super().on_save_checkpoint(checkpoint)
         checkpoint["rs_trainer"] = self.rs_trainer_state
-        checkpoint["rs_extra_state"] = json.dumps(self.rs_extra_state, default=_as_plain)
+        checkpoint["rs_extra_state"] = self.rs_extra_state
         checkpoint["rs_settings"] = self.rs_settings
         checkpoint["rs_version"] = __version__
 
@@ -320,6 +319,10 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     def trains_on_packs(self) -> bool:
         may_differ = not (self._is_loss_per_micro_batch() or is_overridden(self.get_loss_and_metrics))
         return self._is_packing() and may_differ
+
+    @property
+    def has_own_loss(self) -> bool:
+        return is_overridden(self.get_loss_and_metrics, self.get_actor_forward_output_and_loss_func)
 
     @property
     def _gpt_model(self) -> torch.nn.Module:
@@ -560,6 +563,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
         has_engine = not is_overridden(self.infer) and self._rollout_generator.has_engine()
         if self.environments is not None:
+            if is_overridden(self.infer):
+                raise ConfigError("model.rs.environment: tool calling cannot use an override of `infer`; remove it")
             if not has_engine or self._has_position_table:
                 raise ConfigError(
                     "model.rs.environment: tool calling requires model.rs.generation.backend=engine, and a model with "
@@ -671,14 +676,6 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def _offloads(self) -> bool:
         return self.to_offload_adam_states and self.with_distributed_adam and self._optimizer is not None
-
-
-def _as_plain(value: object) -> object:
-    if not isinstance(value, torch.Tensor | np.ndarray | np.generic):
-        raise TypeError(
-            f"state_dict() has a {type(value).__name__}; a checkpoint stores numbers, text, lists and dicts"
-        )
-    return value.tolist()
 
 
 def _global_mean(losses: list[dict[str, torch.Tensor]], name: str) -> float:
