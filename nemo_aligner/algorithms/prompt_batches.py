@@ -12,14 +12,30 @@ from nemo_aligner.rollout import Prompt
 _Batch = list[dict] | dict  # a dataset's items, or these collated
 
 
-def all_epochs(dataloader: Iterable[_Batch]) -> Iterator[_Batch]:
-    """The rest of the loader's epoch, and then later ones, as an override may take more than a step's prompts."""
-    is_empty = False
-    while not is_empty:
-        is_empty = True
-        for batch in dataloader:
-            is_empty = False
-            yield batch
+class PromptStream:
+    """An iterator over the rest of a loader's epoch, and then later ones: an override may take further prompts.
+
+    Attributes:
+        num_drawn: micro-batches so far.
+    """
+
+    def __init__(self, dataloader: Iterable[_Batch]):
+        self._dataloader, self.num_drawn = dataloader, 0
+        self._epoch: Iterator[_Batch] = iter(())
+
+    def __iter__(self) -> "PromptStream":
+        return self
+
+    def __next__(self) -> _Batch:
+        if (batch := next(self._epoch, None)) is None:
+            self._epoch = iter(self._dataloader)
+            batch = next(self._epoch)
+        self.num_drawn += 1
+        return batch
+
+    def end_epoch(self) -> None:
+        """Drop what is left of it, which fills no step."""
+        self._epoch = iter(())
 
 
 def read_prompts(dataloader_iter: Iterator[_Batch], num_microbatches: int, dataset: object) -> list[list[Prompt]]:

@@ -31,7 +31,7 @@ from nemo_aligner.algorithms.progress import (
     compute_num_rollout_microbatches,
     count_validated,
 )
-from nemo_aligner.algorithms.prompt_batches import all_epochs, read_prompts
+from nemo_aligner.algorithms.prompt_batches import PromptStream, read_prompts
 from nemo_aligner.algorithms.recovery import Recovery
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.algorithms.step_batch import StepBatch
@@ -132,7 +132,6 @@ class RSTrainer(Position):
         if self.given_responses is not None:
             self.given_phase = RolloutPhase(self.given_responses, *of_phases)
         self.has_updated: bool | None = None  # whether this start has changed the weights; None before its first step
-        self._dataloader_iter: Iterator = iter(())
         self._is_in_step = self._is_in_inference = self._logs_validation_later = False
         self._num_samplings = 0  # of the current step of `fit`; an override may sample more than once
         self._step_rows: RolloutBatch | None = None  # what `generate_rs_data` has made its tensors of
@@ -163,6 +162,7 @@ class RSTrainer(Position):
                 the step's training. The model is saved before any of these is raised, and the next start resumes with
                 the rollouts at hand.
         """
+        prompts = PromptStream(self.train_dataloader)
         with self.recovery.supervising():
             if self.loop_settings.max_minutes is None:
                 self.rollout_phase.estimate = FirstEstimate(self._max_tokens_left())
@@ -170,7 +170,7 @@ class RSTrainer(Position):
             first_step, started_at = self.step, time.monotonic()
             while self.step < self.max_steps and not self.is_time_up:
                 with self.recovery.repeatable_step():
-                    loss = self._train_one_step(self._prompts_of_epoch(is_first=self.step == first_step))
+                    loss = self._train_one_step(prompts)
                 self.step += 1
                 self._fit_time_budget(self.step - first_step, time.monotonic() - started_at)
                 self.monitor.show_step(self.step_in_words(), loss, self.max_steps)
@@ -184,15 +184,14 @@ class RSTrainer(Position):
                     self.save(self.monitor.report.measured(), is_train_end)
                 self.monitor.report.end_step(self.step)
 
-    def _train_one_step(self, prompts: Iterator) -> float:
+    def _train_one_step(self, prompts: PromptStream) -> float:
         """Sample, score, select, train; then logs and metrics, which training does not wait for. Returns the loss."""
+        self._begin_step(prompts)
         self._is_in_step, self._step_rows = True, None
         try:
             with self.monitor.logging_on_error():
                 with self.timer("rollout_time"):
-                    rows, metrics = self.generate_rollouts(
-                        prompts, compute_num_rollout_microbatches(self.train_dataloader)
-                    )
+                    rows, metrics = self._roll_out(prompts)
                 self.monitor.before_update()
                 loss, _ = self.run_training(self._split_rows(rows))
             with self.timer("rollout_time"), self.timer("select"):
@@ -202,6 +201,15 @@ class RSTrainer(Position):
         finally:
             self._is_in_step, self._trained_batches, self._num_samplings = False, [], 0
         return loss
+
+    def _roll_out(self, prompts: PromptStream) -> tuple[Mapping, dict]:
+        """Counts the prompts that were really drawn, in whole steps, as a resumed run continues after those."""
+        count = compute_num_rollout_microbatches(self.train_dataloader)
+        consumed_samples, num_drawn = self.consumed_samples, prompts.num_drawn
+        result = self.generate_rollouts(prompts, count)
+        num_steps = max(1, math.ceil((prompts.num_drawn - num_drawn) / count))
+        self.consumed_samples = consumed_samples + num_steps * self.num_prompts_per_step
+        return result
 
     def _validate(self) -> None:
         self._logs_validation_later = True
@@ -548,16 +556,14 @@ class RSTrainer(Position):
             num_responses += num_validations * count_validated(self.val_dataloader) * self.num_val_rollouts_per_prompt
         return num_responses * self.model.length_params["max_length"] // parallel_state.get_data_parallel_world_size()
 
-    def _prompts_of_epoch(self, is_first: bool) -> Iterator:
-        """Begin a step. `is_first`: of this call of `fit`."""
+    def _begin_step(self, prompts: PromptStream) -> None:
         self.recovery.termination.sync()  # so that a stop asked for during training costs no new rollouts
         self.timer.start()
         self.model.seed_step(self.step)
         # The two positions differ once an override has taken further prompts.
         positions = self.step + self._num_steps_before, self.consumed_samples // self.num_prompts_per_step
-        if is_first or not any(position % self.num_steps_per_epoch for position in positions):
-            self._dataloader_iter = all_epochs(self.train_dataloader)
-        return self._dataloader_iter
+        if not any(position % self.num_steps_per_epoch for position in positions):
+            prompts.end_epoch()
 
     @property
     def _width_multiple(self) -> int:

@@ -23,8 +23,8 @@ def encoded(state: Mapping[str, Any]) -> dict[str, str]:
             texts[name] = text
         except Exception:  # whatever pickling the user's object raises
             log.warning(
-                f"the checkpoint lacks state_dict()[{name!r}]: only numbers, text, tensors, and lists, sets or dicts "
-                "of them can be stored"
+                f"the checkpoint lacks state_dict()[{name!r}]: only numbers, text, tensors, and plain lists, sets or "
+                "dicts of them can be stored"
             )
     return texts
 

@@ -208,6 +208,16 @@ def test_sampling_again_in_a_step_draws_other_numbers_and_continues_into_the_nex
 
 
 @in_one_process
+def test_prompts_that_are_sampled_twice_count_once():
+    def generate_rollouts(self, prompts, count):
+        batches = [next(prompts) for _ in range(count)]
+        RSTrainer.generate_rollouts(self, iter(batches), count)
+        return RSTrainer.generate_rollouts(self, iter(batches), count)
+
+    assert fitted(generate_rollouts).state_dict()["consumed_samples"] == 2
+
+
+@in_one_process
 def test_an_override_of_select_runs_after_inference_with_the_prompts_counted():
     def select(self, rollouts):
         self.model.events.append(f"select after {self.consumed_samples}")

@@ -1,6 +1,8 @@
 """Builds prompt datasets, dataloaders and collate functions from the configuration."""
 
+import atexit
 import signal
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -271,7 +273,7 @@ def build_dataloader(
     seed = None if DataSettings.view(cfg.model.data).in_order else cfg.model.seed
     sampler_class = partial(RandomBatchSampler, seed=seed) if use_random_sampler else SequentialBatchSampler
     num_workers = cfg.model.data.num_workers
-    return DataLoader(
+    loader = DataLoader(
         dataset,
         batch_sampler=sampler_class(
             total_samples=len(dataset),
@@ -291,6 +293,15 @@ def build_dataloader(
         # A loader draws a seed at every iteration; a separate generator leaves the RNG state of generation unchanged.
         generator=torch.Generator(),
     )
+    if num_workers > 0:
+        atexit.register(_end_workers, weakref.ref(loader))
+    return loader
+
+
+def _end_workers(loader: weakref.ref) -> None:
+    """At its exit, Python sends them SIGTERM, which they ignore, and would then wait for them forever."""
+    if (iterator := getattr(loader(), "_iterator", None)) is not None:
+        iterator._shutdown_workers()
 
 
 def _ignore_requests_to_stop(worker: int) -> None:

@@ -1,0 +1,25 @@
+"""A loader's workers ignore SIGTERM, and must still end with the process."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.launch import REPOSITORY
+
+SCRIPT = """
+from omegaconf import OmegaConf
+from nemo_aligner.data.nlp.builders import build_dataloader
+from nemo_aligner.testing.utils import Utils
+
+Utils.initialize_model_parallel()
+cfg = OmegaConf.create({"model": {"seed": 1, "data": {"num_workers": 1}}})
+loader = build_dataloader(cfg, range(8), 0, mbs=2, gbs=2, use_random_sampler=False)
+print("first", next(iter(loader)).tolist())
+"""
+
+
+@pytest.mark.slow
+def test_a_process_with_workers_exits():
+    done = subprocess.run([sys.executable, "-c", SCRIPT], cwd=REPOSITORY, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0 and "first [0, 1]" in done.stdout, done.stderr
