@@ -203,12 +203,12 @@ class RSTrainer(Position):
         return loss
 
     def _roll_out(self, prompts: PromptStream) -> tuple[Mapping, dict]:
-        """Counts the prompts that were really drawn, in whole steps, as a resumed run continues after those."""
+        """Counts the prompts that were really drawn, at least one step's, as a resumed run continues after those."""
         count = compute_num_rollout_microbatches(self.train_dataloader)
         consumed_samples, num_drawn = self.consumed_samples, prompts.num_drawn
         result = self.generate_rollouts(prompts, count)
-        num_steps = max(1, math.ceil((prompts.num_drawn - num_drawn) / count))
-        self.consumed_samples = consumed_samples + num_steps * self.num_prompts_per_step
+        num_drawn = max(count, prompts.num_drawn - num_drawn)
+        self.consumed_samples = consumed_samples + num_drawn * self.num_prompts_per_step // count
         return result
 
     def _validate(self) -> None:
@@ -573,7 +573,7 @@ class RSTrainer(Position):
     def _training_rows(self, kept: list[Rollout]) -> RolloutBatch:
         """This replica's kept rollouts, as wide as those of the others."""
         lengths, group = (len(rollout.tokens) for rollout in kept), parallel_state.get_data_parallel_group()
-        width = common_width(lengths, self.rollout_batch_seq_length, group)
+        width = max(1, common_width(lengths, self.rollout_batch_seq_length, group))  # a mask is one narrower
         return RolloutBatch(kept, self.model.tokenizer.eos_id, round_up(width, self._width_multiple))
 
     @contextlib.contextmanager

@@ -218,6 +218,16 @@ def test_prompts_that_are_sampled_twice_count_once():
 
 
 @in_one_process
+def test_a_column_may_be_added_to_a_step_without_rows():
+    def generate_rs_data(self, batches):
+        rows, _ = RSTrainer.generate_rs_data(self, batches)
+        return {**rows, "weights": batches[0]["rewards"]}, {}
+
+    trainer = fitted(generate_rs_data, rs={"accept": {"at_least": 90}})
+    assert trainer.step == 1 and trainer.model.weight.item() == 0
+
+
+@in_one_process
 def test_an_override_of_select_runs_after_inference_with_the_prompts_counted():
     def select(self, rollouts):
         self.model.events.append(f"select after {self.consumed_samples}")

@@ -8,14 +8,18 @@ import pytest
 from tests.support.launch import REPOSITORY
 
 SCRIPT = """
+import gc
 from omegaconf import OmegaConf
 from nemo_aligner.data.nlp.builders import build_dataloader
 from nemo_aligner.testing.utils import Utils
 
 Utils.initialize_model_parallel()
 cfg = OmegaConf.create({"model": {"seed": 1, "data": {"num_workers": 1}}})
-loader = build_dataloader(cfg, range(8), 0, mbs=2, gbs=2, use_random_sampler=False)
-print("first", next(iter(loader)).tolist())
+kept, dropped = (build_dataloader(cfg, range(8), 0, mbs=2, gbs=2, use_random_sampler=False) for _ in range(2))
+print("first", next(iter(kept)).tolist(), next(iter(dropped)).tolist())
+dropped.cycle = dropped
+del dropped
+gc.collect()
 """
 
 

@@ -2,7 +2,6 @@
 
 import atexit
 import signal
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -294,14 +293,15 @@ def build_dataloader(
         generator=torch.Generator(),
     )
     if num_workers > 0:
-        atexit.register(_end_workers, weakref.ref(loader))
+        # This keeps it alive, too: the garbage collector would close its queues before the workers are told to end.
+        atexit.register(_end_workers, loader)
     return loader
 
 
-def _end_workers(loader: weakref.ref) -> None:
+def _end_workers(loader: DataLoader) -> None:
     """At its exit, Python sends them SIGTERM, which they ignore, and would then wait for them forever."""
-    if (iterator := getattr(loader(), "_iterator", None)) is not None:
-        iterator._shutdown_workers()
+    if loader._iterator is not None:
+        loader._iterator._shutdown_workers()
 
 
 def _ignore_requests_to_stop(worker: int) -> None:
