@@ -108,16 +108,20 @@ def plan_spare_memory(model: Mapping, run: Sizing, earlier: Sizing | None) -> Se
     had_none = earlier is not None and (earlier.offloads if run.on_gpu else earlier.tokens_per_pack is None)
     if had_none or run.streams:
         return {}
-    needed, least = memory_of_run(model, run), tokens_at_a_time(run)
-    sizes = (least, *_PACK_SIZES["gpu" if run.on_gpu else "cpu"])
-    fitting = [size for size in sizes if 2 * needed.in_training(size, False) <= memory_there(run)]
-    if least not in fitting:
+    least = tokens_at_a_time(run)
+    if (size := affordable_pack(model, run, least)) < least:
         return {}
     settings: Settings = {OFFLOAD: False} if run.on_gpu else {}
     # Unset, the size follows the real length of the rows, which may be far below `least`.
-    if run[PP] == 1 and run.can_resize_packs and (max(fitting) > least or not run.on_gpu):
-        settings[PACK] = max(fitting)
+    if run[PP] == 1 and run.can_resize_packs and (size > least or not run.on_gpu):
+        settings[PACK] = size
     return settings
+
+
+def affordable_pack(model: Mapping, run: Sizing, *other_sizes: int) -> int:
+    """Tokens of the largest usual pack with which training takes at most half of the memory; 0 if there is none."""
+    needed, sizes = memory_of_run(model, run), (*_PACK_SIZES["gpu" if run.on_gpu else "cpu"], *other_sizes)
+    return max((size for size in sizes if 2 * needed.in_training(size, False) <= memory_there(run)), default=0)
 
 
 def _candidates(model: Mapping, run: Sizing, is_fixed: Callable[[str], bool]) -> Iterator[Settings]:

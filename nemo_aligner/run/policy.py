@@ -15,6 +15,8 @@ from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.device import current_device, lacks_bf16
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.pretrained import as_archive, drop_weights, locate
+from nemo_aligner.memory.plan import affordable_pack
+from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
@@ -77,6 +79,7 @@ def _load(archive: Path, cfg: DictConfig) -> MegatronGPTRSModel:
     drop_distributed_optimizer_keys(cfg.model.optim)
     trainer = create_trainer(cfg, "rs")
     policy = load_from_nemo(MegatronGPTRSModel, cfg.model, trainer, restore_path=str(archive))
+    policy._packed_passes.affordable_tokens = affordable_pack(cfg.model, Sizing.of(cfg))
     init_peft(policy, cfg.model)
     init_distributed(trainer, policy, cfg.model.get("transformer_engine", False))
     return policy.to(current_device())

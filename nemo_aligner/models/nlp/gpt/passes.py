@@ -44,10 +44,15 @@ def run_schedule(
 
 
 class PackedPasses:
-    """A policy's passes over packed rows."""
+    """A policy's passes over packed rows.
+
+    Attributes:
+        affordable_tokens: of a pack that is known to fit in memory. Short rows fill it, unless a size is configured.
+    """
 
     def __init__(self, policy: Policy):
         self._policy = policy
+        self.affordable_tokens = 0
         self._backoff = Backoff(
             "training ran out of memory, and continues with smaller packs; the gradients stay the same. A lower "
             "model.rs.training.max_tokens_per_pack avoids the failed attempts",
@@ -176,4 +181,4 @@ class PackedPasses:
         gpt_model = policy._gpt_model
         keeps_as_much = gpt_model.config.recompute_granularity == "full" or gpt_model.config.num_moe_experts
         takes_half = fuses_all_layers(gpt_model) and not keeps_as_much
-        return policy.cfg.micro_batch_size * (2 * width if takes_half else width)
+        return max(self.affordable_tokens, policy.cfg.micro_batch_size * (2 * width if takes_half else width))
