@@ -7,15 +7,18 @@ of queries, T positions per row, D channels per head, A rotary angles of all kin
 """
 
 import functools
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import numpy as np
 import torch
 
 from nemo_aligner.generation.kv_cache import KVCache
-from nemo_aligner.generation.scheduler import Prefill
-from nemo_aligner.layers.attend import attend_causally, query_scale
+from nemo_aligner.generation.scheduler import MAX_TOKENS_PER_PREFILL, Prefill
+from nemo_aligner.layers.attend import query_scale
 from nemo_aligner.layers.config import AttentionOptions
-from nemo_aligner.layers.decode_attention import in_pages, plan_attention
+from nemo_aligner.layers.decode_attention import plan_attention
 from nemo_aligner.layers.heads import CachePlaces, Heads, angles_of_layer, prepare_heads
 from nemo_aligner.layers.packed_attention import PackedSequences, attention_of_heads
 from nemo_aligner.layers.recurrence import Recurrence
@@ -55,10 +58,7 @@ class PrefillAttention(_Attention):
         places.append(np.repeat([[cache.num_pages], [0]], prefill.num_padding, axis=1))  # like idle rows
         places_2M = to_device_async(torch.from_numpy(np.hstack(places)), weights.device)
         super().__init__(weights, rope_T2A, cache, *places_2M)
-        # once for all layers, as copies to a GPU take longer than such small operations
-        self.tables = [
-            to_device_async(torch.tensor([pages]), weights.device) for pages in prefill.pages if any(prefill.starts)
-        ]
+        self._continued = list(_continued_parts(prefill, cache, weights.device)) if any(prefill.starts) else []
         self.sequences = PackedSequences.of(list(filter(None, (*lengths, prefill.num_padding)))).to(weights.device)
         if cache.states is not None:
             self.segments = Segments(lengths, weights.device)
@@ -68,14 +68,73 @@ class PrefillAttention(_Attention):
         return self.cache.states.prefill_(projected, recurrence, cache_index, self.segments, self.state_slots)
 
     def _attend(self, heads_MGXD: torch.Tensor, cached: tuple, options: AttentionOptions) -> torch.Tensor:
-        if not self.tables:
+        if not self._continued:
             return attention_of_heads(heads_MGXD, self.sequences, options)[0]
-        # each prompt's queries are replaced by its context
-        pieces = list(heads_MGXD[:, :, :-2].flatten(1, 2).split(self.sequences.lengths))
-        for number, (start, table_1N) in enumerate(zip(self.prefill.starts, self.tables, strict=True)):
-            known = (in_pages(each, table_1N)[:, :, : start + len(pieces[number])] for each in cached)
-            pieces[number] = attend_causally(pieces[number].transpose(0, 1)[None], *known, options)[0].transpose(0, 1)
-        return torch.cat(pieces)
+        context_MND = torch.zeros_like(heads_MGXD[:, :, :-2].flatten(1, 2))
+        for part in self._continued:
+            heads_TGXD = heads_MGXD.new_empty(sum(part.sequences.lengths), *heads_MGXD.shape[1:])
+            heads_TGXD[part.own_places] = heads_MGXD[part.own]
+            for head, stored_PGSD in zip((-2, -1), cached, strict=True):
+                heads_TGXD[part.cached_places, :, head] = stored_PGSD[part.pages, :, part.offsets]
+            context_MND[part.own] = attention_of_heads(heads_TGXD, part.sequences, options)[0][part.own_places]
+        return context_MND
+
+
+class _Part(NamedTuple):
+    """A pack of some of a prefill's pieces, with the cached tokens before them. The tensors are int64 indices.
+
+    Attributes:
+        own, own_places: where the pieces' tokens are in the prefill, and in this pack.
+        pages, offsets, cached_places: where the cached tokens are in the KV cache, and in this pack.
+    """
+
+    sequences: PackedSequences
+    own: torch.Tensor
+    own_places: torch.Tensor
+    pages: torch.Tensor
+    offsets: torch.Tensor
+    cached_places: torch.Tensor
+
+
+def _continued_parts(prefill: Prefill, cache: KVCache, device: torch.device) -> Iterator[_Part]:
+    """Pieces after the same prefix share one copy of it. Several parts limit the memory of the copies."""
+    groups: dict[object, list[int]] = defaultdict(list)
+    for number in range(len(prefill.tokens)):
+        groups[(prefill.prefixes[number] if prefill.prefixes else None) or number].append(number)
+    part: list[list[int]] = []
+    num_cached = 0
+    for group in groups.values():
+        if part and num_cached + prefill.starts[group[0]] > 2 * MAX_TOKENS_PER_PREFILL:
+            yield _part_of(part, prefill, cache, device)
+            part, num_cached = [], 0
+        part.append(group)
+        num_cached += prefill.starts[group[0]]
+    yield _part_of(part, prefill, cache, device)
+
+
+def _part_of(groups: list[list[int]], prefill: Prefill, cache: KVCache, device: torch.device) -> _Part:
+    bounds = np.cumsum([0, *map(len, prefill.tokens)])
+    lengths, starts, cached, own, pages, offsets = [], [], set(), [], [np.empty(0, np.int64)], [np.empty(0, np.int64)]
+    for group in groups:
+        if start := prefill.starts[group[0]]:
+            cached.add(len(lengths))
+            lengths, starts = [*lengths, start], [*starts, 0]
+            pages.append(np.array(prefill.pages[group[0]])[np.arange(start) // cache.page_size])
+            offsets.append(np.arange(start) % cache.page_size)
+        lengths += [len(prefill.tokens[number]) for number in group]
+        starts += [start] * len(group)
+        own += [np.arange(bounds[number], bounds[number + 1]) for number in group]
+    is_cached_T = np.repeat([number in cached for number in range(len(lengths))], lengths)
+    indices = (
+        np.hstack(own),
+        np.flatnonzero(~is_cached_T),
+        np.hstack(pages),
+        np.hstack(offsets),
+        np.flatnonzero(is_cached_T),
+    )
+    # one copy for all layers, as copies to a GPU take longer than such small operations
+    on_device = to_device_async(torch.from_numpy(np.hstack(indices)), device).split([len(each) for each in indices])
+    return _Part(PackedSequences.of(lengths, starts, cached).to(device), *on_device)
 
 
 class DecodeAttention(_Attention):

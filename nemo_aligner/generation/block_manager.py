@@ -13,6 +13,9 @@ class BlockManager:
     def num_free(self) -> int:
         return len(self._free)
 
+    def is_shared(self, page: int) -> bool:
+        return self._num_users[page] > 1
+
     def allocate(self, number: int, highest: bool = False) -> list[int]:
         """The lowest or highest free pages, ascending; none if `number` is 0 or less."""
         if number <= 0:

@@ -6,7 +6,8 @@ two steps. A micro-batch does the following in its turns:
 1. Finished sequences leave, and the last running ones take their slots, so a step costs only what runs.
 2. Running sequences get pages of the KV cache for their next tokens. If there are too few, the youngest are preempted.
 3. Waiting sequences are admitted while slots and pages are free. Prompts are prefilled several at a time, each once,
-   however many rollouts it has, and long ones in pieces. Surplus sequences (`need.py`) leave, or never start.
+   however many rollouts it has, and long ones in pieces. A prefix of several prompts (`prefixes.py`) is prefilled once
+   for all. Surplus sequences (`need.py`) leave, or never start.
 4. All running sequences are decoded, one token each per step.
 
 A sequence that has ended may continue after its environment's response (`resume`). Its keys and values stay in the
@@ -46,6 +47,7 @@ from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import USABLE_SHARE, num_ranks_of_replica
 from nemo_aligner.generation.micro_batch import Demand, MicroBatch
 from nemo_aligner.generation.need import Judgement, Need
+from nemo_aligner.generation.prefixes import MOST_PREFIXES, PrefixFinder
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, any_waiting, shared_prompts
 from nemo_aligner.generation.speculation import Speculation
 from nemo_aligner.generation.stages import Pipeline
@@ -99,7 +101,7 @@ class Engine:
         longest: int | None = None,
         num_later: int = 0,
     ) -> None:
-        """Take up the sequences of all `prompts`, in order; what was under way before is dropped.
+        """Take up the sequences of all `prompts`; what was under way before is dropped.
 
         Args:
             longest: tokens of the longest prompt, with its earlier turns; required if sequences are resumed or added.
@@ -108,16 +110,25 @@ class Engine:
         Raises:
             torch.OutOfMemoryError: when there is no memory for the keys and values of a single sequence.
         """
-        self._waiting, self._end_strings = deque(prompts), end_strings
+        self._prefixes = PrefixFinder(self.micro_batches[0].pacing.least_saved)
+        self._waiting, self._end_strings = deque(self._prefixes.assign(list(prompts))), end_strings
         self._needs = [prompt.need for prompt in prompts if prompt.need is not None]
         self._is_open = num_later > 0
         num_stages, num_rows = len(self.micro_batches), sum(prompt.max_sequences for prompt in prompts) + num_later
         self._decoding = decoding
+        shared = [len(prompt.prefix.tokens) if prompt.prefix else 0 for prompt in prompts]
+        own = [len(prompt.tokens) - length for prompt, length in zip(prompts, shared, strict=True)]
+        num_prefixes = MOST_PREFIXES if self._is_open else len({prompt.prefix for prompt in prompts} - {None})
         self._demand = Demand(
             num_rows=-(-num_rows // num_stages),
             num_prompts=len(prompts) if longest is None else max(-(-num_rows // num_stages), len(prompts)),
             longest_prompt=longest or max(len(prompt.tokens) for prompt in prompts),
             may_grow=longest is not None or any(prompt.may_grow for prompt in prompts),
+            # a power of two, so that the cache, and with it the CUDA graphs, rarely change from one phase to the next
+            num_prefixes=num_prefixes and 1 << (num_prefixes - 1).bit_length(),
+            longest_own=max(own) if longest is None else None,
+            mean_shared=sum(shared) // max(1, len(prompts)),
+            mean_own=sum(own) // max(1, len(prompts)),
         )
         self._allocate()
         speculates = self._may_speculate and self.micro_batches[0].pacing.speculates
@@ -178,7 +189,7 @@ class Engine:
 
     def add(self, sequences: list[Sequence]) -> None:
         """Decode these, too; neighbours with the same prompt share its prefill."""
-        self._tell(lambda: self._waiting.extend(shared_prompts(sequences)))
+        self._tell(lambda: self._waiting.extend(self._prefixes.assign(list(shared_prompts(sequences)))))
 
     def close(self) -> None:
         """Tell that no more sequences will be added."""

@@ -27,7 +27,8 @@ from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size
 from nemo_aligner.generation.device_batch import DeviceBatch, Snapshot, advance_
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.kv_cache import KVCache, bytes_per_position, min_over_ranks, usable_memory
-from nemo_aligner.generation.pacing import break_even_batch, concurrent_sequences, pacing_for
+from nemo_aligner.generation.pacing import break_even_batch, concurrent_sequences, pacing_for, page_size_for
+from nemo_aligner.generation.prefixes import MOST_PREFIXES
 from nemo_aligner.generation.running import RunningSequences
 from nemo_aligner.generation.scheduler import MAX_PROMPTS_PER_PREFILL, Action, Changes, Prefill, Scheduler
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
@@ -53,12 +54,19 @@ class Demand:
         num_rows, num_prompts: at most so many run, and have sequences that wait.
         longest_prompt: in tokens, with earlier turns.
         may_grow: whether prompts may get more sequences later.
+        num_prefixes: that prompts share, or that they may turn out to share.
+        longest_own: tokens of a prompt after its prefix; None if that is not known.
+        mean_shared, mean_own: of the prompts' tokens, those in their prefixes and the others.
     """
 
     num_rows: int
     num_prompts: int
     longest_prompt: int
     may_grow: bool
+    num_prefixes: int = 0
+    longest_own: int | None = None
+    mean_shared: int = 0
+    mean_own: int = 0
 
 
 @dataclass
@@ -114,6 +122,7 @@ class MicroBatch:
         self._warm_sizes: dict[tuple[int, Decoding], set[tuple[int, int]]] = {}
         self._warm_parameters: tuple = ()
         self._is_smallest = False
+        self._page_size = self.pacing.page_size  # of the last cache
         self.release_all()
 
     def release_all(self) -> None:
@@ -159,12 +168,16 @@ class MicroBatch:
         """
         self._weights, self._decoding = find_weights_of_chunks(self._chunks), decoding
         self._snapshots: deque[Snapshot] = deque()
-        longest_prompt, may_grow, reduced = demand.longest_prompt, demand.may_grow, self._backoff.reduced
-        num_slots = reduced(min(demand.num_rows, self._max_rows or self._rows_for_memory(longest_prompt, share)))
+        may_grow, reduced = demand.may_grow, self._backoff.reduced
+        page_size = page_size_for(self.pacing, demand.mean_shared, demand.mean_own + decoding.max_length // 2)
+        longest_own = (page_size and demand.longest_own) or demand.longest_prompt  # only pages are shared
+        num_slots = reduced(min(demand.num_rows, self._max_rows or self._rows_for_memory(longest_own, share)))
         # prompts stay while their sequences are in flight
         num_stored = min(demand.num_prompts, reduced(MAX_PROMPTS_PER_PREFILL) + num_slots * may_grow)
         self._is_smallest = num_slots == reduced(MAX_PROMPTS_PER_PREFILL) == 1
-        cache = self._make_cache(num_slots, num_stored, longest_prompt, share)
+        num_prefixes = min(demand.num_prefixes, MOST_PREFIXES, num_stored)
+        num_stored += num_prefixes
+        cache = self._make_cache(num_slots, num_stored, demand, longest_own, page_size, share)
         size = (len(cache.table_RN), cache.capacity)
         state_slots = None if cache.states is None else cache.states.prompt_slots
         if state_slots is not None:
@@ -173,13 +186,15 @@ class MicroBatch:
         if may_grow:  # but only those of prompts in the cache join
             num_spare = max(num_spare, cache.num_pages // 2)
         num_stored = min(num_stored, max(1, num_spare))
+        num_prefixes = min(num_prefixes, num_stored // 2)
         self._scheduler = Scheduler(
             num_slots=min(num_slots, cache.num_pages - num_stored),
             num_pages=cache.num_pages,
             page_size=cache.page_size,
             pages_per_row=cache.table_RN.size(1),
             decoding=decoding,
-            max_stored=num_stored,
+            max_stored=num_stored - num_prefixes,
+            max_prefixes=num_prefixes,
             num_micro_batches=self._num_micro_batches,
             prefill_step=self.pacing.prefill_step,
             window=self._weights[0].window,
@@ -244,16 +259,25 @@ class MicroBatch:
     def _num_recurrent(self) -> int:
         return sum(len(each.with_cache(StateSpec)) for each in self._weights)
 
-    def _make_cache(self, num_slots: int, num_stored: int, longest: int, share: float) -> KVCache:
-        """For running sequences and prompts whose sequences wait, of up to `longest` tokens; as before if that fits."""
-        # each change of the capacity captures all CUDA graphs again
-        longest = round_up(longest, self.pacing.prefill_step)
+    def _make_cache(
+        self, num_slots: int, num_stored: int, demand: Demand, longest_own: int, page_size: int | None, share: float
+    ) -> KVCache:
+        """For running sequences and stored prompts; as before if that fits. `page_size` is as in `Pacing`."""
+        # each change of the capacity or the number of pages captures all CUDA graphs again
+        longest, longest_own = (round_up(x, self.pacing.prefill_step) for x in (demand.longest_prompt, longest_own))
         decoding, capacity = self._decoding, round_up(longest + self._decoding.max_length, CAPACITY_STEP)
-        page_size = self.pacing.page_size or capacity
-        pages_per_row = capacity // page_size
-        pages_per_prompt = -(-longest // page_size)
-        wanted = num_slots * pages_per_row + num_stored * pages_per_prompt
-        if self._fits(num_slots, num_stored, wanted, page_size, capacity):
+        is_same_kind = page_size == self._page_size
+        self._page_size, page_size = page_size, page_size or capacity
+        pages_per_row, pages_per_prompt = capacity // page_size, -(-longest // page_size)
+        own_per_row, own_per_prompt = (1 - (-x // page_size) for x in (longest_own + decoding.max_length, longest_own))
+
+        def pages_for(slots: int, stored: int) -> int:
+            with_prefixes = slots * own_per_row + stored * own_per_prompt + demand.num_prefixes * pages_per_prompt
+            without = slots * pages_per_row + stored * pages_per_prompt
+            return min(with_prefixes, without) if longest_own < longest else without
+
+        wanted = pages_for(num_slots, num_stored)
+        if is_same_kind and self._fits(num_slots, num_stored, wanted, page_size, capacity):
             return self._cache
         self._cache = None
         request, (last_request, last_num_pages) = (num_slots, capacity, decoding), self._last_made
@@ -267,7 +291,7 @@ class MicroBatch:
             bytes_per_state = max(1, num_recurrent * weights.state.num_bytes(weights.dtype))
             for_states = max(memory // 2, memory - (wanted + 1) * bytes_per_page)
             num_slots, num_stored = fit_states(num_slots, num_stored, min_over_ranks(for_states // bytes_per_state))
-            wanted = num_slots * pages_per_row + num_stored * pages_per_prompt
+            wanted = pages_for(num_slots, num_stored)
             memory -= (num_slots + num_stored) * bytes_per_state
         fitting = min_over_ranks(memory // bytes_per_page) - 1  # and one for padding
         num_pages = min(wanted, self._backoff.reduced(fitting))

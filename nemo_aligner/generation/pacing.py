@@ -26,6 +26,7 @@ class Pacing:
         turns_ahead: turns that are queued before the host reads the tokens of an earlier one.
         pads_batches: decode steps have only the sizes of `graph_size`.
         speculates: adaptive sampling starts samples that will probably be surplus; see `Speculation`.
+        least_saved: tokens that a common prefix must save to be worth a prefill of its own.
     """
 
     page_size: int | None = None
@@ -34,10 +35,11 @@ class Pacing:
     turns_ahead: int = 0
     pads_batches: bool = False
     speculates: bool = False
+    least_saved: int = 64
 
 
 # A sequence wastes half a page on average.
-PAGE_SIZE = 64
+PAGE_SIZE, _SMALL_PAGE = 64, 16
 # cuBLAS picks a different kernel for nearly every number of tokens, and loading one makes the host wait for all copies
 # in flight: 0.2 s if they are the optimizer state. With padding, a given number of prompts yields only a few sizes,
 # whose kernels are loaded in the first steps. On average 128 tokens are padding, 3 % of 4096; below 256 tokens the
@@ -50,7 +52,21 @@ def pacing_for(has_kernels: bool, weight_bytes: int) -> Pacing:
     if not has_kernels:
         return Pacing()
     steps_per_turn = 4 if weight_bytes < _SMALL_MODEL_BYTES else 2
-    return Pacing(PAGE_SIZE, PREFILL_STEP, steps_per_turn, turns_ahead=1, pads_batches=True, speculates=True)
+    return Pacing(
+        PAGE_SIZE, PREFILL_STEP, steps_per_turn, turns_ahead=1, pads_batches=True, speculates=True,
+        least_saved=4 * PREFILL_STEP,
+    )  # fmt: skip
+
+
+def page_size_for(pacing: Pacing, num_shared: int, num_own: int) -> int | None:
+    """That of `pacing`; or a small one in place of whole sequences, where that lets a step read a long prefix once.
+
+    Without kernels, a sequence's own pages are then gathered in each step, which triples the cost of reading them.
+
+    Args:
+        num_shared, num_own: the mean tokens of a sequence that are in its prefix, and that are not.
+    """
+    return pacing.page_size or (_SMALL_PAGE if num_shared > 2 * (num_own + _SMALL_PAGE) else None)
 
 
 def break_even_batch(weight_bytes: int, sequence_bytes: int) -> int:

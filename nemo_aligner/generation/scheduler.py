@@ -4,6 +4,9 @@ A sequence has the pages of the tokens that exist, whatever length it may reach.
 that it fills. Sequences are admitted while pages are free. If the running ones need more than there are, the youngest
 is preempted; it comes first among the waiting, and its tokens are then prefilled like a prompt.
 
+A prefix of several prompts is prefilled first, on its own. Its prompts share the pages that it fills, and copy the
+rest. It stays for later prompts until its pages are needed. No scheduler outlasts a phase, or a change of the weights.
+
 How many sequences a prompt gets may depend on the rewards of its first ones (`Need`). It stays in the cache while more
 may follow, and running sequences leave once they are not needed.
 
@@ -25,22 +28,27 @@ from itertools import islice
 
 from nemo_aligner.generation.block_manager import BlockManager
 from nemo_aligner.generation.running import RunningSequences
-from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, any_waiting
+from nemo_aligner.generation.sequence import Decoding, Prefix, Sequence, SharedPrompt, any_waiting
 
 # Limits of one prefill: small enough for the memory of its activations, and for running sequences, which wait
 # meanwhile; large enough to fill the device.
 MAX_PROMPTS_PER_PREFILL, MAX_TOKENS_PER_PREFILL = 32, 4096
+_NOTHING = SharedPrompt([], deque())  # what the cache has of a prompt without a prefix
 
 
 @dataclass
 class Prefill:
-    """Tokens of several prompts, each from its position in `starts` on, for the pages and state slot of each."""
+    """Tokens of several prompts, each from its position in `starts` on, for the pages and state slot of each.
+
+    `prefixes` has, for each prompt, the one that ends at its start, or None.
+    """
 
     tokens: list[list[int]]
     pages: list[list[int]]
     starts: list[int]
     num_padding: int
     state_slots: list[int] = field(default_factory=list)
+    prefixes: list[Prefix | None] = field(default_factory=list)
 
     @property
     def num_tokens(self) -> int:
@@ -85,10 +93,11 @@ class Scheduler:
         num_pages, page_size: of the cache; a sequence of the greatest length fits in it, with a page to spare.
         pages_per_row: of a sequence of the greatest length.
         max_stored: prompts that may be in the cache while their sequences wait.
+        max_prefixes: prefixes that may be there besides; 0 shares none.
         num_micro_batches: micro-batches that the waiting sequences are shared between.
         prefill_step: prefills are padded to a multiple of so many tokens.
         window: earlier positions that are attended to; None for all.
-        state_slots: for the recurrent states of at least `max_stored` prompts; None for a model without such states.
+        state_slots: for the recurrent states of the stored prompts and prefixes; None for a model without such states.
         prefill_halvings: how often the tokens of a prefill are halved, to save memory.
     """
 
@@ -101,6 +110,7 @@ class Scheduler:
         pages_per_row: int,
         decoding: Decoding,
         max_stored: int = MAX_PROMPTS_PER_PREFILL,
+        max_prefixes: int = 0,
         num_micro_batches: int = 1,
         prefill_step: int = 1,
         window: int | None = None,
@@ -114,6 +124,8 @@ class Scheduler:
         self._has_states, self._free_states = state_slots is not None, list(state_slots or ())
         self.running, self.blocks = RunningSequences(num_slots, decoding), BlockManager(num_pages)
         self._stored: deque[SharedPrompt] = deque()
+        self._max_prefixes = max_prefixes
+        self._prefixes: dict[Prefix, SharedPrompt] = {}  # as prompts without sequences; the most recently used last
         self._unstored_continuations: list[SharedPrompt] = []
         self._actions: list[Action] = []
         self._changes = Changes()
@@ -171,19 +183,21 @@ class Scheduler:
         return unneeded
 
     def preempt(self, waiting: deque[SharedPrompt], keep: SharedPrompt | None = None) -> None:
-        """Let a stored prompt other than `keep`, or else the youngest sequence, wait until more pages are free."""
+        """Free the pages of a stored prompt other than `keep`, else of a prefix, else of the youngest sequence."""
         prompt = next((prompt for prompt in reversed(self._stored) if prompt is not keep), None)
         if prompt is not None:
             self._evict(prompt)
             waiting.appendleft(prompt)
+        elif prefixes := self._unused_prefixes() if self.running else [*self._prefixes]:
+            self._evict_prefix(prefixes[0])
         else:
             sequence = self.running.youngest()
             self.remove([sequence], num_steps=0)
-            waiting.appendleft(SharedPrompt(sequence.tokens, deque([sequence])))
+            waiting.appendleft(SharedPrompt(sequence.tokens, deque([sequence]), prefix=sequence.prefix))
 
     def preempt_all(self, waiting: deque[SharedPrompt]) -> None:
         """Leave nothing in the cache."""
-        while self._stored or self.running:
+        while self._stored or self.running or self._prefixes:
             self.preempt(waiting)
         waiting += self._unstored_continuations
         self._unstored_continuations.clear()
@@ -192,11 +206,13 @@ class Scheduler:
         """Forget all sequences and prompts, for good."""
         self.running = RunningSequences(self.num_slots, self._decoding)
         self._stored.clear()
+        self._prefixes.clear()
         self._unstored_continuations.clear()
 
     def _keep(self, sequence: Sequence, prompt: SharedPrompt, slot: int) -> None:
         """Leave its tokens in the cache for its next turn, if they are still all there and there is room."""
         prompt.tokens, pages = sequence.tokens, [page for page in sequence.pages if page is not None]
+        prompt.prefix = sequence.prefix
         num_stored = len(prompt.tokens) - 1  # the last one may not have been an input yet
         has_room = len(self._stored) < self._max_stored and not (self._has_whole_rows and self.blocks.num_free == 0)
         # If only the host knew of the sequence's end, the device may have gone on, and a state cannot be rewound.
@@ -251,7 +267,7 @@ class Scheduler:
                 heapq.heappop(queue)
                 if prompt.has_sequences:
                     heapq.heappush(queue, (prompt.num_undecided, place, prompt))
-            elif self.running or len(self._stored) == 1:
+            elif self.running or len(self._stored) + len(self._prefixes) == 1:
                 return
             else:
                 self.preempt(waiting, keep=prompt)
@@ -265,13 +281,9 @@ class Scheduler:
         """False if there are too few pages."""
         sequence: Sequence = prompt.sequences[0]
         num_positions = len(sequence.prompt) + min(len(sequence.generated) + num_steps, self._decoding.max_length)
-        num_shared, rest = divmod(prompt.num_stored, self.page_size)
-        num_own = self._num_pages(num_positions) - num_shared
-        if not self._has_room(num_own):
+        if not self._has_room(self._num_pages(num_positions) - prompt.num_stored // self.page_size):
             return False
-        self.blocks.share(prompt.pages[:num_shared])
-        partial = [self._copy_of(prompt.pages[num_shared], rest)] if rest else []
-        sequence.pages = [*prompt.pages[:num_shared], *partial, *self.blocks.allocate(num_own - len(partial))]
+        sequence.pages, sequence.prefix = [*self._pages_after(prompt, num_positions)], prompt.prefix
         self.running.add(sequence)
         self._copy_state(sequence.slot, prompt.state_slot)
         self._changes.admitted.append(sequence.slot)
@@ -283,7 +295,7 @@ class Scheduler:
 
     def _prefill_next(self, waiting: deque[SharedPrompt]) -> bool:
         """Plan a prefill: the next pieces of stored prompts, or else new ones. False if there is nothing to do."""
-        if begun := [prompt for prompt in self._stored if not prompt.is_stored]:
+        if begun := [prompt for prompt in (*self._prefixes.values(), *self._stored) if not prompt.is_stored]:
             if not (prompts := self._with_pages(begun)):
                 self._evict(begun[0])
                 waiting.appendleft(begun[0])
@@ -296,7 +308,11 @@ class Scheduler:
                 prompt.num_stored += len(piece)
             num_padding = -sum(map(len, pieces)) % self._prefill_step
             pages, state_slots = [prompt.pages for prompt in prompts], [prompt.state_slot for prompt in prompts]
-            self._actions.append(Prefill(pieces, pages, starts, num_padding, state_slots))
+            prefixes = [
+                prompt.prefix if prompt.prefix and len(prompt.prefix.tokens) == start else None
+                for prompt, start in zip(prompts, starts, strict=True)
+            ]
+            self._actions.append(Prefill(pieces, pages, starts, num_padding, state_slots, prefixes))
         return True
 
     def _store_next(self, waiting: deque[SharedPrompt]) -> list[SharedPrompt]:
@@ -308,15 +324,23 @@ class Scheduler:
         num_left, num_tokens = max(self.num_slots - len(self.running), num_waiting // self._num_micro_batches), 0
         prompts: list[SharedPrompt] = []
         while num_left > 0 and (first := next(_with_sequences(waiting), None)) is not None:
-            num_new = len(first.tokens) - 1
+            prefix, length = first.prefix if self._max_prefixes else None, len(first.tokens) - 1
+            base = self._prefixes.get(prefix, _NOTHING) if prefix else _NOTHING
+            lacks_prefix = prefix is not None and base is _NOTHING
+            num_new = len(prefix.tokens) if prefix and lacks_prefix else length - base.num_stored
+            num_pages = self._num_pages(length) - base.num_stored // self.page_size + lacks_prefix
             is_too_much = prompts and num_tokens + num_new > self._max_prefill
-            if is_too_much or not self._can_store(self._num_pages(num_new), waiting):
+            if is_too_much or not self._can_store(num_pages, waiting, prefix):
                 break
+            if prefix and lacks_prefix:
+                return [*prompts, self._store_prefix(prefix)]
+            if prefix:
+                self._prefixes[prefix] = self._prefixes.pop(prefix)
             prompt = _take(first, num_left, waiting)
-            prompt.pages = self.blocks.allocate(self._num_pages(num_new), highest=True)
+            prompt.pages, prompt.num_stored = self._pages_after(base, length, highest=True), base.num_stored
             num_tokens, num_left = num_tokens + num_new, num_left - len(prompt.sequences)
             prompts.append(prompt)
-            self._store(prompt, state_from=None)
+            self._store(prompt, state_from=base.state_slot if prefix else None)
         return prompts
 
     def _with_pages(self, begun: list[SharedPrompt]) -> list[SharedPrompt]:
@@ -333,28 +357,41 @@ class Scheduler:
             prompts.append(prompt)
         return prompts
 
-    def _can_store(self, num_pages: int, waiting: deque[SharedPrompt]) -> bool:
-        """Whether there is room for another prompt; those that have no sequences now make some if needed."""
-        while len(self._stored) >= self._max_stored or not self._has_room(num_pages):
-            idle = next((prompt for prompt in self._stored if not prompt.has_sequences), None)
-            if idle is None:
+    def _can_store(self, num_pages: int, waiting: deque[SharedPrompt], prefix: Prefix | None) -> bool:
+        """Whether there is room for a prompt with this prefix. Idle prompts and other prefixes make some if needed."""
+        while (is_full := len(self._stored) >= self._max_stored) or not self._has_room(num_pages):
+            if (idle := next((prompt for prompt in self._stored if not prompt.has_sequences), None)) is not None:
+                self._evict(idle)
+                waiting.append(idle)
+            elif not is_full and (others := [each for each in self._unused_prefixes() if each is not prefix]):
+                self._evict_prefix(others[0])
+            else:
                 return False
-            self._evict(idle)
-            waiting.append(idle)
         return True
 
     def _store(self, prompt: SharedPrompt, state_from: int | None) -> None:
         self._stored.append(prompt)
-        if self._has_states:
-            prompt.state_slot = self._free_states.pop()
-            self._copy_state(prompt.state_slot, state_from)
+        self._give_state(prompt, state_from)
 
     def _evict(self, prompt: SharedPrompt) -> None:
-        self.blocks.free(prompt.pages)
-        if self._has_states:
-            self._free_states.append(prompt.state_slot)
-        prompt.pages, prompt.num_stored, prompt.state_slot = [], 0, -1
+        self._release(prompt)
         self._stored.remove(prompt)
+
+    def _store_prefix(self, prefix: Prefix) -> SharedPrompt:
+        """Give it pages; it still has to be prefilled."""
+        if len(self._prefixes) == self._max_prefixes:
+            self._evict_prefix(next(iter(self._prefixes)))
+        stored = self._prefixes[prefix] = SharedPrompt([*prefix.tokens, 0], deque())  # a last token is never stored
+        stored.pages = self._pages_after(_NOTHING, len(prefix.tokens), highest=True)
+        self._give_state(stored, None)
+        return stored
+
+    def _evict_prefix(self, prefix: Prefix) -> None:
+        self._release(self._prefixes.pop(prefix))
+
+    def _unused_prefixes(self) -> list[Prefix]:
+        """Those whose pages no prompt or sequence shares, the least recently used first."""
+        return [prefix for prefix, stored in self._prefixes.items() if not self.blocks.is_shared(stored.pages[0])]
 
     # Pages and states
 
@@ -364,6 +401,24 @@ class Scheduler:
     def _has_room(self, num_pages: int) -> bool:
         """Whether so many pages are free, and one more for each running sequence, which may need it soon."""
         return self.blocks.num_free >= num_pages + (0 if self._has_whole_rows else len(self.running))
+
+    def _pages_after(self, base: SharedPrompt, num_positions: int, highest: bool = False) -> list[int]:
+        """Pages for so many positions, of which the first are those stored of `base`. Its full pages are shared."""
+        num_shared, rest = divmod(base.num_stored, self.page_size)
+        self.blocks.share(pages := base.pages[:num_shared])
+        pages += [self._copy_of(base.pages[num_shared], rest, highest)] if rest else []
+        return pages + self.blocks.allocate(self._num_pages(num_positions) - len(pages), highest)
+
+    def _give_state(self, prompt: SharedPrompt, source: int | None) -> None:
+        if self._has_states:
+            prompt.state_slot = self._free_states.pop()
+            self._copy_state(prompt.state_slot, source)
+
+    def _release(self, prompt: SharedPrompt) -> None:
+        self.blocks.free(prompt.pages)
+        if self._has_states:
+            self._free_states.append(prompt.state_slot)
+        prompt.pages, prompt.num_stored, prompt.state_slot = [], 0, -1
 
     def _copy_of(self, source: int, length: int, highest: bool = False) -> int:
         (page,), copies = self.blocks.allocate(1, highest), self._copies()
@@ -392,4 +447,4 @@ def _take(prompt: SharedPrompt, number: int, waiting: deque[SharedPrompt]) -> Sh
     if len(prompt.sequences) <= number or prompt.may_grow:
         waiting.remove(prompt)
         return prompt
-    return SharedPrompt(prompt.tokens, deque(prompt.sequences.popleft() for _ in range(number)))
+    return SharedPrompt(prompt.tokens, deque(prompt.sequences.popleft() for _ in range(number)), prefix=prompt.prefix)

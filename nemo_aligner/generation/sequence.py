@@ -34,6 +34,13 @@ class Decoding:
     num_logits: int | None = None
 
 
+@dataclass(frozen=True, eq=False)
+class Prefix:
+    """Tokens that several prompts begin with. Each of these has at least one more."""
+
+    tokens: list[int]
+
+
 @dataclass(eq=False)
 class Sequence:
     """One rollout, or one turn of an episode.
@@ -49,6 +56,7 @@ class Sequence:
             attention window.
         continuation: the prompt of its next turn, for which its pages stay in the cache; see `Engine.resume`.
         max_length: tokens that it may generate, if these are fewer than those of `Decoding`.
+        prefix: that of its prompt, for when it is preempted or continued.
     """
 
     prompt: list[int]
@@ -64,6 +72,7 @@ class Sequence:
     pages: list[int | None] = field(default_factory=list)
     continuation: "SharedPrompt | None" = None
     max_length: int | None = None
+    prefix: Prefix | None = None
 
     @property
     def tokens(self) -> list[int]:
@@ -81,6 +90,7 @@ class SharedPrompt:
     Attributes:
         need: decides on more sequences, which it adds to `sequences`; None if there will be no more.
         state_slot: of the recurrent state after the stored tokens, if the model has one.
+        prefix: what it has in common with other prompts.
     """
 
     tokens: list[int]
@@ -89,6 +99,7 @@ class SharedPrompt:
     pages: list[int] = field(default_factory=list)
     num_stored: int = 0
     state_slot: int = -1
+    prefix: Prefix | None = None
 
     @property
     def is_stored(self) -> bool:

@@ -71,8 +71,8 @@ def pack_batch(
         in_order: pack i gets the rows from i * B / num_packs on; otherwise packs are of about the same length.
         equal_lengths: pad all packs to the length of the longest.
         multiple: every pack's length is padded to a multiple of this.
-        share_up_to: unless `in_order`, rows of one prompt have it once while they have at most so many tokens together.
-            With `max_tokens`, they may then take more than `num_packs`.
+        share_up_to: unless `in_order`, rows that begin alike share those tokens while they have at most so many
+            together. With `max_tokens`, they may then take more than `num_packs`.
 
     Returns:
         The packs, each of at least one token, on the CPU.

@@ -1,7 +1,7 @@
-"""A prompt is computed once in training, too, however many of its responses are trained on.
+"""In training, the tokens that several rows begin with are computed once per pack.
 
-The first row of a bundle is whole. The others begin with the prompt's last token, and attend to the first row's keys
-and values before their own.
+They may be a whole prompt with several responses, or a prefix of different prompts. The first row of a bundle is whole.
+The others begin after the shared tokens, and attend to the first row's keys and values before their own.
 """
 
 from collections.abc import Sequence
@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 
 import torch
 
-# Without its kernels, attention copies the keys and values for each row, in every layer. Fewer are not worth that.
-SHORTEST_SHARED = 64
-# Bounds these copies, for long prompts with many short responses.
-MOST_KEYS_PER_TOKEN = 4
+from nemo_aligner.layers.common_prefixes import prefix_groups
+
+# On a GPU, a few programs sum the gradient of the shared keys over all rows. A prefix that is shorter than this must
+# be a quarter of its rows to make up for that.
+LONG_PREFIX = 64
 
 
 @dataclass
@@ -23,21 +24,27 @@ class Bundle:
     length: int
     rows: list[int] = field(default_factory=list)
 
-    def has_room(self, row_length: int, max_tokens: int) -> bool:
-        length = self.length + row_length - self.num_shared
-        return length <= max_tokens and length + len(self.rows) * self.num_shared <= MOST_KEYS_PER_TOKEN * length
-
 
 def bundles_of(rows: Sequence[tuple[torch.Tensor, torch.Tensor]], lengths: list[int], max_tokens: int) -> list[Bundle]:
-    """Rows, from `rows_of`, with the same tokens before their loss. A bundle of several has at most `max_tokens`."""
+    """Every row, from `rows_of`, in one bundle. Only tokens before a row's loss are shared.
+
+    Args:
+        lengths: of each row in a pack, without sharing.
+        max_tokens: of a bundle of several rows; 0 shares nothing.
+    """
+    limits = [
+        int(weights.nonzero()[0]) if length and max_tokens else 0
+        for (_, weights), length in zip(rows, lengths, strict=True)
+    ]
     bundles: list[Bundle] = []
-    latest: dict[tuple[int, ...], Bundle] = {}
-    for number, ((tokens, weights), length) in enumerate(zip(rows, lengths, strict=True)):
-        prompt = tuple(tokens[: int(weights.nonzero()[0])].tolist()) if length and max_tokens else ()
-        bundle = latest.get(prompt)
-        if bundle is None or len(prompt) < SHORTEST_SHARED or not bundle.has_room(length, max_tokens):
-            bundle = latest[prompt] = Bundle(num_shared=len(prompt), length=len(prompt))
-            bundles.append(bundle)
-        bundle.rows.append(number)
-        bundle.length += length - bundle.num_shared
-    return bundles
+    for num_shared, members in prefix_groups([tokens.numpy() for tokens, _ in rows], limits):
+        if num_shared < LONG_PREFIX and 4 * num_shared * len(members) < sum(lengths[row] for row in members):
+            continue
+        for row in members:
+            if row == members[0] or bundles[-1].length + lengths[row] - num_shared > max_tokens:
+                bundles.append(Bundle(num_shared, length=num_shared))
+            bundles[-1].rows.append(row)
+            bundles[-1].length += lengths[row] - num_shared
+    bundled = {row for bundle in bundles for row in bundle.rows}
+    bundles += [Bundle(0, length, [row]) for row, length in enumerate(lengths) if row not in bundled]
+    return sorted(bundles, key=lambda bundle: bundle.rows[0])

@@ -39,6 +39,7 @@ from tests.support.families import (
     convert_tiny,
 )
 from tests.support.family_checks import check_loss_and_gradients
+from tests.support.prefixes import ROUTES, check_sampling, mixed_prompts, training_rows
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
 from tests.support.tiers import slow_except
 from tests.support.tiny import prompt_batch, save_tokenizer
@@ -101,6 +102,19 @@ def test_logits_and_greedy_responses_equal_those_of_transformers(converted):
 
 def test_loss_and_every_gradient_equal_those_of_transformers(converted):
     check_loss_and_gradients(converted)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_responses_after_common_prefixes_have_the_log_probabilities_of_transformers(converted, route):
+    check_sampling(converted[2], converted[1], route)
+
+
+def test_gradients_of_rows_with_common_prefixes_equal_those_of_transformers(converted, monkeypatch):
+    passes = converted[2]._packed_passes
+    monkeypatch.setattr(passes, "affordable_tokens", 1000)
+    monkeypatch.setattr(converted[2].cfg, "global_batch_size", 8)
+    check_loss_and_gradients(converted, training_rows(mixed_prompts()[1:]))
+    assert sorted(start for pack in passes._packs for start in pack.sequences.starts if start) == [64] * 3 + [79] * 2
 
 
 def test_the_round_trip_is_bit_equal(converted, tmp_path):

@@ -11,7 +11,7 @@ import torch
 from nemo_aligner.generation.pacing import PAGE_SIZE
 from nemo_aligner.layers.config import ALL_BEFORE, AttentionOptions
 from nemo_aligner.layers.packed_attention import PackedSequences, attention_of_heads
-from tests.support.kernel_checks import attention, check_packed_attention
+from tests.support.kernel_checks import attention, check_cached_tokens, check_packed_attention
 from tests.support.kernel_setup import BOUND, DEVICE, DTYPES, HALF
 
 decoding = pytest.importorskip("nemo_aligner.layers.kernels.decode_attention")
@@ -104,3 +104,7 @@ def test_sinks_and_their_gradient_in_a_pack(normal, window):
     pairs = zip((context, *gradient(grad.to(DEVICE))), (expected, *exact_gradient(grad.double())), strict=True)
     for found, theirs in pairs:
         assert (found.cpu() - theirs).norm() <= 1e-2 * theirs.norm()
+
+
+def test_cached_tokens_only_provide_keys_and_values(normal):
+    check_cached_tokens(normal)

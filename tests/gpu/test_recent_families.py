@@ -12,6 +12,7 @@ from tests.support import family_checks as on_cpu
 from tests.support import scans
 from tests.support.families import convert_tiny
 from tests.support.kernel_setup import DEVICE, INTERPRETED
+from tests.support.prefixes import check_sampling
 from tests.support.tiny import load_actor, prompts_of
 
 pytest.importorskip("nemo_aligner.layers.kernels.ops")
@@ -48,6 +49,10 @@ def test_rollouts_in_cuda_graphs_and_gradients_in_float32(converted, record_prop
     record_property("log-probability", error)
     assert error <= 1e-4
     on_cpu.check_shared_prompts(actor, reference)
+
+
+def test_common_prefixes_are_prefilled_once(converted):
+    check_sampling(converted[2], converted[1], "like a GPU")
 
 
 def test_lora_in_float32(converted, tmp_path):

@@ -19,6 +19,7 @@ from nemo_aligner.self_test.comparison import PROMPTS, compare
 from nemo_aligner.self_test.tiny_models import save_tiny_model
 from tests.support.kernel_setup import INTERPRETED, by_kernels, limits_of_an_h100, normal
 from tests.support.pacing import pace
+from tests.support.prefixes import counting_prefills
 from tests.support.tiny import convert_on_cpu
 
 if not INTERPRETED:
@@ -27,7 +28,12 @@ if not INTERPRETED:
 from triton.runtime.interpreter import InterpretedFunction
 
 from tests.support.compile_kernels import all_kernels
-from tests.support.kernel_checks import check_added_rows, check_packed_attention, check_products_in_parts
+from tests.support.kernel_checks import (
+    check_added_rows,
+    check_cached_tokens,
+    check_packed_attention,
+    check_products_in_parts,
+)
 
 __all__ = ["by_kernels", "limits_of_an_h100", "normal"]  # fixtures
 pytestmark = pytest.mark.usefixtures("by_kernels")
@@ -52,7 +58,7 @@ def step(files, monkeypatch):
         deviations = compare(load_policy(archive), folder, prompts, num_samples=2, max_length=5)
         return {name for name, each in deviations.items() if not each.is_ok}
 
-    pace(monkeypatch, pacing_for(has_kernels=True, weight_bytes=0), prefill_step=16)
+    pace(monkeypatch, pacing_for(has_kernels=True, weight_bytes=0), prefill_step=16, least_saved=32)
     return run
 
 
@@ -77,6 +83,17 @@ def test_every_kernel_runs_and_gives_the_results_of_pytorch(step, launched, norm
     check_products_in_parts(normal, rows=3, size_in=2048, size_out=64)
     check_added_rows(normal, torch.float16, "some often", H=64)
     assert launched == {name for name in all_kernels() if ".hopper." not in name}
+
+
+def test_a_prefix_that_fills_a_page_is_computed_once(step):
+    with counting_prefills() as counts:
+        assert step("dense", ["0123456789" * 7 + own for own in ("a", "bcd", "ef")]) == set()
+    assert counts == [70, 3]
+
+
+def test_cached_tokens_only_provide_keys_and_values(normal):
+    """A step in float32 leaves this attention to torch."""
+    check_cached_tokens(normal)
 
 
 @pytest.mark.parametrize(

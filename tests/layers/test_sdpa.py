@@ -40,8 +40,9 @@ def test_attention_is_computed_by_any_kernel_but_cudnns(choices):
     assert choices == [OURS] * 5 and allowed() == TORCHS
 
 
-def test_with_a_mask_keys_and_values_of_grouped_queries_are_repeated(monkeypatch):
-    """Otherwise no fused kernel but cuDNN's applies."""
+@pytest.mark.parametrize("is_cuda", [True, False])
+def test_with_a_mask_keys_and_values_of_grouped_queries_are_repeated_on_a_gpu(monkeypatch, is_cuda):
+    """Otherwise no fused kernel but cuDNN's applies there."""
     is_grouped, operator = [], F.scaled_dot_product_attention
 
     def recording(*args, enable_gqa, **more):
@@ -53,8 +54,9 @@ def test_with_a_mask_keys_and_values_of_grouped_queries_are_repeated(monkeypatch
     is_seen = torch.ones(5, 5, dtype=torch.bool).tril()
     expected = operator(*qkv, attn_mask=is_seen, enable_gqa=True)
     monkeypatch.setattr(F, "scaled_dot_product_attention", recording)
+    monkeypatch.setattr(torch.Tensor, "is_cuda", is_cuda, raising=False)
     torch.testing.assert_close(scaled_dot_product_attention(*qkv, attn_mask=is_seen, enable_gqa=True), expected)
-    assert is_grouped == [False]
+    assert is_grouped == [not is_cuda]
 
 
 @pytest.mark.parametrize("was_enabled", [True, False])

@@ -13,17 +13,21 @@ from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import pack_batch
 from nemo_aligner.layers.spec import fuses_all_layers
 from tests.support.adapters import adapted, randomize_
+from tests.support.prefixes import check_sampling
 from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.support.tiny import prompts_of
 
 
-def check_loss_and_gradients(converted):
+def check_loss_and_gradients(converted, batch=None):
+    """`batch`: `response_tokens` and `mask`; by default random ones."""
     _, reference, actor = converted
     (gpt_model,) = actor.get_model_module_list()
     assert actor.trains_on_packs and fuses_all_layers(gpt_model)
     generator = torch.Generator().manual_seed(1)
     tokens_BS = torch.randint(1, 300, (4, 40), generator=generator)
     mask_BS = (torch.rand(4, 39, generator=generator) < 0.5).float()
+    if batch is not None:
+        tokens_BS, mask_BS = batch["response_tokens"], batch["mask"]
     reference.zero_grad()
     logprobs_BS = reference(tokens_BS).logits[:, :-1].log_softmax(-1).gather(-1, tokens_BS[:, 1:, None]).squeeze(-1)
     expected_loss = -(logprobs_BS * mask_BS).sum() / mask_BS.sum()
@@ -59,9 +63,12 @@ def logprobs_of(reference, tokens: torch.Tensor) -> torch.Tensor:
 
 
 def rows_with_shared_prompts() -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """The last prompt begins like the one before it."""
     generator, rows = torch.Generator().manual_seed(0), []
-    for prompt_length, response_lengths in ((70, (30, 1, 9)), (5, (20,)), (66, (3, 50))):
+    for prompt_length, response_lengths in ((70, (30, 1, 9)), (5, (20,)), (66, (3, 50)), (75, (4,))):
         prompt = torch.randint(1, 300, (prompt_length,), generator=generator)
+        if prompt_length == 75:
+            prompt[:60] = rows[-1][0][:60]
         for length in response_lengths:
             tokens = torch.cat([prompt, torch.randint(1, 300, (length,), generator=generator)])
             rows.append((tokens, (torch.arange(len(tokens) - 1) >= prompt_length - 1).float()))
@@ -72,7 +79,7 @@ def check_shared_prompts(actor, reference) -> None:
     """Fused layers on a pack with shared prompts: transformers' log-probabilities, the modules' gradients."""
     (model,), rows = actor.get_model_module_list(), rows_with_shared_prompts()
     (pack,) = pack_batch(rows, 1, max_tokens=1000, share_up_to=1000)
-    assert fuses_all_layers(model.train()) and sum(start > 0 for start in pack.sequences.starts) == 3
+    assert fuses_all_layers(model.train()) and sum(start > 0 for start in pack.sequences.starts) == 4
     trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     device = next(model.parameters()).device
     logprobs = packed_forward(model, pack.to(device))
@@ -105,4 +112,5 @@ def check_lora(folder, output):
         expected = logprobs_of(merged, each.tokens)[len(each.prompt.tokens) - 1 :].sum()
         assert each.logprob == pytest.approx(expected.item(), abs=2e-4)
     actor.finish_inference()
+    check_sampling(actor, merged, "like a GPU")
     return actor

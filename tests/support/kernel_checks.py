@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from nemo_aligner.layers import ops
+from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.norm import NormWeights
 from nemo_aligner.layers.ops import Branch
 from nemo_aligner.layers.packed_attention import PackedSequences
@@ -57,6 +58,20 @@ def check_packed_attention(normal, monkeypatch, options, G, Q, D, kibibytes):
     again = packed.packed_attention(leaf[:, :, :Q].flatten(1, 2), *leaf[:, :, Q:].unbind(2), sequences, 0.0, options)
     again.backward(grad.to(DEVICE))
     assert torch.equal(again, context) and torch.equal(leaf.grad, found)
+
+
+def check_cached_tokens(normal):
+    lengths, starts, options = [140, 9, 131, 5, 70, 1], [0, 140, 140, 0, 0, 70], AttentionOptions(window=100)
+    heads, contexts = normal(sum(lengths), 1, 4, 64, dtype=HALF), []
+    for own, start in zip(heads.double().split(lengths), starts, strict=True):
+        if start == 0:
+            whole = own
+        contexts.append(attention(own[:, :, :2], *torch.cat([whole[:start], own])[:, :, 2:].unbind(2), options))
+    heads[:140, :, :2] = heads[285:355, :, :2] = torch.nan
+    sequences = PackedSequences.of(lengths, starts, cached={0, 4}).to(torch.device(DEVICE))
+    found = packed.attention_of_heads(heads.to(DEVICE), sequences, options)[0].cpu()
+    for number in (1, 2, 3, 5):
+        assert_close(found.split(lengths)[number], contexts[number], HALF)
 
 
 def check_added_rows(normal, dtype, kind, H):

@@ -1,0 +1,51 @@
+"""Which prompts of a phase share a prefix, whose keys and values the `Scheduler` then computes once."""
+
+from collections import deque
+from collections.abc import Sequence
+
+from nemo_aligner.generation.sequence import Prefix, SharedPrompt
+from nemo_aligner.layers.common_prefixes import prefix_groups
+
+MOST_PREFIXES = 8  # that are kept in the KV cache for prompts which still wait
+_NUM_REMEMBERED = 32  # earlier prompts, with which those that arrive one by one may turn out to share a prefix
+
+
+class PrefixFinder:
+    """Its decisions depend on the tokens alone, so all ranks of a replica make the same.
+
+    Args:
+        least_saved: tokens that a prefix must save, as it takes a prefill of its own.
+    """
+
+    def __init__(self, least_saved: int):
+        self._least_saved = least_saved
+        self._known: deque[Prefix] = deque(maxlen=MOST_PREFIXES)  # the most recently used last
+        self._remembered: deque[list[int]] = deque(maxlen=_NUM_REMEMBERED)
+
+    def assign(self, prompts: Sequence[SharedPrompt]) -> list[SharedPrompt]:
+        """Set their `prefix`, and return them in the order in which to start them.
+
+        That is the given order, in which rewards can begin soonest, unless more prefixes than are kept would alternate.
+        """
+        for prompt in prompts:
+            prompt.prefix = self._longest_known(prompt.tokens[:-1]) if self._known else None
+        texts = [*(prompt.tokens for prompt in prompts), *self._remembered]
+        for length, members in prefix_groups(texts, [len(tokens) - 1 for tokens in texts]):
+            new = [prompts[index] for index in members if index < len(prompts)]
+            known = max((len(prompt.prefix.tokens) for prompt in new if prompt.prefix), default=0)
+            if new and (length - known) * (len(members) - 1) >= self._least_saved + known:
+                self._known.append(prefix := Prefix(new[0].tokens[:length]))
+                for prompt in new:
+                    prompt.prefix = prefix
+        self._remembered.extend(prompt.tokens for prompt in prompts[-_NUM_REMEMBERED:])
+        if len({prompt.prefix for prompt in prompts} - {None}) <= MOST_PREFIXES:
+            return list(prompts)
+        first: dict[object, int] = {}
+        return sorted(prompts, key=lambda prompt: first.setdefault(prompt.prefix or prompt, len(first)))
+
+    def _longest_known(self, tokens: list[int]) -> Prefix | None:
+        matching = (each for each in self._known if tokens[: len(each.tokens)] == each.tokens)
+        if (prefix := max(matching, key=lambda each: len(each.tokens), default=None)) is not None:
+            self._known.remove(prefix)
+            self._known.append(prefix)
+        return prefix
