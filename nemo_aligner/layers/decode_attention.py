@@ -1,7 +1,7 @@
 """Attention of each row's newest token to its keys and values in the cache, its own included.
 
-Legend: B rows, G key/value groups of Q queries, X = Q + 2, D channels per head, P pages of S positions, N pages and T
-positions of a row.
+Legend: B rows, G key/value groups of Q queries, X = Q + 2, R = B * Q, D channels per head, P pages of S positions, N
+pages and T positions of a row.
 """
 
 from collections.abc import Callable
@@ -68,15 +68,12 @@ class _Rows:
     ):  # fmt: skip
         self.rows, self._has_whole_rows = rows, table_BN.size(1) == 1
         length, self._start = int(position_B[rows].max()) + 1, num_shared * page_size
-        self._shared_1N, self._own_BN = (
-            table_BN[rows][:1, :num_shared],
-            table_BN[rows, num_shared : -(-length // page_size)],
-        )
+        self._shared_1N = table_BN[rows][:1, :num_shared]
+        self._own_BN = table_BN[rows, num_shared : -(-length // page_size)]
         self._first_masked = self._start if window is None else 0
         distance_BT = position_B[rows, None] - torch.arange(self._first_masked, length).to(position_B)
-        self._is_blocked_B11T = (distance_BT < 0 if window is None else (distance_BT < 0) | (distance_BT > window))[
-            :, None, None
-        ]
+        is_blocked_BT = distance_BT < 0 if window is None else (distance_BT < 0) | (distance_BT > window)
+        self._is_blocked_B11T = is_blocked_BT[:, None, None]
         self._num_own = length - self._start
 
     def attend(
@@ -86,18 +83,17 @@ class _Rows:
         num_rows, start = len(query_BGQD), self._start
         scores_BGQT = (self._own(keys_PGSD) @ query_BGQD.mT).mT
         if start:
-            shared_GXT = query_BGQD.transpose(0, 1).flatten(1, 2) @ in_pages(keys_PGSD, self._shared_1N)[0].mT
-            scores_BGQT = torch.cat([shared_GXT.unflatten(1, (num_rows, -1)).transpose(0, 1), scores_BGQT], dim=3)
+            shared_GRT = query_BGQD.transpose(0, 1).flatten(1, 2) @ in_pages(keys_PGSD, self._shared_1N)[0].mT
+            scores_BGQT = torch.cat([shared_GRT.unflatten(1, (num_rows, -1)).transpose(0, 1), scores_BGQT], dim=3)
         scores_BGQT = softcapped(scores_BGQT, options.softcap).contiguous()
         scores_BGQT[..., self._first_masked :].masked_fill_(self._is_blocked_B11T, -torch.inf)
         sinks_GQ1 = None if options.sinks is None else options.sinks.view(-1, query_BGQD.size(2), 1)
         weights_BGQT = softmax_with_sinks(scores_BGQT, sinks_GQ1)
         context_BGQD = weights_BGQT[..., start:] @ self._own(values_PGSD)
         if start:
-            shared_GXD = (
-                weights_BGQT[..., :start].transpose(0, 1).flatten(1, 2) @ in_pages(values_PGSD, self._shared_1N)[0]
-            )
-            context_BGQD += shared_GXD.unflatten(1, (num_rows, -1)).transpose(0, 1)
+            weights_GRT = weights_BGQT[..., :start].transpose(0, 1).flatten(1, 2)
+            shared_GRD = weights_GRT @ in_pages(values_PGSD, self._shared_1N)[0]
+            context_BGQD += shared_GRD.unflatten(1, (num_rows, -1)).transpose(0, 1)
         return context_BGQD
 
     def _own(self, cached_PGSD: torch.Tensor) -> torch.Tensor:
