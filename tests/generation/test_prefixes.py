@@ -227,6 +227,8 @@ def sample_in_layouts(rank, archive):
 @pytest.mark.slow
 def test_tensor_and_pipeline_parallel_ranks_share_alike(tiny_nemo, reference):
     once = num_computed(mixed_prompts(number=8), number=8)
-    for rollouts, num_prefilled, num_stages in itertools.chain(*run_ranks(sample_in_layouts, 2, str(tiny_nemo))):
-        assert_logprobs_of(reference, pickle.loads(rollouts))
+    first, last = run_ranks(sample_in_layouts, 2, str(tiny_nemo))
+    for (of_first, *counts), (rollouts, num_prefilled, num_stages) in zip(first, last, strict=True):
+        assert_logprobs_of(reference, pickle.loads(rollouts))  # only the last stage knows them
+        assert responses(pickle.loads(of_first)) == responses(pickle.loads(rollouts)) and counts[0] == num_prefilled
         assert num_prefilled <= once + (num_stages - 1) * (79 + 64 + 8)  # each micro-batch has its own cache
