@@ -33,7 +33,7 @@ from nemo_aligner.settings import leaves
 _OF_EACH_START = {PRETRAINED, NUM_PROMPTS, "model.optim.sched.max_steps", *UNTRACKED_KEYS}
 # Whoever gives one of these says where all rewards come from.
 _REWARDS = ("model.rs.reward.target", "model.rs.rewards", "remote_rm")
-_AS_BEFORE = "as in the resumed run"
+AS_BEFORE = "as in the resumed run"
 
 
 def resume(draft: Draft, own_keys: Sequence[str] = ()) -> list[str]:
@@ -59,7 +59,7 @@ def resume(draft: Draft, own_keys: Sequence[str] = ()) -> list[str]:
         check_stored_setting(key, value, checkpoint)
         # A new run from the saved config decides these rules again.
         origin = Origin.AUTOMATIC if is_rule(key) and value not in UNDECIDED else Origin.RESUMED
-        draft.overwrite(key, value, origin, _AS_BEFORE)
+        draft.overwrite(key, value, origin, AS_BEFORE)
     return changed
 
 
@@ -78,7 +78,7 @@ def _take_stored(draft: Draft, own_keys: Sequence[str], stored: dict, checkpoint
     for key in open_keys:
         if _value(as_it_was if _is_interpolation(cfg, key) else cfg, key) != wanted[key]:
             check_stored_setting(key, wanted[key], checkpoint)
-            draft.set(key, wanted[key], Origin.RESUMED, _AS_BEFORE)
+            draft.set(key, wanted[key], Origin.RESUMED, AS_BEFORE)
             changed.append(key)
     if changed:
         values = ", ".join(f"{key}={wanted[key]}" for key in changed)

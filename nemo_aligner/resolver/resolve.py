@@ -8,7 +8,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
-from nemo_aligner.configuration.continuing import resume
+from nemo_aligner.configuration.continuing import AS_BEFORE, resume
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import MAX_EPOCHS, MAX_STEPS, SPLIT
 from nemo_aligner.configuration.run_settings import PRETRAINED
@@ -22,8 +22,6 @@ from nemo_aligner.resolver.stored_run import KIND_OF_RUN
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rewards.reasoning_view import UNDECIDED
 from nemo_aligner.settings import value_at
-
-_AS_BEFORE = "as in the resumed run"
 
 
 @dataclass(frozen=True)
@@ -95,13 +93,13 @@ def _keep_validation_set(draft: Draft, earlier: DictConfig, has_files: bool) -> 
     if not has_files and all(draft[key] is None for key in SPLIT):
         for key in SPLIT:
             if (value := OmegaConf.select(earlier, key)) is not None:
-                draft.overwrite(key, value, Origin.RESUMED, _AS_BEFORE)
+                draft.overwrite(key, value, Origin.RESUMED, AS_BEFORE)
 
 
 def _same_adapters(earlier: DictConfig) -> Iterator[Choice]:
     """The memory plan of a resumed run is for the adapters that it has."""
     for key in (SCHEME, TARGETS, RANK) if OmegaConf.select(earlier, SCHEME) == "lora" else ():
-        yield Choice(key, OmegaConf.select(earlier, key), _AS_BEFORE, Origin.RESUMED)
+        yield Choice(key, OmegaConf.select(earlier, key), AS_BEFORE, Origin.RESUMED)
 
 
 def check_fits(request: TrainRequest, model: Path) -> None:

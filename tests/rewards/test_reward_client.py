@@ -17,6 +17,7 @@ from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
 from nemo_aligner.servers import http_communicator
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
 from tests.support.ports import free_port
+from tests.support.reward_clients import one_process  # noqa: F401  a fixture
 from tests.support.serving import server_process
 
 TOKENS = torch.tensor([[5, 6, 7], [8, 9, 0]])
@@ -44,15 +45,6 @@ def serve(port):
         return torch.ones(len(sentences), 9, dtype=torch.int64), torch.tensor([len(text) for text in sentences])
 
     RewardModelServer(infer_fn, tokenize, "reward_model", port, 4, 4, None, vocab_size=100).run_server()
-
-
-@pytest.fixture(scope="module", autouse=True)
-def one_process():
-    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
-    parallel_state.initialize_model_parallel()
-    yield
-    parallel_state.destroy_model_parallel()
-    torch.distributed.destroy_process_group()
 
 
 def python(code, **options):
