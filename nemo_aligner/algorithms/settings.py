@@ -217,7 +217,12 @@ class RSSettings(OpenSection):
             ),
             (f"accept.reward={reward}", reward, "accept.at_least: what it must reach", accepts),
             (f"accept.reward={reward}", reward, f"to be {one_of}", {*asked} <= {*names}),
-            (f"accept.at_least={at_least}", accepts and len(names) > 1, f"accept.reward, {one_of}", reward),
+            (
+                f"accept.at_least={at_least}",
+                accepts and len(names) > 1,
+                f"accept.reward, {one_of}: name the reward that it applies to, as in --min-reward NAME={at_least}",
+                reward,
+            ),
             (by_need, most, "accept.at_least: the reward of a correct response", accepts),
             (by_need, most, "sampling_params.use_greedy=False: greedy responses are all alike", not is_greedy),
             (by_need, most, f"to be at least top_n_rollouts={self.top_n_rollouts}", (most or 0) >= self.top_n_rollouts),

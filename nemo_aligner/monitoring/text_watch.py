@@ -119,10 +119,10 @@ class TextWatch:
         if self._path is None or torch.distributed.get_rank() != 0:
             return now
         try:
-            if (first := StepText(**read_record(self._path))).step < now.step:
+            if (record := read_record(self._path)) and (first := StepText(**record)).step < now.step:
                 return first
-        except (OSError, ValueError, TypeError):
-            pass  # there is no such file yet, or it cannot be used
+        except (OSError, ValueError, TypeError) as error:
+            log.warning(f"{self._path} cannot be read, so responses are compared with step {now.step + 1}: {error}")
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             write_record(self._path, asdict(now))

@@ -120,6 +120,12 @@ def test_learning_without_packing(tiny_nemo):
         policy.respond("one")
 
 
+def test_learning_rejects_a_batch_that_micro_batches_do_not_divide(tiny_nemo):
+    policy = load_policy(tiny_nemo, "model.micro_batch_size=2", "model.global_batch_size=2")
+    with pytest.raises(ValueError, match=r"3 responses .* model\.micro_batch_size=1"):
+        policy.learn([{"text": "one"}] * 3, [" two"] * 3)
+
+
 @pytest.mark.slow
 def test_a_run_continues_none_of_another_kind_and_overwrites_nothing(run, tiny_nemo):
     Path("a.jsonl").write_text('{"text": "one", "response": " two"}\n')

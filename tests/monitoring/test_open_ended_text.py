@@ -114,6 +114,13 @@ def test_hacking_is_noticed_across_a_restart(tmp_path, log_lines, first, later, 
     assert said is None or said in log_lines[0]
 
 
+def test_a_damaged_record_of_the_first_step_is_replaced_with_a_warning(tmp_path, log_lines):
+    (tmp_path / "first_step.json").write_text('{"step": 0, "rew')
+    TextWatch(tmp_path, "stop").look(5, step(1))
+    TextWatch(tmp_path, "stop").look(6, step(1))
+    assert len(log_lines) == 1 and "first_step.json cannot be read" in log_lines[0] and "step 6" in log_lines[0]
+
+
 def test_a_run_without_validation_measures_drift_on_responses_that_it_did_not_train_on(tmp_path):
     """The loss of the fake model is 1 plus its weight."""
     answers = dict.fromkeys(range(4), ([30, EOS], [20, EOS]))

@@ -107,9 +107,17 @@ def learn(
         prompts: as for `sample`.
         lr: learning rate; None keeps the last one, at first that of `optim.lr`.
         max_norm: of the gradient.
+
+    Raises:
+        ValueError: if `micro_batch_size` does not divide the number of responses.
     """
     prompts = tokenized_prompts(prompts, policy.tokenizer)
     texts = texts_of(responses, len(prompts))
+    if len(texts) % policy.cfg.micro_batch_size:
+        raise ValueError(
+            f"{len(texts)} responses cannot be split into micro-batches of {policy.cfg.micro_batch_size}; give a "
+            "multiple of that, or load the policy with model.micro_batch_size=1"
+        )
     if policy._optimizer is None:
         policy.configure_optimizers()
     for group in policy._optimizer.param_groups:
