@@ -19,6 +19,7 @@ _DATA_CLASSES = {
     "decimal": {"Decimal"},
     "fractions": {"Fraction"},
     "pathlib": {"PosixPath"},
+    "pathlib._local": {"PosixPath"},  # its module in Python 3.13
     "random": {"Random"},
 }
 

@@ -427,6 +427,15 @@ def test_pickles_by_hand(box, pickled, why):
         read_pickle(pickled)
 
 
+@pytest.mark.parametrize("module", [b"pathlib", b"pathlib._local"])
+def test_a_path_is_read_as_any_python_pickles_it(module):
+    assert read_pickle(b"c" + module + b"\nPosixPath\n(Vweights\ntR.").args == ("weights",)
+
+
+def test_an_archive_pickles_no_path_so_that_every_python_can_load_it(tiny_nemo):
+    assert [name for name, content in read(Path(tiny_nemo)).items() if b"pathlib" in content] == []
+
+
 @pytest.mark.parametrize(
     "changes",
     [

@@ -10,6 +10,7 @@ that has `separation_hint`.
 """
 
 import contextlib
+import dataclasses
 import functools
 import queue
 import threading
@@ -17,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from typing import Any
 
 import torch
 
@@ -32,6 +34,7 @@ def apply() -> None:
         return
     writer.write_preloaded_data_multiproc = staticmethod(_write_in_threads)
     writer.prepare_write_data = _leaving_tensors_in_place(writer.prepare_write_data)
+    writer.storage_meta = _with_path_as_text(writer.storage_meta)
     filesystem_async._split_by_size_and_type = _with_models_apart(filesystem_async._split_by_size_and_type)
     filesystem_async._get_write_results_queue = queue.SimpleQueue
     async_utils.DistributedAsyncCaller.schedule_async_call = _call_in_thread
@@ -147,6 +150,17 @@ def _leaving_tensors_in_place(prepare_write_data):
         prepare_write_data(self, plan, SimpleNamespace(resolve_data=resolve))
 
     return prepare
+
+
+def _with_path_as_text(storage_meta: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """A `Path` that Python 3.13 has pickled names a module that earlier versions lack, so they could not load it."""
+
+    @functools.wraps(storage_meta)
+    def portable(self: Any) -> Any:
+        meta = storage_meta(self)
+        return dataclasses.replace(meta, checkpoint_id=str(meta.checkpoint_id))
+
+    return portable
 
 
 def is_of_model(key: str) -> bool:

@@ -16,6 +16,7 @@ import torch
 _ALLOWED = {
     "collections": {"OrderedDict"},
     "pathlib": {"PosixPath"},
+    "pathlib._local": {"PosixPath"},  # its module in Python 3.13
     "torch": {"device", *(name for name, value in vars(torch).items() if isinstance(value, torch.dtype))},
     "torch._utils": {"_rebuild_tensor_v2"},
     "torch.serialization": {"_get_layout"},
