@@ -1,6 +1,6 @@
 # New here? Run `make quickstart` or `make test`. Each starts from a fresh clone and builds everything it needs.
-PYTHON ?= $(shell for each in python3.11 python3 python3.12 python3.13 python3.14; do \
-	$$each -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2> /dev/null && { echo $$each; exit; }; done; echo python3)
+PYTHON ?= $(shell for each in python3.11 python3 python3.12 python3.13 python3.14 python3.10; do \
+	$$each -c 'import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 15))' 2> /dev/null && { echo $$each; exit; }; done; echo python3)
 SEED ?= 1
 RUN ?= runs/quickstart-$(shell date +%Y%m%d-%H%M%S)
 BIN := .venv/bin
@@ -102,13 +102,9 @@ browser: | $(INSTALLED)-test-slow
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ megatron-core 2> /dev/null \
 		|| echo "no newer megatron-core could be fetched: a test will be skipped"
 
-# All commands in docs/ as they stand there; `make test-slow` runs the quick ones.
-test-docs: install $(SMOLLM2).nemo | .serving
-	PYTHONPATH=$(CURDIR)/.serving OMP_NUM_THREADS=1 $(BIN)/python -m pytest tests/project/test_docs.py --slow-docs
-
-# What `transformers serve` needs, for the distillation recipe.
-.serving: | $(INSTALLED)
-	@$(BIN)/python -m pip install -q --disable-pip-version-check --target $@ fastapi uvicorn
+# All commands in docs/ as they stand there, with their output; `make test-slow` runs them at a tiny size.
+test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
+	$(PYTEST) -n 2 --dist load --maxschedchunk 1 -rP --durations 0 tests/project/test_docs.py --slow-docs
 
 # configs/gpt_rs_actor.yaml and the tables of docs/settings.md, after a change to a setting.
 settings: $(INSTALLED)
@@ -161,4 +157,4 @@ lock: | $(INSTALLED)
 	sed -E "/^(nvidia-|cuda-|triton==|pip==)/d; s/ (;|and) sys_platform == 'linux'$$//" .venv/resolved.txt > requirements.lock
 
 clean:
-	rm -rf .venv .venv-pytriton .megatron .serving .triton models runs
+	rm -rf .venv .venv-pytriton .megatron .triton models runs

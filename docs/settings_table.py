@@ -17,6 +17,8 @@ from nemo_aligner.configuration.settings import RunSettings
 PAGE = Path(__file__).with_name("settings.md")
 CONFIGURATION = PAGE.parents[1] / "configs/gpt_rs_actor.yaml"
 WIDTH = 120
+# The page starts with what users change most. A section stands with the first of these that begins its name.
+SECTIONS = ("model.rs", "trainer.rs", "model.", "model", "trainer", "")
 
 
 @dataclass(frozen=True)
@@ -86,11 +88,12 @@ def page() -> str:
 
 
 def _tables() -> Iterator[str]:
-    """Lines of Markdown: a heading and a table for each section, by their names."""
+    """Lines of Markdown: a heading and a table for each section."""
     of_use = [setting for setting in settings() if setting.section is None and not setting.field.deprecated]
     rows = sorted((*setting.key.rpartition("."), setting.text, setting.words) for setting in of_use)
+    rows.sort(key=lambda row: [row[0].startswith(start) for start in SECTIONS].index(True))
     for path, of_section in groupby(rows, key=lambda row: row[0]):
-        yield from (f"\n## `{path}`\n", "| setting | default | |", "| --- | --- | --- |")
+        yield from (f"\n## `{path}`\n", "| Setting | Hydra script's default | Meaning |", "| --- | --- | --- |")
         for _, _, name, default, words in of_section:
             yield f"| `{name}` | {_code(default)} | {escape(words, quote=False)} |"
 

@@ -45,7 +45,7 @@ def prepare_libraries():
 
 
 def pytest_addoption(parser):
-    parser.addoption("--slow-docs", action="store_true", help="also run the commands in docs/ that take minutes")
+    parser.addoption("--slow-docs", action="store_true", help="run the commands in docs/ at their full size")
 
 
 @pytest.hookimpl(wrapper=True)

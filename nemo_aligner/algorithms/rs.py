@@ -79,6 +79,14 @@ class RSTrainer(Position):
 
     Every rank calls each of them, and must take the same branches, as they hold collectives.
 
+    Rules for overrides:
+        Training rows beyond a step's size make additional updates.
+        Metrics such as the number of kept responses count what `select` returned, before any later filter.
+        Early stopping uses the scored rewards, not the metrics that an override reports.
+        An override may sample several times in a step. Each call draws new responses, and the prompts continue into
+            the next epoch. If a run stops after part of a step's prompts, it resumes at the next step, with a warning.
+        An override that samples without `super()` writes no rollout log, and its validations print no line.
+
     Args:
         cfg: the section `trainer.rs`.
         rm: scores rollouts: `rm.infer_rm(rollout_batch).result()` gives float32 [rows, 1].

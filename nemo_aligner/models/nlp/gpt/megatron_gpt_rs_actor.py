@@ -79,6 +79,11 @@ from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch, is_intact, seque
 class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenerativeInterface):
     """A Megatron GPT model for rejection sampling. `cfg` is the `model` section of the run's configuration.
 
+    Overriding `infer`, `generate` or `get_ltor_masks_and_position_ids` makes sampling slower. Overriding
+    `get_ltor_masks_and_position_ids` or `get_actor_forward_output_and_loss_func` turns packing off. If both the loss
+    and the trainer's rows are overridden, `distance_from_start` is not measured. `generate` is NeMo's, which ignores
+    `repetition_penalty`; episodes with tools do not use it.
+
     Raises:
         ConfigError: if `cfg` has no section `rs`, as in the archive of a converted model.
     """
