@@ -256,6 +256,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         Raises:
             ValueError: if the rows do not make up that many micro-batches, the mask has a negative value, or the
                 weights are malformed or combined with `rs.loss_normalization=micro_batch`.
+            torch.OutOfMemoryError: without a retry, which would have to discard the caller's accumulated gradients.
         """
         num_microbatches, rows, is_packing = get_num_microbatches(), rows_of(batch), self._is_packing()
         may_differ = is_packing and isinstance(batch, RolloutBatch)
