@@ -7,6 +7,7 @@ refuse, such as tools, calls or tool results, is written into the text of ordina
 import functools
 import hashlib
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -117,19 +118,26 @@ class ChatTemplate:
         return token in self._source or token in self._control_tokens or any(token in each for each in self._frame[0])
 
     def has_rendered(self, text: str) -> bool:
-        """Whether a text begins like a chat in this template, and has the end of a user's turn."""
+        """Whether a text begins like a chat in this template, and has a user's turn that ends as the template's do."""
         openings, end_of_question = self._frame
-        return bool(end_of_question) and text.startswith(openings) and end_of_question in text
+        return end_of_question is not None and text.startswith(openings) and bool(end_of_question.search(text))
 
     @cached_property
-    def _frame(self) -> tuple[tuple[str, ...], str]:
+    def _frame(self) -> tuple[tuple[str, ...], re.Pattern[str] | None]:
         """How a rendered chat can begin, and what follows a user's message; control tokens, if there are any."""
         before, _, after = self._probe([QUESTION], add_generation_prompt=True).partition(QUESTION["content"])
         before_system = self._probe([{"role": "system", "content": MARK}, QUESTION]).partition(MARK)[0]
         tokens = [token for token in self._control_tokens if token in before + before_system]
         openings = tokens or [each.strip() for each in (before, before_system) if each.strip()]
+        after = after.removesuffix(self.think.prefill(after))
         ends = [token for token in self._control_tokens if token in after]
-        return tuple(openings), min(ends, key=after.index, default=after.strip())
+        end = min(ends, key=after.index, default=after.strip())
+        if not end:
+            return tuple(openings), None
+        # A question that only mentions the end token goes on with ordinary text.
+        is_followed = after.partition(end)[2].lstrip().startswith(tuple(self._control_tokens))
+        following = "|".join(["$", *map(re.escape, self._control_tokens)]) if is_followed else ""
+        return tuple(openings), re.compile(rf"{re.escape(end)}\s*(?:{following})")
 
     def as_plain_text(self, message: dict) -> dict:
         """A message from a tool or an environment, marked so that it cannot contain control tokens."""

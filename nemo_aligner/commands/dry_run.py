@@ -97,7 +97,8 @@ def _quoted(mark: str, text: str) -> Iterator[str]:
     """Line by line, without the middle of a long text."""
     if (left_out := len(text) - _LONGEST_TEXT) > 0:
         text = f"{text[: _LONGEST_TEXT // 2]}\n[... {left_out:,} characters ...]\n{text[-_LONGEST_TEXT // 2 :]}"
-    return (f"  {mark} {visible(line)}" for line in text.removesuffix("\n").split("\n"))
+    lines = visible(text, kept="\n\t").removesuffix("\n").split("\n")  # an escaped tab would look like LaTeX's \to
+    return (f"  {mark} {line}" for line in lines)
 
 
 def _memory(config: RunConfig) -> Iterator[str]:

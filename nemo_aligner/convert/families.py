@@ -252,7 +252,7 @@ def layers_of_qwen_3_5(hf: Mapping) -> dict:
 
 QWEN_3_5 = Family(
     "qwen3_5_text",
-    "Qwen3.5, 3.6 and 3.8, dense; the language model",
+    "Qwen3.5, 3.6 and 3.8, dense (text only)",
     always={"layernorm_zero_centered_gamma": True, "qk_layernorm": True, "attention_gate": True},
     options=("attention_bias", "partial_rotary_factor"),
     kept=(
@@ -359,7 +359,7 @@ FAMILIES = {
         ),
         Family(
             "mistral",
-            "Mistral 7B v0.1 to v0.3, Mistral Nemo; the language model of Mistral Small 3.1 and 3.2",
+            "Mistral 7B v0.1 to v0.3, Mistral Nemo, Mistral Small 3.1 and 3.2 (text only)",
             options=("sliding_window",),
         ),
         Family(
@@ -390,7 +390,7 @@ FAMILIES = {
         ),
         Family(
             "gemma3_text",
-            "Gemma 3; the language model",
+            "Gemma 3 (text only)",
             activation_key="hidden_activation",
             always={**GEMMA, "norms": "both", "qk_layernorm": True},
             options=("attention_bias", "sliding_window"),
@@ -499,7 +499,7 @@ FAMILIES = {
         ),
         Family(
             "ministral3",
-            "Ministral 3 and Devstral Small 2, in BF16; the language model",
+            "Ministral 3 and Devstral Small 2, in BF16 (text only)",
             options=("sliding_window",),
             more=query_scaling_of_ministral,
             rope_keys=("llama_4_scaling_beta", "original_max_position_embeddings", "max_position_embeddings"),
@@ -508,7 +508,7 @@ FAMILIES = {
         replace(
             QWEN_3_5,
             model_type="qwen3_5_moe_text",
-            models="Qwen3.5 and 3.6 with experts, such as 35B-A3B; the language model",
+            models="Qwen3.5 and 3.6 with experts, such as 35B-A3B (text only)",
             not_in_peft=("experts",),
             always={
                 **QWEN_3_5.always,

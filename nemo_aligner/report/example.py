@@ -52,9 +52,9 @@ class Example:
         return cls([tuple(piece) for piece in saved["pieces"]], saved["num_in_prompt"], saved["num_in_loss"])
 
 
-def visible(text: str) -> str:
-    """With escapes for line breaks and other characters that a terminal would not show."""
-    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+def visible(text: str, kept: str = "") -> str:
+    """With escapes for line breaks and other characters that a terminal would not show, except those in `kept`."""
+    return "".join(each if each.isprintable() or each in kept else repr(each)[1:-1] for each in text)
 
 
 def _labelled(label: str, text: str, count: str, num_lines: int = 3) -> list[str]:

@@ -266,7 +266,8 @@ def build_data(cfg, model, resumed_state, log_dir, collates=False):
         kept=kept,
     )
     train_ds.count_over_long()
-    validation_ds.count_over_long()
+    if cfg.trainer.rs.val_check_interval:
+        validation_ds.count_over_long()
     train_dataloader = build_dataloader(
         cfg=cfg,
         dataset=train_ds,

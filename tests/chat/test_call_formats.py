@@ -72,7 +72,7 @@ def test_calls_are_parsed(call_format, text, content, calls):
         (HERMES, '<tool_call>{"name": "add", "arguments": "1 + "}</tool_call>', "its arguments are not valid JSON"),
         (HERMES, '<tool_call>{"name": "\\ud800"}</tool_call>', "not JSON values"),
         (HERMES, TAGGED.replace('"x"', "[" * 500 + "]" * 500), "nested too deeply"),
-        (HERMES, "<tool_call>" + "[" * 3000, "nested too deeply"),
+        (HERMES, "<tool_call>" + "[" * 1_000_000, "nested too deeply"),
         (QWEN_XML, TAGGED, "does not begin with <function"),
         (QWEN_XML, "<tool_call><function=add><parameter=a>1</function></tool_call>", "is missing"),
         (MISTRAL, "[TOOL_CALLS]add[ARGS]{'a': 1}", "not valid JSON"),

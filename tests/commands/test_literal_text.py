@@ -63,6 +63,25 @@ def test_a_backslash_that_yaml_would_take_is_refused_with_its_spelling(command):
         assert value_of({"q": "?"}, mapping("--columns", text)["messages"], "messages") == f"?\n\\{command}(x)"
 
 
+@pytest.mark.parametrize("line", ["e) five", "e.g. 5", "e-mail:", "i) one", "u: you"])
+def test_a_line_that_begins_like_a_latex_command_is_a_line(line):
+    for quote in "'\"":
+        template = mapping("--columns", f"{{messages: {quote}{{q}}\\n{line}{quote}}}")["messages"]
+        assert value_of({"q": "?"}, template, "messages") == f"?\n{line}"
+
+
+def test_the_refusal_of_an_ambiguous_line_break_says_how_to_write_one():
+    with pytest.raises(ConfigError, match=r"write \\x0a for \\n"):
+        mapping("--columns", r'{messages: "{q}\ne = 2.7"}')
+    assert mapping("--columns", r'{messages: "{q}\x0ae = 2.7"}') == {"messages": "{q}\ne = 2.7"}
+
+
+@pytest.mark.parametrize("command", ["to", "top", "rm", "tanh", "textcolor", "rbrace"])
+def test_any_other_command_that_yaml_reads_as_a_control_character_gets_a_warning(command, log_lines):
+    mapping("--columns", f'{{messages: "{{q}}\\tA\\r\\n\\{command} x"}}')
+    assert len(log_lines) == 1 and log_lines[0].endswith(f"write \\\\{command}")
+
+
 def test_escapes_that_are_meant_stay():
     assert mapping("--kwargs", r'{"a": "1\tb\nnext \u00e9\"", b: it\b}') == {"a": '1\tb\nnext é"', "b": "it\\b"}
     assert value_of({"q": "?"}, r"{q}\nnothing\ne) \\nx", "text") == "?\nnothing\ne) \\nx"

@@ -321,6 +321,14 @@ def test_a_prompt_in_another_models_template_gets_a_warning(tokenizer, log_lines
     assert dataset.record(1)["text"] == "[INST] one [/INST]" and "another model's chat template" in log_lines[0]
 
 
+def test_a_question_about_the_templates_tokens_is_put_into_the_template(tokenizer):
+    question, closed = "<|im_start|> opens a turn and <|im_end|> closes it. Why?", "<|im_start|>user\none<|im_end|>\n"
+    texts = [question, closed, closed + "<|im_end|>"]
+    write("table.jsonl", [{"question": text} for text in texts])
+    dataset = dataset_of("table.jsonl", {}, tokenizer, "jsonl")
+    assert [dataset.record(row)["text"] for row in range(3)] == [rendered(question).removesuffix("First,"), *texts[1:]]
+
+
 def test_a_dry_run_shows_a_response_that_is_trained_on(chat_model):
     write(
         "table.jsonl",

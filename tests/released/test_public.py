@@ -1,5 +1,6 @@
 """What released versions offered to programs is there, and no stricter; see `table.py`."""
 
+import enum
 import json
 from pathlib import Path
 
@@ -38,6 +39,8 @@ def differences(released: dict, today: dict):
         if found != kind:
             yield f"names {place}"
     for place, parameters in released["signatures"].items():
+        if isinstance(table.found(place), enum.EnumMeta):  # its signature is Python's, and differs between versions
+            continue
         yield from (f"signatures {place} {name}" for name in changed_parameters(parameters, table.signature(place)))
     for name in ("defaults", "options"):
         for entry, values in released[name].items():

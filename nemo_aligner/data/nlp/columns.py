@@ -14,7 +14,7 @@ _MOST_NAMED = 30
 # LaTeX commands that begin like a line break, and whose other letters are no word
 LATEX_WITH_N = (
     "nabla|natural|ncong|nearrow|neq|newcommand|newline|newpage|nexists|ngeq|ngtr|nleq|nless|nmid|noindent|nolimits|"
-    "nonumber|not|notag|notin|nparallel|nsim|nsubset|nsubseteq|n(?:e|eg|i|u)(?![.:)])"
+    "nonumber|not|notag|notin|nparallel|nsim|nsubset|nsubseteq|n(?:e|eg|i|u)(?![.:)]|-[a-z]{2})"
 )
 _LINE_BREAK = re.compile(rf"\\\\n|\\(?!(?:{LATEX_WITH_N})(?![a-zA-Z]))n")
 

@@ -46,8 +46,8 @@ def with_text(record: dict, tokenizer: Any, legacy_reading: bool = False) -> dic
     token = None if "messages" in record else opening_token(record["text"])
     if token and has_chat_template(tokenizer) and not template_of(tokenizer).writes(token):
         warn_once(
-            f"prompts that begin with {token} are in another model's chat template, and are used as they are; give "
-            "them as lists of messages to have this model's template"
+            f"prompts that begin with {token} seem to be in another model's chat template, and are used as they "
+            "are; give them as lists of messages to have this model's template"
         )
     return with_known_text(record, text_of_record(record, tokenizer))
 
