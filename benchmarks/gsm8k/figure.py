@@ -1,4 +1,4 @@
-"""Draws the GSM8K figure of the README from the published records.
+"""Draws the GSM8K figure of the manual from the published records.
 
 python -m benchmarks.gsm8k.figure benchmarks/results/gsm8k-h200-2026-12-26.json docs/gsm8k.png
 """
@@ -11,7 +11,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 STYLES = {
-    "default": {"label": "Rejection sampling (default)", "color": "#0b5cad", "marker": "o"},
+    "default": {"label": "Rejection sampling, first correct of 32", "color": "#0b5cad", "marker": "o"},
     "default_second_seed": {"label": "Rejection sampling, second seed", "color": "#7fb2e0", "marker": "D"},
     "grpo": {"label": "GRPO (TRL with vLLM)", "color": "#d9730d", "marker": "s"},
 }

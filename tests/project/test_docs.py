@@ -74,7 +74,7 @@ def test_the_commands_of_a_page_run(page, tmp_path, request):
     stop_servers = "trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n"
     commands = stop_servers + (tiny(script) if is_tiny else script)
     subprocess.run(["bash", "-ec", commands], cwd=tmp_path, env=environment, check=True)
-    runs = [report.parent for report in tmp_path.glob("runs/*/report.html")]
+    runs = [folder.parent for folder in tmp_path.glob("runs/*/checkpoints")]
     assert runs or page.parent.name != "recipes"
     assert [run for run in runs if not list(run.glob("checkpoints/*.nemo"))] == []
     shutil.rmtree(tmp_path / "runs", ignore_errors=True)  # a run takes 2 GB

@@ -40,7 +40,8 @@ def missing() -> str | None:
             "container allow one of the two, or use a machine with Linux 5.13 or later"
         )
     trial = subprocess.run(_command("confinement:confine", (1, 1024), False), capture_output=True, text=True)
-    return None if trial.returncode == 0 else f"its self-test failed on this machine: {trial.stderr.strip()[-200:]}"
+    error = trial.stderr.strip().rpartition("\n")[2]  # the last line of a traceback
+    return None if trial.returncode == 0 else f"its self-test failed on this machine: {error[-200:]}"
 
 
 def _has_landlock() -> bool:
