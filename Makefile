@@ -104,7 +104,7 @@ browser: | $(INSTALLED)-test-slow
 
 # All commands in docs/ as they stand there, with their output; `make test-slow` runs them at a tiny size.
 test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
-	$(PYTEST) -n 2 --dist load --maxschedchunk 1 -rP --durations 0 tests/project/test_docs.py --slow-docs
+	$(PYTEST) -n 2 --dist load --maxschedchunk 1 -rP --durations 0 tests/end_to_end/test_manual.py --slow-docs
 
 # configs/gpt_rs_actor.yaml and the tables of docs/settings.md, after a change to a setting.
 settings: $(INSTALLED)

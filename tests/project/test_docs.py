@@ -1,83 +1,12 @@
-"""The documentation is true: its commands run as they stand, its messages exist, and its pages link to each other."""
+"""The documentation is true: its messages and settings exist, and its pages link to each other."""
 
-import os
 import re
 import runpy
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
-from tests.support.ports import free_port
-
 REPOSITORY = Path(__file__).parents[2]
-BLOCK = re.compile(r"(?:<!-- (?P<mark>[^>]*) -->\n)?```(?P<language>bash|python)\n(?P<code>.*?)```\n", re.DOTALL)
-# Without --slow-docs, a page's commands keep their flags, but take one small step on the first lines of each example.
-TINY = {
-    r"(--max-steps |max_steps=|--epochs )\d+": r"\g<1>1",
-    r"--batch-size \d+": "--batch-size 2",
-    r"--config-name sums": r"\g<0> model.rs.num_rollout_samples=4 model.global_batch_size=4"
-    " model.rs.rollout_micro_batch_size=4 model.rs.num_val_samples=2 model.rs.val_rollout_micro_batch_size=2",
-    r"SmolLM2-360M": "SmolLM2-135M",
-}
-TINY_LINES = 6
-
-
-def script_of(page: Path) -> str:
-    """All that a reader of the page would type; Python that follows on Python goes into the same session."""
-    script, end = "", "END OF PYTHON\n"
-    for block in BLOCK.finditer(page.read_text(encoding="utf-8")):
-        if (block["mark"] or "").startswith("not run:"):
-            continue
-        code = block["code"]
-        if block["language"] == "bash":
-            script += code
-        elif script.endswith(end):
-            script = script.removesuffix(end) + code + end
-        else:
-            script += f"python - <<'{end.strip()}'\n{code}{end}"
-    return script
-
-
-def tiny(commands: str) -> str:
-    for pattern, replacement in TINY.items():
-        commands = re.sub(pattern, replacement, commands)
-    return commands
-
-
-def lay_out_clone(folder: Path, is_tiny: bool) -> None:
-    for name in ("configs", "models", ".venv", "requirements.lock", "pyproject.toml"):
-        (folder / name).symlink_to(REPOSITORY / name)
-    shutil.copy(REPOSITORY / "Makefile", folder)
-    shutil.copytree(REPOSITORY / "examples", folder / "examples")
-    if is_tiny:
-        (folder / "Makefile").write_text(tiny((folder / "Makefile").read_text()))
-        for dataset in (folder / "examples").rglob("*.jsonl"):
-            dataset.write_bytes(b"".join(dataset.read_bytes().splitlines(keepends=True)[:TINY_LINES]))
-
-
-PAGES = [path for path in sorted((REPOSITORY / "docs").rglob("*.md")) if script_of(path)] + [REPOSITORY / "README.md"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_the_commands_of_a_page_run(page, tmp_path, request):
-    is_tiny = not request.config.option.slow_docs
-    script = script_of(page).replace("8000", str(free_port()))
-    if "HuggingFaceTB/" in script or "quickstart" in script:
-        request.getfixturevalue("smollm2")
-    lay_out_clone(tmp_path, is_tiny)
-    programs = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = {**os.environ, "PATH": programs, "PYTHONWARNINGS": "ignore"}
-    stop_servers = "trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n"
-    commands = stop_servers + (tiny(script) if is_tiny else script)
-    subprocess.run(["bash", "-ec", commands], cwd=tmp_path, env=environment, check=True)
-    runs = [folder.parent for folder in tmp_path.glob("runs/*/checkpoints")]
-    assert runs or page.parent.name != "recipes"
-    assert [run for run in runs if not list(run.glob("checkpoints/*.nemo"))] == []
-    shutil.rmtree(tmp_path / "runs", ignore_errors=True)  # a run takes 2 GB
 
 
 def test_the_first_run_shows_the_command_of_the_quickstart():
