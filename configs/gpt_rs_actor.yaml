@@ -249,7 +249,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       # stop strings. Each is either plain text or one special token, because text is matched after special tokens are
       # removed. The response includes the whole token that completes a stop string, such as ">\n" for "</answer>". \n
       # is a newline, also on the command line. The EOS tokens of the tokenizer and of the model's generation config
-      # always end a response
+      # always end a response, except those that an export made from stop strings
       end_strings: ["<|endoftext|>", "<extra_id_1>"]
       add_BOS: false # ignored
       all_probs: false # ignored

@@ -7,7 +7,6 @@ refuse, such as tools, calls or tool results, is written into the text of ordina
 import functools
 import hashlib
 import json
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -118,26 +117,40 @@ class ChatTemplate:
         return token in self._source or token in self._control_tokens or any(token in each for each in self._frame[0])
 
     def has_rendered(self, text: str) -> bool:
-        """Whether a text begins like a chat in this template, and has a user's turn that ends as the template's do."""
-        openings, end_of_question = self._frame
-        return end_of_question is not None and text.startswith(openings) and bool(end_of_question.search(text))
+        """Whether a text begins like a chat in this template, and has the header and the end of a user's turn."""
+        openings, user_header, end_of_question = self._frame
+        return bool(end_of_question) and text.startswith(openings) and user_header in text and end_of_question in text
 
     @cached_property
-    def _frame(self) -> tuple[tuple[str, ...], re.Pattern[str] | None]:
-        """How a rendered chat can begin, and what follows a user's message; control tokens, if there are any."""
+    def _frame(self) -> tuple[tuple[str, ...], str, str]:
+        """How a rendered chat can begin, and what precedes and follows a user's message."""
         before, _, after = self._probe([QUESTION], add_generation_prompt=True).partition(QUESTION["content"])
-        before_system = self._probe([{"role": "system", "content": MARK}, QUESTION]).partition(MARK)[0]
+        with_system = self._probe([{"role": "system", "content": MARK}, QUESTION])
+        before_system = with_system.partition(MARK)[0]
         tokens = [token for token in self._control_tokens if token in before + before_system]
         openings = tokens or [each.strip() for each in (before, before_system) if each.strip()]
-        after = after.removesuffix(self.think.prefill(after))
+        header = before[max([0, *map(before.rfind, tokens)]) :]
         ends = [token for token in self._control_tokens if token in after]
-        end = min(ends, key=after.index, default=after.strip())
-        if not end:
-            return tuple(openings), None
-        # A question that only mentions the end token goes on with ordinary text.
-        is_followed = after.partition(end)[2].lstrip().startswith(tuple(self._control_tokens))
-        following = "|".join(["$", *map(re.escape, self._control_tokens)]) if is_followed else ""
-        return tuple(openings), re.compile(rf"{re.escape(end)}\s*(?:{following})")
+        # A header that a system message changes holds a default system prompt.
+        is_constant = header in (with_system or before)
+        return tuple(openings), header if is_constant else "", min(ends, key=after.index, default=after.strip())
+
+    def empty_reasoning_after(self, prompt: str) -> str:
+        """The empty reasoning block with which a hybrid model, such as Qwen3, begins an answer without reasoning.
+
+        "" for other models, or if `prompt` does not end with the header of an assistant's turn.
+        """
+        header, block = self._start_of_answer
+        return block if prompt.endswith(header) else ""
+
+    @cached_property
+    def _start_of_answer(self) -> tuple[str, str]:
+        prompt = self._probe([QUESTION], add_generation_prompt=True)
+        header = prompt.rpartition(QUESTION["content"])[2]
+        block, answer = self.think.split(self.turn_text(prompt, self._probe([QUESTION, assistant_message(MARK)])) or "")
+        # Qwen3-Instruct-2507 never reasons and cannot turn it off, though some of its templates write the block.
+        is_hybrid = answer.startswith(MARK) and "enable_thinking" in self._source
+        return header.removesuffix(self.think.prefill(header)), block if is_hybrid else ""
 
     def as_plain_text(self, message: dict) -> dict:
         """A message from a tool or an environment, marked so that it cannot contain control tokens."""

@@ -296,7 +296,8 @@ def serve(
         _fetch(reward, needs_weights=False)
     settings = [f"inference.port={port}", f"inference.address={address}", *_settings(context)]
     settings += [f"reward.sees={reward_sees}"] if reward_sees else []
-    from nemo_aligner.configuration.command_line import exit_on_config_error, mapping
+    from nemo_aligner.configuration.command_line import exit_on_config_error
+    from nemo_aligner.configuration.yaml_flags import mapping
     from nemo_aligner.terminal import waiting
 
     with exit_on_config_error():

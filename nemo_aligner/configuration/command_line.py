@@ -14,7 +14,7 @@ from hydra.errors import HydraException, MissingConfigException
 from omegaconf import DictConfig, OmegaConf, errors
 
 from nemo_aligner.configuration.interpolations import protect_escapes, register_resolvers
-from nemo_aligner.configuration.typed_text import check_backslashes, check_overrides, read_escapes
+from nemo_aligner.configuration.typed_text import check_overrides, read_escapes
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.settings import leaves
 
@@ -157,15 +157,3 @@ def describe_unknown_key(key: str, settings: dict) -> str:
         return f"{key} is not in the configuration; did you mean {' or '.join(meant)}? A new key needs a + before it"
     example = ", such as one of the checkpoint's own config," if key.startswith("model.") else ""
     return f"{key} is not in the configuration; a new key{example} needs a + before it: +{key}=..."
-
-
-def mapping(option: str, text: str | None) -> dict:
-    """The value of an option that is a mapping in YAML."""
-    check_backslashes(option, text or "")
-    try:
-        value = yaml.safe_load(text or "{}")
-    except yaml.YAMLError:
-        value = None
-    if not isinstance(value, dict):
-        raise ConfigError(f"{option}={text!r} is not a YAML mapping, such as '{{name: value}}'")
-    return value

@@ -9,18 +9,8 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.data.nlp.columns import LATEX_WITH_N
 from nemo_aligner.errors import ConfigError, one_line
-from nemo_aligner.log import log, warn_once
-
-# The first alternative skips texts in single quotes, where a backslash is text.
-_DOUBLE_QUOTED = re.compile(r"""(?:^|(?<=[{\[:,]))\s*(?:'(?:[^']|'')*'|"((?:[^"\\]|\\.)*)")""", re.DOTALL)
-_MEANT_ESCAPE = re.compile(r"""\\(?:[\\"/ntr\n ]|x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8})""")
-_LATEX = re.compile(
-    rf"\\(?:{LATEX_WITH_N}|times|text(?:bf|it|rm|tt)?|theta|tau|tan|tfrac|tilde|triangle|right(?:arrow)?|rho|rangle|rfloor|rceil)"
-    "(?![a-zA-Z])"
-)
-_CONTROL_CHARACTERS = {"n": ("a line break", r"\x0a"), "t": ("a tab", r"\x09"), "r": ("a carriage return", r"\x0d")}
+from nemo_aligner.log import log
 
 
 def read_escapes(cfg: DictConfig, key: str, overrides: Sequence[str] | None = None) -> None:
@@ -44,25 +34,6 @@ def read_escapes(cfg: DictConfig, key: str, overrides: Sequence[str] | None = No
 
 def with_escapes_read(text: str) -> str:
     return re.sub(r"\\[n\\]", lambda escape: "\n" if escape[0] == r"\n" else "\\", text)
-
-
-def check_backslashes(option: str, text: str) -> None:
-    r"""Raise ConfigError if YAML would take a backslash of LaTeX or a regular expression for an escape.
-
-    `\t` or `\r` before other lowercase letters may be meant either way, and stays an escape, with a warning.
-    """
-    for in_quotes in _DOUBLE_QUOTED.findall(text):
-        for escape in re.finditer(r"\\(?:[\\\"/]|[a-zA-Z]+|.)", in_quotes or ""):
-            character, spelling = _CONTROL_CHARACTERS.get(escape[0][1], ("an escape", ""))
-            otherwise = f"if that is meant, write {spelling} for {escape[0][:2]}; " if spelling else ""
-            message = (
-                f"{option}: within double quotes, YAML reads the backslash of {escape[0]} as {character}; {otherwise}"
-                f"to keep the backslash, write \\{escape[0]}"
-            )
-            if not _MEANT_ESCAPE.match(in_quotes, escape.start()) or _LATEX.match(in_quotes, escape.start()):
-                raise ConfigError(message)
-            if re.match(r"\\[tr][a-z]", escape[0]):
-                warn_once(message)
 
 
 def check_overrides(overrides: Sequence[str], may_sweep: bool = False) -> None:

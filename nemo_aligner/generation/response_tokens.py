@@ -24,8 +24,12 @@ def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool =
     ends = end_tokens(tokenizer)
     for name in ends:
         response = response.rstrip().removesuffix(name) if response.rstrip().endswith(name) else response
-    think = template_of(tokenizer).think if has_chat_template(tokenizer) else THINK
-    response = as_plain_text(_continuing(prompt, response, is_finished, think), ends)
+    template = template_of(tokenizer) if has_chat_template(tokenizer) else None
+    think = THINK if template is None else template.think
+    response = _continuing(prompt, response, is_finished, think)
+    if template is not None and response.strip() and not think.split(response)[0]:
+        response = template.empty_reasoning_after(prompt) + response
+    response = as_plain_text(response, ends)
     if not (prompt[-1:].isspace() or response[:1].isspace()) and _loses_blanks(tokenizer):
         response = f" {response}"
     before, whole = prompt_ids(prompt, tokenizer), prompt_ids(prompt + response, tokenizer)

@@ -47,7 +47,7 @@ class SamplingSettings(SamplingParams):
         description="stop strings. Each is either plain text or one special token, because text is matched after "
         "special tokens are removed. The response includes the whole token that completes a stop string, such as "
         r'">\n" for "</answer>". \n is a newline, also on the command line. The EOS tokens of the tokenizer and of '
-        "the model's generation config always end a response",
+        "the model's generation config always end a response, except those that an export made from stop strings",
     )
     add_BOS: bool = without_effect(False)
     all_probs: bool = without_effect(False)

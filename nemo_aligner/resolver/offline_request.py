@@ -3,9 +3,9 @@
 from dataclasses import replace
 from typing import Any
 
-from nemo_aligner.configuration.command_line import mapping
 from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.configuration.typed_text import with_escapes_read
+from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.settings import DatasetSettings, Format, OfflineSettings, Resources, Rewards, Sampling, Tools

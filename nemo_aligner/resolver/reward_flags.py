@@ -4,8 +4,8 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from nemo_aligner.configuration.command_line import mapping
 from nemo_aligner.configuration.flags import Flags
+from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.function_process import TimeLimits

@@ -11,10 +11,11 @@ from typing import Any
 from huggingface_hub.utils import WeakFileLock
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from nemo_aligner.configuration.command_line import configuration, mapping, read_config_file
+from nemo_aligner.configuration.command_line import configuration, read_config_file
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_STEPS, Flags, spelled
 from nemo_aligner.configuration.typed_text import with_escapes_read
+from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import protected

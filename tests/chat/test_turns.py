@@ -207,3 +207,24 @@ def test_unusable_templates_are_rejected():
         chat_of(None)
     with pytest.raises(ConfigError, match="add the template's token to eos_token_id"):
         chat_of(TEMPLATES["Qwen2.5"], ends=())[0].check_end_token()
+
+
+@pytest.mark.parametrize("name", ["Qwen3", "Qwen3.5", "Qwen2.5"])
+@pytest.mark.parametrize("reasoning", ["", "hm"])
+def test_an_sft_answer_has_the_tokens_that_transformers_renders(name, reasoning):
+    switch = "{% if enable_thinking is false %}<think>\n\n</think>\n\n{% endif %}"
+    tokenizer = ByteTokenizer(TEMPLATES[name] + switch * (name == "Qwen3"))
+    text = f"<think>\n{reasoning}\n</think>\n\n3" if reasoning else "3"
+    answer = {"role": "assistant", "content": text if name == "Qwen2.5" else "3", "reasoning_content": reasoning}
+    render = tokenizer.tokenizer.apply_chat_template
+    prompt, whole = (
+        render(chat, tokenize=False, add_generation_prompt=chat is QUESTION) for chat in (QUESTION, [*QUESTION, answer])
+    )
+    assert prompt + tokenizer.decode(response_ids(prompt, text, tokenizer)) == whole
+    assert tokenizer.decode(response_ids("1 + 2 = ", "3", tokenizer)[:-1]) == "3"
+
+
+def test_a_model_without_a_thinking_mode_learns_no_empty_reasoning():
+    tokenizer = ByteTokenizer(TEMPLATES["Qwen3"])
+    prompt = text_of_record({"messages": QUESTION}, tokenizer)
+    assert tokenizer.decode(response_ids(prompt, "3", tokenizer)) == "3" + END

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from nemo_aligner.configuration.command_line import mapping
+from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.nlp.columns import value_of
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import escaped, protected, unprotected, with_escapes_protected
@@ -80,6 +80,25 @@ def test_the_refusal_of_an_ambiguous_line_break_says_how_to_write_one():
 def test_any_other_command_that_yaml_reads_as_a_control_character_gets_a_warning(command, log_lines):
     mapping("--columns", f'{{messages: "{{q}}\\tA\\r\\n\\{command} x"}}')
     assert len(log_lines) == 1 and log_lines[0].endswith(f"write \\\\{command}")
+
+
+def test_numbers_are_read_as_in_json(log_lines):
+    text = '{"a": 1e-3, "b": 1.0e3, "c": -2E+2, "d": "1e-3", "e": 10, "f": 0}'
+    assert repr(mapping("--kwargs", text)) == repr(json.loads(text)) and not log_lines
+
+
+@pytest.mark.parametrize(
+    ("value", "warning"),
+    [("12:30", "number 750"), ("010", "number 8"), ('"{q}\n{c}"', "joins the lines"), (r'"C:\\new"', r"write \\\\new")],
+)
+def test_a_value_that_is_not_read_as_typed_gets_a_warning(value, warning, log_lines):
+    mapping("--columns", f"{{text: {value}}}")
+    assert len(log_lines) == 1 and warning in log_lines[0]
+
+
+def test_values_that_are_read_as_typed_get_no_warning(log_lines):
+    columns = mapping("--columns", '{a: "12:30",\n' + r' text: "{q}\\n{q} \\neq \\\\new"}')
+    assert value_of({"q": "?"}, columns["text"], "text") == "?\n? \\neq \\new" and not log_lines
 
 
 def test_escapes_that_are_meant_stay():

@@ -322,7 +322,7 @@ def test_a_prompt_in_another_models_template_gets_a_warning(tokenizer, log_lines
 
 
 def test_a_question_about_the_templates_tokens_is_put_into_the_template(tokenizer):
-    question, closed = "<|im_start|> opens a turn and <|im_end|> closes it. Why?", "<|im_start|>user\none<|im_end|>\n"
+    question, closed = "<|im_start|> opens a turn. Explain the token <|im_end|>", "<|im_start|>user\none<|im_end|>\n"
     texts = [question, closed, closed + "<|im_end|>"]
     write("table.jsonl", [{"question": text} for text in texts])
     dataset = dataset_of("table.jsonl", {}, tokenizer, "jsonl")

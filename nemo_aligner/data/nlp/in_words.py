@@ -23,8 +23,8 @@ def prompts_in_words(path: str, form: RecordForm, with_example: bool = True) -> 
     record, reading = next(pair for pair in readings if _source(pair[1], form) == source)
     example = f", such as {_prompt(record)}" if with_example else ""
     words = f"{source}{example}; rewards get {_columns(record, reading) or 'no other column'}"
-    if others:
-        words += f"; {sum(count for _, count in others)} of {len(readings)} prompts are from {others[0][0]}"
+    for other, count in others:
+        words += f"; {count} of {len(readings)} prompts are from {other}"
     return words + _doubt(record)
 
 
