@@ -37,8 +37,10 @@ class StepReport:
         self._logger.log_metrics(numbers, step=step, prefix=f"{phase}_rollouts/")
         split = "val" if phase == "val" else "train"
         if "table" in metrics:
-            table = pd.concat([self.tables[split], pd.DataFrame([{"step": step, **metrics["table"]}])])
-            self.tables[split] = table.reset_index(drop=True).tail(MAX_TABLE_ROWS)
+            earlier, row = self.tables[split], {"step": step, **metrics["table"]}
+            # pandas 2 warns if `concat` is given an empty table, or a column without values
+            table = pd.DataFrame([*earlier.to_dict("records"), row], columns=[*dict.fromkeys([*earlier, *row])])
+            self.tables[split] = table.tail(MAX_TABLE_ROWS)
             self._logger.log_table(key=f"table/{split}_rollouts", dataframe=self.tables[split], step=step)
         self.metrics[split] = {**own, **metrics}
 

@@ -65,7 +65,7 @@ def _mirror_class(kind: type) -> type:
 
     return _subclass(
         kind,
-        __slots__=() if hasattr(kind, "__weakref__") else ("__weakref__",),
+        __slots__=() if kind.__weakrefoffset__ else ("__weakref__",),
         __getattribute__=__getattribute__,
         __copy__=lambda self: copy.copy(detached_copy(kind, attributes_of(self), ())),
         __deepcopy__=lambda self, memo: copy.deepcopy(detach(self), memo),

@@ -13,6 +13,7 @@ from torch.utils.tensorboard import SummaryWriter
 
 from nemo_aligner import compat
 from nemo_aligner.compat.offline_wandb import repeat_curves
+from tests.support.renames import wrap_renames
 
 compat.apply()
 STEP, OPTIMIZER_STEP = 2, 4
@@ -151,8 +152,7 @@ def test_a_kill_during_a_start_loses_no_curves(tmp_path, monkeypatch, num_rename
         return wrapped
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(os, "rename", until_killed(os.rename))
-        patch.setattr(os, "replace", until_killed(os.replace))
+        wrap_renames(patch, until_killed)
         start(tmp_path)
     start(tmp_path)
     assert logged_steps(tmp_path)["train_optim/loss"] == list(range(OPTIMIZER_STEP))

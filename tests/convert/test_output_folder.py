@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 from nemo_aligner.commands.main import app
 from nemo_aligner.convert.hf_source import HFFolder
 from nemo_aligner.convert.output_folder import appearing_at
+from tests.support.renames import wrap_renames
 
 
 def convert(*arguments) -> int:
@@ -31,8 +32,7 @@ def bucket(request, monkeypatch):
     def link(*_, **__):
         raise OSError(errno.EPERM, "no hard links")
 
-    for name in ("rename", "replace"):
-        monkeypatch.setattr(os, name, refusing_folders(getattr(os, name)))
+    wrap_renames(monkeypatch, refusing_folders)
     monkeypatch.setattr(os, "link", link)
 
 

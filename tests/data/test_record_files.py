@@ -9,6 +9,7 @@ import lzma
 import os
 import pickle
 import re
+import sys
 import zipfile
 
 import pandas as pd
@@ -270,7 +271,8 @@ BROKEN = [
     (b'{"text": "a"}\n{"text": "b", "x": ' + b"[" * 100_000 + b"]" * 100_000 + b"}", "line 2: JSON nested more"),
     (
         b'{"text": "a"}\n{"text": "b", "x": ' + b"1" * 5000 + b"}",
-        "line 2: Exceeds the limit (4300 digits) for integer string conversion: value has 5000 digits; write",
+        f"line 2: Exceeds the limit (4300{' digits' * (sys.version_info >= (3, 11))}) for integer string conversion: "
+        "value has 5000 digits; write",
     ),
     (b"text,answer\na,b\n", "line 1: plain text or a table (text,answer), not JSON; write"),
     (gzip.compress(LINES, mtime=0)[:-9], "damaged (Compressed file ended before"),

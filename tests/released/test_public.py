@@ -33,7 +33,7 @@ def test_nothing_is_missing_or_stricter(version, today):
 def differences(released: dict, today: dict):
     for place, kind in released["names"].items():
         try:
-            found = type(table.found(place)).__name__
+            found = type(table.found(place)).__name__.replace("EnumMeta", "EnumType")  # as Python 3.10 calls it
         except (ImportError, AttributeError):
             found = None
         if found != kind:
