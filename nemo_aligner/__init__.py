@@ -2,7 +2,7 @@
 
 from wrapt import when_imported
 
-from nemo_aligner.compat import imports, lazy_imports
+from nemo_aligner.compat import hydra_help, imports, lazy_imports
 from nemo_aligner.moved import keep_old_places
 from nemo_aligner.package_info import (  # noqa: F401
     __contact_emails__,
@@ -21,6 +21,7 @@ from nemo_aligner.package_info import (  # noqa: F401
 lazy_imports.install_hook()
 imports.install_hook()
 keep_old_places()
+when_imported("hydra._internal.utils")(hydra_help.apply)
 
 
 @when_imported("nemo.collections.nlp")
