@@ -22,18 +22,20 @@ class OwnAnswers:
         dataset: of the prompts; `dataset.answer` has the text for a prompt's index.
         seq_length: tokens of prompt and answer at most; longer ones are not trained on.
         max_length: tokens of a response at most, when the model samples.
+        legacy_reading: see `response_ids`.
     """
 
-    def __init__(self, dataset, tokenizer, seq_length: int, max_length: int):
+    def __init__(self, dataset, tokenizer, seq_length: int, max_length: int, legacy_reading: bool = False):
         self.tokenizer, self._dataset = tokenizer, dataset
-        self._seq_length, self._max_length = seq_length, max_length
+        self._seq_length, self._max_length, self._legacy_reading = seq_length, max_length, legacy_reading
 
     def begin_rollouts(self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], *_) -> RolloutStream:
         """A rollout for each prompt."""
         return GivenStream([self._rollout(prompt) for prompt, need in needs.items() if 0 not in need.known])
 
     def _rollout(self, prompt: Prompt) -> Rollout:
-        ids = response_ids(prompt.record["text"], self._dataset.answer(prompt.index), self.tokenizer)
+        answer = self._dataset.answer(prompt.index)
+        ids = response_ids(prompt.record["text"], answer, self.tokenizer, legacy_reading=self._legacy_reading)
         fits = len(prompt.tokens) + len(ids) <= self._seq_length
         if not fits:
             warn_once(f"answers that exceed model.data.seq_length={self._seq_length} with their prompts are left out")
@@ -47,9 +49,11 @@ class OwnAnswers:
 
 def given_responses(model_cfg: Any, dataset: Any, tokenizer: Any) -> GivenRollouts | OwnAnswers | None:
     """What answers the prompts of a run's supervised steps; None if it has none."""
-    if (model_cfg.get("data") or {}).get("data_impl") == "rollouts":
-        return GivenRollouts(tokenizer, model_cfg.data.seq_length)
+    data = model_cfg.get("data") or {}
+    legacy_reading = bool(data.get("legacy_reading"))
+    if data.get("data_impl") == "rollouts":
+        return GivenRollouts(tokenizer, model_cfg.data.seq_length, legacy_reading)
     if not RSSettings.view(model_cfg.rs).sft_steps:
         return None
     max_length = (model_cfg.rs.get("length_params") or {}).get("max_length", model_cfg.data.seq_length)
-    return OwnAnswers(dataset, tokenizer, model_cfg.data.seq_length, max_length)
+    return OwnAnswers(dataset, tokenizer, model_cfg.data.seq_length, max_length, legacy_reading)

@@ -140,17 +140,22 @@ class ChatTemplate:
 
         "" for other models, or if `prompt` does not end with the header of an assistant's turn.
         """
-        header, block = self._start_of_answer
-        return block if prompt.endswith(header) else ""
+        header, block, _ = self._start_of_answer
+        # Qwen3-Instruct-2507 never reasons and cannot turn it off, though some of its templates write the block.
+        return block if prompt.endswith(header) and "enable_thinking" in self._source else ""
+
+    def unknown_marks_after(self, prompt: str) -> str:
+        """What else the template writes between the header at the end of `prompt` and an answer, without whitespace."""
+        header, _, marks = self._start_of_answer
+        return marks.strip() if prompt.endswith(header) and not self.is_harmony else ""
 
     @cached_property
-    def _start_of_answer(self) -> tuple[str, str]:
+    def _start_of_answer(self) -> tuple[str, str, str]:
+        """What precedes a plain answer: the turn's header, a reasoning block, and any other text."""
         prompt = self._probe([QUESTION], add_generation_prompt=True)
         header = prompt.rpartition(QUESTION["content"])[2]
-        block, answer = self.think.split(self.turn_text(prompt, self._probe([QUESTION, assistant_message(MARK)])) or "")
-        # Qwen3-Instruct-2507 never reasons and cannot turn it off, though some of its templates write the block.
-        is_hybrid = answer.startswith(MARK) and "enable_thinking" in self._source
-        return header.removesuffix(self.think.prefill(header)), block if is_hybrid else ""
+        turn = self.turn_text(prompt, self._probe([QUESTION, assistant_message(MARK)])) or ""
+        return header.removesuffix(self.think.prefill(header)), *self.think.split(turn[: max(0, turn.find(MARK))])
 
     def as_plain_text(self, message: dict) -> dict:
         """A message from a tool or an environment, marked so that it cannot contain control tokens."""

@@ -17,18 +17,9 @@ _LATEX = re.compile(
     "(?![a-zA-Z])"
 )
 _CONTROL_CHARACTERS = {"n": ("a line break", r"\x0a"), "t": ("a tab", r"\x09"), "r": ("a carriage return", r"\x0d")}
+_NUMBER = re.compile(r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 # YAML leaves one backslash of these, and a column template reads that as a line break.
 _DOUBLED_BEFORE_N = re.compile(rf"(?<!\\)\\\\(?!(?:{LATEX_WITH_N})(?![a-zA-Z]))n[a-zA-Z]+")
-_OCTAL_OR_BASE_60 = re.compile(r"[-+]?(?:0[0-7]+|[1-9][0-9]*(?::[0-5]?[0-9])+)")
-
-
-class _Loader(yaml.SafeLoader):
-    """Reads 1e-3 as a number, as JSON and config files do. YAML 1.1 needs both a point and a sign in the exponent."""
-
-
-_Loader.add_implicit_resolver(
-    "tag:yaml.org,2002:float", re.compile(r"[-+]?[0-9]+(?:\.[0-9]*)?[eE][-+]?[0-9]+$"), list("-+0123456789")
-)
 
 
 def mapping(option: str, text: str | None) -> dict[Any, Any]:
@@ -39,7 +30,7 @@ def mapping(option: str, text: str | None) -> dict[Any, Any]:
     """
     _check_backslashes(option, text or "")
     try:
-        value = yaml.load(text or "{}", _Loader)
+        value = yaml.safe_load(text or "{}")
     except yaml.YAMLError:
         value = None
     if not isinstance(value, dict):
@@ -53,10 +44,23 @@ def _warn_of_changed_values(option: str, text: str) -> None:
         if not isinstance(token, yaml.ScalarToken):
             continue
         typed = text[token.start_mark.index : token.end_mark.index]
-        if token.plain and _OCTAL_OR_BASE_60.fullmatch(typed):
-            warn_once(f"{option}: YAML reads {typed} as the number {yaml.safe_load(typed)}; quote it if it is a text")
-        elif token.style not in ("|", ">") and "\n" in typed.replace("\\\n", ""):
+        if token.style not in ("|", ">") and "\n" in typed.replace("\\\n", ""):
             warn_once(f"{option}: YAML joins the lines of {quoted(typed, 40)}; write \\n, within double quotes")
+        elif token.plain and (surprise := _surprise(typed)):
+            warn_once(f"{option}: YAML reads {typed} as {surprise}")
+
+
+def _surprise(typed: str) -> str | None:
+    """How YAML 1.1 reads an unquoted value, with the fix, if that is not how JSON or Python would read it."""
+    try:
+        value = yaml.safe_load(f"[{typed}]")[0]
+    except yaml.YAMLError:  # it has a meaning only in its place, such as the merge key
+        return None
+    number = float(typed) if _NUMBER.fullmatch(typed) else None
+    if isinstance(value, str):
+        return None if number is None else f"a text; for a number, write {yaml.safe_dump([number])[2:].strip()}"
+    is_as_typed = value is None or value == number or typed.lower() in ("true", "false")
+    return None if is_as_typed or isinstance(value, list | dict) else f"{value!r}; quote it if it is a text"
 
 
 def _check_backslashes(option: str, text: str) -> None:

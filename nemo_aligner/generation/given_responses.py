@@ -24,10 +24,11 @@ class GivenRollouts:
 
     Args:
         seq_length: tokens of prompt and response at most; longer ones are not trained on.
+        legacy_reading: see `response_ids`.
     """
 
-    def __init__(self, tokenizer, seq_length: int):
-        self.tokenizer, self._seq_length = tokenizer, seq_length
+    def __init__(self, tokenizer, seq_length: int, legacy_reading: bool = False):
+        self.tokenizer, self._seq_length, self._legacy_reading = tokenizer, seq_length, legacy_reading
 
     def begin_rollouts(self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], *_) -> RolloutStream:
         """The scored rollouts of all prompts, whatever they need."""
@@ -58,7 +59,7 @@ class GivenRollouts:
         tokens, is_end = given["response_tokens"], given["finished"]
         if not self._stand_for(prompt, tokens, completion):
             text = completion.answer.inline + completion.stop_string
-            tokens = response_ids(prompt.record["text"], text, self.tokenizer, is_end)
+            tokens = response_ids(prompt.record["text"], text, self.tokenizer, is_end, self._legacy_reading)
         is_end = is_end and self._fits(len(prompt.tokens) + len(tokens))
         response = torch.tensor(tokens, dtype=torch.int64)
         return Rollout(prompt, response, is_end, is_empty=len(tokens) <= 1, reward=_reward(given), number=number)

@@ -10,13 +10,17 @@ from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.chat.tokens import as_plain_text, encode, end_tokens, model_end_ids
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.errors import ConfigError, quoted
+from nemo_aligner.log import warn_once
 
 
-def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool = True) -> list[int]:
+def response_ids(
+    prompt: str, response: str, tokenizer: Any, is_finished: bool = True, legacy_reading: bool = False
+) -> list[int]:
     """Token ids of `response` as the model would have to sample it, with one end token if it `is_finished`.
 
     Args:
         prompt: the whole text before it.
+        legacy_reading: the run began before 0.7.0, and so learns no empty reasoning block.
 
     Raises:
         ConfigError: if the response has reasoning, but the prompt turns reasoning off.
@@ -28,7 +32,9 @@ def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool =
     think = THINK if template is None else template.think
     response = _continuing(prompt, response, is_finished, think)
     if template is not None and response.strip() and not think.split(response)[0]:
-        response = template.empty_reasoning_after(prompt) + response
+        response = ("" if legacy_reading else template.empty_reasoning_after(prompt)) + response
+    if template is not None and (marks := template.unknown_marks_after(prompt)):
+        warn_once(f"the chat template begins an answer with {marks!r}, which SFT does not add to your responses")
     response = as_plain_text(response, ends)
     if not (prompt[-1:].isspace() or response[:1].isspace()) and _loses_blanks(tokenizer):
         response = f" {response}"

@@ -10,6 +10,7 @@ from typing import Any
 
 from huggingface_hub.utils import WeakFileLock
 from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf.errors import UnsupportedValueType
 
 from nemo_aligner.configuration.command_line import configuration, read_config_file
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
@@ -119,7 +120,10 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
             draft.overwrite(key, value, origin, reason)
     if (flags.environment_weight is not None or _ENVIRONMENT_WEIGHT in typed) and _ADD_REWARD not in typed:
         draft.overwrite(_ADD_REWARD, True, Origin.IMPLIED, "the environment's reward has a weight")
-    _set_rewards(draft, flags)
+    try:
+        _set_rewards(draft, flags)
+    except UnsupportedValueType as error:
+        raise ConfigError(f"--kwargs: a run cannot store the value of {error.key}, such as a date; quote it") from None
     model_settings = draft.settings.model
     if model_settings.rs.environment.target and model_settings.data.data_impl != "rollouts":
         request = _completed_by_environment(request)

@@ -1,13 +1,17 @@
 """Assistant turns survive rendering and parsing with every kind of chat template."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 import torch
+from omegaconf import OmegaConf
 
+from nemo_aligner.algorithms.own_answers import given_responses
 from nemo_aligner.chat.messages import Call, ThinkTags, assistant_message, tool_message
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.rewards.python_reward import decode_rollouts
@@ -228,3 +232,26 @@ def test_a_model_without_a_thinking_mode_learns_no_empty_reasoning():
     tokenizer = ByteTokenizer(TEMPLATES["Qwen3"])
     prompt = text_of_record({"messages": QUESTION}, tokenizer)
     assert tokenizer.decode(response_ids(prompt, "3", tokenizer)) == "3" + END
+
+
+@pytest.mark.parametrize(("legacy_reading", "block"), [(None, "<think>\n\n</think>\n\n"), (True, "")])
+@pytest.mark.parametrize("data_impl", ["rollouts", "jsonl"])
+def test_a_resumed_run_keeps_its_sft_targets(data_impl, legacy_reading, block):
+    tokenizer = ByteTokenizer(TEMPLATES["Qwen3"] + "{# enable_thinking #}")
+    given = {"response": "3", "response_tokens": None, "finished": True, "reward": 1.0}
+    prompt = Prompt(
+        torch.tensor([1]), record={"text": text_of_record({"messages": QUESTION}, tokenizer), "rollouts": [given]}
+    )
+    data = {"data_impl": data_impl, "seq_length": 99, "legacy_reading": legacy_reading}
+    source = given_responses(
+        OmegaConf.create({"data": data, "rs": {"sft_steps": 1}}), SimpleNamespace(answer=lambda _: "3"), tokenizer
+    )
+    (rollout,) = source.begin_rollouts([[prompt]], {prompt: Need(1, 1)}).step()
+    assert tokenizer.decode(rollout.response.tolist()) == block + "3" + END
+
+
+@pytest.mark.parametrize(("before", "num_warnings"), [("<text>", 1), (" ", 0)])
+def test_sft_warns_of_marks_that_it_does_not_write(before, num_warnings, log_lines):
+    tokenizer = ByteTokenizer(template(before=before))
+    response_ids(text_of_record({"messages": QUESTION}, tokenizer), "3", tokenizer)
+    assert len(log_lines) == num_warnings and all("'<text>'" in line for line in log_lines)

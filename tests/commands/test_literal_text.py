@@ -82,14 +82,28 @@ def test_any_other_command_that_yaml_reads_as_a_control_character_gets_a_warning
     assert len(log_lines) == 1 and log_lines[0].endswith(f"write \\\\{command}")
 
 
-def test_numbers_are_read_as_in_json(log_lines):
-    text = '{"a": 1e-3, "b": 1.0e3, "c": -2E+2, "d": "1e-3", "e": 10, "f": 0}'
-    assert repr(mapping("--kwargs", text)) == repr(json.loads(text)) and not log_lines
+@pytest.mark.parametrize("typed", ["1e-3", "1.0e3", "-2E+20", "1e-7", "-.5"])
+def test_a_number_that_yaml_reads_as_a_text_gets_a_spelling_that_works(typed, log_lines):
+    assert mapping("--kwargs", f"{{tolerance: {typed}}}") == {"tolerance": typed}  # as in every release
+    spelling = log_lines[0].rpartition("write ")[2]
+    assert mapping("--kwargs", f"{{tolerance: {spelling}}}") == {"tolerance": float(typed)} and len(log_lines) == 1
+
+
+def test_train_refuses_a_date_with_advice(invoke, tiny_nemo):  # noqa: F811
+    result = invoke("train", tiny_nemo, *DATA, "--kwargs", "{unit: 2024-01-31}", "--dry-run")
+    assert result.exit_code == 2 and "cannot store the value of unit, such as a date; quote it" in result.output
 
 
 @pytest.mark.parametrize(
     ("value", "warning"),
-    [("12:30", "number 750"), ("010", "number 8"), ('"{q}\n{c}"', "joins the lines"), (r'"C:\\new"', r"write \\\\new")],
+    [
+        ("12:30", "as 750"),
+        ("no", "as False"),
+        ("0x1F", "as 31"),
+        ("010", "as 8"),
+        ('"{q}\n{c}"', "joins the lines"),
+        (r'"C:\\new"', r"write \\\\new"),
+    ],
 )
 def test_a_value_that_is_not_read_as_typed_gets_a_warning(value, warning, log_lines):
     mapping("--columns", f"{{text: {value}}}")
@@ -97,7 +111,9 @@ def test_a_value_that_is_not_read_as_typed_gets_a_warning(value, warning, log_li
 
 
 def test_values_that_are_read_as_typed_get_no_warning(log_lines):
-    columns = mapping("--columns", '{a: "12:30",\n' + r' text: "{q}\\n{q} \\neq \\\\new"}')
+    columns = mapping(
+        "--columns", '{a: "12:30", b: [1.10, -3, True, null, .5, x y],\n' + r' text: "{q}\\n{q} \\neq \\\\new"}'
+    )
     assert value_of({"q": "?"}, columns["text"], "text") == "?\n? \\neq \\new" and not log_lines
 
 
