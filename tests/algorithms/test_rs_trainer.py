@@ -115,7 +115,7 @@ def test_a_step_without_an_accepted_rollout_leaves_the_weights_as_they_are():
 
 def test_the_first_steps_learn_the_prompts_own_answers(tmp_path, monkeypatch):
     """Those that the reward accepts; then the model samples."""
-    monkeypatch.setattr(own_answers, "response_ids", lambda prompt, answer, tokenizer: [answer, EOS])
+    monkeypatch.setattr(own_answers, "response_ids", lambda prompt, answer, tokenizer, **_: [answer, EOS])
     monkeypatch.setattr(Prompts, "answer", lambda self, index: 10 if index == 3 else 60, raising=False)
     model = FakeModel(answers={index: ([41, 7, EOS],) for index in range(4)}, sft_steps=1, **ACCEPT_40)
     model.cfg.data = {"seq_length": 8}
