@@ -153,9 +153,13 @@ class ChatTemplate:
     def _start_of_answer(self) -> tuple[str, str, str]:
         """What precedes a plain answer: the turn's header, a reasoning block, and any other text."""
         prompt = self._probe([QUESTION], add_generation_prompt=True)
-        header = prompt.rpartition(QUESTION["content"])[2]
         turn = self.turn_text(prompt, self._probe([QUESTION, assistant_message(MARK)])) or ""
-        return header.removesuffix(self.think.prefill(header)), *self.think.split(turn[: max(0, turn.find(MARK))])
+        return self._assistant_header(prompt), *self.think.split(turn[: max(0, turn.find(MARK))])
+
+    def _assistant_header(self, prompt: str) -> str:
+        """What follows `QUESTION` in a rendered prompt, without a reasoning block that the prompt begins."""
+        header = prompt.rpartition(QUESTION["content"])[2]
+        return header.removesuffix(self.think.prefill(header))
 
     def as_plain_text(self, message: dict) -> dict:
         """A message from a tool or an environment, marked so that it cannot contain control tokens."""
@@ -168,8 +172,7 @@ class ChatTemplate:
             prompt: a rendered chat that ends with `QUESTION` and the generation prompt.
             whole: the same chat with the turn. A reasoning block that the prompt begins counts as part of the turn.
         """
-        header = prompt.rpartition(QUESTION["content"])[2]
-        header = header.removesuffix(self.think.prefill(header))
+        header = self._assistant_header(prompt)
         text = whole.partition(QUESTION["content"])[2]
         if not text.startswith(header.rstrip()):
             return None

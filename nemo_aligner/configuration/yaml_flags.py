@@ -5,7 +5,7 @@ from typing import Any
 
 import yaml
 
-from nemo_aligner.data.nlp.columns import LATEX_WITH_N
+from nemo_aligner.data.nlp.columns import LATEX_WITH_N, TYPED_LINE_BREAK
 from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.log import warn_once
 
@@ -19,7 +19,7 @@ _LATEX = re.compile(
 _CONTROL_CHARACTERS = {"n": ("a line break", r"\x0a"), "t": ("a tab", r"\x09"), "r": ("a carriage return", r"\x0d")}
 _NUMBER = re.compile(r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 # YAML leaves one backslash of these, and a column template reads that as a line break.
-_DOUBLED_BEFORE_N = re.compile(rf"(?<!\\)\\\\(?!(?:{LATEX_WITH_N})(?![a-zA-Z]))n[a-zA-Z]+")
+_DOUBLED_BEFORE_N = re.compile(rf"(?<!\\)\\{TYPED_LINE_BREAK}[a-zA-Z]+")
 
 
 def mapping(option: str, text: str | None) -> dict[Any, Any]:

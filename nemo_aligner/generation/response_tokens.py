@@ -31,10 +31,11 @@ def response_ids(
     template = template_of(tokenizer) if has_chat_template(tokenizer) else None
     think = THINK if template is None else template.think
     response = _continuing(prompt, response, is_finished, think)
-    if template is not None and response.strip() and not think.split(response)[0]:
-        response = ("" if legacy_reading else template.empty_reasoning_after(prompt)) + response
-    if template is not None and (marks := template.unknown_marks_after(prompt)):
-        warn_once(f"the chat template begins an answer with {marks!r}, which SFT does not add to your responses")
+    if template is not None:
+        if response.strip() and not think.split(response)[0] and not legacy_reading:
+            response = template.empty_reasoning_after(prompt) + response
+        if marks := template.unknown_marks_after(prompt):
+            warn_once(f"the chat template begins an answer with {marks!r}, which SFT does not add to your responses")
     response = as_plain_text(response, ends)
     if not (prompt[-1:].isspace() or response[:1].isspace()) and _loses_blanks(tokenizer):
         response = f" {response}"

@@ -393,7 +393,8 @@ def test_a_program_in_place_of_a_tensor_is_not_run(saved, tmp_path, temporary, m
     with tarfile.open(saved[0]) as archive:
         archive.extractall("folder", filter="data")
     write_folder(tmp_path / "folder", with_part(files_in(tmp_path / "folder"), "final_layernorm.weight", EVIL))
-    with pytest.raises(ConfigError, match=r"the weights cannot be loaded \(Unsupported global: GLOBAL _?io\.open"):
+    refusal = rf"the weights cannot be loaded \(Unsupported global: GLOBAL {open.__module__}\.open"
+    with pytest.raises(ConfigError, match=refusal):
         restore(tmp_path / "folder")
     assert not (tmp_path / "ran").exists()
 

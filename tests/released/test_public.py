@@ -2,6 +2,7 @@
 
 import enum
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -39,7 +40,8 @@ def differences(released: dict, today: dict):
         if found != kind:
             yield f"names {place}"
     for place, parameters in released["signatures"].items():
-        if isinstance(table.found(place), enum.EnumMeta):  # its signature is Python's, and differs between versions
+        # An enum's signature is Python's own, and the records are those of 3.11.
+        if sys.version_info[:2] != (3, 11) and isinstance(table.found(place), enum.EnumMeta):
             continue
         yield from (f"signatures {place} {name}" for name in changed_parameters(parameters, table.signature(place)))
     for name in ("defaults", "options"):

@@ -16,7 +16,8 @@ LATEX_WITH_N = (
     "nabla|natural|ncong|nearrow|neq|newcommand|newline|newpage|nexists|ngeq|ngtr|nleq|nless|nmid|noindent|nolimits|"
     "nonumber|not|notag|notin|nparallel|nsim|nsubset|nsubseteq|n(?:e|eg|i|u)(?![.:)]|-[a-z]{2})"
 )
-_LINE_BREAK = re.compile(rf"\\\\n|\\(?!(?:{LATEX_WITH_N})(?![a-zA-Z]))n")
+TYPED_LINE_BREAK = rf"\\(?!(?:{LATEX_WITH_N})(?![a-zA-Z]))n"
+_LINE_BREAK = re.compile(rf"\\\\n|{TYPED_LINE_BREAK}")
 
 
 def value_of(record: dict, name: str, key: str):
