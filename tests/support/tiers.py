@@ -2,7 +2,7 @@
 
 import pytest
 
-NEWEST_RELEASE = "0a56f50"  # its folder in tests/released
+NEWEST_RELEASE = "7082314"  # its folder in tests/released
 
 
 def slow_except(cases, *quick):
