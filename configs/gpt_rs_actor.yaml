@@ -111,11 +111,14 @@ model: # keys that are not listed here come from the checkpoint's own config
     in_order: null # train in file order instead of shuffling, as for a curriculum
     columns: null # dataset column mapping, such as {messages: question, answer: solution}
     system_prompt: null # system message for chats that have none
+    # variables of the chat template, such as {enable_thinking: false}; a row's own column wins
+    chat_template_kwargs: null
     system_column: true # use a column named system or system_prompt as the system message; false: ordinary data
     assistant_turns: last # which turns of a conversation --rollouts trains on; last: those after the last user message
     allow_empty_prompts: false # accept records without a prompt, for an environment whose reset gives the task
     # read rows as 0.6.0 did, where prompt with response was raw text; null: if a resumed run began so
     legacy_reading: null
+    legacy_targets: null # group and render SFT targets as versions up to 0.7.0 did; null: if a resumed run began so
     encoding: null # encoding of text files that are not UTF-8, such as cp1252
     delimiter: null # CSV delimiter; null: auto-detect
     num_workers: 0 # data loader worker processes

@@ -3,14 +3,13 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import torch
-
 from nemo_aligner.algorithms.settings import RSSettings
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.generation.given_responses import GivenRollouts, GivenStream
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.generation.targets import Targets
 from nemo_aligner.log import warn_once
 from nemo_aligner.rollout import Prompt, Rollout
 
@@ -19,23 +18,25 @@ class OwnAnswers:
     """Answers prompts, in the model's place, with what their files say. The reward scores that like any response.
 
     Args:
-        dataset: of the prompts; `dataset.answer` has the text for a prompt's index.
+        dataset: of the prompts; `dataset.answer_message` has the answer for a prompt's index.
         seq_length: tokens of prompt and answer at most; longer ones are not trained on.
         max_length: tokens of a response at most, when the model samples.
-        legacy_reading: see `response_ids`.
     """
 
-    def __init__(self, dataset, tokenizer, seq_length: int, max_length: int, legacy_reading: bool = False):
-        self.tokenizer, self._dataset = tokenizer, dataset
-        self._seq_length, self._max_length, self._legacy_reading = seq_length, max_length, legacy_reading
+    def __init__(self, dataset, targets: Targets, seq_length: int, max_length: int):
+        self.tokenizer, self._dataset, self._targets = targets.tokenizer, dataset, targets
+        self._seq_length, self._max_length = seq_length, max_length
 
     def begin_rollouts(self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], *_) -> RolloutStream:
         """A rollout for each prompt."""
         return GivenStream([self._rollout(prompt) for prompt, need in needs.items() if 0 not in need.known])
 
     def _rollout(self, prompt: Prompt) -> Rollout:
-        answer = self._dataset.answer(prompt.index)
-        ids = response_ids(prompt.record["text"], answer, self.tokenizer, legacy_reading=self._legacy_reading)
+        answer = self._dataset.answer_message(prompt.index)
+        try:
+            ids = self._targets.of_answer(prompt, answer).response
+        except ConfigError as error:
+            raise ConfigError(f"{self._dataset.place(prompt.index)}: {error}") from None
         fits = len(prompt.tokens) + len(ids) <= self._seq_length
         if not fits:
             warn_once(f"answers that exceed model.data.seq_length={self._seq_length} with their prompts are left out")
@@ -44,16 +45,16 @@ class OwnAnswers:
                 f"some answers are longer than {assigned('model.rs.length_params.max_length', self._max_length)} "
                 "tokens, where the model's own responses are truncated; raise it"
             )
-        return Rollout(prompt, torch.tensor(ids, dtype=torch.int64), is_end=fits)
+        return Rollout(prompt, ids, is_end=fits)
 
 
 def given_responses(model_cfg: Any, dataset: Any, tokenizer: Any) -> GivenRollouts | OwnAnswers | None:
     """What answers the prompts of a run's supervised steps; None if it has none."""
     data = model_cfg.get("data") or {}
-    legacy_reading = bool(data.get("legacy_reading"))
+    targets = Targets.of_run(data, tokenizer)
     if data.get("data_impl") == "rollouts":
-        return GivenRollouts(tokenizer, model_cfg.data.seq_length, legacy_reading)
+        return GivenRollouts(targets, model_cfg.data.seq_length)
     if not RSSettings.view(model_cfg.rs).sft_steps:
         return None
     max_length = (model_cfg.rs.get("length_params") or {}).get("max_length", model_cfg.data.seq_length)
-    return OwnAnswers(dataset, tokenizer, model_cfg.data.seq_length, max_length, legacy_reading)
+    return OwnAnswers(dataset, targets, model_cfg.data.seq_length, max_length)

@@ -152,6 +152,10 @@ class Completion:
         """What a model should learn, including the stop string: messages after a chat, or text after a raw text."""
         if self._is_raw_text(record):
             return self._continuation(with_reasoning) + self.stop_string
+        return self.turns_to_learn(with_reasoning)
+
+    def turns_to_learn(self, with_reasoning: bool = True) -> list[dict[str, Any]]:
+        """The `target` after a chat."""
         messages = list(self.messages)
         if messages and messages[-1].fields["role"] == "assistant" and not messages[-1].fields.get("tool_calls"):
             messages[-1] = replace(messages[-1], content=messages[-1].content + self.stop_string)

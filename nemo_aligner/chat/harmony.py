@@ -13,6 +13,7 @@ CHANNEL, END = "<|channel|>", "<|end|>"  # the latter ends a message, but not th
 GENERATION_PROMPT = "<|start|>assistant"
 END_OF_CALL, END_OF_ANSWER = "<|call|>", "<|return|>"
 _MESSAGE = "<|message|>"
+ANALYSIS = ThinkTags(f"{CHANNEL}analysis{_MESSAGE}", END + GENERATION_PROMPT)  # what surrounds reasoning in a turn
 _RECIPIENT = re.compile(r"\bto=(?:functions\.)?([^<]+?)(?:\s+(?:json|code))?\s*(?:<|$)")
 
 
@@ -47,7 +48,7 @@ def write(reasoning: str, content: str, calls: Sequence[Call] = ()) -> str:
     """
     if len(calls) > 1:
         raise ValueError("it has several tool calls, but this model makes one per turn; split the turn")
-    messages = [f"{CHANNEL}analysis{_MESSAGE}{reasoning}"] if reasoning else []
+    messages = [ANALYSIS.open + reasoning] if reasoning else []
     if content or not calls:
         messages.append(f"{CHANNEL}{'commentary' if calls else 'final'}{_MESSAGE}{content}")
     for call in calls:

@@ -55,6 +55,19 @@ class ThinkTags:
     def is_open(self, prefill: str) -> bool:
         return bool(prefill) and self.close.strip() not in prefill
 
+    def rest_of_block(self, reasoning: str, prefill: str, empty_block: str) -> str:
+        """The part of a turn's reasoning block that the prompt's `prefill` has not written.
+
+        Args:
+            empty_block: what the chat template writes for a turn without reasoning.
+        """
+        if self.is_open(prefill):
+            is_continued = not reasoning and empty_block.startswith(prefill)
+            return empty_block.removeprefix(prefill) if is_continued else reasoning + self.close
+        if prefill:
+            return ""
+        return self.around(reasoning) if reasoning else empty_block
+
 
 def as_call(value: Any) -> Call:
     """Read a call as a model writes it in JSON, or as a message stores it.
@@ -123,6 +136,11 @@ def assistant_message(content: str, calls: Sequence[Call] = ()) -> dict:
         for call in calls
     ]
     return {"role": "assistant", "content": content, **({"tool_calls": tool_calls} if calls else {})}
+
+
+def is_trained(message: Mapping) -> bool:
+    """Whether the loss covers a message of a response."""
+    return message["role"] == "assistant" and message.get("weight") != 0
 
 
 def tool_message(call: Call, content: str) -> dict:

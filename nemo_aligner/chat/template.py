@@ -7,6 +7,7 @@ refuse, such as tools, calls or tool results, is written into the text of ordina
 import functools
 import hashlib
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -124,8 +125,8 @@ class ChatTemplate:
     @cached_property
     def _frame(self) -> tuple[tuple[str, ...], str, str]:
         """How a rendered chat can begin, and what precedes and follows a user's message."""
-        before, _, after = self._probe([QUESTION], add_generation_prompt=True).partition(QUESTION["content"])
-        with_system = self._probe([{"role": "system", "content": MARK}, QUESTION])
+        before, _, after = self.probe([QUESTION], add_generation_prompt=True).partition(QUESTION["content"])
+        with_system = self.probe([{"role": "system", "content": MARK}, QUESTION])
         before_system = with_system.partition(MARK)[0]
         tokens = [token for token in self._control_tokens if token in before + before_system]
         openings = tokens or [each.strip() for each in (before, before_system) if each.strip()]
@@ -135,28 +136,19 @@ class ChatTemplate:
         is_constant = header in (with_system or before)
         return tuple(openings), header if is_constant else "", min(ends, key=after.index, default=after.strip())
 
-    def empty_reasoning_after(self, prompt: str) -> str:
-        """The empty reasoning block with which a hybrid model, such as Qwen3, begins an answer without reasoning.
-
-        "" for other models, or if `prompt` does not end with the header of an assistant's turn.
-        """
-        header, block, _ = self._start_of_answer
-        # Qwen3-Instruct-2507 never reasons and cannot turn it off, though some of its templates write the block.
-        return block if prompt.endswith(header) and "enable_thinking" in self._source else ""
-
-    def unknown_marks_after(self, prompt: str) -> str:
-        """What else the template writes between the header at the end of `prompt` and an answer, without whitespace."""
-        header, _, marks = self._start_of_answer
-        return marks.strip() if prompt.endswith(header) and not self.is_harmony else ""
+    def awaits_answer(self, text: str) -> bool:
+        """Whether a text is a chat in this template that ends with the generation prompt."""
+        return self.has_rendered(text) and text.removesuffix(self.think.prefill(text)).endswith(self._header)
 
     @cached_property
-    def _start_of_answer(self) -> tuple[str, str, str]:
-        """What precedes a plain answer: the turn's header, a reasoning block, and any other text."""
-        prompt = self._probe([QUESTION], add_generation_prompt=True)
-        turn = self.turn_text(prompt, self._probe([QUESTION, assistant_message(MARK)])) or ""
-        return self._assistant_header(prompt), *self.think.split(turn[: max(0, turn.find(MARK))])
+    def _header(self) -> str:
+        return self.assistant_header(self.probe([QUESTION], add_generation_prompt=True))
 
-    def _assistant_header(self, prompt: str) -> str:
+    def reads(self, variable: str) -> bool:
+        """Whether the template mentions a variable, which `chat_template_kwargs` can then set."""
+        return re.search(rf"\b{re.escape(variable)}\b", self._source) is not None
+
+    def assistant_header(self, prompt: str) -> str:
         """What follows `QUESTION` in a rendered prompt, without a reasoning block that the prompt begins."""
         header = prompt.rpartition(QUESTION["content"])[2]
         return header.removesuffix(self.think.prefill(header))
@@ -165,6 +157,22 @@ class ChatTemplate:
         """A message from a tool or an environment, marked so that it cannot contain control tokens."""
         return as_plain_text(message, self._control_tokens)
 
+    def replies_as_plain_text(self, messages: Sequence[dict]) -> list[dict]:
+        """The messages of a sampled episode, whose user is an environment; `render` marks the results of tools."""
+        return [self.as_plain_text(each) if each["role"] == "user" else each for each in messages]
+
+    def without_reasoning(self, text: str) -> str:
+        """A rendered chat without its reasoning blocks and its whitespace, for comparisons."""
+        return "".join(self._reasoning_block.sub("", text).split())
+
+    @cached_property
+    def _reasoning_block(self) -> re.Pattern[str]:
+        """Also a lone closing tag, which some templates leave of an earlier turn's block."""
+        think = harmony.ANALYSIS if self.is_harmony else self.think
+        opening, closing = re.escape(think.open.strip()), re.escape(think.close.strip())
+        limits = "|".join([opening, *map(re.escape, self.ends)])
+        return re.compile(rf"{opening}(?:(?!{limits}).)*?{closing}|{closing}", re.DOTALL)
+
     def turn_text(self, prompt: str, whole: str) -> str | None:
         """What a template wrote for an assistant turn, without its end; None if it does not continue the prompt.
 
@@ -172,13 +180,13 @@ class ChatTemplate:
             prompt: a rendered chat that ends with `QUESTION` and the generation prompt.
             whole: the same chat with the turn. A reasoning block that the prompt begins counts as part of the turn.
         """
-        header = self._assistant_header(prompt)
+        header = self.assistant_header(prompt)
         text = whole.partition(QUESTION["content"])[2]
         if not text.startswith(header.rstrip()):
             return None
         text = text[len(header) :] if text.startswith(header) else text[len(header.rstrip()) :]
         if self.end_id is None:
-            return text.removesuffix(self._after_answer)
+            return text.removesuffix(self.after_answer)
         return text[: self.find_end(text)]
 
     def find_end(self, text: str, start: int = 0) -> int | None:
@@ -189,7 +197,7 @@ class ChatTemplate:
     @cached_property
     def end_id(self) -> int | None:
         """The end token that the template writes after an assistant message; None if it writes none."""
-        return self._end_at_start(self._after_answer.lstrip())
+        return self._end_at_start(self.after_answer.lstrip())
 
     @cached_property
     def call_end_id(self) -> int | None:
@@ -197,6 +205,28 @@ class ChatTemplate:
         text = self.render([QUESTION, assistant_message("", [_CALL]), tool_message(_CALL, "?")]).partition(MARK)[2]
         end = self.find_end(text)
         return self.end_id if end is None else self._end_at_start(text[end:])
+
+    @cached_property
+    def end_in_history(self) -> str | None:
+        """The name of the end token after an answer that a question follows. GLM writes none after its last answer."""
+        text = self.probe([QUESTION, assistant_message(MARK), {"role": "user", "content": _OTHER_MARK}])
+        between = text.partition(MARK)[2].partition(_OTHER_MARK)[0]
+        if (end := self.find_end(between)) is None:
+            return None
+        return next(name for name in (*self.ends, harmony.END) if between.startswith(name, end))
+
+    def check_end_token(self) -> None:
+        """Raise ConfigError unless generation stops where the template ends an assistant turn."""
+        if self.end_id is None and self.end_in_history not in self.ends:
+            raise ConfigError(self.lack_of_end_token)
+
+    @property
+    def lack_of_end_token(self) -> str:
+        """The problem of `check_end_token` and its fix."""
+        return (
+            f"the model's chat template ends assistant turns with none of its end tokens {[*self.ends]}; "
+            "add the template's token to eos_token_id in the model's generation_config.json"
+        )
 
     def _end_at_start(self, text: str) -> int | None:
         return next((token for name, token in self.ends.items() if text.startswith(name)), None)
@@ -214,8 +244,8 @@ class ChatTemplate:
         if "[THINK]" in self._source:  # Mistral's templates take reasoning only as a content block
             return MISTRAL_THINK
         message = {**assistant_message(MARK), "reasoning_content": _OTHER_MARK}
-        prompt = self._probe([QUESTION], add_generation_prompt=True).rpartition(QUESTION["content"])[2]
-        text = self._probe([QUESTION, message]).partition(QUESTION["content"])[2]
+        prompt = self.probe([QUESTION], add_generation_prompt=True).rpartition(QUESTION["content"])[2]
+        text = self.probe([QUESTION, message]).partition(QUESTION["content"])[2]
         header = prompt.removesuffix(ThinkTags().prefill(prompt))
         before, _, after = text.removeprefix(header).partition(_OTHER_MARK)
         between = after.partition(MARK)[0]
@@ -278,8 +308,8 @@ class ChatTemplate:
         return (call_format or HERMES).separator.join(map(self._calls_as_rendered, groups))
 
     def _calls_as_rendered(self, calls: Sequence[Call]) -> str:
-        whole = self._probe([QUESTION, assistant_message("", [self._with_accepted_id(call) for call in calls])], True)
-        text = self.turn_text(self._probe([QUESTION], add_generation_prompt=True), whole)
+        whole = self.probe([QUESTION, assistant_message("", [self._with_accepted_id(call) for call in calls])], True)
+        text = self.turn_text(self.probe([QUESTION], add_generation_prompt=True), whole)
         return self.think.split(text or "")[1].strip()
 
     def _without_refused_system(self, messages: Sequence[dict]) -> Sequence[dict]:
@@ -343,20 +373,20 @@ class ChatTemplate:
 
     @cached_property
     def _writes_calls(self) -> bool:
-        return self._placement not in _IN_TEXT and MARK in self._probe([QUESTION, assistant_message("", [_CALL])], True)
+        return self._placement not in _IN_TEXT and MARK in self.probe([QUESTION, assistant_message("", [_CALL])], True)
 
     @cached_property
     def _writes_parallel_calls(self) -> bool:
         calls = [_CALL, replace(_OTHER_CALL, name=_OTHER_MARK)]
-        return _OTHER_MARK in self._probe([QUESTION, assistant_message("", calls)], True)
+        return _OTHER_MARK in self.probe([QUESTION, assistant_message("", calls)], True)
 
     @cached_property
     def _accepts_system(self) -> bool:
-        return bool(self._probe([{"role": "system", "content": MARK}, QUESTION])) or not self._probe([QUESTION])
+        return bool(self.probe([{"role": "system", "content": MARK}, QUESTION])) or not self.probe([QUESTION])
 
     @cached_property
     def _accepts_any_id(self) -> bool:
-        return bool(self._probe([QUESTION, assistant_message("", [replace(_CALL, id="1")])], True))
+        return bool(self.probe([QUESTION, assistant_message("", [replace(_CALL, id="1")])], True))
 
     @cached_property
     def _result_role(self) -> str | None:
@@ -365,13 +395,14 @@ class ChatTemplate:
             return None
         for role in ("tool", "ipython", "environment", "tool_response"):
             result = {**tool_message(_CALL, _OTHER_MARK), "role": role}
-            if _OTHER_MARK in self._probe([QUESTION, assistant_message("", [_CALL]), result], True):
+            if _OTHER_MARK in self.probe([QUESTION, assistant_message("", [_CALL]), result], True):
                 return role
         return None
 
     @cached_property
-    def _after_answer(self) -> str:
-        return self._probe([QUESTION, assistant_message(MARK)]).partition(MARK)[2]
+    def after_answer(self) -> str:
+        """What the template writes after the content of the last assistant message."""
+        return self.probe([QUESTION, assistant_message(MARK)]).partition(MARK)[2]
 
     @cached_property
     def _source(self) -> str:
@@ -381,7 +412,7 @@ class ChatTemplate:
     def _control_tokens(self) -> list[str]:
         return control_tokens(self._wrapper, f"{self._source} <tool_response> </tool_response>")
 
-    def _probe(self, messages: list[dict], uses_tools: bool = False, add_generation_prompt: bool = False) -> str:
+    def probe(self, messages: list[dict], uses_tools: bool = False, add_generation_prompt: bool = False) -> str:
         """Render messages as they are; "" if the template refuses them."""
         try:
             return self._apply({"conversation": messages}, uses_tools, add_generation_prompt)

@@ -9,6 +9,7 @@ from typing import Any
 _BREAK = "\ufdd0"
 _BREAKS = re.compile(r"\ufdd0|\\ufdd0")
 _TAG = re.compile(r"<.+>|\[.+\]")
+_TAIL = 48  # characters before a text that may affect how its beginning is tokenized
 
 
 def model_end_ids(tokenizer: Any) -> set[int]:
@@ -29,6 +30,13 @@ def end_tokens(tokenizer: Any) -> dict[str, int]:
     """The ids of the model's end tokens, by the names under which they appear in a chat template."""
     added = added_tokens(tokenizer)
     return {added[token].content: token for token in model_end_ids(tokenizer) if token in added}
+
+
+def without_end_tokens(text: str, names: Iterable[str]) -> str:
+    """An answer without the end tokens that some datasets spell out after it."""
+    for name in names:
+        text = text.rstrip().removesuffix(name) if text.rstrip().endswith(name) else text
+    return text
 
 
 def control_tokens(tokenizer: Any, template: str) -> list[str]:
@@ -74,3 +82,15 @@ def encode_after(before: str, text: str, tokenizer: Any) -> list[int]:
     """Token ids of `text` where it follows `before`: some tokenizers add a space at the start of a text."""
     start, whole = encode(before, tokenizer), encode(before + text, tokenizer)
     return whole[len(start) :] if whole[: len(start)] == start else encode(text, tokenizer)
+
+
+def encode_continuation(before: str, text: str, tokenizer: Any) -> list[int]:
+    """Token ids of `text` after the tokens of `before`, which stay as they are even if a token could span both.
+
+    The time does not depend on the length of `before`.
+    """
+    for tail in (before[-_TAIL:], "\n"):
+        start, whole = encode(tail, tokenizer), encode(tail + text, tokenizer)
+        if whole[: len(start)] == start:
+            return whole[len(start) :]
+    return encode(text, tokenizer)

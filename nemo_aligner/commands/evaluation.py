@@ -14,7 +14,9 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.files.sources import is_data_file
+from nemo_aligner.data.nlp.columns import parsed
 from nemo_aligner.data.nlp.held_out import content_of
+from nemo_aligner.data.nlp.prompt_forms import is_implicit_reference
 from nemo_aligner.distributed.agreement import from_first_process, world_size
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.launch.launcher import is_first_process
@@ -40,7 +42,7 @@ from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.terminal import counting
 
 _FOLDER = Path("runs/evaluation")
-_OF_READING = ("columns", "system_prompt", "encoding", "delimiter")
+_OF_READING = ("columns", "system_prompt", "chat_template_kwargs", "encoding", "delimiter")
 _OF_SAMPLING = ("max_length", "end_strings", "temperature", "use_greedy", "top_p")  # which may change the rewards
 
 
@@ -150,14 +152,21 @@ class _KeptResponses:
         self._rows = {
             content: row for row, content in reversed([*enumerate(self._contents)])
         }  # the first of equal ones
+        for prompt in self._prompts:  # a file's responses may have been sampled with other variables of the template
+            self._rows.setdefault(_content({**prompt.record, "chat_template_kwargs": None}), prompt.index)
         self._path, self._failed = path, set[int]()  # the prompts with a response on which the reward failed
         check, counts, num_null = FileCheck(path, settings.rewards.is_vote), Counter[int](), 0
+        repeated = set[int]()  # the prompts whose reference answer is one of their responses
         for row, prompt in self._matches("matching"):
             check.add(row)
+            if row.response["response"] is not None and prompt.record.get("answer") in _as_references(row):
+                repeated.add(prompt.index)
             num_null += row.response["response"] is None
             counts.update([prompt.index] if row.response["response"] is not None else [])
         if not counts:
             raise ConfigError(f"{path} has no response to any of the prompts; give those that it answers as --prompts")
+        if len(repeated) == len(counts):
+            self._remove_own_references(job, repeated)
         self._num_answered = len(counts)
         others = len(self._file) - counts.total() - num_null
         notes = f"; its {others} responses to others are left out" if others else ""
@@ -165,6 +174,20 @@ class _KeptResponses:
         say(f"{path}: {counts.total()} responses to {len(counts)} of the {len(self._prompts)} prompts{notes}")
         if others_are_sampled:
             _tell_other_sampling(path, {"max_length": settings.sampling.max_length, **settings.sampling.params})
+
+    def _remove_own_references(self, job: Job, indices: set[int]) -> None:
+        """The prompt file may hold these very responses, where a prompt's reference answer is looked for."""
+        column = job.prompts.reference_column(min(indices))
+        if not is_implicit_reference(column):
+            return
+        if any("answer" in each.signature.keys for each in job.rewards.functions.values()):
+            raise ConfigError(
+                f"{self._path}: the responses would be graded against themselves, since "
+                f"{job.prompts.place(min(indices))} has them as its reference answers ({column}); name the true "
+                "reference with --columns '{answer: NAME}'"
+            )
+        for index in indices:
+            del self._prompts[index].record["answer"]
 
     def score(self, path: Path, outputs: Outputs) -> None:
         """Write the responses with their new rewards. If a reward fails, the remaining ones are written unscored."""
@@ -204,8 +227,16 @@ class _KeptResponses:
             content, index = _content(row.record), row.fields.get("prompt_index")
             if not (isinstance(index, int) and 0 <= index < len(self._contents) and self._contents[index] == content):
                 index = self._rows.get(content)
+            if index is None:
+                index = self._rows.get(_content({**row.record, "chat_template_kwargs": None}))
             if index is not None:
                 yield row, self._prompts[index]
+
+
+def _as_references(row: Row) -> list[object]:
+    """What a prompt file has as its reference answer if it holds this row's response."""
+    text = row.response["response"]
+    return [text, parsed(text)]
 
 
 def _content(record: dict) -> str:
@@ -226,6 +257,7 @@ def _tell_other_sampling(path: Path, sampling: Mapping[str, object]) -> None:
 def _notes(settings: OfflineSettings, samples: bool) -> dict[str, object]:
     """How the responses are made."""
     form = {**asdict(settings.form), "columns": dict(settings.form.columns)}
+    form["chat_template_kwargs"] = parsed(form["chat_template_kwargs"])
     notes: dict[str, object] = {"prompts": [*settings.prompts], **{key: form[key] for key in _OF_READING if form[key]}}
     notes["reward"] = [*settings.rewards.targets]
     sources = settings.rewards.sources.values()

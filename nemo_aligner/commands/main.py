@@ -32,7 +32,7 @@ command = partial(app.command, cls=Command)
 _TAKES_SETTINGS = {"ignore_unknown_options": False, "allow_extra_args": True}
 _APPLY_TO_FILES = {
     "output_format", "keep", "min_reward", "reward", "columns", "system_prompt", "encoding", "delimiter",
-    "no_reasoning",
+    "no_reasoning", "chat_template_kwargs",
 }  # fmt: skip
 
 

@@ -13,12 +13,11 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import pandas as pd
 
 from nemo_aligner.commands.interruptions import ending_in_one_line
-from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.legacy.jobs import version_of_scores
-from nemo_aligner.legacy.scores import migrate_scores
+from nemo_aligner.legacy.scores import migrate_scores, was_own_reference
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
@@ -53,7 +52,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
         rules = JobRules.read(owner.folder, version_of_scores(saved))
         rewards, form = rules.applied_to(rewards, has_environment=False), rules.reading(form)
         file = ResponseFile(str(path), form, default_reward=1.0)
-        survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
+        survey = _Survey(file, form, FileCheck(path, rewards.is_vote), rewards.is_vote)
         given = OF_A_RUN if "step" in file.records.columns else ()
         with running_rewards(rewards, survey.records(), given) as running:
             survey.check.check_columns(running)
@@ -61,11 +60,12 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                 raise ConfigError(
                     f"{path}: every response is null; map another column with --columns '{{response: NAME}}'"
                 )
+            file.warn_of_copies()
             environment = SavedEnvironmentReward(file, running)
             for line in environment.in_words():
                 console.print(line, soft_wrap=True)
             with owner.working(rules, running.settings):
-                journal = Journal(saved, (environment.identity, file.records.fingerprint, form))
+                journal = Journal(saved, (environment.identity, file.records.fingerprint, form, *survey.reading))
                 migrate_scores(journal, file, running)
                 if next(journal.read(), None) is None and (count := journal.num_discarded()):
                     console.print(f"warning: {count:,} {DISCARDED} (a changed file does that, too)", soft_wrap=True)
@@ -82,7 +82,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                     owner.remove()
                 elif output is None:
                     rewritten = ResponseFile(str(path), form, default_reward=1.0).records.fingerprint
-                    _carry_over(journal, Journal(saved, (environment.identity, rewritten, form)))
+                    _carry_over(journal, Journal(saved, (environment.identity, rewritten, form, *survey.reading)))
     if output is not None:
         console.print(f"written    {owner.outputs.place_of(output)}", soft_wrap=True)
     if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
@@ -103,8 +103,9 @@ def _carry_over(old: Journal, new: Journal) -> None:
 class _Survey:
     """What the first pass over the file has found."""
 
-    def __init__(self, file: ResponseFile, check: FileCheck, is_vote: bool):
+    def __init__(self, file: ResponseFile, form: RecordForm, check: FileCheck, is_vote: bool):
         self._file, self.check, self._is_vote, self.num_null = file, check, is_vote, 0
+        self._form, self._had_own_references = form, False
         self._prompts: list[int | None] = []  # a hash for each row that has a response
         self._is_sampled, self._has_details, self._has_our_details = True, False, False
 
@@ -114,12 +115,18 @@ class _Survey:
             self.check.add(row)
             is_null = row.response["response"] is None
             self.num_null += is_null
-            self._prompts.append(None if is_null else int.from_bytes(text_digest(content_of(row.record))[:6], "big"))
+            self._prompts.append(None if is_null else int.from_bytes(text_digest(row.conversation)[:6], "big"))
             self._is_sampled &= record_of_line(row.fields) is not None
+            self._had_own_references = self._had_own_references or was_own_reference(row, self._form)
             self._has_details |= "details" in row.fields
             details = row.fields.get("details")
             self._has_our_details |= isinstance(details, dict) and bool(details.get(SCORING_FAILED))
             yield self._file.records.place(row.number), row.record
+
+    @property
+    def reading(self) -> list[str]:
+        """What identifies saved scores besides the reward, the file and the `repr` of its form; mostly nothing."""
+        return [*filter(None, [self._form.chat_template_kwargs]), *["other references"] * self._had_own_references]
 
     def to_retry(self, journal: Journal) -> bytes:
         """For each row with saved scores, whether the reward has failed on it, or on another row of its vote."""

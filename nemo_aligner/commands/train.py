@@ -18,21 +18,18 @@ from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.convert import nemo_to_hf
-from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import CommandFailed, ConfigError
-from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.pretrained import archive_for_run
 from nemo_aligner.log import log
-from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.resolver.resolve import Resolution, resolve
 from nemo_aligner.resolver.stored_run import StoredRun, check_same_model, inputs_of
 from nemo_aligner.resolver.train_request import TrainRequest
+from nemo_aligner.run.template_check import check_targets
 from nemo_aligner.run.training import Supervisor, run
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.storage.claim import failing, report_displaced
@@ -141,11 +138,6 @@ def _write_folder(trained: Path, settings: RunSettings, base: Path, all_stop_str
 
 
 def check_responses(request: TrainRequest, draft: Draft, model: Path) -> None:
-    """With --rollouts, raise ConfigError for a transcript that the model's chat template cannot reproduce."""
-    data = draft.settings.model.data
-    for path in request.data.trained if data.data_impl == "rollouts" else ():
-        file = RolloutFile(path, RecordForm.of(draft.values.model.data))
-        records = (file[row] for row in range(len(file)))
-        transcripts = [each for each in records if any("place" in given for given in each["rollouts"])]
-        if transcripts:
-            GivenRollouts(load_tokenizer(model), data.seq_length).check(transcripts)
+    """Raise ConfigError for an SFT target that the model's chat template cannot express."""
+    if request.data.sft_epochs or draft.settings.model.data.data_impl == "rollouts":
+        check_targets(model, request.data.trained, draft.values.model.data)

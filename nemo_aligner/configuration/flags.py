@@ -93,6 +93,11 @@ class Flags:
         None, "Data", "System prompt for chats that have none",
         commands=_SAMPLING, key="model.data.system_prompt", metavar="TEXT",
     )
+    chat_template_kwargs: str | None = flag(
+        None, "Data",
+        "Variables of the chat template, as YAML: '{enable_thinking: false}'. A row's column of that name wins",
+        commands=_ALL, key="model.data.chat_template_kwargs", metavar="YAML",
+    )
     encoding: str | None = flag(
         None, "Data", "Text encoding of the data files, such as cp1252 (default: UTF-8)",
         commands=_ALL, key="model.data.encoding", metavar="NAME",

@@ -1,4 +1,4 @@
-"""A resumed run keeps its layers, its reading of rows, what its rewards see, and whether `get_reward` is added."""
+"""A resumed run keeps its layers, its reading of rows, its SFT targets, and the rules of its rewards."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -9,7 +9,7 @@ from omegaconf import DictConfig
 from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.configuration.run_settings import ADD_REWARD
 from nemo_aligner.environments.settings import EnvironmentSettings
-from nemo_aligner.legacy.run_settings import LEGACY_READING, has_legacy_reading, reward_rules_of
+from nemo_aligner.legacy.run_settings import legacy_switches, reward_rules_of
 from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.settings import value_at
 
@@ -23,8 +23,7 @@ def resumed_rules(cfg: DictConfig, stored: Mapping[str, Any], checkpoint: Path) 
         if reward and reward.get("target") and reward.get("sees", "auto") == "auto":
             is_same = stored.get(f"{key}.target") == reward.target or of_release.sees_any_reward
             rules[f"{key}.sees"] = stored.get(f"{key}.sees", of_release.sees) if is_same else "auto"
-    if value_at(cfg, LEGACY_READING) is None and has_legacy_reading(stored):
-        rules[LEGACY_READING] = True
+    rules |= {key: True for key in legacy_switches(stored) if value_at(cfg, key) is None}
     environment = EnvironmentSettings.view(rs.get("environment"))
     has_usual_weight = environment.reward_weight == 1 or of_release.adds_at_any_weight
     if environment.target and environment.add_reward is None and has_usual_weight:

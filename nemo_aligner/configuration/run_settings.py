@@ -11,7 +11,7 @@ from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned, run_folder_setting
-from nemo_aligner.legacy.run_settings import LEGACY_READING, unknown_settings, with_implicit_settings
+from nemo_aligner.legacy.run_settings import LEGACY_READING, LEGACY_TARGETS, unknown_settings, with_implicit_settings
 from nemo_aligner.log import log
 from nemo_aligner.models.settings import (
     DISTRIBUTED_OPTIMIZER_KEYS,
@@ -28,7 +28,7 @@ DROPOUTS = ("hidden_dropout", "attention_dropout", "ffn_dropout")
 TRACKED_KEYS = (
     *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
     "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
-    "data.legacy_reading", "peft.peft_scheme",
+    "data.legacy_reading", "data.legacy_targets", "data.chat_template_kwargs", "peft.peft_scheme",
     *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.
@@ -75,8 +75,8 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
             plain = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
             settings.update(leaves(plain, f"model.{key}"))
     settings["model.peft.peft_scheme"] = settings["model.peft.peft_scheme"] or "none"
-    # These two are always stored, as `legacy/run_settings.py` tells earlier releases by their absence.
-    settings[LEGACY_READING] = bool(settings.get(LEGACY_READING))
+    # These are always stored, as `legacy/run_settings.py` tells earlier releases by their absence.
+    settings |= {key: bool(settings.get(key)) for key in (LEGACY_READING, LEGACY_TARGETS)}
     if settings.get(f"{_ENVIRONMENT}.target"):
         settings.setdefault(_REWARD_WEIGHT, _DEFAULTS[_REWARD_WEIGHT])
     targets = settings.get(TARGET_MODULES)
@@ -94,7 +94,7 @@ def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
 
 def is_rule(key: str) -> bool:
     """Whether a dotted key is one of the settings that a run decides itself, unless they are given."""
-    return key == LEGACY_READING or _is_reward_rule(key)
+    return key in (LEGACY_READING, LEGACY_TARGETS) or _is_reward_rule(key)
 
 
 def _is_reward_rule(key: str) -> bool:

@@ -31,7 +31,7 @@ def mapping(option: str, text: str | None) -> dict[Any, Any]:
     _check_backslashes(option, text or "")
     try:
         value = yaml.safe_load(text or "{}")
-    except yaml.YAMLError:
+    except (yaml.YAMLError, ValueError):  # the latter for an impossible date
         value = None
     if not isinstance(value, dict):
         raise ConfigError(f"{option}={text!r} is not a YAML mapping, such as '{{name: value}}'")

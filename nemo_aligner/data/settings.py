@@ -38,6 +38,9 @@ class DataSettings(OpenSection):
         None, description="dataset column mapping, such as {messages: question, answer: solution}"
     )
     system_prompt: str | None = Field(None, description="system message for chats that have none")
+    chat_template_kwargs: dict[str, Any] | None = Field(
+        None, description="variables of the chat template, such as {enable_thinking: false}; a row's own column wins"
+    )
     system_column: bool = Field(
         True, description="use a column named system or system_prompt as the system message; false: ordinary data"
     )
@@ -51,6 +54,9 @@ class DataSettings(OpenSection):
     legacy_reading: bool | None = Field(
         None,
         description="read rows as 0.6.0 did, where prompt with response was raw text; null: if a resumed run began so",
+    )
+    legacy_targets: bool | None = Field(
+        None, description="group and render SFT targets as versions up to 0.7.0 did; null: if a resumed run began so"
     )
     encoding: str | None = Field(None, description="encoding of text files that are not UTF-8, such as cp1252")
     delimiter: str | None = Field(None, description="CSV delimiter; null: auto-detect")

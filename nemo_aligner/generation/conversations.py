@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from nemo_aligner.chat.template import template_of
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import EndStrings
@@ -184,8 +185,8 @@ class ConversationStream(RolloutStream):
         messages = opening_messages(record, opening.observation)
         chat = ToolChat(self._tokenizer, messages, opening.tools, record.get("chat_template_kwargs"))
         if opening.tools or opening.replies:
-            chat.check_end_token()
-        tokens = chat.opening()
+            template_of(self._tokenizer).check_end_token()
+        tokens = chat.opening
         episode.chat = chat
         episode.state = EpisodeState(self._environments.max_turns, opening, History(messages, tokens, len(tokens)))
         if self._room(episode) <= 0:
@@ -249,27 +250,30 @@ class ConversationStream(RolloutStream):
         assert episode.row is not None
         if (messages := episode.state.add_outcome(outcome)) is None:
             self._leave(episode, episode.state.is_end)
-        elif (tokens := self._continuation(episode, messages)) is None:
+        elif (found := self._continuation(episode, messages)) is None:
             self._leave(episode, is_end=False)
         else:
+            tokens, replaces_end = found
+            if replaces_end:
+                episode.state.history = episode.state.history.without_last_token(episode.row.last_logprob)
             episode.state.resume(messages, tokens)
-            self._engine.resume(episode.row, tokens, functools.partial(self._row, episode))
+            self._engine.resume(episode.row, tokens, functools.partial(self._row, episode), replaces_end)
 
-    def _continuation(self, episode: ActiveEpisode, messages: list[dict]) -> list[int] | None:
-        """The tokens up to the model's next turn; None, with a warning, if there can be no next turn."""
+    def _continuation(self, episode: ActiveEpisode, messages: list[dict]) -> tuple[list[int], bool] | None:
+        """The result of `ToolChat.continuation`; None, with a warning, if there can be no next turn."""
         assert episode.chat is not None and episode.row is not None
         try:
-            tokens = episode.chat.continuation(episode.row.generated, messages)
+            tokens, replaces_end = episode.chat.continuation(episode.row.generated, messages)
         except ConfigError as error:
             warn_once(f"episodes end early and are not trained on: {error}")
             return None
-        if len(tokens) >= self._room(episode):
+        if len(tokens) - replaces_end >= self._room(episode):
             warn_once(
                 "episodes end where the environment's response leaves no room for another turn: shorten its responses, "
                 "or raise model.data.seq_length or model.rs.environment.max_tokens"
             )
             return None
-        return tokens
+        return tokens, replaces_end
 
     # The end
 

@@ -199,16 +199,23 @@ class Engine:
 
         self._tell(end)
 
-    def resume(self, sequence: Sequence, response: list[int], next_turn: Callable[[list[int]], Sequence]) -> None:
+    def resume(
+        self,
+        sequence: Sequence,
+        response: list[int],
+        next_turn: Callable[[list[int]], Sequence],
+        replaces_last: bool = False,
+    ) -> None:
         """Decode another turn after a sequence that has ended, which has a `continuation`, and a response to it.
 
         Args:
             next_turn: makes the new sequence from all tokens before it.
+            replaces_last: the response takes the place of the sequence's last token, which the KV cache does not hold.
         """
         prompt: Any = sequence.continuation
 
         def begin() -> None:
-            prompt.tokens = [*sequence.tokens, *response]
+            prompt.tokens = [*sequence.tokens[: -1 if replaces_last else None], *response]
             prompt.need.begin(lambda number: next_turn(prompt.tokens))
 
         self._tell(begin)

@@ -70,6 +70,12 @@ class History:
             is_well_formed=self.is_well_formed and turn.is_well_formed,
         )
 
+    def without_last_token(self, logprob: float) -> "History":
+        """Without the end token of the last turn, which has this log-probability."""
+        *earlier, (start, end) = self.turns
+        turns = [*earlier, (start, end - 1)]
+        return replace(self, tokens=self.tokens[:-1], turns=turns, logprob=self.logprob - logprob)
+
     def with_messages(self, messages: Sequence[dict], tokens: Sequence[int] = ()) -> "History":
         return replace(self, messages=[*self.messages, *messages], tokens=[*self.tokens, *tokens])
 

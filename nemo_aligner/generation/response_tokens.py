@@ -1,41 +1,35 @@
-"""The tokens of a response that exists as a text."""
+"""The tokens of a response that continues a raw text. An answer to a chat is rendered by `chat/answers.py`."""
 
 import functools
 from typing import Any
 
 from nemo_aligner.chat import harmony
+from nemo_aligner.chat.conversation import REASONING_IS_OFF
 from nemo_aligner.chat.messages import ThinkTags
 from nemo_aligner.chat.reasoning import THINK, Message
 from nemo_aligner.chat.template import has_chat_template, template_of
-from nemo_aligner.chat.tokens import as_plain_text, encode, end_tokens, model_end_ids
+from nemo_aligner.chat.tokens import as_plain_text, encode, end_tokens, model_end_ids, without_end_tokens
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.errors import ConfigError, quoted
-from nemo_aligner.log import warn_once
 
 
 def response_ids(
-    prompt: str, response: str, tokenizer: Any, is_finished: bool = True, legacy_reading: bool = False
+    prompt: str, response: str, tokenizer: Any, is_finished: bool = True, empty_block: str = ""
 ) -> list[int]:
     """Token ids of `response` as the model would have to sample it, with one end token if it `is_finished`.
 
     Args:
         prompt: the whole text before it.
-        legacy_reading: the run began before 0.7.0, and so learns no empty reasoning block.
+        empty_block: begins a response that has no reasoning; see `legacy/sft_rendering.py`.
 
     Raises:
         ConfigError: if the response has reasoning, but the prompt turns reasoning off.
     """
     ends = end_tokens(tokenizer)
-    for name in ends:
-        response = response.rstrip().removesuffix(name) if response.rstrip().endswith(name) else response
-    template = template_of(tokenizer) if has_chat_template(tokenizer) else None
-    think = THINK if template is None else template.think
-    response = _continuing(prompt, response, is_finished, think)
-    if template is not None:
-        if response.strip() and not think.split(response)[0] and not legacy_reading:
-            response = template.empty_reasoning_after(prompt) + response
-        if marks := template.unknown_marks_after(prompt):
-            warn_once(f"the chat template begins an answer with {marks!r}, which SFT does not add to your responses")
+    think = template_of(tokenizer).think if has_chat_template(tokenizer) else THINK
+    response = _continuing(prompt, without_end_tokens(response, ends), is_finished, think)
+    if response.strip() and not think.split(response)[0]:
+        response = empty_block + response
     response = as_plain_text(response, ends)
     if not (prompt[-1:].isspace() or response[:1].isspace()) and _loses_blanks(tokenizer):
         response = f" {response}"
@@ -62,10 +56,7 @@ def _continuing(prompt: str, response: str, is_finished: bool, think: ThinkTags)
             return response.lstrip().removeprefix(think.open.strip()).removeprefix(prefill[len(think.open.strip()) :])
         return think.close + response if is_finished and think.close.strip() not in response else response
     if think.inside(block):
-        raise ConfigError(
-            f"the response {quoted(response, 60)} has reasoning, but the chat template turns reasoning off; remove "
-            'the reasoning, or add the column chat_template_kwargs, such as {"enable_thinking": true}'
-        )
+        raise ConfigError(f"the response {quoted(response, 60)} has reasoning, but {REASONING_IS_OFF}")
     return answer
 
 

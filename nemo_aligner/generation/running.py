@@ -151,3 +151,4 @@ class RunningSequences:
         if (known := len(sequence.generated)) < length:
             sequence.generated += self._tokens_EL[entry, known:length].tolist()
             sequence.logprob += float(self._logprobs_EL[entry, known:length].sum(dtype=np.float64))
+            sequence.last_logprob = float(self._logprobs_EL[entry, length - 1])

@@ -51,6 +51,7 @@ class Sequence:
         number: among the prompt's sequences, on which `need` decides.
         generated, logprob: its tokens, and their log-probability under the model at temperature 1 (NaN if unknown).
             While it runs, they may lag behind `RunningSequences`.
+        last_logprob: the part of `logprob` that is its last token's.
         is_end: it ended with an end token or a stop string.
         slot, pages: its place in the batch and in the KV cache, while it runs. A page is None once it is outside the
             attention window.
@@ -66,6 +67,7 @@ class Sequence:
     need: Need | None = None
     generated: list[int] = field(default_factory=list)
     logprob: float = 0.0
+    last_logprob: float = 0.0
     is_end: bool = False
     is_finished: bool = False
     slot: int = -1

@@ -9,6 +9,7 @@ from typing import Any
 from nemo_aligner.settings import value_at
 
 SYSTEM_COLUMN, LEGACY_READING = "model.data.system_column", "model.data.legacy_reading"
+LEGACY_TARGETS = "model.data.legacy_targets"
 _ENVIRONMENT = "model.rs.environment"
 # Version 0.1.0 had these settings, but did not store them. It also stored none that was null.
 _NOT_STORED_BY_0_1 = {
@@ -36,9 +37,9 @@ def unknown_settings(stored: Mapping[str, Any]) -> set[str]:
     return {*_NOT_STORED_BY_0_1, SYSTEM_COLUMN} - stored.keys()
 
 
-def has_legacy_reading(stored: Mapping[str, Any]) -> bool:
-    """Whether the run reads its rows as before 0.7.0, which is the first version to store that."""
-    return stored.get(LEGACY_READING, True)
+def legacy_switches(stored: Mapping[str, Any]) -> list[str]:
+    """Those of `LEGACY_READING` and `LEGACY_TARGETS` that hold for a run. 0.7.0 and 0.8.0 were first to store them."""
+    return [key for key in (LEGACY_READING, LEGACY_TARGETS) if stored.get(key, True)]
 
 
 @dataclass(frozen=True)

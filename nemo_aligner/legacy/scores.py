@@ -1,9 +1,11 @@
-"""The saved work of a `score` job of version 0.4.0."""
+"""The saved work of a `score` job of an earlier version."""
 
 import hashlib
 import json
 from typing import Any
 
+from nemo_aligner.data.nlp.own_rows import record_of_line
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.legacy.reward_identity import identity_in_0_4
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.scorer import RunningRewards
@@ -11,8 +13,25 @@ from nemo_aligner.sampling.journal import DISCARDED, Journal
 from nemo_aligner.terminal import console
 
 
+def was_own_reference(row: Row, form: RecordForm) -> bool:
+    """Whether 0.7.0 may have graded the row's response against itself, so that its saved score is void.
+
+    It did so for a text under `completion`, and where `--columns` took both from one place.
+    """
+    if record_of_line(row.fields) is not None or row.response["response"] in (None, row.record.get("answer")):
+        return False
+    is_mapped = not dict(form.columns).keys().isdisjoint(("response", "completion", "answer"))
+    if not (is_mapped or "completion" in row.fields):
+        return False
+    fields = form.mapped(row.fields)
+    if row.response["response"] == fields.get("answer", row.fields.get("answer")):
+        return True
+    is_raw_text = "text" in row.record and "prompt" in fields
+    return row.response["response"] == fields.get("completion") and fields.get("answer") is None and not is_raw_text
+
+
 def migrate_scores(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> None:
-    """Rewrite it as a journal. It was a hash of the reward and the rows, and then one line of scores per row."""
+    """Rewrite that of 0.4.0 as a journal. It was a hash of the reward and the rows, then a line of scores per row."""
     if not journal.path.exists():
         return
     with open(journal.path, encoding="utf-8") as saved:

@@ -82,7 +82,9 @@ def longest_prompt(files: Sequence[PromptFile | RolloutFile], model: str, limit:
 def longest_with_answer(files: Sequence[PromptFile], model: str, limit: int) -> int | None:
     """The same for prompts with the answers that `--sft-epochs` trains on."""
     answered = (
-        {**record, "rollouts": [{"response": file.answer(row)}]} for file in files for row, record in _records(file)
+        {**record, "rollouts": [{"response": "", "messages": [file.answer(row)]}]}
+        for file in files
+        for row, record in _records(file)
     )
     return _most_tokens(answered, model, limit)
 

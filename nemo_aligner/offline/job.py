@@ -5,6 +5,7 @@ import shutil
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -158,7 +159,8 @@ class Job(contextlib.ExitStack):
             show_only_notes()
             for model in self._local_models:
                 self._layouts[model] = self._layout(model)
-                check_chat_template(config_and_tokenizer(model), ((x.place(0), x[0]) for x in self.prompts.files))
+                records = chain.from_iterable(file.to_render() for file in self.prompts.files)
+                check_chat_template(config_and_tokenizer(model), records, self.settings.form)
 
     def _layout(self, model: str) -> tuple[int, int]:
         """Its tensor- and pipeline-parallel size, beside the rewards of this process."""
@@ -186,7 +188,8 @@ class Job(contextlib.ExitStack):
 
     def _sampled_with(self, model: str) -> dict[str, object]:
         settings, tools, form = self.settings, self.tools, asdict(self.settings.form)
-        del form["legacy_reading"], form["keeps_originals"]  # no flag sets them
+        del form["legacy_reading"], form["legacy_targets"], form["keeps_originals"]  # no flag sets them
+        form["chat_template_kwargs"] = form["chat_template_kwargs"] or None  # as in jobs that did not store it
         return {
             "prompt file": [file.fingerprint for file in self.prompts.files],
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),

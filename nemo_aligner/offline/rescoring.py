@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.failures import mark_failed_scoring
 from nemo_aligner.offline.scored_file import Row
@@ -120,4 +119,4 @@ def _batches(
 
 
 def _group_of(row: Row) -> tuple:
-    return row.fields.get("step"), content_of(row.record)
+    return row.fields.get("step"), row.conversation

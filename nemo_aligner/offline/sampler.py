@@ -9,6 +9,7 @@ from megatron.core import parallel_state
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.distributed.agreement import from_first_process, world_size
 from nemo_aligner.distributed.termination import TerminationWatch
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.selecting import first_wanted, num_wanted, without_surplus
 from nemo_aligner.offline.settings import DatasetSettings
@@ -100,12 +101,18 @@ class Sampler:
         """A chunk after the last one is empty: its replica only waits for the others."""
         records = self._prompts.read(self._rows(chunk))
         store = ChunkStore(self.work, chunk, not records, source.parse)
-        found = {index: source.prompt(index, record) for index, record in records.items()}
+        found = {index: self._prompt(source, index, record) for index, record in records.items()}
         reasons = {index: reason for index, reason in found.items() if not isinstance(reason, Prompt)}
         store.save([Rollout.of_text(Prompt(NO_TOKENS, index), Completion.failed(reasons[index])) for index in reasons])
         prompts = [prompt for prompt in found.values() if isinstance(prompt, Prompt)]
         size = max(1, _RESPONSES_PER_REWARD_CALL // self._per_prompt)
         phase.run([prompts[first : first + size] for first in range(0, len(prompts), size)], self._budget, store)
+
+    def _prompt(self, source: RolloutSource, index: int, record: dict) -> Prompt | str:
+        try:
+            return source.prompt(index, record)
+        except ConfigError as error:
+            raise ConfigError(f"{self._prompts.place(index)}: {error}") from None
 
     @property
     def _budget(self) -> Budget:

@@ -4,6 +4,7 @@ import contextlib
 import sqlite3
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import groupby
 from operator import itemgetter
 from typing import Any
@@ -12,12 +13,15 @@ from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.log_lines import with_whole_record
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.data.nlp.rollout_file import read_response
+from nemo_aligner.data.nlp.rollout_file import context_of, read_response
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import warn_once
 from nemo_aligner.offline.writing import text_digest
 from nemo_aligner.rollout import NO_TOKENS, PART_PREFIX, Prompt, Rollout
 from nemo_aligner.sampling.rollout_lines import from_line
 from nemo_aligner.terminal import counting
+
+_FEWEST_COPIES = 10  # rows; fewer may well all be correct
 
 
 @dataclass(frozen=True)
@@ -40,6 +44,11 @@ class Row:
         """The text that the model read, if the file has it; otherwise the chat's last message."""
         text = self.fields["prompt"] if isinstance(self.fields.get("prompt"), str) else self.record.get("text")
         return text or (self.record["messages"][-1]["content"] if "messages" in self.record else "")
+
+    @property
+    def conversation(self) -> str:
+        """Equal for rows whose responses are alternatives to each other."""
+        return content_of(self.record) + "".join(map(repr, context_of(self.response, has_reward=True)))
 
     def rollout(self, prompt: Prompt | None = None, number: int = 0) -> Rollout:
         """By default, the only rollout of a prompt whose index is the row's number."""
@@ -74,21 +83,42 @@ class ResponseFile:
         """The rollouts of each prompt, in the order of the prompts' first rows. The index spills to disk."""
         with contextlib.closing(sqlite3.connect("")) as index:
             index.execute("CREATE TABLE lines (row INTEGER PRIMARY KEY, prompt BLOB)")
-            prompts = (text_digest(content_of(row.record)) for row in self.rows("reading"))
+            prompts = (text_digest(row.conversation) for row in self.rows("reading"))
             index.executemany("INSERT INTO lines VALUES (?, ?)", enumerate(prompts))
             ordered = index.execute("SELECT min(row) OVER (PARTITION BY prompt) AS first, row FROM lines ORDER BY 1, 2")
             for first, same in groupby(counting(ordered, "selecting", len(self)), key=itemgetter(0)):
                 rows = enumerate(self._read([number for _, number in same]))
                 yield [row.rollout(Prompt(NO_TOKENS, first, row.record), number) for number, row in rows]
 
+    def warn_of_copies(self) -> None:
+        """Warn if the column of the reference answers, whatever its name, only repeats the responses."""
+        if len(self) >= _FEWEST_COPIES and _repeats_responses(self._read(range(len(self)))):
+            warn_once(
+                f"{self.records.source}: every response equals its reference answer; if one column is a copy of the "
+                "other, name the true reference with --columns '{answer: NAME}'"
+            )
+
+    @cached_property
+    def _has_copies(self) -> bool:
+        """One row cannot tell a copy from a correct response, but the whole file can."""
+        return _repeats_responses(self._read_with(range(len(self)), has_copies=False))
+
     def _read(self, numbers: Iterable[int]) -> Iterator[Row]:
+        return self._read_with(numbers, self._has_copies)
+
+    def _read_with(self, numbers: Iterable[int], has_copies: bool) -> Iterator[Row]:
         for number, fields in zip(numbers, self.records.read(numbers), strict=True):
             try:
                 line = dict(with_whole_record(fields, self.records, number))
-                record, response = read_response(line, self._form, default_reward=self._default_reward)
+                record, response = read_response(line, self._form, False, self._default_reward, has_copies=has_copies)
             except ValueError as error:
                 raise ConfigError(f"{self.records.place(number)}: {error}") from None
             yield Row(number, fields, record, response)
+
+
+def _repeats_responses(rows: Iterable[Row]) -> bool:
+    answered = (row for row in rows if row.response["response"] is not None)
+    return all(row.record.get("answer") == row.response["response"] for row in answered)
 
 
 def _is_reward(value: object) -> bool:

@@ -5,6 +5,7 @@ Each function yields choices, and may read the draft again after each: by then i
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import chain
 
 import numpy as np
@@ -266,7 +267,8 @@ def _by_split(trained: Sequence[str], validation: Sequence[str]) -> dict[str, li
 
 def _warn_of_trained_prompts(data: Data, draft: Draft) -> None:
     """A score on prompts that are trained on says little of others."""
-    form, kind = _form(draft), RolloutFile if _has_responses(draft) else PromptFile
+    form = replace(_form(draft), chat_template_kwargs="")  # as `digests_of` reads a file of prompts
+    kind = RolloutFile if _has_responses(draft) else PromptFile
     files = [kind(path, form) for path in data.trained], [PromptFile(path, form) for path in data.validation]
     trained, measured = (np.concatenate([digests_of(file, 0, form.system_prompt) for file in of]) for of in files)
     count = int(np.isin(measured, trained).sum())

@@ -29,6 +29,7 @@ def form_of(flags: Flags) -> RecordForm:
     data: Any = {"system_prompt": flags.system_prompt, "encoding": flags.encoding, "delimiter": flags.delimiter}
     data["allow_empty_prompts"] = flags.environment is not None  # its reset may give the task
     data["columns"] = mapping("--columns", flags.columns)
+    data["chat_template_kwargs"] = mapping("--chat-template-kwargs", flags.chat_template_kwargs)
     return RecordForm.of(data)
 
 

@@ -3,6 +3,7 @@
 Imports neither torch nor NeMo.
 """
 
+import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,7 +17,6 @@ from nemo_aligner.configuration.command_line import configuration, read_config_f
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_STEPS, Flags, spelled
 from nemo_aligner.configuration.typed_text import with_escapes_read
-from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import protected
@@ -27,6 +27,7 @@ from nemo_aligner.resolver.config_file import (
     replaced_keys,
     warn_of_reset_updates,
 )
+from nemo_aligner.resolver.offline_request import form_of
 from nemo_aligner.resolver.other_names import pointer
 from nemo_aligner.resolver.reward_flags import (
     check_environment_weight,
@@ -191,9 +192,11 @@ def _apply_file(draft: Draft, of_file: dict, flags: Flags, typed: Sequence[str])
 
 def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
     """Each given flag with a key that it sets, and the value."""
+    form = form_of(flags)  # checks the YAML, which may have values that a config cannot hold
+    of_yaml = {"chat_template_kwargs": json.loads(form.chat_template_kwargs or "null")}
     for name, flag in DECLARED.items():
         if flag.key is not None and name in flags.given:
-            yield name, flag.key, getattr(flags, name)
+            yield name, flag.key, of_yaml.get(name, getattr(flags, name))
     if "n" in flags.given:
         if flags.keep is not None and flags.n < flags.keep and not flags.rollouts:
             raise ConfigError(f"--keep {flags.keep} needs at least as many samples per prompt, not -n {flags.n}")
@@ -213,7 +216,7 @@ def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
     if flags.end:
         yield "end", "model.rs.sampling_params.end_strings", list(map(with_escapes_read, flags.end))
     if flags.columns is not None:
-        yield "columns", "model.data.columns", mapping("--columns", flags.columns) or None
+        yield "columns", "model.data.columns", dict(form.columns) or None
     if flags.lora or flags.lora_rank:
         yield "lora" if flags.lora else "lora_rank", "model.peft.peft_scheme", "lora"
     if flags.wandb is not None:

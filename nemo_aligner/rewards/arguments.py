@@ -189,6 +189,11 @@ class RewardFunction:
         }
 
     @property
+    def keys(self) -> list[str]:
+        """The columns of a record that its parameters name."""
+        return self._keys
+
+    @property
     def view(self) -> Sees:
         """What `responses` are: "answer", "full" or "as_sent". Known once `note_optional_keys` has seen the prompts."""
         return self._view(self._sees, self._has_reasoning_column)

@@ -18,6 +18,7 @@ from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.configuration.config import RunConfig
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.data.nlp.data_files import data_in_words
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
@@ -173,6 +174,8 @@ def tell_end(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: P
         note(f"next       {_how_to_export(settings, trainer, log_dir, log_dir if is_best else archive)}")
     if settings.model.data.system_prompt:
         note("           The model was trained with a system prompt; use the same one for inference")
+    if kwargs := RecordForm.of(trainer.model.cfg.data).chat_template_kwargs:
+        note(f"           For inference, give the chat template the same variables: {kwargs}")
 
 
 def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, model: Path) -> str:

@@ -1,29 +1,99 @@
-"""Refuses chats for a model without a chat template, before its weights are loaded."""
+"""Tries a run's or a job's rows with the model's chat template, before its weights are loaded."""
 
-from collections.abc import Iterable
+import contextlib
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
+from typing import Any
 
-from nemo_aligner.chat.template import has_chat_template
+from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.chat.template import has_chat_template, template_of
+from nemo_aligner.data.nlp.chat_shapes import ChatShapes
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import with_text
+from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import named
+from nemo_aligner.generation.given_responses import GivenRollouts
+from nemo_aligner.generation.targets import Targets
+from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from nemo_aligner.rollout import NO_TOKENS, Prompt
+from nemo_aligner.terminal import counting
 
 
-def check_chat_template(model: str | Path, records: Iterable[tuple[str, dict]]) -> None:
-    """Raise ConfigError, with the place, if one of these records is a chat and the model has no template.
+def check_chat_template(model: str | Path, records: Iterable[tuple[str, dict]], form: RecordForm) -> None:
+    """Raise ConfigError, with the place, for a chat that the model's template refuses, or if there is no template.
 
     Args:
         model: an archive or a Hugging Face folder. If its tokenizer cannot be read on its own, nothing is checked.
+        records: from `PromptFile.to_render`.
     """
-    first = next(((place, record) for place, record in records if "messages" in record), None)
-    if first is None:
+    records = iter(records)
+    if (first := next(records, None)) is not None and (tokenizer := _tokenizer_of(model, form)) is not None:
+        for place, record in chain([first], records):
+            _prompt(place, record, tokenizer, form)
+
+
+def check_targets(model: str | Path, paths: Sequence[str], data: Any) -> None:
+    """The same for what SFT learns from these files: their responses, or else the answers beside their prompts.
+
+    Args:
+        data: the section `model.data`.
+    """
+    form = RecordForm.of(data)
+    if (tokenizer := _tokenizer_of(model, form)) is None:
         return
+    targets = Targets.of_run(data, tokenizer)
+    for path in paths:
+        if data.data_impl == "rollouts":
+            _check_responses(RolloutFile(path, form), GivenRollouts(targets, data.seq_length), form)
+            continue
+        file = PromptFile(path, form)
+        for row in file.check_answers():
+            prompt, answer = _prompt(file.place(row), file[row], tokenizer, form), file.answer(row)
+            with _naming(file.place(row)):
+                targets.of_answer(prompt, answer)
+
+
+def _check_responses(file: RolloutFile, given: GivenRollouts, form: RecordForm) -> None:
+    """Every transcript is tried, since its calls and its reasoning must parse back."""
+    shapes, transcripts = ChatShapes(), set()
+    for row in range(len(file)):
+        responses = file[row]["rollouts"]
+        answers = (Message.parse({"role": "assistant", "content": each["response"]}) for each in responses)
+        shapes.add(row, file[row], any(answer.has_reasoning for answer in answers))
+        if any(each.keys() & {"messages", "reasoning_content"} for each in responses):
+            transcripts.add(row)
+    rows = sorted({*shapes.rows, *transcripts})
+    for row in counting(rows, "checking the responses with the chat template", len(rows)):
+        prompt = _prompt(file.place(row), file[row], given.tokenizer, form)
+        for number in range(len(prompt.record["rollouts"])):
+            given.rollout(prompt, number)
+
+
+def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
+    """None if it cannot be read on its own. Warns of variables that its template does not read."""
     try:
         tokenizer = load_tokenizer(model)
     except ConfigError:
-        return
-    if not has_chat_template(tokenizer):
-        try:
-            with_text(first[1], tokenizer)
-        except ConfigError as error:
-            raise ConfigError(f"{first[0]}: {error}") from None
+        return None
+    for name in json.loads(form.chat_template_kwargs or "{}") if has_chat_template(tokenizer) else ():
+        if not template_of(tokenizer).reads(name):
+            warn_once(f"{named('model.data.chat_template_kwargs')}: the model's chat template does not use {name}")
+    return tokenizer
+
+
+def _prompt(place: str, record: dict, tokenizer: Any, form: RecordForm) -> Prompt:
+    with _naming(place):
+        return Prompt(NO_TOKENS, record=with_text(record, tokenizer, form.legacy_reading))
+
+
+@contextlib.contextmanager
+def _naming(place: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{place}: {error}") from None

@@ -29,8 +29,9 @@ from nemo_aligner.data.nlp.builders import (
     collate_with_pad_to_max_batch,
     identity_collate,
 )
-from nemo_aligner.data.nlp.data_files import first_scored_records
+from nemo_aligner.data.nlp.data_files import first_scored_records, prompts_to_render
 from nemo_aligner.data.nlp.held_out import KeptPrompts
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import with_text
 from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
@@ -144,7 +145,7 @@ def check_user_code(config: RunConfig, user_code: UserCode, model: str | None = 
     """
     records, scoring = list(first_scored_records(config.values.model.data, NUM_CHECKED_RECORDS)), config.scoring
     model = model or config.settings.pretrained_checkpoint.restore_from_path
-    check_chat_template(model, records)
+    check_chat_template(model, prompts_to_render(config.values.model.data), RecordForm.of(config.values.model.data))
     functions = user_code.try_out(scoring, records, lambda *given: _tokenized(load_tokenizer(model), *given))
     check_references(functions, chain(records, used_prompts(config)), len(user_code.reward_sources(scoring)))
     warn_of_hidden_keys(functions, records)

@@ -21,6 +21,7 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.targets import Targets
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Prompt, Rollout
@@ -92,7 +93,7 @@ def trained_text(tokenizer, row, folder):
     path = folder / f"{len([*folder.iterdir()])}.jsonl"
     path.write_text(json.dumps(row) + "\n")
     prompt = prompt_of(tokenizer, RolloutFile(str(path), RecordForm())[0])
-    (rollout,) = GivenRollouts(tokenizer, 4096).begin_rollouts([[prompt]], {prompt: Need(1, 1)}).step()
+    (rollout,) = GivenRollouts(Targets(tokenizer), 4096).begin_rollouts([[prompt]], {prompt: Need(1, 1)}).step()
     assert rollout.is_fit
     return tokenizer.decode(rollout.response.tolist())
 

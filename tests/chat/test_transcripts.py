@@ -12,6 +12,7 @@ from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.targets import Targets
 from nemo_aligner.rollout import Prompt
 from tests.support.templates import END, TEMPLATES, ByteTokenizer
 
@@ -96,8 +97,7 @@ def path(tmp_path):
 def rollouts(path):
     def read(*lines, **form):
         path.write_text("".join(json.dumps(line) + "\n" for line in lines))
-        records, given = list(RolloutFile(str(path), RecordForm(**form))), GivenRollouts(TOKENIZER, 10_000)
-        given.check(records)
+        records, given = list(RolloutFile(str(path), RecordForm(**form))), GivenRollouts(Targets(TOKENIZER), 10_000)
         prompts = [
             Prompt(torch.tensor([1]), record={**each, "text": text_of_record(each, TOKENIZER)}) for each in records
         ]

@@ -50,6 +50,7 @@ def test_settings_that_decide_are_taken_and_plain():
         "model.rs.rewards.liked.weight": 0.5,
         "model.data.data_prefix.train": ["a.jsonl"],
         "model.data.legacy_reading": False,
+        "model.data.legacy_targets": False,
         "model.optim.name": "adamw",
         "model.optim.lr": 1e-3,
         "model.optim.betas": [0.9, 0.98],

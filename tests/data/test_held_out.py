@@ -109,6 +109,15 @@ def test_held_out_prompts_have_the_system_prompt_and_take_a_new_one(write, tmp_p
     ]
 
 
+def test_the_variables_of_the_chat_template_do_not_change_what_is_held_out(write, tmp_path, log_lines):
+    run = Run(tmp_path / "held_out", SAMPLE)
+    expected = Run(tmp_path / "without", SAMPLE).start(write(SUBJECTS))
+    for value in (True, False):
+        run.data.chat_template_kwargs = {"enable_thinking": value}
+        file = write(SUBJECTS, chat_template_kwargs=RecordForm.of(run.data).chat_template_kwargs)
+        assert run.start(file) == expected and not log_lines
+
+
 def test_changed_files_of_an_earlier_version_are_said_if_their_split_is_unknown(write, tmp_path, caplog):
     files, data = [write(SUBJECTS), write(SUBJECTS[:50], "b.jsonl")], OmegaConf.create({"splits_string": "80,20,0"})
     splits = split_files(files, data, data.splits_string, 1)

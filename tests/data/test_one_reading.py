@@ -349,7 +349,7 @@ def test_each_line_of_a_log_has_the_columns_that_only_its_first_has(path):
     expected = ["g0"] * 3 + ["g1"] * 3
     assert [record["gold"] for record in PromptFile(path, RecordForm())] == expected
     assert [row.record["gold"] for row in ResponseFile(path, RecordForm()).rows("reading")] == expected
-    assert PromptFile(path, RecordForm((("answer", "gold"),))).answer(5) == "g1"
+    assert PromptFile(path, RecordForm((("answer", "gold"),))).answer(5)["content"] == "g1"
 
 
 def test_a_null_chat_does_not_replace_the_prompt():

@@ -44,16 +44,17 @@ def test_log_probabilities_equal_those_of_one_pass_over_the_episode(converse, ac
 
 
 def test_between_two_answers_stands_what_the_template_writes_there(converse, actor):
-    """Behind an answer that ended with a string, the template's end token follows."""
-    gaps = []
+    """The template's end token follows a stop string, and replaces another end token, which is then not trained on."""
+    endings = set()
     for episode in converse(Echo(), needs_of(prompts())):
-        for (start, end), (next_start, _) in pairwise(episode.turns):
+        results = [each["content"] for each in episode.episode.messages if each["role"] == "tool"]
+        for ((start, end), (next_start, _)), result in zip(pairwise(episode.turns), results, strict=False):
             gap = actor.tokenizer.tokenizer.decode(episode.response[end:next_start])
-            own_end = END if int(episode.response[end - 1]) in END_IDS else ""
-            answer = f"<tool_response>\n{end - start} tokens\n</tool_response>"
-            assert own_end + gap == f"{END}user: {answer}{END}assistant: "
-            gaps.append(own_end)
-    assert {"", END} == {*gaps}
+            own_end = END if end > start and int(episode.response[end - 1]) == END_IDS[0] else ""
+            assert own_end + gap == f"{END}user: <tool_response>\n{result}\n</tool_response>{END}assistant: "
+            assert {*END_IDS[1:]}.isdisjoint(episode.response[start:end].tolist())
+            endings.add((own_end, int(result.split()[0]) - (end - start)))
+    assert {("", 0), ("", 1)} <= endings <= {(END, 0), ("", 0), ("", 1)}
 
 
 @pytest.mark.parametrize(("patience", "max_rows", "num_at_once"), [(3, 256, 1000), (40, 3, 1000), (5, 256, 2)])

@@ -11,6 +11,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.response_tokens import response_ids
+from nemo_aligner.generation.targets import Targets
 from nemo_aligner.rollout import Prompt
 from tests.support.tokenizers_like import llama_2, llama_3
 
@@ -42,8 +43,9 @@ def read(tmp_path):
         ),
     ],
 )
-def test_where_prompt_and_response_may_stand(read, line, prompt):
+def test_where_prompt_and_response_may_stand(read, line, prompt, tmp_path):
     given = {"response": "1", "reward": 1.0, "finished": True, "response_tokens": None}
+    given["place"] = f"{tmp_path / 'responses.jsonl'}, line 1"
     assert list(read(line)) == [{**prompt, "rollouts": [given]}]
 
 
@@ -118,7 +120,7 @@ def test_tokens_are_kept_if_they_have_the_text_and_made_anew_otherwise(tmp_path)
     def tokens_of(response_tokens) -> list[int]:
         given = {"response": "a good answer", "response_tokens": response_tokens, "finished": True, "reward": 1}
         prompt = Prompt(torch.tensor([5]), record={"text": "so: ", "rollouts": [given]})
-        (rollout,) = GivenRollouts(tokenizer, 99).begin_rollouts([[prompt]], {prompt: Need(1, 1)}).step()
+        (rollout,) = GivenRollouts(Targets(tokenizer), 99).begin_rollouts([[prompt]], {prompt: Need(1, 1)}).step()
         return rollout.response.tolist()
 
     assert tokens_of(ids) == ids

@@ -85,7 +85,7 @@ class Command:
         training._train, train._write_folder = _train, _write_folder
         training.create_trainer = lambda cfg, key: SimpleNamespace(tracked_settings={})
         training.join_started_processes = training.check_room = lambda argument: None
-        training.check_chat_template = lambda model, records: None
+        training.check_chat_template = lambda model, records, form: None
         if self.words[0] == "train":
             RewardSource.start = lambda source, adopted=None: SimpleNamespace(
                 signature=load_reward_function(source.target, source.kwargs),

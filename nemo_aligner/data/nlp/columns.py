@@ -38,8 +38,31 @@ def value_of(record: dict, name: str, key: str):
     raise ValueError(f"no {name!r} among the keys {names_in(record)}; correct model.data.columns.{key}")
 
 
+def mapping_advice(key: object, name: object) -> str:
+    """What is wrong with an entry of `model.data.columns` that is not two texts, and the fix."""
+    if not isinstance(key, str):
+        return f"YAML reads the key {key!r} as a {type(key).__name__}; quote it"
+    if name is None:
+        return f"{key} names no column; write one after a colon and a space, as in {{answer: label}}"
+    if key == "chat_template_kwargs" and isinstance(name, Mapping):
+        flag = f"--chat-template-kwargs '{json.dumps(name, default=str)}'"
+        return f"{key} must name a column; to give all rows the same values, pass {flag}"
+    if isinstance(name, (Mapping, list)):
+        template = "\\n\\n".join(f"{{{each}}}" for each in name) or "{question}"
+        kind = "list" if isinstance(name, list) else "mapping"
+        return f'{key} is a {kind}, not a column\'s name; a template needs quotes: {{{key}: "{template}"}}'
+    return f"YAML reads the column of {key} as {name!r}, a {type(name).__name__}; quote its name"
+
+
 def has(record: dict, name: str) -> bool:
     return find(record, name) is not MISSING
+
+
+def paths_in(record: dict, name: str) -> list[str]:
+    """The keys and paths from which `value_of` takes its value."""
+    if "{" not in name or has(record, name):
+        return [name]
+    return [field for _, field, _, _ in Formatter().parse(name) if field]
 
 
 def find(value, path: str):
@@ -121,6 +144,8 @@ def _filled_in(record: dict, template: str, key: str) -> str:
             continue
         name += f"!{conversion}" * bool(conversion) + f":{spec}" * bool(spec)  # a column may be called so
         value = value_of(record, name, key) if name else MISSING
+        if isinstance(value, (dict, list)) and key in ("response", "completion"):
+            value = json.dumps(value, ensure_ascii=False)
         if value is MISSING or isinstance(value, (dict, list)):
             what = "an empty name" if value is MISSING else f"{name!r}, which is a {type(value).__name__}"
             raise ValueError(

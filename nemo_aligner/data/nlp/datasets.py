@@ -101,7 +101,15 @@ class RLHFDataset(Dataset):
 
     def answer(self, index: int) -> str:
         """The text that a `PromptFile` has as the answer to that prompt."""
+        return self.answer_message(index)["content"]
+
+    def answer_message(self, index: int) -> dict:
+        """That answer as an assistant message, with its reasoning."""
         return self.data.answer(self.documents[self._row_of(index)])
+
+    def place(self, index: int) -> str:
+        """The file and the line of that prompt, for messages."""
+        return self.data.place(self.documents[self._row_of(index)])
 
     def _row_of(self, index: int) -> int:
         row = _wrap(index, len(self))
@@ -152,10 +160,17 @@ class RLHFDataset(Dataset):
             if len(self._kept) >= NUM_KEPT:
                 self._kept.clear()
             content = self.data[self.documents[row]]
-            is_record = isinstance(content, dict)
-            text = with_text(content, self.tokenizer, self._legacy_reading)["text"] if is_record else None
+            text = self._text(content, row) if isinstance(content, dict) else None
             self._kept[row] = (text, content.tolist() if text is None else self.encode(text)[0])
         return self._kept[row]
+
+    def _text(self, record: dict, row: int) -> str:
+        try:
+            return with_text(record, self.tokenizer, self._legacy_reading)["text"]
+        except ConfigError as error:
+            has_places = hasattr(self.data, "place")  # a script may pass a list
+            place = self.data.place(self.documents[row]) if has_places else f"{self.name}, prompt {row}"
+            raise ConfigError(f"{place}: {error}") from None
 
     def _is_admissible(self, ids: Sequence[int]) -> bool:
         return 1 <= len(ids) <= self.max_prompt_length
@@ -215,12 +230,23 @@ class BlendedDataset(Dataset):
         return item | {"prompt_index": row, "is_padding": isinstance(index, PaddingRow)}
 
     def record(self, index: int) -> dict:
-        row = _wrap(index, len(self))
-        return self.datasets[int(self._component[row])].record(self._row[row])
+        dataset, row = self._source_of(index)
+        return dataset.record(row)
 
     def answer(self, index: int) -> str:
+        return self.answer_message(index)["content"]
+
+    def answer_message(self, index: int) -> dict:
+        dataset, row = self._source_of(index)
+        return dataset.answer_message(row)
+
+    def place(self, index: int) -> str:
+        dataset, row = self._source_of(index)
+        return dataset.place(row)
+
+    def _source_of(self, index: int) -> tuple[RLHFDataset, int]:
         row = _wrap(index, len(self))
-        return self.datasets[int(self._component[row])].answer(self._row[row])
+        return self.datasets[int(self._component[row])], self._row[row]
 
     def split_by_file(self, indices: np.ndarray) -> list[tuple[RLHFDataset, np.ndarray]]:
         """Each dataset, with its own indices of those of these items that it has."""

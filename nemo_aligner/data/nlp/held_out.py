@@ -148,8 +148,9 @@ class KeptPrompts:
             self._write(held_out, prompt)
             return chosen
         kept = [[self._kept(_name(split, number), form) for split in _SPLITS[1:]] for number in range(len(files))]
-        before = [_digests(file, 0, prompt).tolist() for of_file in kept for file in of_file]
-        now = [_digests(file.read(rows), 0, prompt).tolist() for of_file in chosen for file, rows in of_file[1:]]
+        before = [_digests(_as_in_file(file), 0, prompt).tolist() for of_file in kept for file in of_file]
+        records = (_as_in_file(file).read(rows) for of_file in chosen for file, rows in of_file[1:])
+        now = [_digests(each, 0, prompt).tolist() for each in records]
         if before == now:
             return chosen
         log.warning(
@@ -197,7 +198,7 @@ class KeptPrompts:
         for key, (name, number) in held_out.items():
             kept = self._kept(key, form)
             whole[name][number] = kept, np.arange(len(kept))
-            digests.append(_digests(kept, 0, prompt))
+            digests.append(_digests(_as_in_file(kept), 0, prompt))
         whole["train"] = [
             (file, np.flatnonzero(~np.isin(digests_of(file, 0, prompt), np.concatenate(digests))))
             for file in files["train"]
@@ -221,7 +222,7 @@ class KeptPrompts:
                 continue
             # half a surrogate pair becomes its escape sequence in JSON
             with open(partial / name, "w", encoding="utf-8", errors="backslashreplace") as written:
-                for record in file.read(rows):
+                for record in _as_in_file(file).read(rows):
                     written.write(json.dumps(record, ensure_ascii=False) + "\n")
         (partial / _SYSTEM_PROMPT).write_text(json.dumps(system_prompt))
         if versions is not None:
@@ -236,8 +237,13 @@ class KeptPrompts:
             replaced_system_prompt=before,
             legacy_reading=of_run.legacy_reading,
             keeps_originals=True,
+            chat_template_kwargs=of_run.chat_template_kwargs,
         )
         return PromptFile(str(path), form) if path.exists() else []
+
+
+def _as_in_file(file: Sequence[dict]) -> Sequence[dict]:
+    return file.without_default_kwargs() if isinstance(file, PromptFile) else file
 
 
 def _name(split: str, number: int) -> str:

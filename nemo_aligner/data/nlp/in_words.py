@@ -3,13 +3,13 @@
 from collections import Counter
 from itertools import islice
 
+from nemo_aligner.chat.messages import is_trained
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import as_chat
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_forms import Reading
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm, read
-from nemo_aligner.data.nlp.rollout_file import RolloutFile
-from nemo_aligner.data.nlp.transcripts import is_trained
+from nemo_aligner.data.nlp.rollout_file import RolloutFile, has_rewards
 from nemo_aligner.errors import quoted
 
 _NUM_READ = 100
@@ -34,8 +34,7 @@ def responses_in_words(path: str, form: RecordForm, with_example: bool = True) -
     first = file[0]
     given = first["rollouts"][0]
     reward = "no reward" if given["reward"] is None else f"reward {given['reward']:g}"
-    names = {*map(str.lower, RecordFile(path, form.encoding, form.delimiter).columns), *dict(form.columns)}
-    if not names & {"reward", "score"}:
+    if not has_rewards(RecordFile(path, form.encoding, form.delimiter), form):
         reward += " for all lines, as there is no reward column"
     elif not with_example:
         reward = "with the file's rewards"

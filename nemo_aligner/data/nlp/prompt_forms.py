@@ -3,11 +3,13 @@
 import functools
 import json
 import re
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_chat_in_json, is_valid_chat
 from nemo_aligner.data.nlp.choices import options_of, right_option, with_options
 from nemo_aligner.data.nlp.columns import MISSING, find, longest_text, names_in, parsed
+from nemo_aligner.data.nlp.structured_values import is_data
 
 CHATS = ("prompt", "messages", "conversations", "conversation", "chat", "dialogue", "chosen")
 _QUESTIONS = (
@@ -23,6 +25,7 @@ _ANSWERS = (
 )  # fmt: skip
 RESPONSES = ("response", "completion", "output")
 _SOLUTIONS = ("solution", "generated_solution", "canonical_solution", "target", "targets", "chosen")
+REFERENCE_COLUMNS = _ANSWERS + _SOLUTIONS
 # What a text of a whole chat has before the answer, and behind it.
 _ANSWER_BEGINS = re.compile(r"(?:response|assistant|answer|output|model|solution|gpt|\[/INST|\ba)\W*$", re.IGNORECASE)
 _TURN_OF_MODEL = re.compile(
@@ -34,7 +37,7 @@ _ENDS_A_TURN = re.compile(r"</s>|<\|(?:im_end|eot_id|end|endoftext|end_of_text)\
 _CONTROL_TOKEN = r"<[|\uff5c][^|\uff5c<>\s]+[|\uff5c]>|\[\|\w+\|\]|\[INST\]|<start_of_turn>"
 _HEADER = rf"(?:{_CONTROL_TOKEN})(?:assistant|model)\b|[|\uff5c](?:[Aa]ssistant|CHATBOT_TOKEN)[|\uff5c]|\[/INST\](?!\S)"
 _RENDERED = re.compile(rf"\s*(?:<s>|<bos>|<BOS_TOKEN>|\[gMASK\]<sop>)?\s*({_CONTROL_TOKEN}).*?(?:{_HEADER})", re.DOTALL)
-_LAST_MESSAGE, _END_OF_TEXT = "the last message", 'the end of "text"'
+LAST_MESSAGE, END_OF_TEXT = "the last message", 'the end of "text"'
 _TEXT_ENDS = re.compile(r"(?:\s|</s>|<\|[^|<>]*\|>|<end_of_turn>|<eos>)*$")
 
 
@@ -55,7 +58,7 @@ class Reading:
         answer: the right one; `MISSING` if there is none.
         answer_column: where that stands.
         response: what answers the prompt: the chat's last message, or the text under one of `RESPONSES`.
-        ends_in_call: that last message calls a tool.
+        last_messages: the assistant's messages with which the chat ends.
     """
 
     prompt: str | list[dict]
@@ -63,12 +66,7 @@ class Reading:
     answer: object = MISSING
     answer_column: str = ""
     response: object = MISSING
-    ends_in_call: bool = False
-
-    @property
-    def answer_is_response(self) -> bool:
-        """Whether the row has no column with a reference answer that takes precedence over its response."""
-        return self.answer_column.lower() in (*RESPONSES, _LAST_MESSAGE, _END_OF_TEXT)
+    last_messages: Sequence[dict] = ()
 
 
 def read_form(record: dict) -> Reading:
@@ -172,14 +170,13 @@ def _of_chat(known: dict, key: str) -> Reading:
             "the chat ends with the assistant's answer; remove that message, or use it as the reference answer "
             "with model.data.columns={messages: prompt}"
         )
-    ends_in_call = "tool_calls" in messages[-1]
-    messages, last = _without_answer(messages)
+    prompt, last = _without_answer(messages)
     answer, column = _first(known, _ANSWERS)
     if answer is MISSING and last is not MISSING:
-        answer, column = last, _LAST_MESSAGE
+        answer, column = last, LAST_MESSAGE
     if answer is MISSING:
         answer, column = _first({**known, key: None}, RESPONSES + _SOLUTIONS)
-    return Reading(messages, (key,), answer, column, last, ends_in_call)
+    return Reading(prompt, (key,), answer, column, last, messages[len(prompt) :])
 
 
 def _without_answer(messages: list[dict]) -> tuple[list[dict], object]:
@@ -233,23 +230,31 @@ def _spelt(keys: tuple[str, ...], names: tuple[str, ...]) -> list[tuple[str, str
 
 
 def _first(known: dict, names: tuple[str, ...]) -> tuple[object, str]:
+    return next(_each(known, names), (MISSING, ""))
+
+
+def _each(known: dict, names: tuple[str, ...]) -> Iterator[tuple[object, str]]:
     for name, column in _spelt(tuple(known), names):
         value = find(known, column)
         is_rejected = name == "completion" and known.get("label") is False
         if value is not MISSING and value is not None and not is_rejected:
-            is_message = name in RESPONSES + _SOLUTIONS and is_valid_chat(value)
-            return as_chat(value)[-1]["content"] if is_message else value, column
-    return MISSING, ""
+            is_message = name in RESPONSES + _SOLUTIONS and not is_data(value) and is_valid_chat(value)
+            yield as_chat(value)[-1]["content"] if is_message else value, column
 
 
-def whole_answer(record: dict) -> object:
-    """A response or a solution that stands beside the prompt; `MISSING` if there is none."""
-    return _first({key: value for key, value in record.items() if value is not None}, RESPONSES + _SOLUTIONS)[0]
+def whole_answer(record: dict) -> tuple[object, str]:
+    """A response or a solution that stands beside the prompt, and its column; `MISSING` if there is none."""
+    return _first({key: value for key, value in record.items() if value is not None}, RESPONSES + _SOLUTIONS)
 
 
-def answer_beside_response(record: dict) -> object:
-    """A reference answer or a solution, which a response can be graded against; `MISSING` if there is none."""
-    return _first({**record, chat_column(record) or "": None}, _ANSWERS + _SOLUTIONS)[0]
+def references_in(record: dict) -> Iterator[tuple[object, str]]:
+    """All that a response could be graded against, each with its column, the most explicit first."""
+    return _each(record, REFERENCE_COLUMNS + RESPONSES)
+
+
+def is_implicit_reference(column: str) -> bool:
+    """Whether a `Reading.answer_column` is a place that responses have, too."""
+    return column.lower() in (*RESPONSES, "chosen", LAST_MESSAGE, END_OF_TEXT)
 
 
 def _without_end(reading: Reading) -> Reading:
@@ -264,7 +269,7 @@ def _without_end(reading: Reading) -> Reading:
         return reading
     if reading.answer_column and reading.answer_column.lower() in _ANSWERS:
         return replace(reading, prompt=prompt, response=answer.strip())
-    return Reading(prompt, reading.columns, answer.strip(), _END_OF_TEXT, answer.strip())
+    return Reading(prompt, reading.columns, answer.strip(), END_OF_TEXT, answer.strip())
 
 
 def _is_answered(text, known: dict, question: str) -> bool:

@@ -3,16 +3,15 @@
 All raise ValueError with the problem and its fix, without the place.
 """
 
-import json
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.data.nlp.chats import is_chat, without_nulls
 from nemo_aligner.data.nlp.choices import may_be_option
-from nemo_aligner.data.nlp.columns import MISSING, parsed, value_of
+from nemo_aligner.data.nlp.columns import MISSING, mapping_advice, parsed, value_of
 from nemo_aligner.data.nlp.original_columns import ORIGINAL, keeping_originals, originals_of
 from nemo_aligner.data.nlp.own_rows import EXAMPLE_MARKS, LINE_KEYS, is_example, record_of_line
 from nemo_aligner.data.nlp.prompt_forms import (
@@ -23,12 +22,12 @@ from nemo_aligner.data.nlp.prompt_forms import (
     has_prompt,
     is_prompt,
     read_form,
-    whole_answer,
     without_second_template,
 )
+from nemo_aligner.data.nlp.template_kwargs import checked_defaults, with_defaults
 from nemo_aligner.data.nlp.tool_datasets import with_standard_prompt
 from nemo_aligner.data.settings import DataSettings
-from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import warn_once
 
@@ -50,7 +49,8 @@ class RecordForm:
         system_prompt: begins chats that have no system message; `model.data.system_prompt`.
         encoding, delimiter: of the file; see `RecordFile`.
         replaced_system_prompt: one that chats have got before, which gives way to this one.
-        system_column, allow_empty_prompts, assistant_turns, legacy_reading: see `DataSettings`.
+        system_column, allow_empty_prompts, assistant_turns, legacy_reading, legacy_targets: see `DataSettings`.
+        chat_template_kwargs: the setting of that name as JSON; "" if it has no entries.
         keeps_originals: records have the key `ORIGINAL` where they need it, as in all commands.
     """
 
@@ -65,18 +65,14 @@ class RecordForm:
     # The repr identifies saved rewards, and so has only the fields of 0.6.0.
     legacy_reading: bool = field(default=False, repr=False)
     keeps_originals: bool = field(default=False, repr=False)
+    legacy_targets: bool = field(default=False, repr=False)
+    chat_template_kwargs: str = field(default="", repr=False)
 
     @classmethod
     def of(cls, data: DictConfig) -> "RecordForm":
         """That of `model.data`."""
         settings = DataSettings.view(data)
-        columns = settings.columns or {}
-        if isinstance(columns, str):
-            raise ConfigError(
-                f"model.data.columns={columns!r} is a text; without quotes around the braces it is a mapping: "
-                f"'model.data.columns={columns}'"
-            )
-        pairs = tuple((key, unprotected(name)) for key, name in columns.items())
+        pairs = _column_pairs(settings.columns)
         for key, text in (("system_prompt", settings.system_prompt), *((f"columns.{k}", x) for k, x in pairs)):
             if found := _ESCAPED_BY_MISTAKE.search(str(text)):
                 warn_once(
@@ -93,6 +89,8 @@ class RecordForm:
             assistant_turns=settings.assistant_turns,
             legacy_reading=bool(settings.legacy_reading),
             keeps_originals=True,
+            legacy_targets=bool(settings.legacy_targets),
+            chat_template_kwargs=checked_defaults(_plain(settings.chat_template_kwargs)),
         )
 
     def mapped(self, row: dict) -> dict:
@@ -112,6 +110,26 @@ class RecordForm:
         may_lack = {*record, *PROMPT_KEYS, *RESPONSE_KEYS, *(dict(self.columns) if "step" in row else ())}
         pairs = [(key, name) for key, name in self.columns if key not in may_lack or _can_map(record, key, name)]
         return _renamed(record, [pair for pair in pairs if pair != ("text", "prompt")])
+
+
+def _column_pairs(columns: object) -> tuple[tuple[str, str], ...]:
+    """The entries of `model.data.columns`. Raises ConfigError unless it maps names to texts."""
+    columns = _plain(columns) or {}
+    if isinstance(columns, str):
+        raise ConfigError(
+            f"model.data.columns={columns!r} is a text; without quotes around the braces it is a mapping: "
+            f"'model.data.columns={columns}'"
+        )
+    if not isinstance(columns, Mapping):
+        raise ConfigError(f"model.data.columns={columns!r} is not a mapping, such as {{answer: label}}")
+    for key, name in columns.items():
+        if not (isinstance(key, str) and isinstance(name, str)):
+            raise ConfigError(f"--columns (model.data.columns): {mapping_advice(key, name)}")
+    return tuple(columns.items())
+
+
+def _plain(value: object) -> object:
+    return unprotected(OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value)
 
 
 def _renamed(record: dict, columns: Sequence[tuple[str, str]]) -> dict:
@@ -207,6 +225,7 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     others |= {ORIGINAL: originals} if originals and form.keeps_originals else {}
     if isinstance(prompt, str):
         warn_of_unused_system_prompt(form.system_prompt, prompt)
+        warn_of_unused_kwargs(form.chat_template_kwargs)
         return {"text": prompt, **others}, reading
     if not prompt[-1]["content"].strip() and prompt[-1]["role"] == "user" and not form.allow_empty_prompts:
         raise ValueError("the question is empty; write it, or remove the record")
@@ -219,6 +238,8 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
         reading = replace(
             reading, columns=(*(key for key in system_keys if record.get(key) == system), *reading.columns)
         )
+    if kwargs := with_defaults(tools.get("chat_template_kwargs"), form.chat_template_kwargs):
+        tools["chat_template_kwargs"] = kwargs
     return {"messages": prompt, **others, **tools}, reading
 
 
@@ -228,31 +249,10 @@ def warn_of_unused_system_prompt(system_prompt: str | None, text: str) -> None:
         warn_once("the system prompt is not added to prompts that are raw text or in a chat template already")
 
 
-def answer_to_learn(record: dict, reading: Reading) -> str:
-    """What a model is to learn to answer to a prompt that was read: a whole answer, or else the right one.
-
-    Raises:
-        ValueError: if that is no text, with the fix.
-    """
-    if reading.ends_in_call:
-        raise ValueError("the chat ends in a tool call, which is not a text to learn; train on it with --rollouts")
-    given = reading.response, whole_answer(record), record.get("answer")
-    answer = next(each for each in given if each is not MISSING)
-    if isinstance(answer, list) and answer:  # several that are all right
-        answer = answer[0]
-    if isinstance(answer, (int, float)) and not isinstance(answer, bool):
-        answer = str(answer)
-    if isinstance(answer, dict) and reading.answer_column != "answers":  # which has places in a text, too
-        answer = json.dumps(answer, ensure_ascii=False)
-    if not isinstance(answer, str) or not answer.strip():
-        found = "" if answer is None else f", and the answer is {one_line(repr(answer), 60)}"
-        others = [key for key, value in record.items() if isinstance(value, str) and key not in reading.columns]
-        others = [key for key in others if record[key].strip()]
-        raise ValueError(
-            f'no text under "response" or "answer"{found}; put the target text there, or name its column: add an '
-            f"entry such as {{answer: {others[0] if others else '...'}}} to the mapping --columns (model.data.columns)"
-        )
-    return answer
+def warn_of_unused_kwargs(kwargs: object) -> None:
+    """For a prompt that reaches the model as raw text, with these `chat_template_kwargs`."""
+    if kwargs:
+        warn_once("chat_template_kwargs have no effect on prompts that are raw text or in a chat template already")
 
 
 def _is_prompt(key: str, value, reading: Reading) -> bool:

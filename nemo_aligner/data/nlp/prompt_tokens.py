@@ -12,7 +12,7 @@ from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.chat.tokens import encode
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_forms import opening_token
-from nemo_aligner.data.nlp.prompt_records import warn_of_unused_system_prompt
+from nemo_aligner.data.nlp.prompt_records import warn_of_unused_kwargs, warn_of_unused_system_prompt
 from nemo_aligner.device import current_device
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import warn_once
@@ -42,6 +42,7 @@ def with_text(record: dict, tokenizer: Any, legacy_reading: bool = False) -> dic
     if "messages" in record and not legacy_reading and _is_whole_prompt(record, tokenizer):
         *before, last = record["messages"]
         warn_of_unused_system_prompt(before[0]["content"] if before else None, last["content"])
+        warn_of_unused_kwargs(record.get("chat_template_kwargs"))
         return with_known_text(record, last["content"])
     token = None if "messages" in record else opening_token(record["text"])
     if token and has_chat_template(tokenizer) and not template_of(tokenizer).writes(token):

@@ -4,19 +4,23 @@ import copy
 import functools
 import json
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from itertools import islice, tee
 from pathlib import Path
 
+from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.data.files.records import RecordFile
+from nemo_aligner.data.nlp.chat_shapes import ChatShapes
 from nemo_aligner.data.nlp.log_lines import with_whole_record
+from nemo_aligner.data.nlp.prompt_forms import Reading
 from nemo_aligner.data.nlp.prompt_records import (
     TASK_INDEX,
     RecordForm,
-    answer_to_learn,
     columns_to_check,
     read,
     with_prompt,
 )
+from nemo_aligner.data.nlp.sft_answers import answer_to_learn
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
@@ -36,7 +40,7 @@ class PromptFile:
     def __init__(self, path: str, form: RecordForm = _AS_IT_IS):
         self.path, self._form = path, form
         self._records = RecordFile(path, form.encoding, form.delimiter)
-        _check(self._records, form)
+        self._rows_to_render = _check(self._records, form)
         first = islice(self._records, _NUM_COMPARED) if form.allow_empty_prompts else ()
         chats = [_prompt(record, self._records, row, form).get("messages") for row, record in enumerate(first)]
         self._has_one_prompt = len(chats) > 1 and chats[0] is not None and chats.count(chats[0]) == len(chats)
@@ -70,21 +74,21 @@ class PromptFile:
             return record
         return {TASK_INDEX: f"{Path(self.path).name}:{row}", **record}
 
-    def check_answers(self) -> None:
-        """Refuse a file of which a record has no text to learn as the answer, of those that opening checks."""
-        rows = self._records.sample()
-        for row, record in zip(rows, self._records.read(rows), strict=True):
-            self._answer(row, record)
+    def reading(self, row: int) -> Reading:
+        """What was understood of a row."""
+        return read(with_whole_record(self._records[row], self._records, row), self._form)[1]
 
-    def answer(self, row: int) -> str:
+    def check_answers(self) -> list[int]:
+        """Refuse a file of which a record has no answer to learn, of those that opening checks.
+
+        Returns:
+            The rows whose answers to try with a chat template; see `ChatShapes`.
+        """
+        return _check_answers(self._records, self._form)
+
+    def answer(self, row: int) -> dict:
         """What the model is to learn to answer there; see `answer_to_learn`."""
-        return self._answer(row, self._records[row])
-
-    def _answer(self, row: int, record: dict) -> str:
-        try:
-            return answer_to_learn(*read(with_whole_record(record, self._records, row), self._form))
-        except ValueError as error:
-            raise ConfigError(f"{self.place(row)}: {error}") from None
+        return _with_answer(self._records[row], self._records, row, self._form)[1]
 
     @property
     def fingerprint(self) -> list[list[int]]:
@@ -92,9 +96,19 @@ class PromptFile:
 
     def prompts_alone(self) -> "PromptFile":
         """The same rows with the columns that may have a part in the prompt; the others are not read."""
-        chosen = copy.copy(self)
+        chosen = self.without_default_kwargs()
         chosen._records = _of_prompts(self._records, self._form)
         return chosen
+
+    def without_default_kwargs(self) -> "PromptFile":
+        """The same rows without `model.data.chat_template_kwargs`, on which the validation set does not depend."""
+        chosen = copy.copy(self)
+        chosen._form = replace(self._form, chat_template_kwargs="")
+        return chosen
+
+    def to_render(self) -> Iterator[tuple[str, dict]]:
+        """The prompts to try with a chat template before a model loads, each with its place; see `ChatShapes`."""
+        return zip(map(self.place, self._rows_to_render), self.read(self._rows_to_render), strict=True)
 
     def place(self, row: int) -> str:
         return self._records.place(row)
@@ -108,13 +122,16 @@ def first_records(path: str, count: int, form: RecordForm) -> Iterator[tuple[str
 
 
 @functools.lru_cache(maxsize=16)  # a run opens each file twice: to check its configuration, and to read the prompts
-def _check(records: RecordFile, form: RecordForm) -> None:
-    rows, without_answer = records.sample(), []
+def _check(records: RecordFile, form: RecordForm) -> list[int]:
+    """Returns the rows that `ChatShapes` selects."""
+    rows, without_answer, shapes = records.sample(), [], ChatShapes()
     for row, record in zip(rows, _of_prompts(records, form).read(rows), strict=True):
         try:
-            answer = with_prompt(with_whole_record(record, records, row), form).get("answer")
+            prompt = with_prompt(with_whole_record(record, records, row), form)
         except ValueError:
-            answer = _prompt(records[row], records, row, form).get("answer")  # whose message has all columns
+            prompt = _prompt(records[row], records, row, form)  # whose message has all columns
+        shapes.add(row, prompt)
+        answer = prompt.get("answer")
         if answer is None or answer != answer or not str(answer).strip():  # NaN is pandas' word for a missing one
             without_answer.append(row)
     if 0 < len(without_answer) < len(rows):
@@ -122,6 +139,24 @@ def _check(records: RecordFile, form: RecordForm) -> None:
             f"{records.place(without_answer[0])}: no answer, as in {len(without_answer)} of {len(rows)} prompts; "
             "remove rows that are not questions, such as a row of totals"
         )
+    return shapes.rows
+
+
+@functools.lru_cache(maxsize=16)  # once before the slow imports, and once for the chat template
+def _check_answers(records: RecordFile, form: RecordForm) -> list[int]:
+    rows, shapes = records.sample(), ChatShapes()
+    for row, record in zip(rows, records.read(rows), strict=True):
+        prompt, answer = _with_answer(record, records, row, form)
+        shapes.add(row, prompt, Message.parse(answer).has_reasoning)
+    return shapes.rows
+
+
+def _with_answer(record: dict, records: RecordFile, row: int, form: RecordForm) -> tuple[dict, dict]:
+    try:
+        prompt, reading = read(with_whole_record(record, records, row), form)
+        return prompt, answer_to_learn(prompt, reading, form)
+    except ValueError as error:
+        raise ConfigError(f"{records.place(row)}: {error}") from None
 
 
 def _of_prompts(records: RecordFile, form: RecordForm) -> RecordFile:

@@ -3,6 +3,7 @@
 import functools
 import json
 import re
+import zlib
 from dataclasses import replace
 
 from nemo_aligner.chat.messages import tools_of
@@ -12,16 +13,22 @@ from nemo_aligner.data.nlp.columns import MISSING, has, parsed, value_of
 from nemo_aligner.data.nlp.original_columns import keeping_originals
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_forms import (
+    END_OF_TEXT,
+    LAST_MESSAGE,
     RESPONSES,
-    answer_beside_response,
+    Reading,
     answer_text,
     chat_column,
     has_reference_answer,
+    whole_answer,
 )
-from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RESPONSE_KEYS, RecordForm, answer_to_learn, read_mapped
+from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RESPONSE_KEYS, RecordForm, read_mapped
+from nemo_aligner.data.nlp.references import ResponseSource
 from nemo_aligner.data.nlp.response_columns import ends_in_null, is_finished, reasoning_in, unwrap
+from nemo_aligner.data.nlp.sft_answers import answer_to_learn, check_unambiguous
+from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message
 from nemo_aligner.data.nlp.tool_datasets import with_standard_columns
-from nemo_aligner.data.nlp.transcripts import Transcript, split_transcript
+from nemo_aligner.data.nlp.transcripts import Transcript, later_context, split_transcript
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import warn_once
 
@@ -36,12 +43,15 @@ class RolloutFile:
 
     A line of the file has a response under `response` or `completion`, as the last message of its chat, or as the
     solution or answer that a data set has beside its question. The prompt is read as in a `PromptFile`. Lines with
-    equal prompts belong together. Optional are `reward` or `score` (default 1; null: could not be judged),
+    equal prompts and the same `later_context` belong together.
+
+    Optional are `reward` or `score` (default 1; null: could not be judged),
     `finished` (default true) and `response_tokens`. `model.data.columns` may give each of them another name.
     `response_columns` has the conventions of other tools. Lines whose response is null are skipped with a warning.
 
-    A response that is more than one text, with tool calls or several turns, is a transcript: its rollout has
-    `messages` (see `Transcript.turns`), its `place` in the file, and `is_sampled` if this library has sampled it.
+    Each rollout has its `place` in the file, and with sampled tokens the `prompt_checksum` of the text before them. A
+    response that is more than one text, with tool calls or several turns, is a transcript: its rollout has `messages`
+    (see `Transcript.turns`), and `is_sampled` if this library has sampled it.
 
     Raises:
         ConfigError: one line with the file, the line and the fix.
@@ -56,10 +66,30 @@ class RolloutFile:
     def __getitem__(self, row: int) -> dict:
         return self._records[row]
 
+    def place(self, row: int) -> str:
+        """The first line with that prompt, for messages."""
+        return self._records[row]["rollouts"][0]["place"]
+
+
+def has_rewards(file: RecordFile, form: RecordForm) -> bool:
+    """Whether a file of responses has a column with their rewards."""
+    return not {*map(str.lower, file.columns), *dict(form.columns)}.isdisjoint(("reward", "score"))
+
+
+def context_of(response: dict, has_reward: bool) -> list[tuple[str, str]]:
+    """The `later_context` of a response from `read_response`. Sampled episodes all answer their prompt."""
+    return [] if response.get("is_sampled") else later_context(response.get("messages", ()), has_reward)
+
+
+def checksum_of(prompt: str) -> int:
+    """See `RolloutFile`."""
+    return zlib.crc32(prompt.encode(errors="backslashreplace"))
+
 
 @functools.lru_cache(maxsize=4)  # a run opens each file several times
 def _records(file: RecordFile, form: RecordForm) -> list[dict]:
     by_prompt: dict[str, dict] = {}
+    has_reward = has_rewards(file, form)
     num_null, has_requests = 0, functools.cache(lambda: any(_has_response_column(each, form) for each in file))
     for row, fields in enumerate(file.scan()):
         try:
@@ -72,9 +102,11 @@ def _records(file: RecordFile, form: RecordForm) -> list[dict]:
             num_null += 1
             continue
         record |= rollout.pop("opening", None) or {}  # of an episode, beside the record of its prompt
-        if rollout.keys() & {"messages", "reasoning_content"}:
-            rollout["place"] = file.place(row)
-        prompt = json.dumps([record.get(key) for key in PROMPT_KEYS], default=str)
+        rollout["place"] = file.place(row)
+        if rollout["response_tokens"] and isinstance(fields.get("prompt"), str) and record_of_line(fields) is not None:
+            rollout["prompt_checksum"] = checksum_of(fields["prompt"])
+        later = [] if form.legacy_targets else context_of(rollout, has_reward)
+        prompt = json.dumps([*map(record.get, PROMPT_KEYS), later], default=str)
         by_prompt.setdefault(prompt, {**record, "rollouts": []})["rollouts"].append(rollout)
     if not by_prompt:
         raise ConfigError(
@@ -98,6 +130,7 @@ def read_response(
     may_be_answer: bool = False,
     default_reward: float | None = 1.0,
     may_have_failed: bool = True,
+    has_copies: bool = True,
 ) -> tuple[dict, dict]:
     """The prompt's record of a line, and its response with the keys that `Completion.from_fields` takes.
 
@@ -107,6 +140,7 @@ def read_response(
         may_be_answer: without a response, the right answer is taken for one.
         default_reward: for a line without a reward column.
         may_have_failed: a line with an `error` and no response is a failed request.
+        has_copies: a column such as `output` that equals the response is a copy of it, and no reference answer.
 
     Raises:
         ValueError: with the fix, without the place.
@@ -115,8 +149,9 @@ def read_response(
     own = {key: fields[key] for key in _OF_OUR_LINES if is_sampled and fields.get(key) is not None}
     sampled_turns, line = fields.get("messages") if is_sampled else None, fields
     fields, of_response = _apart(fields, form)
-    response = of_response.get("response", of_response.get("completion"))
-    response, of_reply = (response, {}) if is_sampled else unwrap(response)
+    column = "response" if "response" in of_response else "completion"
+    response = of_response.get(column)
+    response, of_reply = (response, {}) if is_sampled else _unwrapped(response, column, form, may_be_answer)
     columns = {
         **{key.lower(): value for key, value in (line if is_sampled else fields).items()},
         **of_response,
@@ -132,6 +167,7 @@ def read_response(
         fields["text"] = fields.pop("prompt")
     if response is None and ends_in_null(fields.get(chat_column(fields) or "")):
         return read_mapped(fields, form)[0], _null_response()
+    is_in_chat = response is None
     transcript = _transcript(fields, sampled_turns or response, form.assistant_turns == "all", is_sampled)
     if transcript is not None:
         others = {key: value for key, value in fields.items() if key not in (chat_column(fields), "tools")}
@@ -141,23 +177,28 @@ def read_response(
             response = answer_text(next(each for each in reversed(transcript.turns) if each["role"] == "assistant"))
     record, reading = read_mapped(fields, form)
     is_from_row = response is None and not of_reply
-    if reading.answer_is_response and not is_sampled and (is_from_row or reading.response == response):
-        record = _without_own_response(record, fields)
-    record = record if is_sampled else {key: value for key, value in record.items() if key != "completion"}
+    if is_in_chat and not of_reply:
+        column = _source_in_row(fields, reading) if transcript is None else LAST_MESSAGE
     has_failed = bool(columns.get("error")) and not _NUMBER.fullmatch(str(columns["error"]))  # else a tolerance
     has_failed &= may_have_failed
     if is_from_row:
         response = None if reading.response is MISSING else reading.response
-        if response is None and may_be_answer and not ({"response", "completion"} & of_response.keys() or has_failed):
-            response = answer_to_learn(record, reading)
+        is_absent = response is None and not ({"response", "completion"} & of_response.keys() or has_failed)
+        if may_be_answer and (is_absent or is_data(response) or is_messages(fields.get(column))):
+            target = answer_to_learn(record, reading, form)
+            response, columns = target["content"], {**columns, **target}
     is_transcript = transcript is not None and (bool(sampled_turns) or not transcript.is_plain_answer)
     if response is None and (columns.keys() & {*RESPONSES} or has_failed):
-        return record, _null_response()
+        return {key: record[key] for key in record if is_sampled or key != "completion"}, _null_response()
     if not isinstance(response, str):  # that of a column `output` has not been unwrapped
-        response, of_reply = unwrap(response)
+        response, of_reply = _unwrapped(response, column, form, may_be_answer)
         columns |= of_reply
     if not isinstance(response, str):
         raise ValueError('no text under "response"; put it there, or map its key with --columns or model.data.columns')
+    if not is_sampled:
+        source = ResponseSource(line, form, column, response if has_copies else None)
+        record = source.without_own_reference(record, fields, reading)
+        record.pop("completion", None)
     turns, reasoning = transcript.turns if transcript and is_transcript else [], reasoning_in(columns)
     if answer := next((each for each in reversed(turns) if each["role"] == "assistant"), None):
         reasoning = answer.get("reasoning_content") or ("" if is_sampled else reasoning)
@@ -174,10 +215,27 @@ def read_response(
     }
 
 
-def _without_own_response(record: dict, fields: dict) -> dict:
-    """A response is not its own reference answer; the row may have another one."""
-    answer, others = answer_beside_response(fields), {key: record[key] for key in record if key != "answer"}
-    return others if answer is MISSING else {**others, "answer": answer}
+def _unwrapped(value: object, column: str, form: RecordForm, is_target: bool) -> tuple[object, dict]:
+    """As `unwrap`, but data becomes its JSON text."""
+    if not is_data(value) or form.legacy_targets:
+        return unwrap(value)
+    if is_target:
+        check_unambiguous(value, column, form)
+    elif may_be_message(value):
+        warn_once(
+            f'"{column}" is an object of which only "content" is read; to read all of it as JSON, pass --columns '
+            f"'{{response: \"{{{dict(form.columns).get(column, column)}}}\"}}'"
+        )
+        return unwrap(value)
+    return as_json(value), {}
+
+
+def _source_in_row(fields: dict, reading: Reading) -> str:
+    """Where `reading.response` is from."""
+    if reading.last_messages:
+        return LAST_MESSAGE
+    value, column = whole_answer(fields)
+    return column if value == reading.response and reading.answer_column != END_OF_TEXT else END_OF_TEXT
 
 
 def _null_response() -> dict:

@@ -3,9 +3,10 @@
 All functions raise ValueError with the problem and its fix, without the place in the file.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nemo_aligner.chat.messages import with_call_ids
+from nemo_aligner.chat.messages import is_trained, with_call_ids
 from nemo_aligner.chat.reasoning import REASONING_KEYS, reasoning_of
 from nemo_aligner.data.nlp.tool_datasets import without_hermes_markup
 
@@ -63,9 +64,15 @@ def split_transcript(chat: list[dict], completion: list[dict], tools: list[dict]
     return Transcript(messages[:first], [_weighted(message) for message in messages[first:end]], tools)
 
 
-def is_trained(message: dict) -> bool:
-    """Whether a message of `Transcript.turns` is trained on."""
-    return message["role"] == "assistant" and message.get("weight") != 0
+def later_context(turns: Sequence[dict], has_reward: bool) -> list[tuple[str, str]]:
+    """The roles and texts that tell a conversation from others with the same prompt.
+
+    Args:
+        turns: see `Transcript`.
+        has_reward: responses with other tool results are then attempts at one task, of which the best is selected.
+    """
+    context = [(each["role"], each["content"]) for each in turns if not is_trained(each)]
+    return [each for each in context if each[0] in ("user", "system")] if has_reward else context
 
 
 def _says(message: dict) -> bool:

@@ -9,13 +9,14 @@ import torch
 from megatron.core import parallel_state
 from nemo.collections.common.tokenizers.tokenizer_spec import TokenizerSpec
 
+from nemo_aligner.chat.messages import assistant_message
 from nemo_aligner.data.nlp.given_prompts import records_of, texts_of
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.environments import Environments
-from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.settings import SamplingSettings
+from nemo_aligner.generation.targets import Targets
 from nemo_aligner.optim.gradients import configure_batch_sizes
 from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.rewards.texts import text_columns, with_reasoning
@@ -105,11 +106,13 @@ def learn(
 
     Args:
         prompts: as for `sample`.
+        responses: texts, with any reasoning in a `<think>` block. The chat template renders an answer to a chat.
         lr: learning rate; None keeps the last one, at first that of `optim.lr`.
         max_norm: of the gradient.
 
     Raises:
         ValueError: if `micro_batch_size` does not divide the number of responses.
+        ConfigError: if the chat template refuses a prompt or cannot express a response.
     """
     prompts = tokenized_prompts(prompts, policy.tokenizer)
     texts = texts_of(responses, len(prompts))
@@ -122,8 +125,9 @@ def learn(
         policy.configure_optimizers()
     for group in policy._optimizer.param_groups:
         group["lr"] = group["lr"] if lr is None else lr
+    targets = Targets(policy.tokenizer)
     rollouts = [
-        Rollout(prompt, torch.tensor(response_ids(prompt.record["text"], text, policy.tokenizer)), is_end=True)
+        Rollout(prompt, targets.of_answer(prompt, assistant_message(text)).response, is_end=True)
         for prompt, text in zip(prompts, texts, strict=True)
     ]
     policy.prepare_for_training()

@@ -1,0 +1,261 @@
+"""A conversation as one growing text: the chat template writes each turn, and what stands between turns.
+
+The invariant: what precedes a turn is what the template gives at inference, and the turn is what the template writes
+for it as the last message. Earlier turns keep their reasoning, since text that is written never changes. Any other
+difference gets a warning.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import Any
+
+from nemo_aligner.chat import harmony
+from nemo_aligner.chat.messages import Call, assistant_message, calls_of
+from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.chat.template import MARK, has_chat_template, template_of
+from nemo_aligner.chat.tokens import as_plain_text, without_end_tokens
+from nemo_aligner.chat.turn_parser import TurnParser, TurnParts
+from nemo_aligner.errors import ConfigError, quoted
+from nemo_aligner.log import warn_once
+
+REASONING_IS_OFF = (
+    "the chat template turns reasoning off; remove the reasoning, or turn it on with --chat-template-kwargs or a "
+    'column chat_template_kwargs, such as {"enable_thinking": true}'
+)
+
+
+@dataclass(frozen=True)
+class WrittenTurn:
+    """An assistant message as the model would have to sample it.
+
+    Attributes:
+        message: in the form in which the template reads it.
+        text: after the generation prompt, without the end token.
+        end_id: the token that ends it as the last turn.
+        problem: why the text does not parse back to the message; None if it does.
+    """
+
+    message: dict
+    text: str
+    end_id: int
+    problem: str | None = None
+
+
+class Conversation:
+    """Begins with `messages`, after which the assistant is to answer.
+
+    Args:
+        tokenizer: the policy's, in NeMo's wrapper.
+        tools: JSON schemas, in the format that chat templates take.
+        options: the prompt's `chat_template_kwargs`.
+        prompt: the text of `messages`, if it is rendered already.
+
+    Attributes:
+        context: what the template gives at inference for the next assistant turn.
+
+    Raises:
+        ConfigError: if there is no chat template, it refuses the messages, or its tool calls cannot be parsed.
+    """
+
+    def __init__(
+        self,
+        tokenizer: Any,
+        messages: Sequence[dict],
+        tools: Sequence[dict] = (),
+        options: Mapping | None = None,
+        prompt: str | None = None,
+    ):
+        if not has_chat_template(tokenizer):
+            raise ConfigError("the model's tokenizer has no chat template, which tools and multi-turn episodes need")
+        self._eos_id: int = tokenizer.eos_id
+        self.template, self.parser = template_of(tokenizer), TurnParser(tokenizer, tools)
+        self._messages, self._tools, self._options = list(messages), tools, options
+        self.context = self._render(messages) if prompt is None else prompt
+        self._opening = self._text = self.context
+
+    # One turn
+
+    def write(self, message: Mapping, is_finished: bool = True) -> WrittenTurn:
+        """The next assistant turn. The conversation stays as it is; see `add_written`.
+
+        Args:
+            is_finished: False for a truncated response, whose text then ends with its last word.
+
+        Raises:
+            ConfigError: if the template refuses the message, or has turned off the reasoning that it has.
+        """
+        if calls := calls_of(message):
+            self.parser.check_call_format()
+        think = self.template.think
+        parsed = Message.parse(message, self.context, think, is_exact=not is_finished)
+        parsed = replace(parsed, content=without_end_tokens(parsed.content, self.template.ends))
+        if parsed.reasoning and self._is_reasoning_off:
+            raise ConfigError(f"the response {quoted(parsed.content, 60)} has reasoning, but {REASONING_IS_OFF}")
+        parts = TurnParts(
+            self._escaped(parsed.reasoning.strip()),
+            self._escaped(parsed.content),
+            [replace(call, name=self._escaped(call.name), arguments=self._escaped(call.arguments)) for call in calls],
+        )
+        turn = self._first_that_parses_back(parsed, parts)
+        last_words = (parts.content or parts.reasoning).strip()
+        if is_finished or calls or last_words not in turn.text:
+            return turn
+        return replace(turn, text=turn.text[: turn.text.rindex(last_words) + len(last_words)])
+
+    @property
+    def _is_reasoning_off(self) -> bool:
+        """The generation prompt has closed the reasoning block."""
+        return self.context.rstrip().endswith(self.template.think.close.strip())
+
+    def _first_that_parses_back(self, parsed: Message, parts: TurnParts) -> WrittenTurn:
+        think = self.template.think
+        prefill = think.prefill(self.context)
+        for message in self._forms(parsed):
+            text, end_id = self._split_end(self._as_last_turn(message), parts.calls)
+            if text.startswith(prefill) and self._problem(text[len(prefill) :], parts) is None:
+                return WrittenTurn(message, text[len(prefill) :], end_id)
+        if self.template.is_harmony:
+            own = harmony.write(*parts)
+        else:
+            # The template drops the reasoning, or does not continue the block that its generation prompt has begun.
+            block, answer = think.split(text, is_open=text.lstrip().startswith(think.close.strip()))
+            start = think.rest_of_block(parts.reasoning, prefill, "" if think.inside(block) else block)
+            if self._problem(start + answer, parts) is None:
+                return WrittenTurn(message, start + answer, end_id)
+            calls = self.template.calls_text(parts.calls) if parts.calls else ""
+            own = start + "\n".join(filter(None, [parts.content, calls]))
+        if (problem := self._problem(own, parts)) is None:
+            warn_once(
+                "the chat template drops or changes parts of some answers, such as text before a tool call, or does "
+                "not continue its own prompt; these answers are trained as they are, directly after the prompt"
+            )
+        return WrittenTurn(message, own, end_id, problem)
+
+    def _forms(self, parsed: Message) -> Iterator[dict]:
+        """The message as it was given, and then with its reasoning where the template looks for it."""
+        think = self.template.think
+        # An empty block would repeat the prompt's, and the template takes another model's tags for content.
+        if not parsed.block or (think.close.strip() in parsed.block and not self._is_reasoning_off):
+            yield self._escaped(parsed.as_given())
+        if parsed.has_reasoning:
+            reasoning = parsed.reasoning.strip()
+            block = think.around(reasoning) if reasoning else ""
+            moved = Message(parsed.content, reasoning, block, fields=parsed.fields)
+            yield self._escaped(moved.as_dict(self.template.reasoning_field(self._options)))
+
+    def _as_last_turn(self, message: dict) -> str:
+        """What the template writes after the turn's header; "" if that is not the generation prompt's header."""
+        context, whole = self.context, self._render([*self._messages, message], add_generation_prompt=False)
+        prefill = self.template.think.prefill(context)
+        if not whole.startswith(context.removesuffix(prefill).rstrip()):
+            # A further turn changes earlier ones, so only what follows the previous message is compared.
+            *earlier, last = self._messages
+            mark = _unused_mark(whole)
+            marked = [*earlier, {**last, "content": last["content"] + mark}]
+            context = self._render(marked).partition(mark)[2]
+            whole = self._render([*marked, message], add_generation_prompt=False).partition(mark)[2]
+            prefill = self.template.think.prefill(context)
+        header = context.removesuffix(prefill)
+        return next((whole[len(each) :] for each in (header, header.rstrip()) if whole.startswith(each)), "")
+
+    def _split_end(self, text: str, calls: Sequence[Call]) -> tuple[str, int]:
+        """The text before the first end token, and that token."""
+        template = self.template
+        ends = [(index, token) for name, token in template.ends.items() if (index := text.find(name)) >= 0]
+        if ends:
+            return text[: min(ends)[0]], min(ends)[1]
+        end_id = template.call_end_id if calls else template.end_id
+        end_id = template.ends.get(template.end_in_history or "") if end_id is None else end_id
+        if end_id is None:
+            warn_once(f"answers are trained with the model's EOS token, because {template.lack_of_end_token}")
+        return text.removesuffix(template.after_answer), self._eos_id if end_id is None else end_id
+
+    def _problem(self, text: str, parts: TurnParts) -> str | None:
+        """How the text fails to parse back; None if it does.
+
+        The template may put marks that we do not know around the content, and around reasoning before it.
+        """
+        try:
+            block, content, calls = self.parser.parse(text, self.context, parts.calls)
+        except ValueError as error:
+            return f"it has a malformed tool call ({error}): {quoted(text, 200)}; correct it"
+        think = self.template.think
+        found, expected = TurnParts(think.inside(block), content, calls).comparable(), parts.comparable()
+        before, has_content, after = f" {found['content']}".partition(expected["content"] or " ")
+        if has_content and not any(tag.strip() in before + after for tag in (think.open, think.close)):
+            found["content"] = expected["content"]
+            if not found["reasoning"] and expected["reasoning"] in before:
+                found["reasoning"] = expected["reasoning"]
+        if name := next((name for name in expected if found[name] != expected[name]), None):
+            return f"it is rendered as {quoted(text, 200)}, which parses to different {name}; correct it"
+        return None
+
+    def _escaped(self, value: Any) -> Any:
+        """An end token within an answer stays text."""
+        return as_plain_text(value, self.template.ends)
+
+    # Between turns
+
+    def add_written(self, turn: WrittenTurn, messages: Sequence[dict]) -> str:
+        """Append a turn and the messages after it.
+
+        Returns:
+            The text up to the next assistant turn. It begins with the token that ends `turn` in the longer
+            conversation, which may differ from `turn.end_id`.
+
+        Raises:
+            ConfigError: if the template refuses the messages, or ends assistant turns without an end token.
+        """
+        self.template.check_end_token()
+        longer, so_far = [*self._messages, turn.message, *messages], self._text + turn.text
+        context = self._render(longer)
+        between = context[len(so_far) :]
+        if not (context.startswith(so_far) and self.template.find_end(between) == 0):
+            between = self._with_stand_in(calls_of(turn.message), messages)[2]
+            if self.template.without_reasoning(so_far + between) != self.template.without_reasoning(context):
+                _warn_of_changed_history()
+        self._messages, self.context, self._text = longer, context, so_far + between
+        return between
+
+    def add_sampled(self, messages: Sequence[dict]) -> str:
+        """As `add_written`, after a turn that the model has sampled.
+
+        The template never sees that turn, since it may refuse what a model writes.
+        """
+        self.template.check_end_token()
+        results = takewhile(lambda message: message["role"] == "tool", messages)
+        calls = [Call(str(each["name"]), id=str(each["tool_call_id"])) for each in results]
+        self._messages, self.context, between = self._with_stand_in(calls, messages)
+        opening = self._opening.removesuffix(self.template.think.prefill(self._opening))
+        if not self.template.without_reasoning(self.context).startswith(self.template.without_reasoning(opening)):
+            _warn_of_changed_history()
+        return between
+
+    def _with_stand_in(self, calls: Sequence[Call], messages: Sequence[dict]) -> tuple[list[dict], str, str]:
+        """The conversation with a stand-in turn and `messages`, its text, and the part from that turn's end on."""
+        mark = _unused_mark(self.context + str(messages))
+        calls = [replace(call, arguments={"a": mark}) for call in calls]
+        longer = [*self._messages, self.template.as_plain_text(assistant_message("" if calls else mark, calls))]
+        text = self._render([*longer, *messages])
+        end = self.template.find_end(text, text.rindex(mark)) if mark in text else None
+        if end is None:
+            raise ConfigError("the model's chat template drops an earlier assistant turn, or its end token")
+        return [*longer, *messages], text, text[end:]
+
+    def _render(self, messages: Sequence[dict], add_generation_prompt: bool = True) -> str:
+        return self.template.render(messages, self._tools, self._options, add_generation_prompt)
+
+
+def _unused_mark(text: str) -> str:
+    number = 0
+    while f"{MARK}n{number}n" in text:
+        number += 1
+    return f"{MARK}n{number}n"
+
+
+def _warn_of_changed_history() -> None:
+    warn_once(
+        "the chat template rewrites earlier messages as a conversation grows, for example by moving the system prompt "
+        "or the tools; a conversation is trained as one sequence, so its later turns follow the earlier form"
+    )

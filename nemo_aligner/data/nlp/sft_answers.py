@@ -1,0 +1,104 @@
+"""The answer that SFT learns from a row: its response, its solution or its reference answer, as a message.
+
+All functions raise ValueError with the problem and its fix, without the place in the file.
+"""
+
+from collections.abc import Mapping
+
+from nemo_aligner.chat.reasoning import reasoning_of
+from nemo_aligner.data.nlp.chats import as_chat
+from nemo_aligner.data.nlp.columns import MISSING, find
+from nemo_aligner.data.nlp.prompt_forms import RESPONSES, Reading, answer_text, whole_answer
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.response_columns import reasoning_in, unwrap
+from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message
+from nemo_aligner.errors import one_line
+from nemo_aligner.legacy.sft_answers import cut_target
+
+_USE_ROLLOUTS = "which is not a text to learn; train on it with --rollouts"
+
+
+def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
+    """An assistant message with `content`, and with `reasoning_content` if the row has reasoning.
+
+    A number, a list or an object is learned whole, as JSON.
+
+    Args:
+        record, reading: from `read`.
+
+    Raises:
+        ValueError: if there is no answer, or it is a list that may hold alternatives.
+    """
+    if reading.last_messages and "tool_calls" in reading.last_messages[-1]:
+        raise ValueError(f"the chat ends in a tool call, {_USE_ROLLOUTS}")
+    value, column = whole_answer(record)
+    if reading.response is not MISSING and (reading.last_messages or reading.response != value):
+        value, column = reading.response, ""
+    elif value is MISSING:
+        value, column = record.get("answer"), reading.answer_column
+    if form.legacy_targets:
+        text, reasoning = cut_target(value, column), ""
+    else:
+        messages = _last_messages(find(record, column), column) if column else reading.last_messages
+        text, of_reply = _text(value, column, form) if not messages else ("\n\n".join(map(answer_text, messages)), {})
+        reasoning = "\n\n".join(filter(None, map(reasoning_of, messages)))
+        reasoning = reasoning or reasoning_in({**{key.lower(): x for key, x in record.items()}, **of_reply})
+    if not isinstance(text, str) or not text.strip():
+        raise ValueError(_lack_of_answer(record, reading, text))
+    return {"role": "assistant", "content": text, **({"reasoning_content": reasoning} if reasoning else {})}
+
+
+def check_unambiguous(value: object, column: str, form: RecordForm) -> None:
+    """Raise ValueError for data in `column` that could be meant as one message, or as several accepted answers."""
+    name = dict(form.columns).get(column, column)
+    are_alternatives = isinstance(value, list) and value and not any(isinstance(x, (list, dict)) for x in value)
+    if may_be_message(value):
+        part = "content"
+    elif column.lower() in RESPONSES:
+        return
+    elif are_alternatives:
+        part = "0"
+    elif isinstance(value, Mapping) and column == "answers" and isinstance(value.get("text"), list):  # SQuAD
+        part = "text.0"
+    else:
+        return
+    kind = "a list" if isinstance(value, list) else "an object"
+    raise ValueError(
+        f'"{name}" is {kind}, {one_line(repr(value), 60)}, and either all or a part of it may be the target; to train '
+        f"on all of it as JSON, pass --columns '{{response: \"{{{name}}}\"}}', and on its "
+        f"{'content' if part == 'content' else 'first entry'}, --columns '{{response: {name}.{part}}}'"
+    )
+
+
+def _text(value: object, column: str, form: RecordForm) -> tuple[object, dict]:
+    """The value as a text if it can be one, and the columns that an API's reply has beside it."""
+    if not is_data(value):
+        return unwrap(value)
+    check_unambiguous(value, column, form)
+    return as_json(value), {}
+
+
+def _last_messages(value: object, column: str) -> list[dict]:
+    """The assistant's final messages in a column that holds messages; none in another column."""
+    if not isinstance(value, (list, dict)) or not is_messages(value):
+        return []
+    chat = as_chat([{"role": "assistant", **each} if "from" not in each else each for each in _listed(value)])
+    first = next((index + 1 for index in reversed(range(len(chat))) if chat[index]["role"] != "assistant"), 0)
+    has_earlier_turns = column.lower() in RESPONSES and any(each["role"] == "assistant" for each in chat[:first])
+    if has_earlier_turns or any("tool_calls" in each for each in chat[first:]):
+        raise ValueError(f'"{column}" has tool calls or several turns, {_USE_ROLLOUTS} as the column "response"')
+    return chat[first:]
+
+
+def _listed(value: list | dict) -> list:
+    return value if isinstance(value, list) else [value]
+
+
+def _lack_of_answer(record: dict, reading: Reading, answer: object) -> str:
+    found = "" if answer is None else f", and the answer is {one_line(repr(answer), 60)}"
+    others = [key for key, value in record.items() if isinstance(value, str) and key not in reading.columns]
+    others = [key for key in others if record[key].strip()]
+    return (
+        f'no text under "response" or "answer"{found}; put the target text there, or name its column: add an '
+        f"entry such as {{answer: {others[0] if others else '...'}}} to the mapping --columns (model.data.columns)"
+    )

@@ -1,0 +1,79 @@
+"""Tells a response that is data, such as a list of entities, from messages and from the replies of APIs."""
+
+import json
+from collections.abc import Mapping
+
+from nemo_aligner.chat.reasoning import REASONING_KEYS, REASONING_PARTS
+from nemo_aligner.data.nlp.chats import role_of
+
+_SAID = {"content", "value", "text", "tool_calls", "function_call", *REASONING_KEYS}
+_OF_MESSAGES = {*_SAID, "finish_reason", "stop_reason", "refusal", "weight"} - {"value", "text"}
+_OF_ERRORS = {"error", "id", "object", "status", "status_code", "type", "request_id", "custom_id"}
+_TEXT_PARTS = ("text", "output_text")
+_OTHER_PARTS = (*REASONING_PARTS, "tool_use", "tool_call", "function_call", "message", "refusal", "image_url")
+
+
+def is_data(value: object) -> bool:
+    """Whether it is a number, a boolean, or a list or object that is neither messages nor an API's reply."""
+    if isinstance(value, (int, float)):
+        return value == value  # NaN is a missing value
+    if isinstance(value, list):
+        return not (is_messages(value) or (value and all(map(_is_part, value))))
+    return isinstance(value, Mapping) and not (is_messages(value) or _is_reply(value))
+
+
+def as_json(value: object) -> str:
+    """The text that a model learns for data."""
+    return json.dumps(value, ensure_ascii=False)
+
+
+def is_messages(value: object) -> bool:
+    """Whether it is one chat message, or a list of them."""
+    return bool(value) and all(map(_is_message, value if isinstance(value, list) else [value]))
+
+
+def may_be_message(value: object) -> bool:
+    """Whether data could also be one message: it has a text under `content`, but no role, and other keys."""
+    return isinstance(value, Mapping) and isinstance(value.get("content"), str) and is_data(value)
+
+
+def _is_message(value: object) -> bool:
+    if not isinstance(value, Mapping):
+        return False
+    name = next((value[key] for key in ("role", "from") if value.get(key) is not None), None)
+    if name is None:
+        is_of_langchain = value.get("type") == "ai"
+        return "content" in value and (is_of_langchain or _keys(value) <= _OF_MESSAGES)
+    is_known = name == "function_call" or role_of(str(name)) is not None
+    return not _SAID.isdisjoint(value) and (is_known or "content" in value)
+
+
+def _is_part(value: object) -> bool:
+    if not isinstance(value, Mapping):
+        return False
+    has_text = value.get("type") in _TEXT_PARTS and not {"text", "value"}.isdisjoint(value)
+    return has_text or value.get("type") in _OTHER_PARTS
+
+
+def _is_reply(value: Mapping) -> bool:
+    """Of OpenAI's chat, batch or Responses API, or of Ollama; or a failed request."""
+    choices, output, body = (value.get(key) for key in ("choices", "output", "body"))
+    return (
+        value.get("object") in ("chat.completion", "text_completion", "response")
+        or (isinstance(choices, list) and bool(choices) and all(map(_is_choice, choices)))
+        or (isinstance(output, list) and bool(output) and all(map(_is_part, output)))
+        or ("body" in value and ("status_code" in value or (isinstance(body, Mapping) and _is_reply(body))))
+        or _is_message(value.get("message"))
+        or (bool(value.get("error")) and _keys(value) <= _OF_ERRORS)
+    )
+
+
+def _is_choice(value: object) -> bool:
+    if not isinstance(value, Mapping):
+        return False
+    return "message" in value or ("text" in value and ("finish_reason" in value or _keys(value) <= {"text", "index"}))
+
+
+def _keys(value: Mapping) -> set[str]:
+    """A table has nulls for the keys that only other rows have."""
+    return {key for key in value if value[key] is not None}

@@ -1,0 +1,113 @@
+"""An existing answer as a rollout. Every way into SFT passes through here: files, `--sft-epochs` and `policy.learn`."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from nemo_aligner.chat.answers import RenderedAnswer, render_answer
+from nemo_aligner.chat.messages import is_trained, tools_of
+from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.chat.template import QUESTION, has_chat_template, template_of
+from nemo_aligner.chat.tokens import without_end_tokens
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.generation.response_tokens import response_ids
+from nemo_aligner.legacy import sft_rendering
+from nemo_aligner.log import warn_once
+from nemo_aligner.rollout import Episode, Prompt, Rollout
+
+
+@dataclass(frozen=True)
+class Targets:
+    """
+    Attributes:
+        tokenizer: the policy's, in NeMo's wrapper.
+        legacy_targets, legacy_reading: a resumed run keeps the targets that it began with; see `DataSettings`.
+    """
+
+    tokenizer: Any
+    legacy_targets: bool = False
+    legacy_reading: bool = False
+
+    @classmethod
+    def of_run(cls, data: Mapping[str, Any], tokenizer: Any) -> "Targets":
+        """For a run with this section `model.data`."""
+        return cls(tokenizer, bool(data.get("legacy_targets")), bool(data.get("legacy_reading")))
+
+    def of_answer(self, prompt: Prompt, message: dict, is_finished: bool = True) -> Rollout:
+        """One assistant message, all of whose tokens are trained on.
+
+        Args:
+            prompt: its record has the rendered `text`.
+            is_finished: False for a truncated answer, which gets no end token.
+
+        Raises:
+            ConfigError: if the chat template cannot express the answer.
+        """
+        text, is_blank = prompt.record["text"], False
+        if self.legacy_targets:
+            block = "" if self.legacy_reading else sft_rendering.empty_reasoning_after(text, self.tokenizer)
+            tokens = response_ids(text, message["content"], self.tokenizer, is_finished, block)
+        elif "messages" in prompt.record or self._is_rendered_chat(text):
+            rendered = self._render(prompt, [message], is_finished)
+            for problem in rendered.problems:
+                raise ConfigError(problem)
+            tokens, is_blank = rendered.tokens, self._is_blank(message)
+        else:
+            inline = Message.parse(message).inline if message.get("reasoning_content") else message["content"]
+            tokens = response_ids(text, inline, self.tokenizer, is_finished)
+        response = torch.tensor(tokens, dtype=torch.int64)
+        return Rollout(prompt, response, is_finished, is_empty=is_blank or len(tokens) <= 1)
+
+    def of_transcript(
+        self, prompt: Prompt, messages: Sequence[dict], is_finished: bool = True, is_sampled: bool = False
+    ) -> Rollout:
+        """The messages after a chat, as an episode of which only the assistant's turns are trained on.
+
+        Args:
+            is_sampled: by this library. Replies of an environment then stay text, as they did in sampling, and an
+                episode with a malformed turn is marked instead of refused.
+
+        Raises:
+            ConfigError: as `of_answer`, or if the prompt is no chat.
+        """
+        record = prompt.record
+        if "messages" not in record or not has_chat_template(self.tokenizer):
+            raise ConfigError(
+                "a response of several messages needs a chat as its prompt, but this prompt is raw text or in a chat "
+                "template already; give it as a list of messages, to a model with a chat template"
+            )
+        if self.legacy_targets:
+            rendered = sft_rendering.render_transcript(self.tokenizer, record, messages)
+        else:
+            escaped = template_of(self.tokenizer).replies_as_plain_text(messages) if is_sampled else messages
+            rendered = self._render(prompt, escaped, is_finished)
+        if rendered.problems and not is_sampled:
+            raise ConfigError(rendered.problems[0])
+        if rendered.problems:
+            warn_once("sampled episodes with a malformed assistant turn are not trained on; see the metric bad_calls")
+        episode = Episode(
+            torch.tensor(prompt_ids(rendered.context, self.tokenizer), dtype=torch.int64),
+            [*record["messages"], *messages],
+            tools_of(record),
+            num_bad_calls=len(rendered.problems),
+            is_well_formed=not rendered.problems,
+        )
+        response, is_end = torch.tensor(rendered.tokens, dtype=torch.int64), any(map(is_trained, messages))
+        return Rollout(prompt, response, is_finished and is_end, turns=rendered.spans, episode=episode)
+
+    def _render(self, prompt: Prompt, answer: Sequence[dict], is_finished: bool) -> RenderedAnswer:
+        record = prompt.record
+        # The messages of a prompt that came rendered are unknown; its own text decides how the answer continues it.
+        messages, tools = (record["messages"], tools_of(record)) if "messages" in record else ([QUESTION], [])
+        options = record.get("chat_template_kwargs")
+        return render_answer(self.tokenizer, messages, answer, tools, options, record["text"], is_finished)
+
+    def _is_rendered_chat(self, text: str) -> bool:
+        return has_chat_template(self.tokenizer) and template_of(self.tokenizer).awaits_answer(text)
+
+    def _is_blank(self, message: dict) -> bool:
+        content = without_end_tokens(message["content"], template_of(self.tokenizer).ends)
+        return not (content.strip() or message.get("reasoning_content"))

@@ -1,0 +1,98 @@
+"""A response is never its own reference answer."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from nemo_aligner.commands import scoring
+from nemo_aligner.data.nlp.original_columns import user_columns
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.references import ResponseSource
+from nemo_aligner.offline.scored_file import ResponseFile
+from tests.support.commands import invoke  # noqa: F401
+from tests.support.sft import assistant, user, write_rows
+
+CHAT, RESPONSES = [user("2 + 2?")], ["4", "5", "4", "5"]
+PLACES = {
+    "completion after a chat": (lambda text: {"prompt": CHAT, "completion": text}, {}),
+    "completion after a question": (lambda text: {"instruction": "2 + 2?", "completion": text}, {}),
+    "completion after a text": (lambda text: {"prompt": "2 + 2 =", "completion": text}, {}),
+    "completion as messages": (lambda text: {"prompt": CHAT, "completion": [assistant(text)]}, {}),
+    "response": (lambda text: {"messages": CHAT, "Response": text}, {}),
+    "output": (lambda text: {"question": "2 + 2?", "output": text}, {}),
+    "last message": (lambda text: {"messages": [*CHAT, assistant(text)]}, {}),
+    "end of a text": (lambda text: {"text": f"[INST] 2 + 2? [/INST]{text}</s>"}, {}),
+    "two copies": (lambda text: {"messages": [*CHAT, assistant(text)], "response": text, "completion": text}, {}),
+    "chosen": (lambda text: {key: [*CHAT, assistant(text)] for key in ("messages", "chosen")}, {}),
+    "moved from answer": (lambda text: {"messages": CHAT, "answer": text}, {"response": "answer"}),
+    "moved to completion": (lambda text: {"messages": CHAT, "out": text}, {"completion": "out"}),
+    "copied from answer": (lambda text: {"messages": CHAT, "answer": text}, {"response": "{answer}"}),
+    "part of answers": (lambda text: {"messages": CHAT, "answers": [text]}, {"response": "answers.0"}),
+    "named twice": (lambda text: {"messages": CHAT, "out": text}, {"response": "out", "answer": "out"}),
+    "named by its path": (lambda text: {"messages": [*CHAT, assistant(text)]}, {"answer": "messages.-1.content"}),
+}
+
+
+def references(folder, rows, columns):
+    form = RecordForm(tuple(columns.items()), keeps_originals=True)
+    found = list(ResponseFile(write_rows(folder, rows), form).rows("reading"))
+    assert [row.response["response"] for row in found] == RESPONSES
+    return [user_columns(row.record).get("answer") for row in found]
+
+
+@pytest.mark.parametrize("name", PLACES)
+def test_wherever_the_response_stands(name, tmp_path):
+    row_with, columns = PLACES[name]
+    rows = list(map(row_with, RESPONSES))
+    assert references(tmp_path, rows, columns) == [None] * 4
+    assert references(tmp_path, [{**row, "solution": "4"} for row in rows], columns) == ["4"] * 4
+
+
+@pytest.mark.parametrize("row", [{"instruction": "2 + 2?", "output": "4"}, {"messages": [*CHAT, assistant("4")]}])
+@pytest.mark.parametrize("column", ["response", "completion"])
+def test_a_correct_response_may_equal_its_reference(row, column, tmp_path):
+    assert references(tmp_path, [{**row, column: text} for text in RESPONSES], {}) == ["4"] * 4
+
+
+def test_a_reference_column_that_only_repeats_the_responses_gets_a_warning(tmp_path, log_lines):
+    rows = [{"question": f"{n}?", "response": str(n), "gold": str(n)} for n in range(10)]
+    ResponseFile(write_rows(tmp_path, rows), RecordForm((("answer", "gold"),))).warn_of_copies()
+    assert "every response equals its reference answer" in log_lines[0]
+
+
+def write_completions(**columns):
+    rows = [{"prompt": [user(f"{n}: 2 + 2?")], "completion": text, **columns} for n, text in enumerate(RESPONSES)]
+    Path("rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def rewards(path):
+    return [json.loads(line)["reward"] for line in Path(path).read_text().splitlines()]
+
+
+def test_score_refuses_a_file_without_references(invoke):  # noqa: F811
+    write_completions()
+    before = Path("rows.jsonl").read_text()
+    assert invoke("score", "rows.jsonl", "--reward", "exact_match").exit_code == 2
+    assert Path("rows.jsonl").read_text() == before
+
+
+def test_scores_that_0_7_saved_against_the_response_are_computed_again(invoke, monkeypatch):  # noqa: F811
+    write_completions(solution="4")
+    with monkeypatch.context() as as_in_0_7:
+        as_in_0_7.setattr(ResponseSource, "without_own_reference", lambda _, record, *others: record)
+        as_in_0_7.setattr(scoring, "was_own_reference", lambda *_: False)
+        as_in_0_7.setattr(scoring.JobFolder, "remove", lambda _: None)  # as if it had been stopped at its end
+        assert invoke("score", "rows.jsonl", "--reward", "exact_match", "--output", "out.jsonl").exit_code == 0
+    assert rewards("out.jsonl") == [1, 1, 1, 1]
+    result = invoke("score", "rows.jsonl", "--reward", "exact_match", "--output", "out.jsonl")
+    assert rewards("out.jsonl") == [1, 0, 1, 0] and "warning: 4 " in result.output
+
+
+def test_evaluate_refuses_prompts_whose_references_are_the_responses(invoke):  # noqa: F811
+    write_completions(solution="4")
+    command = "evaluate", "rows.jsonl", "--prompts", "rows.jsonl", "--reward", "exact_match", "--output", "out"
+    refused = invoke(*command)
+    assert refused.exit_code == 2 and "graded against themselves" in refused.output
+    assert invoke(*command, "--columns", "{answer: solution}").exit_code == 0
+    assert rewards(next(Path("out").glob("*.jsonl"))) == [1, 0, 1, 0]
