@@ -52,7 +52,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
         rules = JobRules.read(owner.folder, version_of_scores(saved))
         rewards, form = rules.applied_to(rewards, has_environment=False), rules.reading(form)
         file = ResponseFile(str(path), form, default_reward=1.0)
-        survey = _Survey(file, form, FileCheck(path, rewards.is_vote), rewards.is_vote)
+        survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
         given = OF_A_RUN if "step" in file.records.columns else ()
         with running_rewards(rewards, survey.records(), given) as running:
             survey.check.check_columns(running)
@@ -65,8 +65,9 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             for line in environment.in_words():
                 console.print(line, soft_wrap=True)
             with owner.working(rules, running.settings):
-                journal = Journal(saved, (environment.identity, file.records.fingerprint, form, *survey.reading))
+                journal = Journal(saved, _identity(environment, file, form))
                 migrate_scores(journal, file, running)
+                journal = _earlier_journal(journal, environment, file, form) or journal
                 if next(journal.read(), None) is None and (count := journal.num_discarded()):
                     console.print(f"warning: {count:,} {DISCARDED} (a changed file does that, too)", soft_wrap=True)
                 num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
@@ -81,14 +82,29 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                 if not num_failed:
                     owner.remove()
                 elif output is None:
-                    rewritten = ResponseFile(str(path), form, default_reward=1.0).records.fingerprint
-                    _carry_over(journal, Journal(saved, (environment.identity, rewritten, form, *survey.reading)))
+                    rewritten = ResponseFile(str(path), form, default_reward=1.0)
+                    _carry_over(journal, Journal(saved, _identity(environment, rewritten, form)))
     if output is not None:
         console.print(f"written    {owner.outputs.place_of(output)}", soft_wrap=True)
     if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
         console.print(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
     report_failures(num_failed, len(file), "responses", "their reward is null, and the same command retries only these")
     report_displaced(owner.outputs)
+
+
+def _identity(environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm) -> tuple:
+    """Of saved scores. Versions up to 0.7.0 had only the first three parts."""
+    return environment.identity, file.records.fingerprint, form, form.chat_template_kwargs
+
+
+def _earlier_journal(
+    journal: Journal, environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm
+) -> Journal | None:
+    """The scores of a job that such a version began, unless it may have graded responses against themselves."""
+    earlier = Journal(journal.path, _identity(environment, file, form)[:3])
+    if form.chat_template_kwargs or next(earlier.read(), None) is None:
+        return None
+    return None if any(was_own_reference(row, form) for row in file.rows("checking saved scores of")) else earlier
 
 
 def _carry_over(old: Journal, new: Journal) -> None:
@@ -103,9 +119,8 @@ def _carry_over(old: Journal, new: Journal) -> None:
 class _Survey:
     """What the first pass over the file has found."""
 
-    def __init__(self, file: ResponseFile, form: RecordForm, check: FileCheck, is_vote: bool):
+    def __init__(self, file: ResponseFile, check: FileCheck, is_vote: bool):
         self._file, self.check, self._is_vote, self.num_null = file, check, is_vote, 0
-        self._form, self._had_own_references = form, False
         self._prompts: list[int | None] = []  # a hash for each row that has a response
         self._is_sampled, self._has_details, self._has_our_details = True, False, False
 
@@ -117,16 +132,10 @@ class _Survey:
             self.num_null += is_null
             self._prompts.append(None if is_null else int.from_bytes(text_digest(row.conversation)[:6], "big"))
             self._is_sampled &= record_of_line(row.fields) is not None
-            self._had_own_references = self._had_own_references or was_own_reference(row, self._form)
             self._has_details |= "details" in row.fields
             details = row.fields.get("details")
             self._has_our_details |= isinstance(details, dict) and bool(details.get(SCORING_FAILED))
             yield self._file.records.place(row.number), row.record
-
-    @property
-    def reading(self) -> list[str]:
-        """What identifies saved scores besides the reward, the file and the `repr` of its form; mostly nothing."""
-        return [*filter(None, [self._form.chat_template_kwargs]), *["other references"] * self._had_own_references]
 
     def to_retry(self, journal: Journal) -> bytes:
         """For each row with saved scores, whether the reward has failed on it, or on another row of its vote."""

@@ -1,5 +1,6 @@
 """Flags whose value is a YAML mapping, such as `--kwargs`, and the places where YAML would misread typed text."""
 
+import json
 import re
 from typing import Any
 
@@ -31,7 +32,8 @@ def mapping(option: str, text: str | None) -> dict[Any, Any]:
     _check_backslashes(option, text or "")
     try:
         value = yaml.safe_load(text or "{}")
-    except (yaml.YAMLError, ValueError):  # the latter for an impossible date
+        json.dumps(value, default=str, skipkeys=True)  # an alias can make a mapping contain itself
+    except Exception:  # PyYAML lets Python's own errors through for values such as an impossible date
         value = None
     if not isinstance(value, dict):
         raise ConfigError(f"{option}={text!r} is not a YAML mapping, such as '{{name: value}}'")

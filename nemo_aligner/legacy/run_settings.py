@@ -42,6 +42,11 @@ def legacy_switches(stored: Mapping[str, Any]) -> list[str]:
     return [key for key in (LEGACY_READING, LEGACY_TARGETS) if stored.get(key, True)]
 
 
+def has_legacy_targets(saved: Any) -> bool:
+    """`LEGACY_TARGETS` of the run with this saved YAML, which has that key since 0.8.0."""
+    return bool(saved.model.data.get(LEGACY_TARGETS.rpartition(".")[2], True))
+
+
 @dataclass(frozen=True)
 class RewardRules:
     """What holds for a run whose checkpoint does not say. The defaults are today's.

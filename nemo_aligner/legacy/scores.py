@@ -4,7 +4,9 @@ import hashlib
 import json
 from typing import Any
 
+from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.own_rows import record_of_line
+from nemo_aligner.data.nlp.prompt_forms import REFERENCE_COLUMNS
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.legacy.reward_identity import identity_in_0_4
 from nemo_aligner.offline.scored_file import ResponseFile, Row
@@ -16,18 +18,16 @@ from nemo_aligner.terminal import console
 def was_own_reference(row: Row, form: RecordForm) -> bool:
     """Whether 0.7.0 may have graded the row's response against itself, so that its saved score is void.
 
-    It did so for a text under `completion`, and where `--columns` took both from one place.
+    It read the row like a prompt, and noticed only an exact repetition under another name than `completion`.
     """
-    if record_of_line(row.fields) is not None or row.response["response"] in (None, row.record.get("answer")):
+    as_prompt, response = row.as_prompt(form), row.response["response"]
+    if as_prompt is None or response is None or record_of_line(row.fields) is not None:
         return False
-    is_mapped = not dict(form.columns).keys().isdisjoint(("response", "completion", "answer"))
-    if not (is_mapped or "completion" in row.fields):
-        return False
-    fields = form.mapped(row.fields)
-    if row.response["response"] == fields.get("answer", row.fields.get("answer")):
-        return True
-    is_raw_text = "text" in row.record and "prompt" in fields
-    return row.response["response"] == fields.get("completion") and fields.get("answer") is None and not is_raw_text
+    answer, names = user_columns(as_prompt).get("answer"), dict(form.columns)
+    is_mapped = any(word in names.get(key, "") for key in ("response", "completion") for word in REFERENCE_COLUMNS)
+    is_completion = "completion" in form.mapped(row.fields) and "messages" in row.record
+    was_noticed = answer == response and not (is_mapped or is_completion or "answer" in names)
+    return answer != user_columns(row.record).get("answer") and not was_noticed
 
 
 def migrate_scores(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> None:

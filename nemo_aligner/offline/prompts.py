@@ -27,18 +27,9 @@ class PromptSet:
 
     def place(self, row: int) -> str:
         """The file and the line of a record, for messages."""
-        file, row = self._source_of(row)
-        return file.place(row)
-
-    def reference_column(self, row: int) -> str:
-        """Where a record has its reference answer; see `Reading.answer_column`."""
-        file, row = self._source_of(row)
-        return file.reading(row).answer_column
-
-    def _source_of(self, row: int) -> tuple[PromptFile, int]:
         for file in self.files:
             if row < len(file):
-                return file, row
+                return file.place(row)
             row -= len(file)
         raise IndexError(row)
 

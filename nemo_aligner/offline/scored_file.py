@@ -12,7 +12,8 @@ from typing import Any
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.log_lines import with_whole_record
-from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
+from nemo_aligner.data.nlp.references import repeats
 from nemo_aligner.data.nlp.rollout_file import context_of, read_response
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import warn_once
@@ -49,6 +50,13 @@ class Row:
     def conversation(self) -> str:
         """Equal for rows whose responses are alternatives to each other."""
         return content_of(self.record) + "".join(map(repr, context_of(self.response, has_reward=True)))
+
+    def as_prompt(self, form: RecordForm) -> dict[str, Any] | None:
+        """The record that the row has in a prompt file, where its response may count as the reference answer."""
+        try:
+            return with_prompt(self.fields, form)
+        except ValueError:
+            return None
 
     def rollout(self, prompt: Prompt | None = None, number: int = 0) -> Rollout:
         """By default, the only rollout of a prompt whose index is the row's number."""
@@ -92,7 +100,9 @@ class ResponseFile:
 
     def warn_of_copies(self) -> None:
         """Warn if the column of the reference answers, whatever its name, only repeats the responses."""
-        if len(self) >= _FEWEST_COPIES and _repeats_responses(self._read(range(len(self)))):
+        answered = (row for row in self._read(range(len(self))) if row.response["response"] is not None)
+        are_copies = all(repeats(row.record.get("answer"), row.response["response"]) for row in answered)
+        if are_copies and len(self) >= _FEWEST_COPIES:
             warn_once(
                 f"{self.records.source}: every response equals its reference answer; if one column is a copy of the "
                 "other, name the true reference with --columns '{answer: NAME}'"
@@ -101,24 +111,22 @@ class ResponseFile:
     @cached_property
     def _has_copies(self) -> bool:
         """One row cannot tell a copy from a correct response, but the whole file can."""
-        return _repeats_responses(self._read_with(range(len(self)), has_copies=False))
+        rows = (self._row(number, fields, has_copies=False) for number, fields in enumerate(self.records))
+        return all(row.response.get("may_be_copy", True) for row in rows)
 
     def _read(self, numbers: Iterable[int]) -> Iterator[Row]:
-        return self._read_with(numbers, self._has_copies)
-
-    def _read_with(self, numbers: Iterable[int], has_copies: bool) -> Iterator[Row]:
         for number, fields in zip(numbers, self.records.read(numbers), strict=True):
-            try:
-                line = dict(with_whole_record(fields, self.records, number))
-                record, response = read_response(line, self._form, False, self._default_reward, has_copies=has_copies)
-            except ValueError as error:
-                raise ConfigError(f"{self.records.place(number)}: {error}") from None
-            yield Row(number, fields, record, response)
+            row = self._row(number, fields, has_copies=False)
+            is_copy = row.response.get("may_be_copy") and self._has_copies
+            yield self._row(number, fields, has_copies=True) if is_copy else row
 
-
-def _repeats_responses(rows: Iterable[Row]) -> bool:
-    answered = (row for row in rows if row.response["response"] is not None)
-    return all(row.record.get("answer") == row.response["response"] for row in answered)
+    def _row(self, number: int, fields: dict[str, Any], has_copies: bool) -> Row:
+        try:
+            line = dict(with_whole_record(fields, self.records, number))
+            record, response = read_response(line, self._form, False, self._default_reward, has_copies=has_copies)
+        except ValueError as error:
+            raise ConfigError(f"{self.records.place(number)}: {error}") from None
+        return Row(number, fields, record, response)
 
 
 def _is_reward(value: object) -> bool:

@@ -19,6 +19,7 @@ from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_S
 from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.legacy.run_settings import LEGACY_TARGETS, has_legacy_targets
 from nemo_aligner.literal_text import protected
 from nemo_aligner.resolver.config_file import (
     fill_null_sections,
@@ -110,6 +111,9 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
     of_file = {} if flags.config is None else read_file(flags.config, draft.values)
     request = TrainRequest(draft, model, _data(flags, of_file, draft), folder, earlier_settings(folder))
     _apply_file(draft, of_file, flags, typed)
+    if request.earlier is not None and draft[LEGACY_TARGETS] is None and has_legacy_targets(request.earlier):
+        # The first checks read the targets before the checkpoint's settings are known.
+        draft.overwrite(LEGACY_TARGETS, True, Origin.AUTOMATIC, "as in the resumed run")
     if "run" in flags.given:
         draft.overwrite(_FOLDER, str(folder), Origin.COMMAND_LINE, "--run")
     elif draft[_FOLDER] != str(folder) or not draft.is_given(_FOLDER):

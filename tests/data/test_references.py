@@ -11,6 +11,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.references import ResponseSource
 from nemo_aligner.offline.scored_file import ResponseFile
 from tests.support.commands import invoke  # noqa: F401
+from tests.support.files import write
 from tests.support.sft import assistant, user, write_rows
 
 CHAT, RESPONSES = [user("2 + 2?")], ["4", "5", "4", "5"]
@@ -25,6 +26,11 @@ PLACES = {
     "end of a text": (lambda text: {"text": f"[INST] 2 + 2? [/INST]{text}</s>"}, {}),
     "two copies": (lambda text: {"messages": [*CHAT, assistant(text)], "response": text, "completion": text}, {}),
     "chosen": (lambda text: {key: [*CHAT, assistant(text)] for key in ("messages", "chosen")}, {}),
+    "a copy with reasoning": (
+        lambda x: {"messages": [*CHAT, assistant(f"<think>Hm.</think> {x}\n")], "response": x},
+        {},
+    ),
+    "a copy as a number": (lambda text: {"question": "2 + 2?", "output": int(text), "response": text}, {}),
     "moved from answer": (lambda text: {"messages": CHAT, "answer": text}, {"response": "answer"}),
     "moved to completion": (lambda text: {"messages": CHAT, "out": text}, {"completion": "out"}),
     "copied from answer": (lambda text: {"messages": CHAT, "answer": text}, {"response": "{answer}"}),
@@ -55,6 +61,12 @@ def test_a_correct_response_may_equal_its_reference(row, column, tmp_path):
     assert references(tmp_path, [{**row, column: text} for text in RESPONSES], {}) == ["4"] * 4
 
 
+def test_a_copy_is_no_reference_where_only_some_rows_have_one(tmp_path):
+    rows = [{"messages": [*CHAT, assistant(text)], "response": text, "answer": "4"} for text in RESPONSES]
+    rows[1]["answer"] = None
+    assert references(tmp_path, rows, {}) == ["4", None, "4", "4"]
+
+
 def test_a_reference_column_that_only_repeats_the_responses_gets_a_warning(tmp_path, log_lines):
     rows = [{"question": f"{n}?", "response": str(n), "gold": str(n)} for n in range(10)]
     ResponseFile(write_rows(tmp_path, rows), RecordForm((("answer", "gold"),))).warn_of_copies()
@@ -77,22 +89,57 @@ def test_score_refuses_a_file_without_references(invoke):  # noqa: F811
     assert Path("rows.jsonl").read_text() == before
 
 
-def test_scores_that_0_7_saved_against_the_response_are_computed_again(invoke, monkeypatch):  # noqa: F811
-    write_completions(solution="4")
+@pytest.mark.parametrize(
+    ("name", "is_void"),
+    [("completion after a chat", True), ("part of answers", True), ("moved from answer", True), ("response", False)],
+)
+def test_scores_that_0_7_saved_against_the_response_are_computed_again(name, is_void, invoke, monkeypatch):  # noqa: F811
+    row_with, columns = PLACES[name]
+    write("rows.jsonl", [{**row_with(text), "solution": "4"} for text in RESPONSES])
+    command = (
+        "score",
+        "rows.jsonl",
+        "--reward",
+        "exact_match",
+        "--columns",
+        json.dumps(columns),
+        "--output",
+        "out.jsonl",
+    )
     with monkeypatch.context() as as_in_0_7:
-        as_in_0_7.setattr(ResponseSource, "without_own_reference", lambda _, record, *others: record)
-        as_in_0_7.setattr(scoring, "was_own_reference", lambda *_: False)
+        identity = scoring._identity
+        as_in_0_7.setattr(scoring, "_identity", lambda *arguments: identity(*arguments)[:3])
+        as_in_0_7.setattr(ResponseSource, "reference", lambda source, *_: (source.text, "answer"))
         as_in_0_7.setattr(scoring.JobFolder, "remove", lambda _: None)  # as if it had been stopped at its end
-        assert invoke("score", "rows.jsonl", "--reward", "exact_match", "--output", "out.jsonl").exit_code == 0
+        assert invoke(*command).exit_code == 0
     assert rewards("out.jsonl") == [1, 1, 1, 1]
-    result = invoke("score", "rows.jsonl", "--reward", "exact_match", "--output", "out.jsonl")
-    assert rewards("out.jsonl") == [1, 0, 1, 0] and "warning: 4 " in result.output
+    assert ("warning: 4 " in invoke(*command).output) == is_void
+    assert rewards("out.jsonl") == ([1, 0, 1, 0] if is_void else [1, 1, 1, 1])
 
 
-def test_evaluate_refuses_prompts_whose_references_are_the_responses(invoke):  # noqa: F811
-    write_completions(solution="4")
-    command = "evaluate", "rows.jsonl", "--prompts", "rows.jsonl", "--reward", "exact_match", "--output", "out"
-    refused = invoke(*command)
-    assert refused.exit_code == 2 and "graded against themselves" in refused.output
-    assert invoke(*command, "--columns", "{answer: solution}").exit_code == 0
-    assert rewards(next(Path("out").glob("*.jsonl"))) == [1, 0, 1, 0]
+def evaluate(invoke, prompts, reward, columns=None):  # noqa: F811
+    flags = "--prompts", prompts, "--reward", reward, "--columns", json.dumps(columns or {}), "--output", "out"
+    result = invoke("evaluate", "rows.jsonl", *flags)
+    return result.output if result.exit_code else rewards(next(Path("out").glob("*.jsonl")))
+
+
+@pytest.mark.parametrize("name", PLACES)
+def test_evaluate_with_the_responses_as_its_prompts(name, invoke):  # noqa: F811
+    row_with, columns = PLACES[name]
+    Path("trl.py").write_text(
+        "def f(completions, **kwargs):\n    return [float(a == b) for a, b in zip(completions, kwargs['answer'])]"
+    )
+    write("rows.jsonl", list(map(row_with, RESPONSES)))
+    assert "line 1: the response would be graded against itself" in evaluate(
+        invoke, "rows.jsonl", "exact_match", columns
+    )
+    rows = [{**row_with(text), "solution": "4"} for text in RESPONSES]
+    for path in ("rows.jsonl", "copy.jsonl"):
+        write(path, rows)
+    assert evaluate(invoke, "copy.jsonl", "trl.py:f", columns) == [1, 0, 1, 0]
+
+
+def test_evaluate_takes_a_sample_that_equals_the_prompts_row(invoke):  # noqa: F811
+    write("gold.jsonl", [{"instruction": "2 + 2?", "output": "4"}])
+    write("rows.jsonl", [{"instruction": "2 + 2?", "output": text} for text in RESPONSES])
+    assert evaluate(invoke, "gold.jsonl", "exact_match") == [1, 0, 1, 0]

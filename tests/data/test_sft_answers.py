@@ -25,6 +25,10 @@ DATA = [
     {"question": "Which?", "choices": [{"label": "A", "text": "One"}]},
     {"error": "none", "total": 3},
     {"names": ["Ana"], "places": ["Oslo"]},
+    [{"type": "text", "text": "Title", "bbox": [1, 2]}],
+    [{"content": "flour", "weight": 200}, {"content": "milk", "weight": 1}],
+    {"message": {"content": "hello"}, "code": 3},
+    {"question": "Which?", "choices": [{"text": "a"}, {"text": "b"}]},
     0,
     2.5,
     False,
@@ -84,9 +88,24 @@ def test_the_warm_up_refuses_a_completion_that_it_would_cut(tmp_path):
         targets(TOKENIZER, tmp_path, [row], "jsonl")
 
 
-def chat(question="?", result=None, answer="3", **more):
+@pytest.mark.parametrize("value", [[{"role": "customer", "content": "Hi"}, assistant("Yes?")], {"error": "not found"}])
+@pytest.mark.parametrize("data_impl", ["rollouts", "jsonl"])
+def test_data_that_looks_like_a_chat_or_a_failure_is_not_cut(value, data_impl, tmp_path):
+    rows, columns = [{"question": "?", "output": value}], {"response": "{output}"}
+    with pytest.raises(ConfigError, match=re.escape("""--columns '{response: "{output}"}'""")):
+        targets(TOKENIZER, tmp_path, rows, data_impl)
+    assert targets(TOKENIZER, tmp_path, rows, data_impl, columns=columns) == [json.dumps(value) + END]
+
+
+def test_the_warm_up_never_learns_a_turn_of_weight_0(tmp_path):
+    row = {"messages": [user("?"), assistant("Good."), user("??"), assistant("Bad.", weight=0)]}
+    with pytest.raises(ConfigError, match=r'line 1: the last answer has "weight": 0.* --rollouts'):
+        targets(TOKENIZER, tmp_path, [row], "jsonl")
+
+
+def chat(question="?", result=None, answer="3", first="Hello.", **more):
     tool = [CALL, {"role": "tool", "content": result}] if result else []
-    return {"messages": [user("Hi"), assistant("Hello.", weight=1), user(question), *tool, assistant(answer)], **more}
+    return {"messages": [user("Hi"), assistant(first, weight=1), user(question), *tool, assistant(answer)], **more}
 
 
 def sampled(reply):
@@ -100,10 +119,11 @@ def sampled(reply):
         ([chat("a"), chat("b"), chat("a", answer="4")], [2, 1]),
         ([chat("a", reward=1), chat("b", reward=1)], [1, 1]),
         ([chat(result="1"), chat(result="2")], [1, 1]),
+        ([chat(first="Hi."), chat(first="Yes?")], [1, 1]),
         ([chat(result="1", reward=0), chat(result="2", reward=1)], [2]),
         ([sampled("Higher."), sampled("Lower.")], [2]),
     ],
-    ids=["questions", "scored questions", "results", "scored attempts", "sampled episodes"],
+    ids=["questions", "scored questions", "results", "earlier answers", "scored attempts", "sampled episodes"],
 )
 def test_which_conversations_are_alternatives(rows, sizes, tmp_path):
     path = write_rows(tmp_path, rows)

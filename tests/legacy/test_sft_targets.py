@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.resolving import request_of
 from tests.support.sft import assistant, sft_rollouts, targets, trained_turns, user
 from tests.support.templates import END, HARMONY, TEMPLATES, ByteTokenizer
 
@@ -56,3 +57,16 @@ def test_a_list_stays_cut(columns, expected, data_impl, tmp_path):
 def test_the_warm_up_learns_no_reasoning(tmp_path):
     rows = [{"messages": [CHAT[0], assistant("3", reasoning_content="Hm.")]}]
     assert targets(ByteTokenizer(TEMPLATES["SmolLM2"]), tmp_path, rows, "jsonl", legacy_targets=True) == ["3" + END]
+
+
+@pytest.mark.parametrize(
+    ("saved", "expected"), [("", True), (", legacy_targets: true", True), (", legacy_targets: null", None)]
+)
+def test_the_first_checks_of_a_resumed_run_know_its_targets(saved, expected, tmp_path):
+    (tmp_path / "run/checkpoints").mkdir(parents=True)
+    (tmp_path / "run/checkpoints/run.nemo").touch()
+    (tmp_path / "run.yaml").write_text(
+        f"{{trainer: {{}}, model: {{rs: {{top_n_rollouts: 1}}, data: {{a: 1{saved}}}}}}}"
+    )
+    request = request_of("model", {"rollouts": ["rows.jsonl"]}, [], tmp_path / "run")
+    assert request.draft["model.data.legacy_targets"] is expected

@@ -12,7 +12,6 @@ from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chat_shapes import ChatShapes
 from nemo_aligner.data.nlp.log_lines import with_whole_record
-from nemo_aligner.data.nlp.prompt_forms import Reading
 from nemo_aligner.data.nlp.prompt_records import (
     TASK_INDEX,
     RecordForm,
@@ -73,10 +72,6 @@ class PromptFile:
         if not (is_empty or self._has_one_prompt):
             return record
         return {TASK_INDEX: f"{Path(self.path).name}:{row}", **record}
-
-    def reading(self, row: int) -> Reading:
-        """What was understood of a row."""
-        return read(with_whole_record(self._records[row], self._records, row), self._form)[1]
 
     def check_answers(self) -> list[int]:
         """Refuse a file of which a record has no answer to learn, of those that opening checks.

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from nemo_aligner.chat.reasoning import without_reasoning
 from nemo_aligner.data.nlp.chats import as_chat
 from nemo_aligner.data.nlp.columns import MISSING, paths_in
 from nemo_aligner.data.nlp.original_columns import ORIGINAL, originals_of
@@ -16,48 +17,70 @@ from nemo_aligner.data.nlp.prompt_forms import (
     references_in,
 )
 from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.structured_values import as_json
+
+
+def repeats(reference: object, response: str) -> bool:
+    """Whether they say the same, apart from reasoning and the whitespace around them."""
+    text = reference if isinstance(reference, str) else as_json(reference)
+    return without_reasoning(text).strip() == without_reasoning(response).strip()
 
 
 @dataclass(frozen=True)
 class ResponseSource:
-    """Where a row has its response.
+    """A row's response, and where it is from.
 
     Attributes:
         row: as in the file.
         column: our name of the response's column, or `LAST_MESSAGE`, or `END_OF_TEXT`.
-        text: the response, if a column that only repeats it is no reference either; otherwise None.
     """
 
     row: dict
     form: RecordForm
     column: str
-    text: str | None = None
+    text: str
 
-    def without_own_reference(self, record: dict, fields: dict, reading: Reading) -> dict:
-        """The record with the row's first reference answer that is not the response, or without any.
+    def reference(self, fields: dict, reading: Reading, has_copies: bool) -> tuple[object, str]:
+        """The first reference answer that is not the response, and its column; `MISSING` if there is none.
+
+        A place that holds responses, such as `output`, may hold a copy of this one. If it `repeats` the response, it
+        counts only where the row has no other reference.
 
         Args:
-            record, reading: what `read_mapped` made of `fields`.
+            reading: what `read_mapped` made of `fields`.
+            has_copies: it does not count then either.
         """
-        candidates = references_in({**fields, chat_column(fields) or "": None})
-        if reading.answer is not MISSING and self._is_own(reading.answer, reading.answer_column):
-            answer = next((value for value, column in candidates if not self._is_own(value, column)), MISSING)
-            record = {key: value for key, value in record.items() if key != "answer"}
-            record |= {} if answer is MISSING else {"answer": answer}
-        if not self.form.columns:
-            return record
-        # Rewards can also name the file's columns, which `--columns` has moved or copied.
-        own = [name for name in REFERENCE_COLUMNS if _overlap([name], self._paths(self.column))]
-        originals = {key: value for key, value in originals_of(record).items() if key not in own}
-        others = {key: value for key, value in record.items() if key == "answer" or key not in (*own, ORIGINAL)}
-        return {**others, **({ORIGINAL: originals} if originals else {})}
+        first = reading.answer, reading.answer_column
+        if reading.answer is MISSING or not (self._is_own(first[1]) or self._may_be_copy(*first)):
+            return first
+        found = [first, *references_in({**fields, chat_column(fields) or "": None})]
+        others = [(value, column) for value, column in found if not self._is_own(column)]
+        certain = [each for each in others if not self._may_be_copy(*each)]
+        return (certain or ([] if has_copies else others) or [(MISSING, "")])[0]
 
-    def _is_own(self, answer: object, column: str) -> bool:
-        if column == self.column or (answer == self.text and is_implicit_reference(column)):
-            return True
-        return bool(self.form.columns) and _overlap(self._paths(column), self._paths(self.column))
+    def with_reference(self, record: dict, answer: object) -> dict:
+        """The record with this `answer`, and without the response under a name by which rewards take references."""
+        own = {"completion", *(name for name in REFERENCE_COLUMNS if self._is_mapped_to_response(name))}
+        originals = {key: value for key, value in originals_of(record).items() if key not in own - {"completion"}}
+        kept = {key: value for key, value in record.items() if key not in own}
+        is_unchanged = answer is MISSING and record.get("answer") is None  # a null stays
+        kept |= {ORIGINAL: originals or MISSING, **({} if is_unchanged else {"answer": answer})}
+        return {key: value for key, value in kept.items() if value is not MISSING}
 
-    def _paths(self, column: str) -> list[str]:
+    def _may_be_copy(self, answer: object, column: str) -> bool:
+        return is_implicit_reference(column) and repeats(answer, self.text)
+
+    def _is_own(self, column: str) -> bool:
+        return column == self.column or (bool(self.form.columns) and self._is_from(self._paths(column)))
+
+    def _is_mapped_to_response(self, name: str) -> bool:
+        return bool(self.form.columns) and name in self.row and self._is_from([name])
+
+    def _is_from(self, paths: Iterable[str]) -> bool:
+        own = self._paths(self.column)
+        return any(f"{a}.".startswith(f"{b}.") or f"{b}.".startswith(f"{a}.") for a in paths for b in own)
+
+    def _paths(self, column: str) -> Sequence[str]:
         """The places in the file's row from which a column has its value."""
         names = dict(self.form.columns)
         if column == LAST_MESSAGE:
@@ -65,7 +88,3 @@ class ResponseSource:
             length = len(as_chat(self.row[chat])) if chat in self.row else 0
             return [f"{chat}.-1", f"{chat}.{length - 1}"]
         return paths_in(self.row, names.get(name := "text" if column == END_OF_TEXT else column, name))
-
-
-def _overlap(paths: Iterable[str], others: Sequence[str]) -> bool:
-    return any(f"{a}.".startswith(f"{b}.") or f"{b}.".startswith(f"{a}.") for a in paths for b in others)

@@ -20,10 +20,11 @@ from nemo_aligner.data.nlp.prompt_forms import (
     answer_text,
     chat_column,
     has_reference_answer,
+    is_implicit_reference,
     whole_answer,
 )
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RESPONSE_KEYS, RecordForm, read_mapped
-from nemo_aligner.data.nlp.references import ResponseSource
+from nemo_aligner.data.nlp.references import ResponseSource, repeats
 from nemo_aligner.data.nlp.response_columns import ends_in_null, is_finished, reasoning_in, unwrap
 from nemo_aligner.data.nlp.sft_answers import answer_to_learn, check_unambiguous
 from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message
@@ -140,7 +141,8 @@ def read_response(
         may_be_answer: without a response, the right answer is taken for one.
         default_reward: for a line without a reward column.
         may_have_failed: a line with an `error` and no response is a failed request.
-        has_copies: a column such as `output` that equals the response is a copy of it, and no reference answer.
+        has_copies: see `ResponseSource.reference`. Otherwise, where the reference answer is from a place that can hold
+            a copy, the response has the key `may_be_copy`.
 
     Raises:
         ValueError: with the fix, without the place.
@@ -184,7 +186,7 @@ def read_response(
     if is_from_row:
         response = None if reading.response is MISSING else reading.response
         is_absent = response is None and not ({"response", "completion"} & of_response.keys() or has_failed)
-        if may_be_answer and (is_absent or is_data(response) or is_messages(fields.get(column))):
+        if may_be_answer and (is_absent or not _is_text_or_reply(fields.get(column))):
             target = answer_to_learn(record, reading, form)
             response, columns = target["content"], {**columns, **target}
     is_transcript = transcript is not None and (bool(sampled_turns) or not transcript.is_plain_answer)
@@ -196,9 +198,10 @@ def read_response(
     if not isinstance(response, str):
         raise ValueError('no text under "response"; put it there, or map its key with --columns or model.data.columns')
     if not is_sampled:
-        source = ResponseSource(line, form, column, response if has_copies else None)
-        record = source.without_own_reference(record, fields, reading)
-        record.pop("completion", None)
+        source = ResponseSource(line, form, column, response)
+        reference, place = source.reference(fields, reading, has_copies)
+        record = source.with_reference(record, reference)
+        own |= {"may_be_copy": repeats(reference, response)} if is_implicit_reference(place) and not has_copies else {}
     turns, reasoning = transcript.turns if transcript and is_transcript else [], reasoning_in(columns)
     if answer := next((each for each in reversed(turns) if each["role"] == "assistant"), None):
         reasoning = answer.get("reasoning_content") or ("" if is_sampled else reasoning)
@@ -228,6 +231,13 @@ def _unwrapped(value: object, column: str, form: RecordForm, is_target: bool) ->
         )
         return unwrap(value)
     return as_json(value), {}
+
+
+def _is_text_or_reply(value: object) -> bool:
+    """Whether a row's `output` needs none of the rules of `answer_to_learn`; nor does a missing one."""
+    if is_data(value) or is_messages(parsed(value)):
+        return False
+    return not isinstance(value, (list, dict)) or isinstance(unwrap(value)[0], str)
 
 
 def _source_in_row(fields: dict, reading: Reading) -> str:

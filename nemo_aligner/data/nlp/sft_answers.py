@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from nemo_aligner.chat.reasoning import reasoning_of
 from nemo_aligner.data.nlp.chats import as_chat
-from nemo_aligner.data.nlp.columns import MISSING, find
+from nemo_aligner.data.nlp.columns import MISSING, find, parsed
 from nemo_aligner.data.nlp.prompt_forms import RESPONSES, Reading, answer_text, whole_answer
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.response_columns import reasoning_in, unwrap
@@ -15,7 +15,7 @@ from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_message
 from nemo_aligner.errors import one_line
 from nemo_aligner.legacy.sft_answers import cut_target
 
-_USE_ROLLOUTS = "which is not a text to learn; train on it with --rollouts"
+_USE_ROLLOUTS = "train on it with --rollouts"
 
 
 def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
@@ -30,7 +30,7 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
         ValueError: if there is no answer, or it is a list that may hold alternatives.
     """
     if reading.last_messages and "tool_calls" in reading.last_messages[-1]:
-        raise ValueError(f"the chat ends in a tool call, {_USE_ROLLOUTS}")
+        raise ValueError(f"the chat ends in a tool call, which is not a text to learn; {_USE_ROLLOUTS}")
     value, column = whole_answer(record)
     if reading.response is not MISSING and (reading.last_messages or reading.response != value):
         value, column = reading.response, ""
@@ -38,8 +38,14 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
         value, column = record.get("answer"), reading.answer_column
     if form.legacy_targets:
         text, reasoning = cut_target(value, column), ""
+    elif column in RESPONSES and "{" in dict(form.columns).get(column, ""):  # a template's text is never a chat
+        text, reasoning = record[column], reasoning_in(record)
     else:
-        messages = _last_messages(find(record, column), column) if column else reading.last_messages
+        messages = _last_messages(record, column, form) if column else reading.last_messages
+        if any(each.get("weight") == 0 for each in messages):
+            raise ValueError(
+                f'the last answer has "weight": 0, so the row\'s target is an earlier turn; {_USE_ROLLOUTS}'
+            )
         text, of_reply = _text(value, column, form) if not messages else ("\n\n".join(map(answer_text, messages)), {})
         reasoning = "\n\n".join(filter(None, map(reasoning_of, messages)))
         reasoning = reasoning or reasoning_in({**{key.lower(): x for key, x in record.items()}, **of_reply})
@@ -50,7 +56,6 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
 
 def check_unambiguous(value: object, column: str, form: RecordForm) -> None:
     """Raise ValueError for data in `column` that could be meant as one message, or as several accepted answers."""
-    name = dict(form.columns).get(column, column)
     are_alternatives = isinstance(value, list) and value and not any(isinstance(x, (list, dict)) for x in value)
     if may_be_message(value):
         part = "content"
@@ -62,31 +67,44 @@ def check_unambiguous(value: object, column: str, form: RecordForm) -> None:
         part = "text.0"
     else:
         return
-    kind = "a list" if isinstance(value, list) else "an object"
-    raise ValueError(
-        f'"{name}" is {kind}, {one_line(repr(value), 60)}, and either all or a part of it may be the target; to train '
-        f"on all of it as JSON, pass --columns '{{response: \"{{{name}}}\"}}', and on its "
-        f"{'content' if part == 'content' else 'first entry'}, --columns '{{response: {name}.{part}}}'"
+    name, what = dict(form.columns).get(column, column), "content" if part == "content" else "first entry"
+    advice = f"on its {what}, --columns '{{response: {name}.{part}}}'"
+    raise _ambiguous(value, column, form, "of which all or a part may be the target", advice)
+
+
+def _ambiguous(value: object, column: str, form: RecordForm, problem: str, advice: str) -> ValueError:
+    name, kind = dict(form.columns).get(column, column), "a list" if isinstance(value, list) else "an object"
+    return ValueError(
+        f'"{name}" is {kind}, {one_line(repr(value), 60)}, {problem}; to train on all of it as JSON, pass '
+        f"--columns '{{response: \"{{{name}}}\"}}'; {advice}"
     )
 
 
 def _text(value: object, column: str, form: RecordForm) -> tuple[object, dict]:
     """The value as a text if it can be one, and the columns that an API's reply has beside it."""
     if not is_data(value):
-        return unwrap(value)
+        text, of_reply = unwrap(value)
+        if isinstance(value, (list, dict)) and not isinstance(text, str):
+            raise _ambiguous(value, column, form, "which looks like a failed request", "else remove the row")
+        return text, of_reply
     check_unambiguous(value, column, form)
     return as_json(value), {}
 
 
-def _last_messages(value: object, column: str) -> list[dict]:
+def _last_messages(record: dict, column: str, form: RecordForm) -> list[dict]:
     """The assistant's final messages in a column that holds messages; none in another column."""
+    value = parsed(find(record, column))
     if not isinstance(value, (list, dict)) or not is_messages(value):
         return []
     chat = as_chat([{"role": "assistant", **each} if "from" not in each else each for each in _listed(value)])
     first = next((index + 1 for index in reversed(range(len(chat))) if chat[index]["role"] != "assistant"), 0)
     has_earlier_turns = column.lower() in RESPONSES and any(each["role"] == "assistant" for each in chat[:first])
     if has_earlier_turns or any("tool_calls" in each for each in chat[first:]):
-        raise ValueError(f'"{column}" has tool calls or several turns, {_USE_ROLLOUTS} as the column "response"')
+        raise ValueError(f'"{column}" has tool calls or several turns; {_USE_ROLLOUTS}, as the column "response"')
+    prompt = str(record.get("text") or "") + "".join(each["content"] for each in record.get("messages", ()))
+    if any(each["content"].strip() not in prompt for each in chat[:first] if each["role"] != "system"):
+        advice = f"as the chat to train on, --columns '{{messages: {dict(form.columns).get(column, column)}}}'"
+        raise _ambiguous(value, column, form, "with messages that the prompt lacks", advice)
     return chat[first:]
 
 

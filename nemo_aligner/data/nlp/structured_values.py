@@ -10,6 +10,19 @@ _SAID = {"content", "value", "text", "tool_calls", "function_call", *REASONING_K
 _OF_MESSAGES = {*_SAID, "finish_reason", "stop_reason", "refusal", "weight"} - {"value", "text"}
 _OF_ERRORS = {"error", "id", "object", "status", "status_code", "type", "request_id", "custom_id"}
 _TEXT_PARTS = ("text", "output_text")
+_OF_TEXT_PARTS = {
+    "type",
+    "text",
+    "value",
+    "annotations",
+    "citations",
+    "logprobs",
+    "cache_control",
+    "index",
+    "id",
+    "parsed",
+}
+_OF_COMPLETIONS = {"choices", "id", "created", "model", "usage", "system_fingerprint"}
 _OTHER_PARTS = (*REASONING_PARTS, "tool_use", "tool_call", "function_call", "message", "refusal", "image_url")
 
 
@@ -24,12 +37,14 @@ def is_data(value: object) -> bool:
 
 def as_json(value: object) -> str:
     """The text that a model learns for data."""
-    return json.dumps(value, ensure_ascii=False)
+    return json.dumps(value, ensure_ascii=False, default=str)
 
 
 def is_messages(value: object) -> bool:
     """Whether it is one chat message, or a list of them."""
-    return bool(value) and all(map(_is_message, value if isinstance(value, list) else [value]))
+    messages = value if isinstance(value, list) else [value]
+    lack_roles = len(messages) > 1 and not any(isinstance(x, Mapping) and _keys(x) & {"role", "from"} for x in messages)
+    return bool(value) and all(map(_is_message, messages)) and not lack_roles
 
 
 def may_be_message(value: object) -> bool:
@@ -52,6 +67,7 @@ def _is_part(value: object) -> bool:
     if not isinstance(value, Mapping):
         return False
     has_text = value.get("type") in _TEXT_PARTS and not {"text", "value"}.isdisjoint(value)
+    has_text = has_text and _keys(value) <= _OF_TEXT_PARTS
     return has_text or value.get("type") in _OTHER_PARTS
 
 
@@ -60,18 +76,18 @@ def _is_reply(value: Mapping) -> bool:
     choices, output, body = (value.get(key) for key in ("choices", "output", "body"))
     return (
         value.get("object") in ("chat.completion", "text_completion", "response")
-        or (isinstance(choices, list) and bool(choices) and all(map(_is_choice, choices)))
+        or (isinstance(choices, list) and bool(choices) and all(_is_choice(each, value) for each in choices))
         or (isinstance(output, list) and bool(output) and all(map(_is_part, output)))
         or ("body" in value and ("status_code" in value or (isinstance(body, Mapping) and _is_reply(body))))
-        or _is_message(value.get("message"))
+        or (_is_message(value.get("message")) and "role" in value["message"])
         or (bool(value.get("error")) and _keys(value) <= _OF_ERRORS)
     )
 
 
-def _is_choice(value: object) -> bool:
+def _is_choice(value: object, reply: Mapping) -> bool:
     if not isinstance(value, Mapping):
         return False
-    return "message" in value or ("text" in value and ("finish_reason" in value or _keys(value) <= {"text", "index"}))
+    return "message" in value or ("text" in value and ("finish_reason" in value or _keys(reply) <= _OF_COMPLETIONS))
 
 
 def _keys(value: Mapping) -> set[str]:

@@ -6,7 +6,7 @@ All functions raise ValueError with the problem and its fix, without the place i
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nemo_aligner.chat.messages import is_trained, with_call_ids
+from nemo_aligner.chat.messages import with_call_ids
 from nemo_aligner.chat.reasoning import REASONING_KEYS, reasoning_of
 from nemo_aligner.data.nlp.tool_datasets import without_hermes_markup
 
@@ -69,10 +69,11 @@ def later_context(turns: Sequence[dict], has_reward: bool) -> list[tuple[str, st
 
     Args:
         turns: see `Transcript`.
-        has_reward: responses with other tool results are then attempts at one task, of which the best is selected.
+        has_reward: all with the same user messages are then attempts at one task, of which the best is selected.
+            Otherwise only the last turn may differ.
     """
-    context = [(each["role"], each["content"]) for each in turns if not is_trained(each)]
-    return [each for each in context if each[0] in ("user", "system")] if has_reward else context
+    context = [each for each in turns if each["role"] in ("user", "system")] if has_reward else turns[:-1]
+    return [(each["role"], each["content"]) for each in context]
 
 
 def _says(message: dict) -> bool:
