@@ -19,11 +19,6 @@ from nemo_aligner.chat.turn_parser import TurnParser, TurnParts
 from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.log import warn_once
 
-REASONING_IS_OFF = (
-    "the chat template turns reasoning off; remove the reasoning, or turn it on with --chat-template-kwargs or a "
-    'column chat_template_kwargs, such as {"enable_thinking": true}'
-)
-
 
 @dataclass(frozen=True)
 class WrittenTurn:
@@ -83,7 +78,7 @@ class Conversation:
             is_finished: False for a truncated response, whose text then ends with its last word.
 
         Raises:
-            ConfigError: if the template refuses the message, or has turned off the reasoning that it has.
+            ConfigError: if the template refuses the message, or by default turns off the reasoning that it has.
         """
         if calls := calls_of(message):
             self.parser.check_call_format()
@@ -91,7 +86,7 @@ class Conversation:
         parsed = Message.parse(message, self.context, think, is_exact=not is_finished)
         parsed = replace(parsed, content=without_end_tokens(parsed.content, self.template.ends))
         if parsed.reasoning and self._is_reasoning_off:
-            raise ConfigError(f"the response {quoted(parsed.content, 60)} has reasoning, but {REASONING_IS_OFF}")
+            parsed = self._without_reasoning(parsed)
         parts = TurnParts(
             self._escaped(parsed.reasoning.strip()),
             self._escaped(parsed.content),
@@ -102,6 +97,16 @@ class Conversation:
         if is_finished or calls or last_words not in turn.text:
             return turn
         return replace(turn, text=turn.text[: turn.text.rindex(last_words) + len(last_words)])
+
+    def _without_reasoning(self, parsed: Message) -> Message:
+        """Only someone who has set the template's variables has chosen to lose it."""
+        if not self._options:
+            raise ConfigError(
+                f"the response {quoted(parsed.content, 60)} has reasoning, but the chat template turns reasoning off; "
+                "pass --chat-template-kwargs '{enable_thinking: true}' to train on it, or false to leave it out"
+            )
+        warn_once("reasoning is left out of the answers for which chat_template_kwargs turn it off")
+        return Message(parsed.content, fields=parsed.fields)
 
     @property
     def _is_reasoning_off(self) -> bool:

@@ -16,23 +16,21 @@ from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.files.sources import is_data_file
 from nemo_aligner.data.nlp.columns import parsed
 from nemo_aligner.data.nlp.held_out import content_of
-from nemo_aligner.data.nlp.original_columns import user_columns
-from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS
 from nemo_aligner.distributed.agreement import from_first_process, world_size
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.launch.launcher import is_first_process
-from nemo_aligner.log import warn_once
 from nemo_aligner.offline.dataset import Tally
 from nemo_aligner.offline.evaluation_folder import WORK, EvaluationFolder
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
+from nemo_aligner.offline.own_references import without_own_references
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
-from nemo_aligner.offline.writing import text_digest, writing
+from nemo_aligner.offline.writing import writing
 from nemo_aligner.report.evaluation import THRESHOLD, print_evaluation, read_notes, responses_file
 from nemo_aligner.report.page import write_page
 from nemo_aligner.report.run_files import PAGE
@@ -158,15 +156,15 @@ class _KeptResponses:
             self._rows.setdefault(_content({**prompt.record, "chat_template_kwargs": None}), prompt.index)
         self._path, self._failed = path, set[int]()  # the prompts with a response on which the reward failed
         check, counts, num_null = FileCheck(path, settings.rewards.is_vote), Counter[int](), 0
-        self._is_prompt_file = self._is_among_prompts(job)
         for row, prompt in self._matches("matching"):
             check.add(row)
             num_null += row.response["response"] is None
             counts.update([prompt.index] if row.response["response"] is not None else [])
         if not counts:
             raise ConfigError(f"{path} has no response to any of the prompts; give those that it answers as --prompts")
-        if self._is_prompt_file:
-            self._check_own_references(job)
+        needs_answer = any("answer" in each.signature.keys for each in job.rewards.functions.values())
+        matches = self._matches("checking")
+        self._prompts = without_own_references(self._prompts, matches, settings.prompts, settings.form, needs_answer)
         self._num_answered = len(counts)
         others = len(self._file) - counts.total() - num_null
         notes = f"; its {others} responses to others are left out" if others else ""
@@ -174,27 +172,6 @@ class _KeptResponses:
         say(f"{path}: {counts.total()} responses to {len(counts)} of the {len(self._prompts)} prompts{notes}")
         if others_are_sampled:
             _tell_other_sampling(path, {"max_length": settings.sampling.max_length, **settings.sampling.params})
-
-    def _is_among_prompts(self, job: Job) -> bool:
-        """Whether every row of the file is also a row of the prompt files."""
-        known = {text_digest(repr(prompt.record)) for prompt in self._prompts}
-        return all(text_digest(repr(row.as_prompt(job.settings.form))) in known for row in self._file.rows("comparing"))
-
-    def _check_own_references(self, job: Job) -> None:
-        """Say where rows are not graded against their prompts' answers, and refuse one that then has none."""
-        needs_answer = any("answer" in each.signature.keys for each in job.rewards.functions.values())
-        for row, prompt in self._matches("checking"):
-            if prompt is self._prompts[prompt.index] or row.response["response"] is None:
-                continue
-            if needs_answer and prompt.record.get("answer") is None:
-                raise ConfigError(
-                    f"{self._file.records.place(row.number)}: the response would be graded against itself, as the row "
-                    "has no other reference answer; add one, or name its column with --columns '{answer: NAME}'"
-                )
-            warn_once(
-                f"--prompts holds the responses of {self._path}, which count as its reference answers; that file is "
-                "graded against its other columns instead, as by `megatron-rs score`"
-            )
 
     def score(self, path: Path, outputs: Outputs) -> None:
         """Write the responses with their new rewards. If a reward fails, the remaining ones are written unscored."""
@@ -237,17 +214,7 @@ class _KeptResponses:
             if index is None:
                 index = self._rows.get(_content({**row.record, "chat_template_kwargs": None}))
             if index is not None:
-                prompt = self._prompts[index]
-                yield row, _with_own_reference(prompt, row) if self._is_prompt_file else prompt
-
-
-def _with_own_reference(prompt: Prompt, row: Row) -> Prompt:
-    """The prompt as a file of responses has it, if its reference answer is another one there."""
-    if user_columns(row.record).get("answer") == user_columns(prompt.record).get("answer"):
-        return prompt
-    return replace(
-        prompt, record={**row.record, **{key: prompt.record[key] for key in prompt.record.keys() & PROMPT_KEYS}}
-    )
+                yield row, self._prompts[index]
 
 
 def _content(record: dict) -> str:

@@ -67,9 +67,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             with owner.working(rules, running.settings):
                 journal = Journal(saved, _identity(environment, file, form))
                 migrate_scores(journal, file, running)
-                journal = _earlier_journal(journal, environment, file, form) or journal
-                if next(journal.read(), None) is None and (count := journal.num_discarded()):
-                    console.print(f"warning: {count:,} {DISCARDED} (a changed file does that, too)", soft_wrap=True)
+                journal = _with_usable_scores(journal, environment, file, form)
                 num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
                 with owner.outputs.writing(target) as staged:
                     write(staged, survey.updates(journal))
@@ -97,14 +95,21 @@ def _identity(environment: SavedEnvironmentReward, file: ResponseFile, form: Rec
     return environment.identity, file.records.fingerprint, form, form.chat_template_kwargs
 
 
-def _earlier_journal(
+def _with_usable_scores(
     journal: Journal, environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm
-) -> Journal | None:
-    """The scores of a job that such a version began, unless it may have graded responses against themselves."""
+) -> Journal:
+    """The journal, or that of a job which such a version began. Warns of saved scores that cannot be used."""
+    if next(journal.read(), None) is not None:
+        return journal
     earlier = Journal(journal.path, _identity(environment, file, form)[:3])
-    if form.chat_template_kwargs or next(earlier.read(), None) is None:
-        return None
-    return None if any(was_own_reference(row, form) for row in file.rows("checking saved scores of")) else earlier
+    why = f"{DISCARDED} (a changed file does that, too)"
+    if not form.chat_template_kwargs and next(earlier.read(), None) is not None:
+        if not any(was_own_reference(row, form) for row in file.rows("checking saved scores of")):
+            return earlier
+        why = "saved rewards are discarded, as an earlier version graded this file's responses against themselves"
+    if count := journal.num_discarded():
+        console.print(f"warning: {count:,} {why}", soft_wrap=True)
+    return journal
 
 
 def _carry_over(old: Journal, new: Journal) -> None:

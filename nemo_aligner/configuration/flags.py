@@ -95,7 +95,7 @@ class Flags:
     )
     chat_template_kwargs: str | None = flag(
         None, "Data",
-        "Variables of the chat template, as YAML: '{enable_thinking: false}'. A row's column of that name wins",
+        "Variables of the chat template, as YAML: '{enable_thinking: false}'. A row's chat_template_kwargs win",
         commands=_ALL, key="model.data.chat_template_kwargs", metavar="YAML",
     )
     encoding: str | None = flag(

@@ -4,7 +4,6 @@ import functools
 from typing import Any
 
 from nemo_aligner.chat import harmony
-from nemo_aligner.chat.conversation import REASONING_IS_OFF
 from nemo_aligner.chat.messages import ThinkTags
 from nemo_aligner.chat.reasoning import THINK, Message
 from nemo_aligner.chat.template import has_chat_template, template_of
@@ -56,7 +55,9 @@ def _continuing(prompt: str, response: str, is_finished: bool, think: ThinkTags)
             return response.lstrip().removeprefix(think.open.strip()).removeprefix(prefill[len(think.open.strip()) :])
         return think.close + response if is_finished and think.close.strip() not in response else response
     if think.inside(block):
-        raise ConfigError(f"the response {quoted(response, 60)} has reasoning, but {REASONING_IS_OFF}")
+        raise ConfigError(
+            f"the response {quoted(response, 60)} has reasoning, but its prompt turns reasoning off; remove it"
+        )
     return answer
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_forms import REFERENCE_COLUMNS
-from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.legacy.reward_identity import identity_in_0_4
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.scorer import RunningRewards
@@ -20,8 +20,11 @@ def was_own_reference(row: Row, form: RecordForm) -> bool:
 
     It read the row like a prompt, and noticed only an exact repetition under another name than `completion`.
     """
-    as_prompt, response = row.as_prompt(form), row.response["response"]
-    if as_prompt is None or response is None or record_of_line(row.fields) is not None:
+    if (response := row.response["response"]) is None or record_of_line(row.fields) is not None:
+        return False
+    try:
+        as_prompt = with_prompt(row.fields, form)
+    except ValueError:  # only a file of responses may have such a row
         return False
     answer, names = user_columns(as_prompt).get("answer"), dict(form.columns)
     is_mapped = any(word in names.get(key, "") for key in ("response", "completion") for word in REFERENCE_COLUMNS)

@@ -34,7 +34,7 @@ from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 from nemo_aligner.run.user_code import Signatures
 from nemo_aligner.sampling.journal import DISCARDED
-from nemo_aligner.settings import check_needs
+from nemo_aligner.settings import check_needs, value_at
 from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.terminal import console, counting, waiting
 
@@ -236,10 +236,14 @@ class Job(contextlib.ExitStack):
 
     def _load(self, model: str, folder: Path, stack: contextlib.ExitStack) -> RolloutSource:
         from nemo_aligner.loading.pretrained import archive_for_run
+        from nemo_aligner.models.restore import load_checkpoint_model_config
         from nemo_aligner.offline.local_model import local_model
 
         archive, settings = archive_for_run(model, folder / "model"), self.settings
         with waiting(f"loading {model}"):
+            trained_with = value_at(load_checkpoint_model_config(str(archive)), "data.chat_template_kwargs")
+            if trained_with and not settings.form.chat_template_kwargs:
+                say(f"warning: {model} was trained with --chat-template-kwargs {trained_with}, which is not given here")
             may_speculate = not any(map(is_judge, settings.rewards.targets))
             loaded = local_model(
                 archive,

@@ -5,14 +5,14 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import groupby
+from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any
 
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.log_lines import with_whole_record
-from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.references import repeats
 from nemo_aligner.data.nlp.rollout_file import context_of, read_response
 from nemo_aligner.errors import ConfigError
@@ -22,7 +22,7 @@ from nemo_aligner.rollout import NO_TOKENS, PART_PREFIX, Prompt, Rollout
 from nemo_aligner.sampling.rollout_lines import from_line
 from nemo_aligner.terminal import counting
 
-_FEWEST_COPIES = 10  # rows; fewer may well all be correct
+_COPIES_PER_OTHER = 10  # rows for each that differs; a shorter file may well be all correct
 
 
 @dataclass(frozen=True)
@@ -50,13 +50,6 @@ class Row:
     def conversation(self) -> str:
         """Equal for rows whose responses are alternatives to each other."""
         return content_of(self.record) + "".join(map(repr, context_of(self.response, has_reward=True)))
-
-    def as_prompt(self, form: RecordForm) -> dict[str, Any] | None:
-        """The record that the row has in a prompt file, where its response may count as the reference answer."""
-        try:
-            return with_prompt(self.fields, form)
-        except ValueError:
-            return None
 
     def rollout(self, prompt: Prompt | None = None, number: int = 0) -> Rollout:
         """By default, the only rollout of a prompt whose index is the row's number."""
@@ -99,13 +92,13 @@ class ResponseFile:
                 yield [row.rollout(Prompt(NO_TOKENS, first, row.record), number) for number, row in rows]
 
     def warn_of_copies(self) -> None:
-        """Warn if the column of the reference answers, whatever its name, only repeats the responses."""
-        answered = (row for row in self._read(range(len(self))) if row.response["response"] is not None)
-        are_copies = all(repeats(row.record.get("answer"), row.response["response"]) for row in answered)
-        if are_copies and len(self) >= _FEWEST_COPIES:
+        """Warn if the column of the reference answers, whatever its name, nearly always repeats the responses."""
+        answered = (row for row in self._read(range(len(self))) if row.response["response"])
+        others = (row for row in answered if not repeats(row.record.get("answer"), row.response["response"]))
+        if len(self) >= _COPIES_PER_OTHER and next(islice(others, len(self) // _COPIES_PER_OTHER, None), None) is None:
             warn_once(
-                f"{self.records.source}: every response equals its reference answer; if one column is a copy of the "
-                "other, name the true reference with --columns '{answer: NAME}'"
+                f"{self.records.source}: 90 % or more of the responses equal their reference answers; if one column is "
+                "a copy of the other, name the true reference with --columns '{answer: NAME}'"
             )
 
     @cached_property

@@ -153,3 +153,14 @@ def test_reasoning_that_the_template_turns_off_is_refused_with_its_line(data_imp
     rows = [{"question": "?", "response": "3"}, {"question": "??", "response": "<think>Hm.</think>3"}]
     with pytest.raises(ConfigError, match=r"0\.jsonl, line 2: .* turns reasoning off; .* --chat-template-kwargs"):
         sft_rollouts(ByteTokenizer(WITHOUT_THINKING), tmp_path, rows, data_impl)
+
+
+@pytest.mark.parametrize("data_impl", ["rollouts", "jsonl"])
+def test_turning_thinking_off_leaves_the_reasoning_out(data_impl, tmp_path, log_lines):
+    rows = [
+        {"question": "a", "response": "<think>Hm.</think>3"},
+        {"question": "b", "response": "4", "reasoning_content": "Hm."},
+    ]
+    tokenizer, kwargs = ByteTokenizer(TEMPLATES["Qwen3"] + SWITCH), {"enable_thinking": False}
+    assert targets(tokenizer, tmp_path, rows, data_impl, chat_template_kwargs=kwargs) == ["3" + END, "4" + END]
+    assert log_lines == ["reasoning is left out of the answers for which chat_template_kwargs turn it off"]

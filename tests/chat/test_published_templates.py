@@ -160,7 +160,9 @@ def test_random_conversations(name, tmp_path, log_lines):
             assert is_refused_for_a_reason(error) and "line 1" in str(error)
             continue
         if log_lines:
-            assert not SUPPORTED.match(name) or "no system role" in log_lines[0], messages
+            assert not SUPPORTED.match(name) or re.search("no system role|reasoning is left out", log_lines[0]), (
+                messages
+            )
             continue
         indices = [index for index, message in enumerate(messages) if message.get("weight")]
         check_invariant(tokenizer, rollout, messages, indices, **more)

@@ -44,6 +44,8 @@ def test_the_flag_reaches_training_and_a_rows_column_wins(invoke, model):  # noq
     for line in lines:
         number = int(line["chat"]["messages"][0]["content"].split()[1])
         assert line["prompt"].endswith("assistant:" + "<think></think>" * (number % 2))
+    printed = in_a_process("evaluate", "run", "--prompts", "chats.jsonl", *REWARD, "--max-length", "2")
+    assert "was trained with --chat-template-kwargs {'enable_thinking': False}" in printed
 
 
 def test_the_flag_reaches_an_endpoint_a_dataset_and_a_reward(invoke, server):  # noqa: F811
@@ -90,6 +92,7 @@ def test_a_variable_that_the_template_does_not_use_gets_a_warning(invoke, model,
         ("--columns", "[answer]", "is not a YAML mapping"),
         (OFF[0], "{enable_thinking:false}", "a space after a colon"),
         (OFF[0], "{add_generation_prompt: false}", "remove it"),
+        (OFF[0], "{enable_thinking: 'false'}", "unquote it"),
         (OFF[0], "{date: 2026-01-01}", "quote it"),
     ],
 )
@@ -120,10 +123,11 @@ def test_a_refused_row_is_named_before_the_model_loads(invoke, model, command, r
 
 
 @pytest.mark.parametrize("data", ["--rollouts", "--sft-epochs 1 --reward mine.py:length --prompts"])
-def test_reasoning_is_refused_before_the_model_loads_if_the_flag_turns_it_off(invoke, model, data):  # noqa: F811
+def test_reasoning_is_refused_before_the_model_loads_if_the_template_turns_it_off(invoke, model, data):  # noqa: F811
     rows = [
         {"messages": [user(f"fox {n}"), assistant("<think>Hm.</think>a" if n == 1200 else "a")]} for n in range(1300)
     ]
     write("chats.jsonl", rows)
-    result = invoke("train", model, *data.split(), "chats.jsonl", *OFF, "--dry-run")
+    Path(model, "chat_template.jinja").write_text(TEMPLATE.replace("enable_thinking is false", "not enable_thinking"))
+    result = invoke("train", model, *data.split(), "chats.jsonl", "--dry-run")
     assert result.exit_code == 2 and "chats.jsonl, line 1201: the response 'a' has reasoning" in result.stderr

@@ -30,6 +30,7 @@ PLACES = {
         lambda x: {"messages": [*CHAT, assistant(f"<think>Hm.</think> {x}\n")], "response": x},
         {},
     ),
+    "a copy with its end token": (lambda x: {"messages": [*CHAT, assistant(f"{x}<|im_end|>")], "response": x}, {}),
     "a copy as a number": (lambda text: {"question": "2 + 2?", "output": int(text), "response": text}, {}),
     "moved from answer": (lambda text: {"messages": CHAT, "answer": text}, {"response": "answer"}),
     "moved to completion": (lambda text: {"messages": CHAT, "out": text}, {"completion": "out"}),
@@ -55,7 +56,14 @@ def test_wherever_the_response_stands(name, tmp_path):
     assert references(tmp_path, [{**row, "solution": "4"} for row in rows], columns) == ["4"] * 4
 
 
-@pytest.mark.parametrize("row", [{"instruction": "2 + 2?", "output": "4"}, {"messages": [*CHAT, assistant("4")]}])
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"instruction": "2 + 2?", "output": "4"},
+        {"instruction": "2 + 2?", "output": "4", "solution": "print(2 + 2)"},
+        {"messages": [*CHAT, assistant("4")]},
+    ],
+)
 @pytest.mark.parametrize("column", ["response", "completion"])
 def test_a_correct_response_may_equal_its_reference(row, column, tmp_path):
     assert references(tmp_path, [{**row, column: text} for text in RESPONSES], {}) == ["4"] * 4
@@ -68,9 +76,9 @@ def test_a_copy_is_no_reference_where_only_some_rows_have_one(tmp_path):
 
 
 def test_a_reference_column_that_only_repeats_the_responses_gets_a_warning(tmp_path, log_lines):
-    rows = [{"question": f"{n}?", "response": str(n), "gold": str(n)} for n in range(10)]
+    rows = [{"question": f"{n}?", "response": str(n), "gold": str(n or "other")} for n in range(10)]
     ResponseFile(write_rows(tmp_path, rows), RecordForm((("answer", "gold"),))).warn_of_copies()
-    assert "every response equals its reference answer" in log_lines[0]
+    assert "90 % or more of the responses equal their reference answers" in log_lines[0]
 
 
 def write_completions(**columns):
@@ -137,6 +145,20 @@ def test_evaluate_with_the_responses_as_its_prompts(name, invoke):  # noqa: F811
     for path in ("rows.jsonl", "copy.jsonl"):
         write(path, rows)
     assert evaluate(invoke, "copy.jsonl", "trl.py:f", columns) == [1, 0, 1, 0]
+
+
+@pytest.mark.parametrize("num_prompts", [1, 4])
+def test_evaluate_with_a_scored_copy_or_a_part_of_the_responses_as_its_prompts(num_prompts, invoke):  # noqa: F811
+    rows = [{"prompt": CHAT, "completion": text, "solution": "5"} for text in RESPONSES]
+    write("first.jsonl", rows[:num_prompts])
+    write("rows.jsonl", [{**row, "reward": 1} for row in rows])
+    assert evaluate(invoke, "first.jsonl", "exact_match") == [0, 1, 0, 1]
+
+
+def test_score_refuses_several_samples_in_one_cell(invoke):  # noqa: F811
+    write("rows.jsonl", [{"question": "2 + 2?", "answer": "4", "response": RESPONSES}])
+    result = invoke("score", "rows.jsonl", "--reward", "exact_match")
+    assert result.exit_code == 2 and "write a row for each" in result.output
 
 
 def test_evaluate_takes_a_sample_that_equals_the_prompts_row(invoke):  # noqa: F811

@@ -29,6 +29,9 @@ DATA = [
     [{"content": "flour", "weight": 200}, {"content": "milk", "weight": 1}],
     {"message": {"content": "hello"}, "code": 3},
     {"question": "Which?", "choices": [{"text": "a"}, {"text": "b"}]},
+    {"from": "user", "to": "savings", "value": 30},
+    [{"type": "message", "text": "hi", "to": "Ben"}],
+    {"error": "missing semicolon", "type": "syntax"},
     0,
     2.5,
     False,
@@ -49,6 +52,7 @@ def test_data_is_learned_whole_as_json(value, column, data_impl, prompt, tmp_pat
     [
         ("answer", ["Ana", "Ben"], "Ana"),
         ("targets", [3, 4], "3"),
+        ("response", ["Ana", "Ben"], "Ana"),
         ("answers", {"text": ["Ana"], "answer_start": [0]}, "Ana"),
         ("response", {"title": "Hi", "content": "Dear Ana"}, "Dear Ana"),
     ],

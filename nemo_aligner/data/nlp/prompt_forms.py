@@ -248,13 +248,19 @@ def whole_answer(record: dict) -> tuple[object, str]:
 
 
 def references_in(record: dict) -> Iterator[tuple[object, str]]:
-    """All that a response could be graded against, each with its column, the most explicit first."""
-    return _each(record, REFERENCE_COLUMNS + RESPONSES)
+    """All that a response could be graded against, each with its column, in the order of a prompt's."""
+    return _each(record, _ANSWERS + RESPONSES + _SOLUTIONS)
 
 
 def is_implicit_reference(column: str) -> bool:
     """Whether a `Reading.answer_column` is a place that responses have, too."""
     return column.lower() in (*RESPONSES, "chosen", LAST_MESSAGE, END_OF_TEXT)
+
+
+def without_end(text: str) -> str:
+    """A text without the whitespace and the end tokens of well-known models after it."""
+    stripped = text.rstrip()
+    return _TEXT_ENDS.sub("", stripped) if stripped.endswith(">") else stripped
 
 
 def _without_end(reading: Reading) -> Reading:

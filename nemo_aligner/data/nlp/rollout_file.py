@@ -26,8 +26,8 @@ from nemo_aligner.data.nlp.prompt_forms import (
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RESPONSE_KEYS, RecordForm, read_mapped
 from nemo_aligner.data.nlp.references import ResponseSource, repeats
 from nemo_aligner.data.nlp.response_columns import ends_in_null, is_finished, reasoning_in, unwrap
-from nemo_aligner.data.nlp.sft_answers import answer_to_learn, check_unambiguous
-from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message
+from nemo_aligner.data.nlp.sft_answers import answer_to_learn, as_one_response, check_unambiguous
+from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message, may_be_samples
 from nemo_aligner.data.nlp.tool_datasets import with_standard_columns
 from nemo_aligner.data.nlp.transcripts import Transcript, later_context, split_transcript
 from nemo_aligner.errors import ConfigError
@@ -201,7 +201,8 @@ def read_response(
         source = ResponseSource(line, form, column, response)
         reference, place = source.reference(fields, reading, has_copies)
         record = source.with_reference(record, reference)
-        own |= {"may_be_copy": repeats(reference, response)} if is_implicit_reference(place) and not has_copies else {}
+        if is_implicit_reference(place) and response.strip() and not has_copies:
+            own["may_be_copy"] = repeats(reference, response)
     turns, reasoning = transcript.turns if transcript and is_transcript else [], reasoning_in(columns)
     if answer := next((each for each in reversed(turns) if each["role"] == "assistant"), None):
         reasoning = answer.get("reasoning_content") or ("" if is_sampled else reasoning)
@@ -224,11 +225,10 @@ def _unwrapped(value: object, column: str, form: RecordForm, is_target: bool) ->
         return unwrap(value)
     if is_target:
         check_unambiguous(value, column, form)
+    elif may_be_samples(value):
+        raise ValueError(f'"{column}" is a list of texts; {as_one_response(column, form)}, or write a row for each')
     elif may_be_message(value):
-        warn_once(
-            f'"{column}" is an object of which only "content" is read; to read all of it as JSON, pass --columns '
-            f"'{{response: \"{{{dict(form.columns).get(column, column)}}}\"}}'"
-        )
+        warn_once(f'"{column}" is an object of which only "content" is read; {as_one_response(column, form)}')
         return unwrap(value)
     return as_json(value), {}
 

@@ -11,7 +11,7 @@ from nemo_aligner.data.nlp.columns import MISSING, find, parsed
 from nemo_aligner.data.nlp.prompt_forms import RESPONSES, Reading, answer_text, whole_answer
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.response_columns import reasoning_in, unwrap
-from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message
+from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message, may_be_samples
 from nemo_aligner.errors import one_line
 from nemo_aligner.legacy.sft_answers import cut_target
 
@@ -55,11 +55,11 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
 
 
 def check_unambiguous(value: object, column: str, form: RecordForm) -> None:
-    """Raise ValueError for data in `column` that could be meant as one message, or as several accepted answers."""
+    """Raise ValueError for data in `column` that could be meant as one message, or as several answers."""
     are_alternatives = isinstance(value, list) and value and not any(isinstance(x, (list, dict)) for x in value)
     if may_be_message(value):
         part = "content"
-    elif column.lower() in RESPONSES:
+    elif column.lower() in RESPONSES and not may_be_samples(value):
         return
     elif are_alternatives:
         part = "0"
@@ -68,16 +68,20 @@ def check_unambiguous(value: object, column: str, form: RecordForm) -> None:
     else:
         return
     name, what = dict(form.columns).get(column, column), "content" if part == "content" else "first entry"
-    advice = f"on its {what}, --columns '{{response: {name}.{part}}}'"
+    advice = f"for its {what}, --columns '{{response: {name}.{part}}}'"
     raise _ambiguous(value, column, form, "of which all or a part may be the target", advice)
+
+
+def as_one_response(column: str, form: RecordForm) -> str:
+    """The advice for data in `column` that is to be one response."""
+    name = dict(form.columns).get(column, column)
+    return f"to use all of it as JSON, pass --columns '{{response: \"{{{name}}}\"}}'"
 
 
 def _ambiguous(value: object, column: str, form: RecordForm, problem: str, advice: str) -> ValueError:
     name, kind = dict(form.columns).get(column, column), "a list" if isinstance(value, list) else "an object"
-    return ValueError(
-        f'"{name}" is {kind}, {one_line(repr(value), 60)}, {problem}; to train on all of it as JSON, pass '
-        f"--columns '{{response: \"{{{name}}}\"}}'; {advice}"
-    )
+    shown = one_line(repr(value), 60)
+    return ValueError(f'"{name}" is {kind}, {shown}, {problem}; {as_one_response(column, form)}; {advice}')
 
 
 def _text(value: object, column: str, form: RecordForm) -> tuple[object, dict]:

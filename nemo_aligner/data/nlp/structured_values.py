@@ -23,7 +23,7 @@ _OF_TEXT_PARTS = {
     "parsed",
 }
 _OF_COMPLETIONS = {"choices", "id", "created", "model", "usage", "system_fingerprint"}
-_OTHER_PARTS = (*REASONING_PARTS, "tool_use", "tool_call", "function_call", "message", "refusal", "image_url")
+_OTHER_PARTS = (*REASONING_PARTS, "tool_use", "tool_call", "function_call", "refusal", "image_url")
 
 
 def is_data(value: object) -> bool:
@@ -52,6 +52,11 @@ def may_be_message(value: object) -> bool:
     return isinstance(value, Mapping) and isinstance(value.get("content"), str) and is_data(value)
 
 
+def may_be_samples(value: object) -> bool:
+    """Whether data could also be several responses: it is a list of texts."""
+    return isinstance(value, list) and bool(value) and all(isinstance(each, str) for each in value)
+
+
 def _is_message(value: object) -> bool:
     if not isinstance(value, Mapping):
         return False
@@ -60,7 +65,8 @@ def _is_message(value: object) -> bool:
         is_of_langchain = value.get("type") == "ai"
         return "content" in value and (is_of_langchain or _keys(value) <= _OF_MESSAGES)
     is_known = name == "function_call" or role_of(str(name)) is not None
-    return not _SAID.isdisjoint(value) and (is_known or "content" in value)
+    says = any(key in value and not isinstance(value[key], (int, float)) for key in _SAID)
+    return says and (is_known or "content" in value)
 
 
 def _is_part(value: object) -> bool:
@@ -68,7 +74,8 @@ def _is_part(value: object) -> bool:
         return False
     has_text = value.get("type") in _TEXT_PARTS and not {"text", "value"}.isdisjoint(value)
     has_text = has_text and _keys(value) <= _OF_TEXT_PARTS
-    return has_text or value.get("type") in _OTHER_PARTS
+    is_of_responses_api = value.get("type") == "message" and isinstance(value.get("content"), list)
+    return has_text or is_of_responses_api or value.get("type") in _OTHER_PARTS
 
 
 def _is_reply(value: Mapping) -> bool:
@@ -80,7 +87,7 @@ def _is_reply(value: Mapping) -> bool:
         or (isinstance(output, list) and bool(output) and all(map(_is_part, output)))
         or ("body" in value and ("status_code" in value or (isinstance(body, Mapping) and _is_reply(body))))
         or (_is_message(value.get("message")) and "role" in value["message"])
-        or (bool(value.get("error")) and _keys(value) <= _OF_ERRORS)
+        or (bool(value.get("error")) and _keys(value) <= _OF_ERRORS and value.get("type") in (None, "error"))
     )
 
 

@@ -21,13 +21,16 @@ def checked_defaults(value: object) -> str:
     Raises:
         ConfigError: with the fix, unless it is a mapping from a template's variables to JSON values.
     """
-    if not isinstance(value or {}, Mapping):
+    value = value or {}
+    if not isinstance(value, Mapping):
         raise ConfigError(f"{_SETTING}: {value!r} is not a mapping, such as {_EXAMPLE}")
-    for name in value if isinstance(value, Mapping) else ():
+    for name in value:
         if not (isinstance(name, str) and name.isidentifier()):
             raise ConfigError(f"{_SETTING}: {name!r} is not a variable's name; write a space after a colon: {_EXAMPLE}")
         if name in _RESERVED:
             raise ConfigError(f"{_SETTING}: {name} is an argument of apply_chat_template, not a variable; remove it")
+        if isinstance(text := value[name], str) and text.lower() == "false":
+            raise ConfigError(f"{_SETTING}: {name} is the text {text!r}, which a template takes for true; unquote it")
     try:
         return json.dumps(value, sort_keys=True) if value else ""
     except TypeError as error:
