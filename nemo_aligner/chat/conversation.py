@@ -78,15 +78,15 @@ class Conversation:
             is_finished: False for a truncated response, whose text then ends with its last word.
 
         Raises:
-            ConfigError: if the template refuses the message, or by default turns off the reasoning that it has.
+            ConfigError: if the template refuses the message, or turns off reasoning that must not be left out.
         """
         if calls := calls_of(message):
             self.parser.check_call_format()
         think = self.template.think
         parsed = Message.parse(message, self.context, think, is_exact=not is_finished)
         parsed = replace(parsed, content=without_end_tokens(parsed.content, self.template.ends))
-        if parsed.reasoning and self._is_reasoning_off:
-            parsed = self._without_reasoning(parsed)
+        if parsed.reasoning and self._closes_reasoning(self.context):
+            parsed = self._without_reasoning(parsed, needs_content=is_finished and not calls)
         parts = TurnParts(
             self._escaped(parsed.reasoning.strip()),
             self._escaped(parsed.content),
@@ -98,20 +98,29 @@ class Conversation:
             return turn
         return replace(turn, text=turn.text[: turn.text.rindex(last_words) + len(last_words)])
 
-    def _without_reasoning(self, parsed: Message) -> Message:
-        """Only someone who has set the template's variables has chosen to lose it."""
-        if not self._options:
+    def _without_reasoning(self, parsed: Message, needs_content: bool) -> Message:
+        """Only someone who has turned reasoning off has chosen to lose it."""
+        if not self._options_turn_reasoning_off():
             raise ConfigError(
                 f"the response {quoted(parsed.content, 60)} has reasoning, but the chat template turns reasoning off; "
-                "pass --chat-template-kwargs '{enable_thinking: true}' to train on it, or false to leave it out"
+                "set the template's switch with --chat-template-kwargs, such as '{enable_thinking: true}' or "
+                "'{thinking: true}' to train on it, or false to leave it out"
             )
+        if needs_content and not parsed.content.strip():
+            raise ConfigError("the response has only reasoning, which chat_template_kwargs turn off; remove the row")
         warn_once("reasoning is left out of the answers for which chat_template_kwargs turn it off")
-        return Message(parsed.content, fields=parsed.fields)
+        return Message(parsed.content.lstrip() if parsed.block else parsed.content, fields=parsed.fields)
 
-    @property
-    def _is_reasoning_off(self) -> bool:
-        """The generation prompt has closed the reasoning block."""
-        return self.context.rstrip().endswith(self.template.think.close.strip())
+    def _options_turn_reasoning_off(self) -> bool:
+        """Whether reasoning would be on without the options, or with one of them negated."""
+        options = self._options or {}
+        others = [None, *({**options, name: not x} for name, x in options.items() if isinstance(x, bool))]
+        return not all(
+            self._closes_reasoning(self.template.render(self._messages, self._tools, x, True)) for x in others
+        )
+
+    def _closes_reasoning(self, context: str) -> bool:
+        return context.rstrip().endswith(self.template.think.close.strip())
 
     def _first_that_parses_back(self, parsed: Message, parts: TurnParts) -> WrittenTurn:
         think = self.template.think
@@ -141,7 +150,7 @@ class Conversation:
         """The message as it was given, and then with its reasoning where the template looks for it."""
         think = self.template.think
         # An empty block would repeat the prompt's, and the template takes another model's tags for content.
-        if not parsed.block or (think.close.strip() in parsed.block and not self._is_reasoning_off):
+        if not parsed.block or (think.close.strip() in parsed.block and not self._closes_reasoning(self.context)):
             yield self._escaped(parsed.as_given())
         if parsed.has_reasoning:
             reasoning = parsed.reasoning.strip()

@@ -13,19 +13,22 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 from nemo_aligner.commands.interruptions import ending_in_one_line
+from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.files.sources import is_data_file
-from nemo_aligner.data.nlp.columns import parsed
+from nemo_aligner.data.nlp.columns import has, parsed, paths_in
 from nemo_aligner.data.nlp.held_out import content_of
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.distributed.agreement import from_first_process, world_size
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.log import warn_once
 from nemo_aligner.offline.dataset import Tally
 from nemo_aligner.offline.evaluation_folder import WORK, EvaluationFolder
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
-from nemo_aligner.offline.own_references import without_own_references
+from nemo_aligner.offline.own_references import NAME_THE_REFERENCE, other_references
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
@@ -76,7 +79,7 @@ def evaluate(
             if threshold != PASSES:
                 results.notes = {**results.notes, THRESHOLD: threshold}
             files = {name: Path(given) for name, given in named.items() if name not in sampled}
-            kept = {name: _KeptResponses(path, job, bool(sampled)) for name, path in files.items()}
+            kept = {name: _KeptResponses(path, job, bool(sampled), len(named) == 1) for name, path in files.items()}
             with job.all_ranks():
                 results.folder = from_first_process(lambda: results.checked(job, sampled))
                 stack.enter_context(owner.working(rules, job.rewards.settings))
@@ -138,14 +141,14 @@ def _short_name(model: str) -> str:
 class _KeptResponses:
     """The responses of a file that answer one of the job's prompts. Raises ConfigError if it cannot be used."""
 
-    def __init__(self, path: Path, job: Job, others_are_sampled: bool):
+    def __init__(self, path: Path, job: Job, others_are_sampled: bool, is_alone: bool):
         settings, self._rewards = job.settings, job.rewards
         if any(each.signature.is_environment_reward for each in job.rewards.functions.values()):
             raise ConfigError(
                 f"{path} has no live environments for get_reward; give --reward and --environment-weight 0, or use "
                 "`megatron-rs score --environment-weight`"
             )
-        self._file = ResponseFile(str(path), replace(settings.form, system_prompt=None))  # they have had their own
+        self._file = ResponseFile(str(path), _form_of_responses(path, settings.form))
         self._prompts = [Prompt(NO_TOKENS, row, record) for row, (_, record) in enumerate(job.prompts.with_places())]
         prompts = counting(self._prompts, "indexing the prompts", len(self._prompts))
         self._contents = [_content(prompt.record) for prompt in prompts]
@@ -162,9 +165,7 @@ class _KeptResponses:
             counts.update([prompt.index] if row.response["response"] is not None else [])
         if not counts:
             raise ConfigError(f"{path} has no response to any of the prompts; give those that it answers as --prompts")
-        needs_answer = any("answer" in each.signature.keys for each in job.rewards.functions.values())
-        matches = self._matches("checking")
-        self._prompts = without_own_references(self._prompts, matches, settings.prompts, settings.form, needs_answer)
+        self._avoid_own_references(job, is_alone)
         self._num_answered = len(counts)
         others = len(self._file) - counts.total() - num_null
         notes = f"; its {others} responses to others are left out" if others else ""
@@ -172,6 +173,19 @@ class _KeptResponses:
         say(f"{path}: {counts.total()} responses to {len(counts)} of the {len(self._prompts)} prompts{notes}")
         if others_are_sampled:
             _tell_other_sampling(path, {"max_length": settings.sampling.max_length, **settings.sampling.params})
+
+    def _avoid_own_references(self, job: Job, is_alone: bool) -> None:
+        needs_answer = any("answer" in each.signature.keys for each in job.rewards.functions.values())
+        matches, settings = self._matches("checking"), job.settings
+        records = other_references(self._prompts, matches, settings.prompts, settings.form, needs_answer)
+        if not records:
+            return
+        problem = f"--prompts holds the responses of {self._path}"
+        # The other models would be graded against these responses.
+        if not is_alone and any(record.get("answer") is not None for record in records.values()):
+            raise ConfigError(f"{problem}; {NAME_THE_REFERENCE}")
+        warn_once(f"{problem}, so these are graded against its other columns, such as solution; {NAME_THE_REFERENCE}")
+        self._prompts = [replace(each, record=records.get(each.index, each.record)) for each in self._prompts]
 
     def score(self, path: Path, outputs: Outputs) -> None:
         """Write the responses with their new rewards. If a reward fails, the remaining ones are written unscored."""
@@ -215,6 +229,14 @@ class _KeptResponses:
                 index = self._rows.get(_content({**row.record, "chat_template_kwargs": None}))
             if index is not None:
                 yield row, self._prompts[index]
+
+
+def _form_of_responses(path: Path, form: RecordForm) -> RecordForm:
+    """The responses have had their own system prompt, and need not have the prompts' column of reference answers."""
+    columns, first = dict(form.columns), next(iter(RecordFile(str(path), form.encoding, form.delimiter)), {})
+    if "answer" in columns and not any(has(first, each) for each in paths_in(first, columns["answer"])):
+        del columns["answer"]
+    return replace(form, system_prompt=None, columns=tuple(columns.items()))
 
 
 def _content(record: dict) -> str:

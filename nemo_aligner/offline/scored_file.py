@@ -5,7 +5,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import groupby, islice
+from itertools import groupby, islice, repeat
 from operator import itemgetter
 from typing import Any
 
@@ -22,7 +22,7 @@ from nemo_aligner.rollout import NO_TOKENS, PART_PREFIX, Prompt, Rollout
 from nemo_aligner.sampling.rollout_lines import from_line
 from nemo_aligner.terminal import counting
 
-_COPIES_PER_OTHER = 10  # rows for each that differs; a shorter file may well be all correct
+COPIES_PER_OTHER = 10  # rows for each that differs; a shorter file may well be all correct
 
 
 @dataclass(frozen=True)
@@ -95,21 +95,36 @@ class ResponseFile:
         """Warn if the column of the reference answers, whatever its name, nearly always repeats the responses."""
         answered = (row for row in self._read(range(len(self))) if row.response["response"])
         others = (row for row in answered if not repeats(row.record.get("answer"), row.response["response"]))
-        if len(self) >= _COPIES_PER_OTHER and next(islice(others, len(self) // _COPIES_PER_OTHER, None), None) is None:
+        if len(self) >= COPIES_PER_OTHER and next(islice(others, len(self) // COPIES_PER_OTHER, None), None) is None:
             warn_once(
                 f"{self.records.source}: 90 % or more of the responses equal their reference answers; if one column is "
                 "a copy of the other, name the true reference with --columns '{answer: NAME}'"
             )
 
+    def possible_responses(self) -> Iterator[Row | None]:
+        """Each row of a prompt file as a response; None if it has none, or the file has references beside them."""
+        return self._readable(has_copies=True) if self._has_copies else repeat(None, len(self))
+
     @cached_property
     def _has_copies(self) -> bool:
         """One row cannot tell a copy from a correct response, but the whole file can."""
-        rows = (self._row(number, fields, has_copies=False) for number, fields in enumerate(self.records))
-        return all(row.response.get("may_be_copy", True) for row in rows)
+        return all(row.response.get("may_be_copy", True) for row in self._readable(has_copies=False) if row)
+
+    def _readable(self, has_copies: bool) -> Iterator[Row | None]:
+        for number, fields in enumerate(self.records):
+            try:
+                yield self._row(number, fields, has_copies)
+            except ConfigError:
+                yield None
 
     def _read(self, numbers: Iterable[int]) -> Iterator[Row]:
         for number, fields in zip(numbers, self.records.read(numbers), strict=True):
             row = self._row(number, fields, has_copies=False)
+            if (place := row.response.get("ignored_copy")) and not self._has_copies:
+                warn_once(
+                    f"{self.records.source}: {place!r} repeats the response in some rows, which are therefore graded "
+                    "against another column than the rest; name the reference with --columns '{answer: NAME}'"
+                )
             is_copy = row.response.get("may_be_copy") and self._has_copies
             yield self._row(number, fields, has_copies=True) if is_copy else row
 

@@ -155,10 +155,22 @@ def test_reasoning_that_the_template_turns_off_is_refused_with_its_line(data_imp
         sft_rollouts(ByteTokenizer(WITHOUT_THINKING), tmp_path, rows, data_impl)
 
 
+def test_a_variable_that_the_template_ignores_leaves_no_reasoning_out(tmp_path):
+    rows = [{"question": "?", "response": "<think>Hm.</think>3"}]
+    with pytest.raises(ConfigError, match="turns reasoning off"):
+        sft_rollouts(ByteTokenizer(WITHOUT_THINKING), tmp_path, rows, chat_template_kwargs={"unknown": True})
+
+
+def test_an_answer_of_only_reasoning_is_refused_if_that_is_off(tmp_path):
+    rows, kwargs = [{"question": "?", "response": "", "reasoning_content": "Hm."}], {"enable_thinking": False}
+    with pytest.raises(ConfigError, match=r"line 1: .* has only reasoning"):
+        sft_rollouts(ByteTokenizer(TEMPLATES["Qwen3"] + SWITCH), tmp_path, rows, chat_template_kwargs=kwargs)
+
+
 @pytest.mark.parametrize("data_impl", ["rollouts", "jsonl"])
 def test_turning_thinking_off_leaves_the_reasoning_out(data_impl, tmp_path, log_lines):
     rows = [
-        {"question": "a", "response": "<think>Hm.</think>3"},
+        {"question": "a", "response": "<think>Hm.</think>\n\n3"},
         {"question": "b", "response": "4", "reasoning_content": "Hm."},
     ]
     tokenizer, kwargs = ByteTokenizer(TEMPLATES["Qwen3"] + SWITCH), {"enable_thinking": False}

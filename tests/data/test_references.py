@@ -60,13 +60,20 @@ def test_wherever_the_response_stands(name, tmp_path):
     "row",
     [
         {"instruction": "2 + 2?", "output": "4"},
-        {"instruction": "2 + 2?", "output": "4", "solution": "print(2 + 2)"},
         {"messages": [*CHAT, assistant("4")]},
     ],
 )
 @pytest.mark.parametrize("column", ["response", "completion"])
 def test_a_correct_response_may_equal_its_reference(row, column, tmp_path):
     assert references(tmp_path, [{**row, column: text} for text in RESPONSES], {}) == ["4"] * 4
+
+
+def test_a_column_that_repeats_some_responses_beside_a_solution_gets_a_warning(tmp_path, log_lines):
+    rows = [{"question": "2 + 2?", "output": text, "response": text, "solution": "four"} for text in RESPONSES]
+    rows[0]["output"] = "3"
+    assert references(tmp_path, rows, {}) == ["3", "four", "four", "four"]
+    assert "'output' repeats the response in some rows" in log_lines[0]
+    assert references(tmp_path, rows, {"answer": "solution"}) == ["four"] * 4
 
 
 def test_a_copy_is_no_reference_where_only_some_rows_have_one(tmp_path):
@@ -165,3 +172,32 @@ def test_evaluate_takes_a_sample_that_equals_the_prompts_row(invoke):  # noqa: F
     write("gold.jsonl", [{"instruction": "2 + 2?", "output": "4"}])
     write("rows.jsonl", [{"instruction": "2 + 2?", "output": text} for text in RESPONSES])
     assert evaluate(invoke, "gold.jsonl", "exact_match") == [1, 0, 1, 0]
+
+
+@pytest.mark.parametrize(("column", "columns"), [("response", {}), ("output", {}), ("response", {"answer": "output"})])
+@pytest.mark.parametrize("explanation", [{}, {"solution": "Count them."}])
+def test_evaluate_grades_predicted_labels_against_the_prompts_labels(explanation, column, columns, invoke):  # noqa: F811
+    write("gold.jsonl", [{"instruction": f"{n}?", "output": text, **explanation} for n, text in enumerate(RESPONSES)])
+    write("rows.jsonl", [{"instruction": f"{n}?", column: "4"} for n in range(4)])
+    assert evaluate(invoke, "gold.jsonl", "exact_match", columns) == [1, 0, 1, 0]
+
+
+def test_evaluate_takes_a_file_that_is_all_correct(invoke):  # noqa: F811
+    write("gold.jsonl", [{"instruction": f"{n}?", "output": text} for n, text in enumerate(RESPONSES)])
+    write("rows.jsonl", [{"instruction": f"{n}?", "response": text} for n, text in enumerate(RESPONSES)])
+    assert evaluate(invoke, "gold.jsonl", "exact_match") == [1, 1, 1, 1]
+
+
+def test_evaluate_finds_the_responses_after_a_prompt_without_one(invoke):  # noqa: F811
+    write_completions(solution="4")
+    Path("more.jsonl").write_text('{"question": "3 + 3?", "solution": "6"}\n' + Path("rows.jsonl").read_text())
+    assert evaluate(invoke, "more.jsonl", "exact_match") == [1, 0, 1, 0]
+
+
+def test_evaluate_compares_no_other_model_against_the_responses_of_one(invoke):  # noqa: F811
+    write_completions(solution="4")
+    write("other.jsonl", [{"prompt": [user("1: 2 + 2?")], "completion": "4"}])
+    command = "evaluate", "other.jsonl", "rows.jsonl", "--prompts", "rows.jsonl", "--reward", "exact_match"
+    assert "--prompts holds the responses of rows.jsonl" in invoke(*command).output
+    assert invoke(*command, "--columns", "{answer: solution}", "--output", "out").exit_code == 0
+    assert (rewards("out/other.jsonl"), rewards("out/rows.jsonl")) == ([1], [1, 0, 1, 0])

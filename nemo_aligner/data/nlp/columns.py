@@ -41,7 +41,7 @@ def value_of(record: dict, name: str, key: str):
 def mapping_advice(key: object, name: object) -> str:
     """What is wrong with an entry of `model.data.columns` that is not two texts, and the fix."""
     if not isinstance(key, str):
-        return f"YAML reads the key {key!r} as a {type(key).__name__}; quote it"
+        return f"YAML reads the key {key!r} as type {type(key).__name__}; quote it"
     if name is None:
         return f"{key} names no column; write one after a colon and a space, as in {{answer: label}}"
     if key == "chat_template_kwargs" and isinstance(name, Mapping):
@@ -51,7 +51,7 @@ def mapping_advice(key: object, name: object) -> str:
         template = "\\n\\n".join(f"{{{each}}}" for each in name) or "{question}"
         kind = "list" if isinstance(name, list) else "mapping"
         return f'{key} is a {kind}, not a column\'s name; a template needs quotes: {{{key}: "{template}"}}'
-    return f"YAML reads the column of {key} as {name!r}, a {type(name).__name__}; quote its name"
+    return f"YAML reads the column of {key} as {name!r}, of type {type(name).__name__}; quote its name"
 
 
 def has(record: dict, name: str) -> bool:

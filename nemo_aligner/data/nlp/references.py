@@ -44,19 +44,25 @@ class ResponseSource:
     def reference(self, fields: dict, reading: Reading, has_copies: bool) -> tuple[object, str]:
         """The first reference answer that is not the response, and its column; `MISSING` if there is none.
 
+        A place that can hold responses, such as `output`, may hold a copy of this one. If it `repeats` the response, it
+        counts only where the row has no other reference.
+
         Args:
             reading: what `read_mapped` made of `fields`.
-            has_copies: a place that can hold responses, such as `output`, does not count if it `repeats` this one.
+            has_copies: it does not count then either.
         """
+        first = reading.answer, reading.answer_column
+        if reading.answer is MISSING or not (self._is_own(first[1]) or self._may_be_copy(*first)):
+            return first
+        found = [first, *references_in({**fields, chat_column(fields) or "": None})]
+        others = [(value, column) for value, column in found if not self._is_own(column)]
+        certain = [each for each in others if not self._may_be_copy(*each)]
+        return (certain or ([] if has_copies else others) or [(MISSING, "")])[0]
 
-        def is_usable(answer: object, column: str) -> bool:
-            is_copy = has_copies and is_implicit_reference(column) and repeats(answer, self.text)
-            return not (is_copy or self._is_own(column))
-
-        if reading.answer is MISSING or is_usable(reading.answer, reading.answer_column):
-            return reading.answer, reading.answer_column
-        others = references_in({**fields, chat_column(fields) or "": None})
-        return next((each for each in others if is_usable(*each)), (MISSING, ""))
+    def is_repeated(self, reading: Reading) -> bool:
+        """Whether the row's first reference answer is in another place than the response, and may be its copy."""
+        is_other = reading.answer is not MISSING and not self._is_own(reading.answer_column)
+        return is_other and self._may_be_copy(reading.answer, reading.answer_column)
 
     def with_reference(self, record: dict, answer: object) -> dict:
         """The record with this `answer`, and without the response under a name by which rewards take references."""
@@ -66,6 +72,9 @@ class ResponseSource:
         is_unchanged = answer is MISSING and record.get("answer") is None  # a null stays
         kept |= {ORIGINAL: originals or MISSING, **({} if is_unchanged else {"answer": answer})}
         return {key: value for key, value in kept.items() if value is not MISSING}
+
+    def _may_be_copy(self, answer: object, column: str) -> bool:
+        return is_implicit_reference(column) and repeats(answer, self.text)
 
     def _is_own(self, column: str) -> bool:
         return column == self.column or (bool(self.form.columns) and self._is_from(self._paths(column)))

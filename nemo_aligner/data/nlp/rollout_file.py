@@ -138,7 +138,8 @@ def read_response(
     `response` is None if a request has failed.
 
     Args:
-        may_be_answer: without a response, the right answer is taken for one.
+        may_be_answer: without a response, the right answer is taken for one. Otherwise a response that we did not
+            sample has its `column`, and as `ignored_copy` any place that was not the reference because it repeats it.
         default_reward: for a line without a reward column.
         may_have_failed: a line with an `error` and no response is a failed request.
         has_copies: see `ResponseSource.reference`. Otherwise, where the reference answer is from a place that can hold
@@ -203,6 +204,9 @@ def read_response(
         record = source.with_reference(record, reference)
         if is_implicit_reference(place) and response.strip() and not has_copies:
             own["may_be_copy"] = repeats(reference, response)
+        if not may_be_answer:
+            is_passed_over = place != reading.answer_column and source.is_repeated(reading)
+            own |= {"column": column, "ignored_copy": reading.answer_column if is_passed_over else None}
     turns, reasoning = transcript.turns if transcript and is_transcript else [], reasoning_in(columns)
     if answer := next((each for each in reversed(turns) if each["role"] == "assistant"), None):
         reasoning = answer.get("reasoning_content") or ("" if is_sampled else reasoning)
@@ -226,7 +230,11 @@ def _unwrapped(value: object, column: str, form: RecordForm, is_target: bool) ->
     if is_target:
         check_unambiguous(value, column, form)
     elif may_be_samples(value):
-        raise ValueError(f'"{column}" is a list of texts; {as_one_response(column, form)}, or write a row for each')
+        first = f"--columns '{{response: {dict(form.columns).get(column, column)}.0}}'"
+        raise ValueError(
+            f'"{column}" is a list of texts; write a row for each, or take the first with {first}; '
+            f"{as_one_response(column, form)}"
+        )
     elif may_be_message(value):
         warn_once(f'"{column}" is an object of which only "content" is read; {as_one_response(column, form)}')
         return unwrap(value)
