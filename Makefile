@@ -67,7 +67,7 @@ QUICK_FILES := $(addprefix algorithms/,out_of_memory rs_trainer time_budget) che
 test: $(INSTALLED)-test $(SMOLLM2).Q4_1.gguf
 	$(PYTEST) -m "not slow"
 
-test-slow: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron
+test-slow: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4
 	$(PYTEST) -m slow
 
 test-all: test test-slow test-pytriton
@@ -101,6 +101,11 @@ browser: | $(INSTALLED)-test-slow
 .megatron: | $(INSTALLED)
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ megatron-core 2> /dev/null \
 		|| echo "no newer megatron-core could be fetched: a test will be skipped"
+
+# The last transformers 4, in which exports are read beside the locked version.
+.transformers4: | $(INSTALLED)
+	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ \
+		transformers==4.57.6 tokenizers==0.22.2 huggingface_hub==0.36.2 peft==0.18.1
 
 # All commands in docs/ as they stand there, with their output; `make test-slow` runs them at a tiny size.
 test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
@@ -157,4 +162,4 @@ lock: | $(INSTALLED)
 	sed -E "/^(nvidia-|cuda-|triton==|pip==)/d; s/ (;|and) sys_platform == 'linux'$$//" .venv/resolved.txt > requirements.lock
 
 clean:
-	rm -rf .venv .venv-pytriton .megatron .triton models runs
+	rm -rf .venv .venv-pytriton .megatron .transformers4 .triton models runs

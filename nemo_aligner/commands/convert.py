@@ -14,6 +14,7 @@ import torch
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
+from nemo_aligner.convert.export_sampling import mention_sampling
 from nemo_aligner.convert.hf_source import HFFolder, open_source
 from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.peft_adapters import export_adapters
@@ -88,6 +89,8 @@ def _export(job: Conversion, target: Path) -> None:
         else:
             nemo_to_hf.export(archive, target, job.precision, lora and str(lora), job.tokenizer, all_stop_strings)
             nemo_to_hf.mention_omitted(stored_config(archive))
+        if original is not None or not are_adapters:
+            mention_sampling(target, stored_config(lora or archive))
 
 
 @contextlib.contextmanager

@@ -18,6 +18,7 @@ from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.convert import nemo_to_hf
+from nemo_aligner.convert.export_sampling import mention_sampling
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import CommandFailed, ConfigError
 from nemo_aligner.launch.launcher import is_first_process
@@ -54,6 +55,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     stored = StoredRun(folder.folder, resolution.state, config)
     is_legacy = settings.trainer.rs.legacy_exit_codes
     is_legacy = folder.began_before_0_6 if is_legacy is None else is_legacy
+    folder.note_checkpoint(resolution.state.get("settings"))
     inputs = inputs_of(request, draft, user_code) if is_first_process() else {}
     if is_first_process():
         check_responses(request, draft, archive)
@@ -134,6 +136,7 @@ def _write_folder(trained: Path, settings: RunSettings, base: Path, all_stop_str
     whole, lora = (base, str(trained)) if has_adapters(settings.model) else (trained, None)
     precision = "bf16" if "bf16" in str(settings.trainer.precision) else "32"
     nemo_to_hf.export(str(whole), str(folder), precision, lora, all_stop_strings=all_stop_strings)
+    mention_sampling(folder, load_checkpoint_model_config(str(trained)))
     nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
 
 

@@ -21,11 +21,12 @@ from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
 from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source
 from nemo_aligner.convert.name_map import EMBEDDING, OF_VOCABULARY, hf_names, turned
+from nemo_aligner.convert.original_files import OriginalFiles
 from nemo_aligner.convert.source_config import SourceConfig
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
-from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, pack_tokenizer
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, ORIGINAL_FILES, build_packed_tokenizer, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.inference_mode import OFF_IN_INFERENCE
 from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import MegatronGPTRewardModel
 from nemo_aligner.models.nlp.gpt.reward_model_classes import RewardModelType
@@ -70,6 +71,7 @@ def convert(
     # Next to the output, so that a complete archive is renamed into place and an interrupted one leaves nothing behind.
     with tempfile.TemporaryDirectory(dir=output_path.parent) as folder:
         cfg = model_config(source.config, pack_tokenizer(tokenizer, folder, unusable), precision, dist_ckpt_format)
+        _pack_original_files(source, tokenizer_path, cfg.tokenizer.files, Path(folder, "original_files.zip"))
         cfg.hf_generation_config = source.generation_config
         if isinstance(source, HFFolder):
             cfg.hf_base_model = source.origin()
@@ -83,6 +85,16 @@ def convert(
         with saving_temporary_files():
             model.save_to(str(Path(folder, output_path.name)))
         Path(folder, output_path.name).replace(output_path)
+
+
+def _pack_original_files(
+    source: HFFolder | GGUFFile, tokenizer_path: str | Path | None, files: DictConfig, path: Path
+) -> None:
+    """Write them to `path`, and add that to the section `tokenizer.files`."""
+    folder = source.path if isinstance(source, HFFolder) else None
+    original = OriginalFiles.in_folders(folder, folder if tokenizer_path is None else Path(tokenizer_path))
+    original.pack(path, (Path(files[key]) for key in FILES))
+    files[ORIGINAL_FILES] = str(path)
 
 
 def check_tokenizer(tokenizer, vocab_size: int) -> list[str]:

@@ -7,12 +7,14 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
+from nemo_aligner.convert.original_files import LICENSES
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.hub import Repository, fetching, transfer_errors
 
 # What a model has beside its weights. Repositories also keep other formats, logs and pictures.
 _SETTINGS = re.compile(
     r"(?!trainer_state\.|\w+_results\.)[^/]+\.(json|jinja|model|tiktoken|txt)|additional_chat_templates/[^/]+\.jinja"
+    rf"|{LICENSES}"
 )
 # Those that a model cannot do without. A cache that transformers has filled lacks the others.
 _REQUIRED = re.compile(

@@ -5,6 +5,7 @@ import json
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,6 @@ from transformers import (
     CONFIG_MAPPING,
     AutoModelForCausalLM,
     AutoModelForSequenceClassification,
-    GenerationConfig,
     PretrainedConfig,
     PreTrainedTokenizerFast,
 )
@@ -23,12 +23,15 @@ from nemo_aligner.checkpoint.archive import Checkpoint, opened
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.compat.transformers.configs import build_config
 from nemo_aligner.convert.config_values import ROPE_KEYS, flat_values
+from nemo_aligner.convert.export_config import restore_config, write_generation_config
+from nemo_aligner.convert.export_tokenizer import restore_tokenizer
 from nemo_aligner.convert.families import COMMON, FAMILIES, KEPT, Family
 from nemo_aligner.convert.fused_experts import fused_name, unfused, with_published_root
 from nemo_aligner.convert.hf_source import folder_tokenizer
 from nemo_aligner.convert.hf_to_nemo import PRECISIONS, check_tokenizer
 from nemo_aligner.convert.merge_lora import lora_updates
 from nemo_aligner.convert.name_map import OF_VOCABULARY, turned
+from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, write_files
 from nemo_aligner.convert.output_folder import appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.stop_strings import add_stop_strings
@@ -36,7 +39,7 @@ from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
-from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, fix_tokenizer_files, pack_tokenizer
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, ORIGINAL_FILES, fix_tokenizer_files, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.lora_settings import check_same_model, stored_lora_config
 
 # Settings of a reward model's head that a Hugging Face head lacks, and their values without effect.
@@ -56,6 +59,7 @@ def export(
 
     The folder appears at `output_path` once it is complete. `precision` ("32" or "bf16") is the dtype of the written
     weights. Any parallel layout of the training is supported. Memory holds one group of tensors at a time.
+    The other files are the original model's, as far as the archive has them; `docs/models.md` lists what changes.
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
     For `all_stop_strings`, see `add_stop_strings`.
@@ -79,27 +83,42 @@ def export(
         config = hf_config(cfg, family, tokenizer)
         config.dtype = PRECISIONS[precision]
         generation_config = OmegaConf.to_container(cfg.get("hf_generation_config") or OmegaConf.create())
+        padding = {}
         if tokenizer.pad_token is None:
             tokenizer.pad_token = _choose_pad_token(tokenizer, config, generation_config)
             # Padded on the left, because a response continues the right end of its row.
             tokenizer.padding_side = tokenizer.init_kwargs["padding_side"] = "left"
+            padding = {"pad_token": tokenizer.pad_token, "padding_side": "left"}
         try:
             tokenizer.save_pretrained(folder)
         except ValueError as error:  # the name of a chat template is a path
             raise ConfigError(f"{archive_path}: {error}; give another --tokenizer") from error
         fix_tokenizer_files(folder)
         _write_config(config, family, folder)
-        if generation_config:
-            content = json.dumps(generation_config, indent=2)
-            Path(folder, "generation_config.json").write_text(f"{content}\n", encoding="utf-8")
-        elif not _is_reward_model(cfg):
-            GenerationConfig.from_model_config(config).save_pretrained(folder)
+        original = _original_files(archive, cfg, tokenizer_path)
+        write_files(folder, {name: content for name, content in original.of_model.items() if name != CONFIG})
+        restore_config(folder, original.of_model)
+        restore_tokenizer(folder, original.of_tokenizer, tokenizer, padding)
+        if generation_config or not _is_reward_model(cfg):
+            write_generation_config(folder, generation_config, original.of_model)
         if not _is_reward_model(cfg):
             trained = cfg if lora_path is None else stored_lora_config(lora_path, "--lora")
             add_stop_strings(folder, trained, tokenizer, all_stop_strings)
         shapes = _expected(config, family)
         dtypes = {name: torch.float32 if name.endswith(".e_score_correction_bias") else config.dtype for name in shapes}
         write_sharded(folder, shapes, dtypes, hf_tensors(archive, family, config.vocab_size, lora_path))
+
+
+def _original_files(archive: Checkpoint, cfg: DictConfig, tokenizer_path: str | Path | None) -> OriginalFiles:
+    """Archives from before 0.8.0, and those of NeMo, have none."""
+    names = {key: str((cfg.tokenizer.get("files") or {}).get(key)) for key in (ORIGINAL_FILES, *FILES)}
+    original = OriginalFiles()
+    if all(name.startswith(MEMBER) for name in names.values()):
+        packed, *of_tokenizer = (archive.folder / name.removeprefix(MEMBER) for name in names.values())
+        original = OriginalFiles.unpack(packed, of_tokenizer, archive.where)
+    if tokenizer_path is None:
+        return original
+    return replace(original, of_tokenizer=OriginalFiles.in_folders(None, Path(tokenizer_path)).of_tokenizer)
 
 
 def mention_omitted(cfg: DictConfig) -> None:

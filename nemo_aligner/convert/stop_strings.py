@@ -37,7 +37,9 @@ def add_stop_strings(folder: Path, trained: DictConfig, tokenizer: Any, with_all
     strings, file = stop_strings_of(trained), folder / "generation_config.json"
     stored = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
     has_outdated = "rs" in trained and stored.keys() & {IDS_OF_STOP_STRINGS, _STRINGS_OF_RUN}
-    if not (strings or has_outdated):
+    # Our responses also end at the tokenizer's EOS token, which transformers heeds only if a config lists it.
+    lacks_eos = "rs" in trained and stored and tokenizer.eos_token_id not in _as_list(stored.get("eos_token_id"))
+    if not (strings or has_outdated or lacks_eos):
         return
     if not file.exists():
         GenerationConfig.from_model_config(AutoConfig.from_pretrained(folder)).save_pretrained(folder)
@@ -50,6 +52,7 @@ def _with_stop_strings(config: dict[str, Any], strings: list[str], tokenizer: An
     config.pop("_from_model_config", None)  # with it, transformers may prefer the values of config.json
     earlier_ids, earlier_strings = (set(config.pop(key, ())) for key in (IDS_OF_STOP_STRINGS, _STRINGS_OF_RUN))
     own_ids = [x for x in _as_list(config.get("eos_token_id", tokenizer.eos_token_id)) if x not in earlier_ids]
+    own_ids += [x for x in _as_list(tokenizer.eos_token_id) if x not in own_ids]
     own_strings = [text for text in _as_list(config.pop("stop_strings", None)) if text not in earlier_strings]
     characters = {text for text in strings if len(text) == 1 and text.isascii()}
     places = _places_in_tokens(characters, tokenizer)

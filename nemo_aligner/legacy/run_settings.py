@@ -1,6 +1,7 @@
 """The settings that checkpoints of earlier releases did not store, because they had no key for them."""
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +36,20 @@ def with_implicit_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 def unknown_settings(stored: Mapping[str, Any]) -> set[str]:
     """The keys whose values a checkpoint does not tell, so that they cannot be compared."""
     return {*_NOT_STORED_BY_0_1, SYSTEM_COLUMN} - stored.keys()
+
+
+def is_before_0_7(stored: Mapping[str, Any]) -> bool:
+    """Whether an earlier version wrote the checkpoint with these settings."""
+    return LEGACY_READING not in stored
+
+
+def was_interpolated(given: object, value: object) -> bool:
+    """Whether a flag's text, in which versions before 0.7.0 resolved `${...}`, can have become the stored `value`."""
+    if isinstance(given, list) and isinstance(value, list) and len(given) == len(value):
+        return all(a == b or was_interpolated(a, b) for a, b in zip(given, value, strict=True))
+    if not isinstance(given, str) or len(parts := re.split(r"\\?\$\{.*\}", given)) == 1:
+        return False
+    return value is not None and str(value).startswith(parts[0]) and str(value).endswith(parts[-1])
 
 
 def legacy_switches(stored: Mapping[str, Any]) -> list[str]:

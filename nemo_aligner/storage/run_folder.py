@@ -29,6 +29,7 @@ from nemo_aligner.configuration.interpolations import protect_escapes
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.legacy import run_folder as legacy
+from nemo_aligner.legacy.run_settings import is_before_0_7
 from nemo_aligner.storage.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.storage.claim import Claim
 from nemo_aligner.storage.run_lock import LOCK
@@ -88,6 +89,7 @@ class RunFolder(Claim):
 
     def __init__(self, folder: Path, output: Path | None, all_stop_strings: bool = False):
         self.all_stop_strings, self._form = all_stop_strings, " with all stop strings" * all_stop_strings
+        self._is_of_0_6 = False
         super().__init__(folder, folder / _STATE / "outputs.json", "--run")
         self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"
         self._state, self._copy = folder / _STATE, _copy_of_settings(folder)
@@ -128,6 +130,15 @@ class RunFolder(Claim):
         by_files = legacy.lacks_own_state(self._state / _SETTINGS) and earlier_settings(self.folder) is not None
         return read_record(self._state / _ORIGIN).get("before_0.6", by_files)
 
+    def note_checkpoint(self, settings: Mapping[str, object] | None) -> None:
+        """Given the settings in the run's newest checkpoint, keep the exports of a run of 0.6.0 as they were.
+
+        Only that version wrote all stop strings without being asked to.
+        """
+        if settings is not None and not self.began_before_0_6:
+            self._is_of_0_6 = read_record(self._state / _ORIGIN).get("0.6", False) or is_before_0_7(settings)
+            self.all_stop_strings |= self._is_of_0_6
+
     def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
         """The names of the `inputs` that were different when the newest weights were trained."""
         earlier = read_record(self._state / _INPUTS) if _has_weights(self.folder) else {}
@@ -137,7 +148,7 @@ class RunFolder(Claim):
         """Accept a start that resumes at `step`, with these settings as YAML."""
         self.accept()
         if is_first_process():
-            write_record(self._state / _ORIGIN, {"before_0.6": self.began_before_0_6})
+            write_record(self._state / _ORIGIN, {"before_0.6": self.began_before_0_6, "0.6": self._is_of_0_6})
             self.weights_saved(step)  # an earlier start may have been killed just after a checkpoint
             after_step = step if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}

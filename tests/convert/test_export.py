@@ -132,7 +132,7 @@ def test_an_older_archive_has_the_values_of_its_training(trained, tmp_path):
     folder = extract(trained[0], tmp_path / "archive")
     config = OmegaConf.load(folder / "model_config.yaml")
     config.max_position_embeddings = 48
-    del config.hf_config, config.hf_generation_config
+    del config.hf_config, config.hf_generation_config, config.tokenizer.files.original_zip
     OmegaConf.save(config, folder / "model_config.yaml")
     export(folder, tmp_path / "hf")
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "hf")

@@ -13,36 +13,10 @@ from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from tests.support.gguf_files import CONTROL, NORMAL, save_gguf
+from tests.support.published_folders import SIZE, save_like_llama_2
 from tests.support.texts import CORPUS, TEXTS
-from tests.support.tiny import save_tiny_llama
 
 TURNS = ["[INST] Hi there [/INST] Hello</s>", "<s>[INST] Hi[/INST]Hello</s>[INST]x", "a</s>  b", "hello"]
-SIZE = 900
-
-
-def save_model(folder: Path, **config) -> Path:
-    """A folder as Llama 2, Vicuna or Mistral have it: no tokenizer.json, and special tokens that are normalized."""
-    save_tiny_llama(folder, num_hidden_layers=1, vocab_size=SIZE)
-    for file in folder.glob("*token*"):
-        file.unlink()
-    (folder / "corpus").write_text("\n".join([*CORPUS, *TEXTS]))
-    sentencepiece.SentencePieceTrainer.train(
-        input=str(folder / "corpus"), model_prefix=str(folder / "tokenizer"), vocab_size=SIZE, model_type="bpe",
-        byte_fallback=True, unk_id=0, bos_id=1, eos_id=2, pad_id=-1, split_digits=True, minloglevel=2,
-        normalization_rule_name="identity", remove_extra_whitespaces=False, character_coverage=0.98,
-        control_symbols=["[INST]", "[/INST]"] if not config["legacy"] else [],
-    )  # fmt: skip
-    special = {
-        token_id: {"content": token, "special": True, "normalized": config["legacy"], "lstrip": False,
-                   "rstrip": False, "single_word": False}
-        for token_id, token in enumerate(["<unk>", "<s>", "</s>", *([] if config["legacy"] else ["[INST]", "[/INST]"])])
-    }  # fmt: skip
-    content = {
-        "tokenizer_class": "LlamaTokenizer", "bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>",
-        "add_bos_token": True, "add_eos_token": False, "added_tokens_decoder": special, **config,
-    }  # fmt: skip
-    (folder / "tokenizer_config.json").write_text(json.dumps(content))
-    return folder
 
 
 def in_gguf(folder: Path, kind_of_unknown: int) -> dict:
@@ -74,7 +48,7 @@ def ids_of(tokenizer, texts=(*TEXTS, *TURNS, *CORPUS)) -> list[list[int]]:
     ids=["llama-2", "prefix", "mistral-0.3"],
 )
 def test_from_a_folder_and_back(tmp_path, config):
-    folder = save_model(tmp_path / "hf", **config)
+    folder = save_like_llama_2(tmp_path / "hf", **config)
     original = ids_of(reference(folder))
     convert(folder, tmp_path / "model.nemo")
     assert ids_of(load_tokenizer(tmp_path / "model.nemo").tokenizer) == original
@@ -83,7 +57,7 @@ def test_from_a_folder_and_back(tmp_path, config):
 
 
 def test_legacy_tokens_are_those_of_sentencepiece(tmp_path):
-    folder = save_model(tmp_path / "hf", legacy=True)
+    folder = save_like_llama_2(tmp_path / "hf", legacy=True)
     encode = sentencepiece.SentencePieceProcessor(str(folder / "tokenizer.model")).encode
     tokenizer, texts = folder_tokenizer(folder), [" leading", "  two", *CORPUS]
     assert ids_of(tokenizer, texts) == [[1, *encode(text)] for text in texts]
@@ -92,7 +66,7 @@ def test_legacy_tokens_are_those_of_sentencepiece(tmp_path):
 
 @pytest.mark.parametrize("legacy", [True, False], ids=["llama-2", "mistral-0.3"])
 def test_what_transformers_5_saves_is_read(tmp_path, legacy):
-    folder = save_model(tmp_path / "hf", legacy=legacy)
+    folder = save_like_llama_2(tmp_path / "hf", legacy=legacy)
     for kind in ["AutoTokenizer", "LlamaTokenizer", "GemmaTokenizer", "PreTrainedTokenizerFast"]:
         tokenizer = getattr(transformers, kind).from_pretrained(folder)
         tokenizer.save_pretrained(tmp_path / kind)
@@ -102,7 +76,7 @@ def test_what_transformers_5_saves_is_read(tmp_path, legacy):
 @pytest.mark.parametrize("legacy", [True, False], ids=["llama-2", "mistral-0.3"])
 @pytest.mark.parametrize("kind_of_unknown", [2, CONTROL], ids=["2023", "2024"])
 def test_from_a_gguf_file(tmp_path, legacy, kind_of_unknown):
-    folder = save_model(tmp_path / "hf", legacy=legacy)
+    folder = save_like_llama_2(tmp_path / "hf", legacy=legacy)
     file = save_gguf(folder, tmp_path / "model.gguf", **in_gguf(folder, kind_of_unknown))
     convert(file, tmp_path / "model.nemo")
     original = reference(folder)
@@ -110,7 +84,7 @@ def test_from_a_gguf_file(tmp_path, legacy, kind_of_unknown):
 
 
 def test_a_gguf_file_without_scores_is_refused(tmp_path):
-    folder = save_model(tmp_path / "hf", legacy=True)
+    folder = save_like_llama_2(tmp_path / "hf", legacy=True)
     metadata = in_gguf(folder, CONTROL) | {"tokenizer.ggml.scores": [-1000.0] * SIZE}
     file = save_gguf(folder, tmp_path / "model.gguf", **metadata)
     with pytest.raises(ValueError, match=rf"^{file}: the file has no scores of its tokens, for which .* --tokenizer$"):
@@ -118,7 +92,7 @@ def test_a_gguf_file_without_scores_is_refused(tmp_path):
 
 
 def test_special_tokens_beyond_the_embeddings_are_left_out(tmp_path):
-    folder = save_model(tmp_path / "hf", legacy=True)
+    folder = save_like_llama_2(tmp_path / "hf", legacy=True)
     original = reference(folder)
     (folder / "added_tokens.json").write_text(json.dumps({"<pad>": SIZE}))
     content = json.loads((folder / "tokenizer_config.json").read_text())

@@ -20,6 +20,7 @@ from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
 
 # config key -> the file name that transformers expects
 FILES = {"tokenizer_json": "tokenizer.json", "tokenizer_config_json": "tokenizer_config.json"}
+ORIGINAL_FILES = "original_zip"  # a further key, since 0.8.0; see `convert/original_files.py`
 _DROPPED_KEYS = ("add_prefix_space", "auto_map")  # they would replace what tokenizer.json describes
 # In an export's generation config: the EOS ids that stand for stop strings, which our commands take from --end.
 IDS_OF_STOP_STRINGS = "stop_string_token_ids"
@@ -48,13 +49,21 @@ def fix_tokenizer_files(folder: str | Path, unusable: Collection[str] = ()) -> N
     config["added_tokens_decoder"] = {str(token.pop("id")): token for token in map(dict, content["added_tokens"])}
     for token in (*content["added_tokens"], *config["added_tokens_decoder"].values()):
         token["normalized"] = token["normalized"] and not token["special"]
-    config = {key: _without(unusable, value) for key, value in config.items() if key not in _DROPPED_KEYS}
-    config["tokenizer_class"] = "PreTrainedTokenizerFast"
-    if isinstance(config.get("extra_special_tokens"), list):  # transformers 4 expects a dictionary there
-        config["additional_special_tokens"] = config.pop("extra_special_tokens")
+    config = for_every_version({key: _without(unusable, value) for key, value in config.items()})
     for path, value in ((file, content), (config_file, config)):
         path.write_text(json.dumps(value, ensure_ascii=False, indent=2) + "\n", encoding="utf-8")
     Path(folder, "special_tokens_map.json").unlink(missing_ok=True)  # it repeats the config
+
+
+def for_every_version(config: Mapping) -> dict:
+    """A tokenizer_config.json with the class that takes tokenizer.json as it is, in transformers 4 and 5."""
+    config = {key: value for key, value in config.items() if key not in _DROPPED_KEYS}
+    config["tokenizer_class"] = "PreTrainedTokenizerFast"
+    # In transformers 4 that class would add token_type_ids, which `generate` refuses, or GPT-2 embeds.
+    config.setdefault("model_input_names", ["input_ids", "attention_mask"])
+    if isinstance(config.get("extra_special_tokens"), list):  # transformers 4 expects a dictionary there
+        config["additional_special_tokens"] = config.pop("extra_special_tokens")
+    return config
 
 
 def _without(unusable: Collection[str], value):
@@ -78,7 +87,7 @@ def build_packed_tokenizer(model):
         ValueError: if one of the files is missing, naming its config key.
     """
     paths = {}
-    for key in FILES:
+    for key in (*FILES, *([ORIGINAL_FILES] if model.cfg.tokenizer.files.get(ORIGINAL_FILES) else [])):
         registered = model.register_artifact(f"tokenizer.files.{key}", model.cfg.tokenizer.files.get(key))
         if registered is None or not Path(registered).is_file():
             raise ValueError(f"model.tokenizer.files.{key}: no such file: {registered}; convert the model again")

@@ -1,0 +1,71 @@
+"""An export's config.json and generation_config.json: the original's, with what training or the export has changed."""
+
+import json
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from transformers import GenerationConfig
+
+from nemo_aligner.convert.config_values import ROPE_KEYS
+from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, json_object
+from nemo_aligner.convert.source_config import read_config, text_config
+
+_DTYPES = ("torch_dtype", "dtype")
+_OF_MISSING_WEIGHTS = re.compile(r"quantization_config|mtp_.*|num_nextn_predict_layers")
+
+
+def restore_config(folder: Path, original: Mapping[str, bytes]) -> None:
+    """Replace the config.json that was built from an archive by the original's, if that describes the same model.
+
+    Args:
+        original: see `OriginalFiles.of_model`.
+    """
+    built, own = json.loads((folder / CONFIG).read_bytes()), json_object(original.get(CONFIG))
+    if not own or text_config(own) is not own or not _describe_one_model(own, built):
+        return
+    config = {key: value for key, value in own.items() if not _is_outdated(key, value)}
+    config["architectures"] = built["architectures"]
+    if {own.get(key) or "float32" for key in _DTYPES if key in own or key == "torch_dtype"} != {built["dtype"]}:
+        config |= {key: built["dtype"] for key in _DTYPES if key in own or key == "torch_dtype"}
+    if "dtype" in own:  # of transformers 4.56 or later; earlier versions would use their defaults for these keys
+        config |= {key: built[key] for key in ("torch_dtype", *ROPE_KEYS, "num_experts") if key in built.keys() - own}
+    if built.get("pad_token_id") not in (None, own.get("pad_token_id")):
+        config["pad_token_id"] = built["pad_token_id"]
+    _write(folder / CONFIG, config, original[CONFIG])
+
+
+def write_generation_config(folder: Path, config: dict[str, Any], original: Mapping[str, bytes]) -> None:
+    """Write `config`; if it is empty, what transformers derives from the folder's config.json."""
+    if config:
+        _write(folder / GENERATION_CONFIG, config, original.get(GENERATION_CONFIG))
+        return
+    of_model = json.loads((folder / CONFIG).read_bytes())
+    known = GenerationConfig().to_dict().keys() - {"transformers_version"}
+    derived = {key: value for key, value in of_model.items() if key in known and value is not None}
+    _write(folder / GENERATION_CONFIG, {"_from_model_config": True, **derived}, None)
+
+
+def _describe_one_model(own: dict[str, Any], built: dict[str, Any]) -> bool:
+    """A run may override settings such as RoPE's base, and an archive of a language model may become a reward model."""
+    try:
+        first, second = read_config(own, CONFIG), read_config(built, CONFIG)
+    except ValueError:
+        return False
+    shapes = [(each.is_reward_model and each.hf.num_labels, each.hf.vocab_size) for each in (first, second)]
+    of_head = {"share_embeddings_and_output_weights": False} if second.is_reward_model else {}  # it has none to tie
+    is_same = {**first.settings(), **of_head} == {**second.settings(), **of_head}
+    return first.family is second.family and is_same and shapes[0] == shapes[1]
+
+
+def _is_outdated(key: str, value: object) -> bool:
+    """Whether a setting names code, or describes quantized or multi-token prediction weights; an export has none."""
+    is_kernel_of_hub = key.endswith("attn_implementation") and "/" in str(value)
+    return key == "auto_map" or is_kernel_of_hub or bool(value and _OF_MISSING_WEIGHTS.fullmatch(key))
+
+
+def _write(file: Path, config: dict[str, Any], original: bytes | None) -> None:
+    """The original's bytes if they say the same."""
+    is_unchanged = original is not None and json_object(original) == config
+    file.write_bytes(original if original and is_unchanged else f"{json.dumps(config, indent=2)}\n".encode())

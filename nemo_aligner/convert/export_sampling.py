@@ -1,0 +1,56 @@
+"""Says how an export's generation config samples differently from the validation of its run."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig
+
+from nemo_aligner.convert.original_files import GENERATION_CONFIG
+from nemo_aligner.generation.settings import SamplingParams
+from nemo_aligner.log import note
+from nemo_aligner.settings import value_at
+
+# transformers' defaults. The second group applies only with `do_sample`.
+_OF_ALL_DECODING = {
+    "do_sample": False, "repetition_penalty": 1.0, "no_repeat_ngram_size": 0, "num_beams": 1, "suppress_tokens": None,
+    "bad_words_ids": None,
+}  # fmt: skip
+_OF_SAMPLING = {"temperature": 1.0, "top_k": 50, "top_p": 1.0, "min_p": None, "typical_p": 1.0}
+
+
+def mention_sampling(folder: Path, trained: DictConfig) -> None:
+    """Print one line if the export's defaults differ from those of validation; nothing for a model without any.
+
+    Args:
+        trained: the model config of the archive that the run wrote.
+    """
+    is_sft = value_at(trained, "data.data_impl") == "rollouts" and not value_at(trained, "data.validation_impl")
+    if value_at(trained, "data.data_prefix") is None or "rs" not in trained or is_sft:
+        return
+    validated = _as_in_transformers(trained)
+    file = folder / GENERATION_CONFIG
+    own = json.loads(file.read_bytes()) if file.exists() else {}
+    exported = {**_OF_ALL_DECODING, **_OF_SAMPLING, **{key: own[key] for key in own if own[key] is not None}}
+    if not (changed := [key for key, value in validated.items() if exported[key] != value]):
+        return
+    shown = [key for key in changed if key in _OF_ALL_DECODING or exported["do_sample"]]
+    before, after = (_arguments(*each) for each in ((exported, shown), (validated, changed)))
+    note(f"sampling   the export defaults to {before}; to sample as in validation, pass {after} to generate")
+
+
+def _as_in_transformers(trained: DictConfig) -> dict[str, Any]:
+    changes = {key: value for key, value in (trained.rs.get("val_sampling_params") or {}).items() if value is not None}
+    params = SamplingParams.of({**(trained.rs.get("sampling_params") or {}), **changes})
+    values = {**_OF_ALL_DECODING, "do_sample": not params.use_greedy, "repetition_penalty": params.repetition_penalty}
+    of_sampling = {
+        **_OF_SAMPLING,
+        "temperature": params.temperature,
+        "top_k": params.top_k,
+        "top_p": params.top_p or 1.0,
+    }
+    return values if params.use_greedy else values | of_sampling
+
+
+def _arguments(values: dict[str, Any], keys: list[str]) -> str:
+    return ", ".join(f"{key}={values[key]!r:.40}" for key in keys)

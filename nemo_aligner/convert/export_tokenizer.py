@@ -1,0 +1,105 @@
+"""An export's tokenizer: the original's files, changed only as far as readers need to give the ids of training."""
+
+import json
+import random
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from tokenizers import Tokenizer
+from transformers import AutoTokenizer
+from transformers.models.auto.tokenization_auto import tokenizer_class_from_name
+
+from nemo_aligner.convert.original_files import CONFIG, json_object, write_files
+from nemo_aligner.log import log
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, for_every_version
+
+_SERIALIZED, _SETTINGS = FILES["tokenizer_json"], FILES["tokenizer_config_json"]
+# Tokenizers of one vocabulary differ in how they normalize and split texts such as these.
+_PIECES = (
+    " ", "  ", "\n", "\n\n", "\r\n", "\t", "a", " the", "Hello", "camelCase", "IT'S", "don't", "7", "12345", " 3.14",
+    "x=1", ".", " ...", "/", "):\n", "\u00e9", "e\u0301", "\ufb01", "\u00a0", "\u6771\u4eac", "\U0001f642",
+    "\u0915\u093f",
+)  # fmt: skip
+_NUM_TEXTS = 400
+
+
+def restore_tokenizer(folder: Path, original: dict[str, bytes], trained: Any, padding: dict[str, str]) -> None:
+    """Replace the tokenizer's files in an export by the original's, where transformers then reads the same tokenizer.
+
+    Args:
+        folder: has the model's config, and the files that `trained` has saved.
+        original: see `OriginalFiles.of_tokenizer`.
+        trained: the tokenizer of training, from transformers, with the export's pad token.
+        padding: the settings with which the export has added that token; empty if the original has one.
+    """
+    if not original:
+        return
+    saved = {name: (folder / name).read_bytes() for name in (CONFIG, *FILES.values())}
+    others = {name: content for name, content in original.items() if name not in saved}
+    write_files(folder, others)
+    files = {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    for serialized, settings in _candidates(original, saved, trained, padding):
+        candidate = {_SERIALIZED: serialized, _SETTINGS: settings}
+        if _reads_as(trained, {**files, **candidate}):
+            write_files(folder, candidate)
+            return
+    log.warning(
+        "AutoTokenizer of transformers 5 splits some texts differently from this model's tokenizer.json, with which it "
+        "was trained; load the export's tokenizer with PreTrainedTokenizerFast.from_pretrained"
+    )
+
+
+def _candidates(
+    original: dict[str, bytes], saved: dict[str, bytes], trained: Any, padding: dict[str, str]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Contents of tokenizer.json and tokenizer_config.json, the closest to the original first."""
+    own, serialized = json_object(original.get(_SETTINGS)), original.get(_SERIALIZED, saved[_SERIALIZED])
+    settings = {key: value for key, value in own.items() if key != "auto_map"} | padding  # that names missing code
+    is_of_transformers_5 = "backend" in own or own.get("tokenizer_class") == "TokenizersBackend"
+    if not is_of_transformers_5:  # transformers 4 cannot read those
+        yield serialized, original[_SETTINGS] if own and settings == own else _as_json(settings)
+    # The generic class has no special tokens of its own, and llama.cpp adds a space unless this key says otherwise.
+    roles = {role: token for role, token in trained.special_tokens_map.items() if settings.get(role) is None}
+    kept = ({"add_prefix_space": False} if own.get("add_prefix_space") is False else {}) | _padding_side(settings)
+    yield serialized, _as_json(for_every_version(settings | roles) | kept)
+    yield saved[_SERIALIZED], _as_json(json_object(saved[_SETTINGS]) | kept)
+
+
+def _padding_side(settings: dict[str, Any]) -> dict[str, str]:
+    """Llama's and Gemma's classes pad on the left by default, and the generic one on the right."""
+    own_class = tokenizer_class_from_name(str(settings.get("tokenizer_class")).removesuffix("Fast"))
+    side = settings.get("padding_side") or getattr(own_class, "padding_side", None)
+    return {"padding_side": side} if side == "left" else {}
+
+
+def _as_json(settings: dict[str, Any]) -> bytes:
+    return (json.dumps(settings, ensure_ascii=False, indent=2) + "\n").encode()
+
+
+def _reads_as(trained: Any, files: dict[str, bytes]) -> bool:
+    """Whether both readers agree with `trained`. transformers 4 and `tokenizers` take tokenizer.json as it is."""
+    with tempfile.TemporaryDirectory() as folder:
+        write_files(Path(folder), files)
+        try:
+            plain = Tokenizer.from_file(str(Path(folder, _SERIALIZED)))
+            automatic = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        except Exception:  # neither library has narrower classes for files that it cannot read
+            return False
+    texts = _probe_texts(trained)
+    ids = trained(texts, verbose=False).input_ids
+    return (
+        all(getattr(automatic, name) == getattr(trained, name) for name in ("chat_template", "eos_token", "pad_token"))
+        and len(automatic) == len(trained) == plain.get_vocab_size()
+        and automatic(texts, verbose=False).input_ids == ids == [each.ids for each in plain.encode_batch(texts)]
+        and automatic.batch_decode(ids) == trained.batch_decode(ids)
+    )
+
+
+def _probe_texts(tokenizer: Any) -> list[str]:
+    """Seeded mixtures of `_PIECES` and the added tokens."""
+    rng, added = random.Random(0), sorted(tokenizer.get_added_vocab())
+    pieces = [*_PIECES, *tokenizer.special_tokens_map.values()]
+    mixtures = ["".join(rng.choices(pieces, k=rng.randint(1, 12))) for _ in range(_NUM_TEXTS)]
+    return [*mixtures, *(f"{token}a {token} b\n{token}\n" for token in added)]

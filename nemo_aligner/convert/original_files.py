@@ -1,0 +1,102 @@
+"""The small files of a model's Hugging Face folder, which an archive carries as one zip file for its exports.
+
+Only known names are packed and unpacked. So an archive holds no code, and no name leads out of an export's folder.
+"""
+
+import hashlib
+import json
+import re
+import zipfile
+import zlib
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from nemo_aligner.errors import ConfigError
+
+CONFIG, GENERATION_CONFIG = "config.json", "generation_config.json"
+LICENSES = (
+    r"(?i:(\w[\w .-]*[ _-])?(licen[cs]e|notice|copying|us(ag)?e_policy)([ _-][\w -]+(\.\d+)?)?(\.(txt|md|rst|pdf))?)"
+)
+_OF_MODEL = re.compile(rf"config\.json|generation_config\.json|{LICENSES}")
+_OF_TOKENIZER = re.compile(
+    r"(tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab|tekken|chat_template)\.json|merges\.txt|"
+    r"tokenizer\.model(\.v\w+)?|chat_template\.jinja|additional_chat_templates/\w[\w.-]*\.jinja|SYSTEM_PROMPT\.txt"
+)
+_MAX_BYTES = 2**29  # of all files; Gemma's tokenizer has 40 MB
+
+
+@dataclass(frozen=True)
+class OriginalFiles:
+    """The contents of the files, by their names within the folder.
+
+    Attributes:
+        of_model: the configs and the license.
+        of_tokenizer: its files and chat templates; empty if the archive's tokenizer is another one.
+    """
+
+    of_model: dict[str, bytes] = field(default_factory=dict)
+    of_tokenizer: dict[str, bytes] = field(default_factory=dict)
+
+    @classmethod
+    def in_folders(cls, model: Path | None, tokenizer: Path | None) -> "OriginalFiles":
+        """Those of a model's and a tokenizer's folder, which are mostly the same."""
+        return cls(_read(model, _OF_MODEL), _read(tokenizer, _OF_TOKENIZER))
+
+    def pack(self, path: Path, packed_tokenizer: Iterable[Path]) -> None:
+        """Write the zip file. `packed_tokenizer` are the archive's own files for the tokenizer that was read here."""
+        with zipfile.ZipFile(path, "w") as target:
+            target.comment = _checksum(packed_tokenizer)
+            for name, content in {**self.of_model, **self.of_tokenizer}.items():
+                target.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED, compresslevel=1)
+
+    @classmethod
+    def unpack(cls, path: Path, packed_tokenizer: Iterable[Path], where: str) -> "OriginalFiles":
+        """The inverse of `pack`.
+
+        Raises:
+            ConfigError: beginning with `where`, if the file is damaged or holds anything else.
+        """
+        try:
+            with zipfile.ZipFile(path) as source:
+                for name in source.namelist():
+                    if not (_OF_MODEL.fullmatch(name) or _OF_TOKENIZER.fullmatch(name)):
+                        raise zipfile.BadZipFile(f"{name!r} is no tokenizer file, config or license")
+                if sum(member.file_size for member in source.infolist()) > _MAX_BYTES:
+                    raise zipfile.BadZipFile(f"they have more than {_MAX_BYTES // 2**20} MiB")
+                files = {name: source.read(name) for name in source.namelist()}
+                is_same_tokenizer = source.comment == _checksum(packed_tokenizer)
+        except (zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError, RuntimeError) as error:
+            raise ConfigError(
+                f"{where}: its copy of the original model's files cannot be used ({error}); convert that model again"
+            ) from None
+        of_model = {name: content for name, content in files.items() if _OF_MODEL.fullmatch(name)}
+        return cls(of_model, {name: files[name] for name in files if name not in of_model and is_same_tokenizer})
+
+
+def json_object(content: bytes | None) -> dict[str, Any]:
+    """The object in one of the `OriginalFiles`; empty if the file is missing or holds anything else."""
+    try:
+        return dict(json.loads(content or b"{}"))
+    except (TypeError, ValueError):
+        return {}
+
+
+def write_files(folder: Path, files: dict[str, bytes]) -> None:
+    """Write some of the `OriginalFiles`, in place of those that are there."""
+    for name, content in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_bytes(content)
+
+
+def _read(folder: Path | None, names: re.Pattern[str]) -> dict[str, bytes]:
+    if folder is None:
+        return {}
+    paths = sorted([*folder.iterdir(), *folder.glob("additional_chat_templates/*")])
+    found = {path.relative_to(folder).as_posix(): path for path in paths if path.is_file()}
+    return {name: path.read_bytes() for name, path in found.items() if names.fullmatch(name)}
+
+
+def _checksum(files: Iterable[Path]) -> bytes:
+    return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest().encode()
