@@ -13,7 +13,7 @@ from nemo_aligner.commands.flag_options import as_bad_parameter, given_names, wi
 from nemo_aligner.commands.help import Command, Group
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.flags import FUNCTION, REWARD_SEES, Flags, spellings
-from nemo_aligner.launch.fast_imports import long_lived_objects, owning_the_process
+from nemo_aligner.launch.fast_imports import freezing_imports, long_lived_objects, owning_the_process
 from nemo_aligner.package_info import __version__
 
 _MODEL = "A name on the Hugging Face hub, a Hugging Face folder, a GGUF file, a .nemo archive or a run's folder"
@@ -36,14 +36,20 @@ _APPLY_TO_FILES = {
 }  # fmt: skip
 
 
-@owning_the_process()
 def main(trainer_class: type | None = None, model_class: type | None = None) -> None:
-    """The entry point of the installed command, and of a script that stands in for it. Other programs call `app`.
+    """The entry point of a script that stands in for the installed command. Other programs call `app`.
 
     Args:
         trainer_class, model_class: subclasses of `RSTrainer` and `MegatronGPTRSModel` for `train` to use.
     """
-    app(obj=Subclasses(trainer_class, model_class))
+    with freezing_imports():
+        app(obj=Subclasses(trainer_class, model_class))
+
+
+@owning_the_process()
+def console_script() -> None:
+    """The installed command. No user's code shares its process, so it can skip the final garbage collection."""
+    app(obj=Subclasses(None, None))
 
 
 def _print_version(is_asked: bool) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 import torch
 
 from nemo_aligner.device import current_device
+from nemo_aligner.open_files import flush, open_files
 
 # Launchers pass on signals that their processes have received already: what comes this soon is the same request.
 SAME_REQUEST_S = 0.5
@@ -141,6 +142,5 @@ def _exit(code: int) -> None:
     limit.daemon = True
     limit.start()
     atexit._run_exitfuncs()
-    with contextlib.suppress(OSError):  # nobody reads it any more
-        sys.stdout.flush()
+    flush(open_files(with_frozen=True), is_final=True)
     os._exit(code)

@@ -54,6 +54,7 @@ class EnvironmentService(Service):
     """
 
     close_timeout_s = 30.0
+    has_user_files = True
 
     def __init__(self, source: Source | None, tool_sources: Sequence[Source]):
         self._source, self._tool_sources = source, tool_sources

@@ -4,33 +4,43 @@ import contextlib
 import gc
 from collections.abc import Iterator
 
-_owns_process = False
+_may_freeze = False
+
+
+@contextlib.contextmanager
+def freezing_imports() -> Iterator[None]:
+    """Context manager in which `long_lived_objects` are frozen. Afterwards, all objects are finalized as usual."""
+    global _may_freeze
+    _may_freeze = True
+    try:
+        yield
+    finally:
+        _may_freeze = False
+        gc.unfreeze()
 
 
 @contextlib.contextmanager
 def owning_the_process() -> Iterator[None]:
-    """Context manager for all that a process does: its objects may be frozen, and are not collected at its exit.
+    """As `freezing_imports`, for all that a process does: its objects are not collected at its exit either.
 
-    A program that calls a command has its own objects, such as files with buffered output, which must be finalized.
+    Not for a user's script, whose objects, such as files with buffered output, must be finalized.
     """
-    global _owns_process
-    _owns_process = True
     try:
-        yield
+        with freezing_imports():
+            yield
     finally:
-        _owns_process = False
         gc.freeze()
 
 
 @contextlib.contextmanager
 def long_lived_objects() -> Iterator[None]:
-    """Context manager in which no collection runs. Within `owning_the_process`, later ones skip what exists then."""
+    """Context manager in which no collection runs. Within `freezing_imports`, later ones skip what exists then."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        if _owns_process:
+        if _may_freeze:
             gc.freeze()
         if was_enabled:
             gc.enable()

@@ -15,6 +15,8 @@ from nemo_aligner.workers.service import Service
 class RewardService(Service):
     """Loads and calls one reward function; the arguments are those of `load_function`."""
 
+    has_user_files = True
+
     def __init__(self, source: Source, constants: dict, completions: str, sees: Sees):
         self._source, self._constants, self._completions, self._sees = source, constants, completions, sees
 

@@ -25,6 +25,7 @@ from nemo_aligner.workers.service import FORK, STOP, Service, serve
 
 _POLL_S = 0.5  # longest wait before timeouts are checked
 _START_S = 10.0  # for a forked worker to report its process id
+_FLUSH_S = 5.0  # for an idle worker to flush the user's files
 _CLOSED = Failure("error", "was called after its worker pool was closed")
 
 
@@ -123,7 +124,8 @@ class WorkerPool:
         """Let the worker close its service and exit, interrupting its request. Does not wait for that."""
         if not worker.is_alive:
             return
-        if not self._service.close_timeout_s:
+        may_flush = self._service.has_user_files and worker not in self._busy
+        if not (timeout_s := self._service.close_timeout_s or _FLUSH_S * may_flush):
             self._kill(worker)
             return
         with contextlib.suppress(OSError):
@@ -132,7 +134,7 @@ class WorkerPool:
             worker.connection.send((STOP, ()))
         self._busy.discard(worker)
         self._stopping.add(worker)
-        worker.is_alive, worker.deadline = False, time.monotonic() + self._service.close_timeout_s
+        worker.is_alive, worker.deadline = False, time.monotonic() + timeout_s
 
     def close(self) -> None:
         """Stop all workers and wait until they have ended. Can be called repeatedly."""

@@ -3,7 +3,10 @@
 User code runs in the main thread, so signals and process pools work as they do in a script.
 """
 
+import atexit
 import contextlib
+import gc
+import io
 import os
 import signal
 import sys
@@ -15,19 +18,25 @@ from multiprocessing.reduction import recv_handle
 from typing import Any, NoReturn
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.open_files import flush, open_files
 from nemo_aligner.workers.failure import Failure, describe, location
 
 FORK, STOP = "<fork>", "<stop>"  # requests that the loop handles itself
+_files_before_fork: list[io.IOBase] | None = None
 
 
 class Service:
     """The object whose methods a worker runs on request.
 
     Attributes:
-        close_timeout_s: time for `close` when the worker is stopped; with 0, the worker is killed at once.
+        close_timeout_s: time for `close` when the worker is stopped; with 0, the worker is killed at once,
+            unless it is idle and `has_user_files`.
+        has_user_files: it runs code that may leave files open. When the worker is stopped, its
+            `atexit` handlers run and the files are flushed.
     """
 
     close_timeout_s = 0.0
+    has_user_files = False
 
     def wait(self, connection: Connection) -> None:
         """Called between requests; must return once `connection` is readable."""
@@ -51,11 +60,12 @@ def main(connection_fd: int, lifeline: int) -> NoReturn:
     serve(service, connection, lifeline)
 
 
-def serve(service: Service, connection: Connection, lifeline: int) -> NoReturn:
+def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool = False) -> NoReturn:
     """Answer requests until told to stop, then end this process and all that it has started.
 
     Args:
         lifeline: a file descriptor that reaches end of file when the pool's process has ended.
+        is_fork: of another worker, whose files it shares and therefore must not close.
     """
     try:
         if os.getpgrp() != os.getpid():
@@ -69,6 +79,10 @@ def serve(service: Service, connection: Connection, lifeline: int) -> NoReturn:
             _answer_requests(service, connection, lifeline)
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         service.close()
+        if service.has_user_files:
+            atexit._run_exitfuncs()
+            flush(_files_before_fork or (), is_final=not is_fork)
+            flush(open_files(with_frozen=not is_fork), is_final=True)
     except BaseException:
         traceback.print_exc()
     finally:
@@ -103,11 +117,17 @@ def _run(service: Service, method: str, arguments: tuple) -> Any:
 
 
 def _fork(service: Service, connection_fd: int, lifeline: int) -> None:
+    global _files_before_fork
+    if service.has_user_files:
+        _files_before_fork = _files_before_fork or open_files(with_frozen=True)
+        flush(_files_before_fork, is_final=False)  # or each fork would write the same buffers again
+        gc.freeze()  # a fork then finds only its own files
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the forked workers
     if os.fork() == 0:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        atexit._clear()  # those so far belong to the parent
         os.set_inheritable(connection_fd, False)
-        serve(service, Connection(connection_fd), lifeline)
+        serve(service, Connection(connection_fd), lifeline, is_fork=True)
     os.close(connection_fd)
 
 
