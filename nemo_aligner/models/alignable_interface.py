@@ -179,15 +179,17 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
         return rollouts
 
     @contextlib.contextmanager
-    def sampling_by(self, changes: Mapping[str, object], max_length: int | None = None) -> Iterator[None]:
+    def sampling_by(
+        self, changes: Mapping[str, object], max_length: int | None = None, min_length: int = 0
+    ) -> Iterator[None]:
         """Context manager in which `changes` replace some of `sampling_params`.
 
-        With `max_length`, responses have between 0 and that many tokens.
+        With `max_length`, responses have between `min_length` and that many tokens.
         """
         own = self._sampling_params, self._length_params
         self._sampling_params = {**self._sampling_params, **changes}
         if max_length is not None:
-            self._length_params = {"max_length": max_length, "min_length": 0}
+            self._length_params = {"max_length": max_length, "min_length": min_length}
         try:
             yield
         finally:

@@ -17,6 +17,7 @@ from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.pretrained import as_archive, drop_weights, locate
 from nemo_aligner.memory.plan import affordable_pack
 from nemo_aligner.memory.sizing import Sizing
+from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
 from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
@@ -35,7 +36,8 @@ def load_policy(path: str | Path, *overrides: str) -> MegatronGPTRSModel:
         path: a `.nemo` archive, a Hugging Face folder, a GGUF file, or a name on the Hugging Face hub, such as
             "Qwen/Qwen2.5-0.5B-Instruct" or "Qwen/Qwen2.5-0.5B-Instruct@main". A run's folder stands for the run's best
             model; any of its checkpoints can be given, too.
-        overrides: of configs/gpt_rs_actor.yaml, such as "model.peft.peft_scheme=lora".
+        overrides: of configs/gpt_rs_actor.yaml, such as "model.peft.peft_scheme=lora". One that only a training
+            run uses gets a warning.
 
     Raises:
         ConfigError: one line with the file or key that is wrong.
@@ -53,6 +55,7 @@ def load_policy(path: str | Path, *overrides: str) -> MegatronGPTRSModel:
         check_whole_model(archive)
         machine |= context_of(load_checkpoint_model_config(str(archive)))
         policy = _load(archive, _configuration(machine, overrides))
+        policy.direct_settings = DirectSettings.of(policy.cfg, overrides)
         if archive != path:  # NeMo takes the tokenizer's files from there whenever it saves the policy
             drop_weights(archive)
             weakref.finalize(policy, stack.pop_all().close)

@@ -1,24 +1,26 @@
 """Prompts and responses that a Python program has: in lists and arrays, in tables of pandas, in data sets."""
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 import pandas as pd
 
 from nemo_aligner.data.files.json_values import as_in_json
 from nemo_aligner.data.nlp.columns import names_in
 from nemo_aligner.data.nlp.prompt_forms import has_prompt, lack_of_prompt
-from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
+from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompt_tokens import has_chat_template, with_text
 from nemo_aligner.errors import ConfigError
 
 
-def records_of(prompts: Iterable, tokenizer) -> list[dict]:
+def records_of(prompts: Iterable, tokenizer, form: RecordForm = AS_IT_IS) -> list[dict]:
     """A record for each prompt: all that came with it, and under `text` what the model is to continue.
 
     Args:
         prompts: questions, chats as lists of messages, or records as in a prompt file. A question goes through the
             model's chat template if it has one. It may be empty, for an environment that gives the task.
         tokenizer: the policy's, in NeMo's wrapper.
+        form: its system prompt and template variables apply to all chats, its columns to records.
 
     Raises:
         TypeError: if these are no several prompts.
@@ -27,7 +29,7 @@ def records_of(prompts: Iterable, tokenizer) -> list[dict]:
     given, records = _listed(prompts, "prompts"), []
     for number, prompt in enumerate(given, 1):
         try:
-            records.append(_record(prompt, tokenizer))
+            records.append(_record(prompt, tokenizer, form))
         except ValueError as error:
             problem = str(error)
             is_unnamed = isinstance(prompt, dict) and "text" not in prompt and problem == lack_of_prompt(prompt)
@@ -72,18 +74,21 @@ def _value(value):
     return None if pd.api.types.is_scalar(value) and pd.isna(value) else as_in_json(value)
 
 
-def _record(prompt, tokenizer) -> dict:
+def _record(prompt, tokenizer, form: RecordForm) -> dict:
+    of_chats = replace(form, columns=(), allow_empty_prompts=True)
     if isinstance(prompt, str):
         record: dict[str, object] = {"text": prompt}
         if has_chat_template(tokenizer):  # with the question, as rewards and environments get it from a file
             record = {"messages": [{"role": "user", "content": prompt}], "question": prompt}
+        if form.system_prompt or form.chat_template_kwargs:
+            record = with_prompt(record, of_chats)
     elif isinstance(prompt, list):
-        record = with_prompt({"prompt": prompt}, RecordForm(allow_empty_prompts=True))
+        record = with_prompt({"prompt": prompt}, of_chats)
     elif not isinstance(prompt, dict):
         raise ValueError(f"it is {prompt!r:.40}, not a question, a chat or a record")
     elif prompt.keys() == {"role", "content"}:
         raise ValueError("it is a single message; pass each chat as a list of messages inside the list of prompts")
     else:
         may_be_empty = has_prompt(prompt) or not prompt or "environment" in prompt
-        record = with_prompt(prompt, RecordForm(allow_empty_prompts=may_be_empty))
+        record = with_prompt(prompt, replace(form, allow_empty_prompts=may_be_empty))
     return with_text(record, tokenizer)

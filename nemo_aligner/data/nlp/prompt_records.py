@@ -112,6 +112,9 @@ class RecordForm:
         return _renamed(record, [pair for pair in pairs if pair != ("text", "prompt")])
 
 
+AS_IT_IS = RecordForm()
+
+
 def _column_pairs(columns: object) -> tuple[tuple[str, str], ...]:
     """The entries of `model.data.columns`. Raises ConfigError unless it maps names to texts."""
     columns = _plain(columns) or {}
@@ -183,7 +186,7 @@ def columns_to_check(names: Iterable[str], form: RecordForm) -> set[str]:
     }
 
 
-def with_prompt(record: dict, form: RecordForm = RecordForm()) -> dict:
+def with_prompt(record: dict, form: RecordForm = AS_IT_IS) -> dict:
     """The record with the prompt as a string under `text`, or as a chat under `messages`, in one of these alone.
 
     A chat is a list of objects with strings under `role` and `content`; its last message is not the model's. `answer`

@@ -13,6 +13,7 @@ from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chat_shapes import ChatShapes
 from nemo_aligner.data.nlp.log_lines import with_whole_record
 from nemo_aligner.data.nlp.prompt_records import (
+    AS_IT_IS,
     TASK_INDEX,
     RecordForm,
     columns_to_check,
@@ -23,7 +24,6 @@ from nemo_aligner.data.nlp.sft_answers import answer_to_learn
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
-_AS_IT_IS = RecordForm()
 _NUM_COMPARED = 100  # rows, to see whether all have the same prompt
 
 
@@ -36,7 +36,7 @@ class PromptFile:
     cannot be used; access also if the file has changed since it was opened.
     """
 
-    def __init__(self, path: str, form: RecordForm = _AS_IT_IS):
+    def __init__(self, path: str, form: RecordForm = AS_IT_IS):
         self.path, self._form = path, form
         self._records = RecordFile(path, form.encoding, form.delimiter)
         self._rows_to_render = _check(self._records, form)

@@ -11,12 +11,15 @@ from nemo.collections.common.tokenizers.tokenizer_spec import TokenizerSpec
 
 from nemo_aligner.chat.messages import assistant_message
 from nemo_aligner.data.nlp.given_prompts import records_of, texts_of
+from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.environments import Environments
-from nemo_aligner.generation.settings import SamplingSettings
+from nemo_aligner.generation.settings import LengthSettings, SamplingSettings
 from nemo_aligner.generation.targets import Targets
+from nemo_aligner.log import warn_once
+from nemo_aligner.models.nlp.gpt.direct_settings import UNUSED_PARAMS
 from nemo_aligner.optim.gradients import configure_batch_sizes
 from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.rewards.texts import text_columns, with_reasoning
@@ -38,7 +41,7 @@ def sample(
     prompts: Iterable,
     n: int = 1,
     *,
-    max_length: int = 256,
+    max_length: int | None = None,
     seed: int = 0,
     environment: type | str | None = None,
     tools: Sequence[Callable | str] = (),
@@ -54,7 +57,7 @@ def sample(
         prompts: questions, or chats as lists of messages, for which the model's chat template is used if it has
             one; or records as in a prompt file: {"text": ...} reaches the model as it is. In a list, an array, a
             column or a table of pandas, or a `datasets.Dataset`. A rollout has the record of its prompt.
-        max_length: maximum number of tokens per response.
+        max_length: maximum number of tokens per response; by default the one that `load_policy` was given, or 256.
         seed: random seed for sampling.
         environment, tools: what the model may call before it answers, a class and functions, or their names as in
             `rs.environment`.
@@ -66,7 +69,8 @@ def sample(
         TypeError, ConfigError: for an unknown sampling parameter, or a wrong value.
         ConfigError: for a prompt that cannot be used, or that the chat template refuses.
     """
-    batches = [[prompt] for prompt in tokenized_prompts(prompts, policy.tokenizer)]
+    batches = [[prompt] for prompt in tokenized_prompts(prompts, policy.tokenizer, policy.direct_settings.form)]
+    max_length = policy.direct_settings.max_length if max_length is None else max_length
     with (
         having_tools(environment, tools, max_turns=max_turns, timeout_s=tools_timeout_s) as given,
         policy.sampling(max_length, seed, given or policy.environments, sampling),
@@ -82,11 +86,15 @@ def sampling(
     for unknown in params.keys() - inspect.signature(SamplingSettings).parameters.keys():
         raise TypeError(f"{unknown} is no argument, and no key of rs.sampling_params")
     SamplingSettings.of({**policy.sampling_params, **params}, "sampling")
+    for name in filter(params.get, UNUSED_PARAMS):
+        warn_once(f"{name} has no effect on respond or sample")
+    min_length = policy.direct_settings.min_length
+    LengthSettings.of({"max_length": max_length, "min_length": min_length}, "sampling")
     own_tools, policy.environments = policy.environments, environments
     policy.seed_sampling(seed)
     policy.prepare_for_inference()
     try:
-        with policy.sampling_by(params, max_length):
+        with policy.sampling_by(params, max_length, min_length):
             yield
     finally:
         policy.environments = own_tools
@@ -114,7 +122,7 @@ def learn(
         ValueError: if `micro_batch_size` does not divide the number of responses.
         ConfigError: if the chat template refuses a prompt or cannot express a response.
     """
-    prompts = tokenized_prompts(prompts, policy.tokenizer)
+    prompts = tokenized_prompts(prompts, policy.tokenizer, policy.direct_settings.form)
     texts = texts_of(responses, len(prompts))
     if len(texts) % policy.cfg.micro_batch_size:
         raise ValueError(
@@ -138,9 +146,9 @@ def learn(
     return loss
 
 
-def tokenized_prompts(prompts: Iterable, tokenizer: TokenizerSpec) -> list[Prompt]:
+def tokenized_prompts(prompts: Iterable, tokenizer: TokenizerSpec, form: RecordForm = AS_IT_IS) -> list[Prompt]:
     """Prompts in any form that `sample` takes, numbered from 0. Raises ConfigError for one that cannot be used."""
     return [
         Prompt(torch.tensor(prompt_ids(record["text"], tokenizer)), row, record)
-        for row, record in enumerate(records_of(prompts, tokenizer))
+        for row, record in enumerate(records_of(prompts, tokenizer, form))
     ]

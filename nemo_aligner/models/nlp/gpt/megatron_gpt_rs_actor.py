@@ -54,6 +54,7 @@ from nemo_aligner.layers.packing import Pack, rows_of
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
 from nemo_aligner.models.nlp.gpt import direct_use
+from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
 from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, fill_missing_keys, switch_off_O2_in_float32
 from nemo_aligner.models.nlp.gpt.length_strategy import respond_by_generate
@@ -123,6 +124,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.rs_trainer_state: dict[str, int] | None = None
         self.rs_extra_state: dict[str, str] = {}  # see `checkpoint/extra_state.py`
         self.rs_settings: dict | None = None  # settings that determine the run's results; set by `init_using_ptl`
+        self.direct_settings = DirectSettings()
         self._is_saving_archive = False
         self._reference: ReferenceWeights | None = None
 

@@ -1,0 +1,81 @@
+"""The settings of `load_policy` that `respond`, `sample` and `learn` follow."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from omegaconf import DictConfig
+
+from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
+
+_LENGTHS = "model.rs.length_params"
+# Of these sections, the methods use only `_USED`; the rest belongs to a training run.
+_OF_RUNS = (
+    "trainer.rs",
+    "exp_manager",
+    "remote_rm",
+    "pretrained_checkpoint",
+    "model.rs",
+    "model.data",
+    "model.optim.sched",
+    "model.global_batch_size",
+)
+_USED = (
+    *(
+        f"model.rs.{name}"
+        for name in (
+            "sampling_params", "length_params", "generation", "training", "offload_adam_states", "loss_normalization",
+            "forward_micro_batch_size",
+        )
+    ),
+    *(
+        f"model.data.{name}"
+        for name in (
+            "columns", "system_prompt", "system_column", "chat_template_kwargs", "reset_position_ids",
+            "reset_attention_mask",
+        )
+    ),
+)  # fmt: skip
+_ARGUMENTS = {
+    "trainer.rs.gradient_clip_val": "give learn the argument max_norm",
+    "model.rs.environment": "give respond or sample the arguments environment, tools, max_turns and tools_timeout_s",
+    "model.rs.num_rollouts_per_prompt": "give respond or sample the argument n",
+    "model.optim.sched": "give learn the argument lr",
+    "model.global_batch_size": "learn takes one step on all its responses",
+    "model.data.seq_length": "give respond or sample the argument max_length",
+}
+UNUSED_PARAMS = ("add_BOS", "all_probs", "compute_logprob")  # NeMo's, among the sampling parameters
+
+
+@dataclass(frozen=True)
+class DirectSettings:
+    """
+    Attributes:
+        max_length, min_length: tokens of a response; an argument `max_length` replaces the first.
+        form: how prompts are read.
+    """
+
+    max_length: int = 256
+    min_length: int = 0
+    form: RecordForm = AS_IT_IS
+
+    @classmethod
+    def of(cls, model: DictConfig, overrides: Sequence[str]) -> "DirectSettings":
+        """What the `overrides` of `load_policy` have set in the section `model`. Warns of those without effect."""
+        keys = {override.lstrip("+~").partition("=")[0]: override for override in overrides}
+        is_longrope = (model.get("rope_scaling") or {}).get("rope_type") == "longrope"  # the length picks its factors
+        used = (*_USED, *(["model.data.seq_length"] if is_longrope else []))
+        for key in keys:
+            advice = next((f"; {text}" for section, text in _ARGUMENTS.items() if _is_within(key, section)), "")
+            if (_is_within(key, *_OF_RUNS) and not _is_within(key, *used)) or key.endswith(UNUSED_PARAMS):
+                log.warning(f"load_policy: {key} has no effect on respond, sample or learn{advice}")
+        if (normalization := model.rs.get("loss_normalization")) not in (None, "global_batch", "micro_batch"):
+            raise ConfigError(f"model.rs.loss_normalization: {normalization!r} is neither global_batch nor micro_batch")
+        given = " ".join(override for key, override in keys.items() if _is_within(key, _LENGTHS))
+        lengths = {name: model.rs.length_params[name] for name in ("max_length", "min_length") if name in given}
+        return cls(**lengths, form=replace(RecordForm.of(model.data), keeps_originals=False))
+
+
+def _is_within(key: str, *sections: str) -> bool:
+    return any(f"{key}.".startswith(f"{section}.") for section in sections)
