@@ -23,6 +23,7 @@ from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.hub import check_is_fetched
 
 CONFIG_FILE = "model_config.yaml"
+ORIGINAL_FILES = "original_zip"  # a key of `tokenizer.files` since 0.8.0; see `convert/original_files.py`
 WEIGHTS = ("model_weights", "model_weights.ckpt", "mp_rank_00", "tp_rank_00_pp_rank_000")
 KEY = "pretrained_checkpoint.restore_from_path"
 
@@ -56,6 +57,7 @@ class Checkpoint:
         """
         with naming(f"{self.where}: {CONFIG_FILE}"):
             config = _read_config(self.folder / CONFIG_FILE)
+            _forget_missing_original_files(config, self.names)
             _check_config(config, self.names)
         for key in _MACHINE_KEYS:
             config.pop(key, None)
@@ -218,6 +220,14 @@ def _parsed(text: str) -> object:
         if depth > 50 or isinstance(event, yaml.AliasEvent):
             raise yaml.YAMLError("YAML aliases (*name), or more than 50 levels, are not supported")
     return OmegaConf.to_container(OmegaConf.create(text))
+
+
+def _forget_missing_original_files(config: dict, names: set[str]) -> None:
+    """Versions before 0.8.0 keep the key when they save a newer archive, but not the file. Exports do without it."""
+    tokenizer = config.get("tokenizer")
+    files = tokenizer.get("files") if isinstance(tokenizer, dict) else None
+    if isinstance(files, dict) and str(files.get(ORIGINAL_FILES)).removeprefix("nemo:") not in names:
+        files.pop(ORIGINAL_FILES, None)
 
 
 def _check_config(config: dict, names: set[str]) -> None:

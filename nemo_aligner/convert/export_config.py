@@ -54,8 +54,7 @@ def _describe_one_model(own: dict[str, Any], built: dict[str, Any]) -> bool:
     except ValueError:
         return False
     shapes = [(each.is_reward_model and each.hf.num_labels, each.hf.vocab_size) for each in (first, second)]
-    of_head = {"share_embeddings_and_output_weights": False} if second.is_reward_model else {}  # it has none to tie
-    is_same = {**first.settings(), **of_head} == {**second.settings(), **of_head}
+    is_same = first.settings_of_export() == second.settings_of_export()
     return first.family is second.family and is_same and shapes[0] == shapes[1]
 
 

@@ -16,6 +16,7 @@ from pytorch_lightning import Trainer
 from pytorch_lightning.plugins.environments import LightningEnvironment
 from transformers import PreTrainedTokenizerFast
 
+from nemo_aligner.checkpoint.archive import ORIGINAL_FILES
 from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
@@ -26,7 +27,7 @@ from nemo_aligner.convert.source_config import SourceConfig
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
-from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, ORIGINAL_FILES, build_packed_tokenizer, pack_tokenizer
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, build_packed_tokenizer, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.inference_mode import OFF_IN_INFERENCE
 from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import MegatronGPTRewardModel
 from nemo_aligner.models.nlp.gpt.reward_model_classes import RewardModelType

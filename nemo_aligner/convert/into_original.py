@@ -55,7 +55,7 @@ def export_into_original(
     ):
         cfg = archive.config()
         family = family_of(cfg, Path(archive_path))
-        for key, value, other in differing_settings(cfg, source.config.settings()):
+        for key, value, other in differing_settings(cfg, source.config.settings_of_export()):
             raise ConfigError(f"--original: {original} is another model: its {key} is {other!r}, not {value!r}")
         for path in original.iterdir():
             if path.is_file() and not path.name.endswith(_WEIGHTS):

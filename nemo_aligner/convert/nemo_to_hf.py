@@ -19,7 +19,7 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 
-from nemo_aligner.checkpoint.archive import Checkpoint, opened
+from nemo_aligner.checkpoint.archive import ORIGINAL_FILES, Checkpoint, opened
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.compat.transformers.configs import build_config
 from nemo_aligner.convert.config_values import ROPE_KEYS, flat_values
@@ -39,7 +39,7 @@ from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
-from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, ORIGINAL_FILES, fix_tokenizer_files, pack_tokenizer
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, fix_tokenizer_files, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.lora_settings import check_same_model, stored_lora_config
 
 # Settings of a reward model's head that a Hugging Face head lacks, and their values without effect.
@@ -86,9 +86,10 @@ def export(
         padding = {}
         if tokenizer.pad_token is None:
             tokenizer.pad_token = _choose_pad_token(tokenizer, config, generation_config)
-            # Padded on the left, because a response continues the right end of its row.
-            tokenizer.padding_side = tokenizer.init_kwargs["padding_side"] = "left"
-            padding = {"pad_token": tokenizer.pad_token, "padding_side": "left"}
+            # A response continues the right end of its row, but a classifier counts positions from the left end.
+            side = "right" if _is_reward_model(cfg) else "left"
+            tokenizer.padding_side = tokenizer.init_kwargs["padding_side"] = side
+            padding = {"pad_token": tokenizer.pad_token, "padding_side": side}
         try:
             tokenizer.save_pretrained(folder)
         except ValueError as error:  # the name of a chat template is a path

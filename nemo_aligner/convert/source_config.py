@@ -76,6 +76,10 @@ class SourceConfig:
         """What describes the model in NeMo's terms."""
         return self.family.settings(flat_values(self.hf))
 
+    def settings_of_export(self) -> dict:
+        """The `settings` that an export has: a reward model has no output embeddings to tie."""
+        return self.settings() | ({"share_embeddings_and_output_weights": False} if self.is_reward_model else {})
+
 
 class _Refused(Exception):
     """The key of config.json, what is wrong with it, and, if not the file's, its value."""

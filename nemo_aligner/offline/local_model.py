@@ -25,7 +25,7 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.offline.layout import layout_of
 from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.rollout import Prompt, Rollout
-from nemo_aligner.run.policy import load_policy
+from nemo_aligner.run.policy import restore_policy
 
 
 def join_job(resources: Resources) -> None:
@@ -65,16 +65,16 @@ def local_model(
         parallel_state.get_pipeline_model_parallel_world_size(),
     ):
         parallel_state.destroy_model_parallel()  # of the previous model
+    overrides = (
+        f"trainer.num_nodes={num_nodes}",
+        f"trainer.devices={per_node}",
+        f"model.tensor_model_parallel_size={sizes[0]}",
+        f"model.pipeline_model_parallel_size={sizes[1]}",
+        f"model.global_batch_size={num_nodes * per_node}",
+        f"model.rs.generation.speculative_samples={may_speculate}",
+    )
     with uninitialized_weights():
-        policy = load_policy(
-            archive,
-            f"trainer.num_nodes={num_nodes}",
-            f"trainer.devices={per_node}",
-            f"model.tensor_model_parallel_size={sizes[0]}",
-            f"model.pipeline_model_parallel_size={sizes[1]}",
-            f"model.global_batch_size={num_nodes * per_node}",
-            f"model.rs.generation.speculative_samples={may_speculate}",
-        )
+        policy = restore_policy(archive, overrides)
     with torch.no_grad(), policy.sampling(sampling.max_length, sampling.seed, tools, sampling.params):
         yield LocalModel(policy, sampling, legacy_reading)
 

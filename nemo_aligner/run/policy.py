@@ -42,6 +42,13 @@ def load_policy(path: str | Path, *overrides: str) -> MegatronGPTRSModel:
     Raises:
         ConfigError: one line with the file or key that is wrong.
     """
+    policy = restore_policy(path, overrides)
+    policy.direct_settings = DirectSettings.of(policy.cfg, overrides)
+    return policy
+
+
+def restore_policy(path: str | Path, overrides: Sequence[str]) -> MegatronGPTRSModel:
+    """As `load_policy`, for commands, which give their own lengths and prompts."""
     show_only_notes()
     machine = {"trainer.num_nodes": 1, "trainer.devices": 1, "model.optim.name": "adamw"}
     if current_device().type == "cpu":
@@ -55,7 +62,6 @@ def load_policy(path: str | Path, *overrides: str) -> MegatronGPTRSModel:
         check_whole_model(archive)
         machine |= context_of(load_checkpoint_model_config(str(archive)))
         policy = _load(archive, _configuration(machine, overrides))
-        policy.direct_settings = DirectSettings.of(policy.cfg, overrides)
         if archive != path:  # NeMo takes the tokenizer's files from there whenever it saves the policy
             drop_weights(archive)
             weakref.finalize(policy, stack.pop_all().close)

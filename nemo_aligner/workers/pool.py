@@ -25,7 +25,7 @@ from nemo_aligner.workers.service import FORK, STOP, Service, serve
 
 _POLL_S = 0.5  # longest wait before timeouts are checked
 _START_S = 10.0  # for a forked worker to report its process id
-_FLUSH_S = 5.0  # for an idle worker to flush the user's files
+_FLUSH_S = 30.0  # for an idle worker to run the user's atexit handlers and flush its files
 _CLOSED = Failure("error", "was called after its worker pool was closed")
 
 

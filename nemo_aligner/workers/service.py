@@ -80,9 +80,7 @@ def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         service.close()
         if service.has_user_files:
-            atexit._run_exitfuncs()
-            flush(_files_before_fork or (), is_final=not is_fork)
-            flush(open_files(with_frozen=not is_fork), is_final=True)
+            _end_user_code(is_fork)
     except BaseException:
         traceback.print_exc()
     finally:
@@ -92,6 +90,16 @@ def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool
         if os.getpgrp() == os.getpid():
             os.killpg(0, signal.SIGKILL)
         os._exit(1)
+
+
+def _end_user_code(is_fork: bool) -> None:
+    """As Python does at its exit. The files are flushed first, too, since a handler may outlast the worker's time."""
+    flush([*(_files_before_fork or ()), *open_files(with_frozen=not is_fork)], is_final=False)
+    for stop_executors in reversed(getattr(threading, "_threading_atexits", ())):  # the handlers would wait for them
+        stop_executors()
+    atexit._run_exitfuncs()
+    flush(_files_before_fork or (), is_final=not is_fork)
+    flush(open_files(with_frozen=not is_fork), is_final=True)
 
 
 def _answer_requests(service: Service, connection: Connection, lifeline: int) -> None:

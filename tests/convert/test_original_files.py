@@ -11,6 +11,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from nemo_aligner.convert.export_sampling import mention_sampling
 from nemo_aligner.convert.hf_to_nemo import convert
+from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
@@ -118,6 +119,24 @@ def test_a_tied_reward_model_keeps_its_config(original):
     AutoModelForSequenceClassification.from_pretrained(original, **options).save_pretrained(original)
     config = json.loads((round_trip(original) / "config.json").read_text())
     assert config["id2label"] == {"0": "helpful"} and config["is_llama_config"]
+    export_into_original(original.with_suffix(".nemo"), copy := original.with_name("copy"), original)
+    assert json.loads((copy / "config.json").read_text())["tie_word_embeddings"]
+
+
+def test_a_reward_model_without_a_pad_token_pads_on_the_right(original):
+    AutoModelForSequenceClassification.from_pretrained(original, num_labels=1).save_pretrained(original)
+    for name in ("tokenizer_config.json", "special_tokens_map.json"):
+        update(original / name, pad_token=None)
+    tokenizer = AutoTokenizer.from_pretrained(round_trip(original))
+    assert tokenizer.pad_token and tokenizer.padding_side == "right"
+
+
+def test_an_archive_that_0_7_has_saved_without_the_files_still_opens(original, tmp_path):
+    archive = extracted(original)
+    next(archive.glob("*original_files.zip")).unlink()
+    load_actor(archive).save_to(str(tmp_path / "saved.nemo"))
+    export(tmp_path / "saved.nemo", tmp_path / "export")
+    assert AutoModelForCausalLM.from_pretrained(tmp_path / "export") and not (tmp_path / "export/LICENSE").exists()
 
 
 def test_a_setting_that_a_run_overrides_is_exported(original, tmp_path):

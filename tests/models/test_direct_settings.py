@@ -63,3 +63,8 @@ def test_other_settings_and_arguments_without_effect(tiny_nemo, log_lines):
     assert [line.partition(" has no effect")[0].split()[-1] for line in log_lines] == [*keys, "compute_logprob"]
     with pytest.raises(ConfigError, match="loss_normalization: 'mean' is neither"):
         load_policy(tiny_nemo, "model.rs.loss_normalization=mean")
+
+
+def test_overrides_as_dictionaries(tiny_nemo, log_lines):
+    policy = load_policy(tiny_nemo, "model={rs:{length_params:{max_length:5},sampling_params:{use_greedy:true}}}")
+    assert max(lengths(policy)) <= 5 and not log_lines

@@ -57,6 +57,22 @@ def noting(responses):
     assert zipfile.Path("log.zip", "last").read_text() == "a"
 
 
+def test_a_reward_with_a_process_pool(cli):  # noqa: F811
+    Path("pooled.py").write_text("""
+import atexit, concurrent.futures
+
+NOTES = open("notes.txt", "w")
+atexit.register(NOTES.write, "ended")
+POOL = concurrent.futures.ProcessPoolExecutor(1)
+
+def lengths(responses):
+    return list(POOL.map(len, map(str, responses)))
+""")
+    Path("given.jsonl").write_text('{"question": "?", "response": "a"}\n')
+    cli("score given.jsonl --reward pooled.py:lengths")
+    assert Path("notes.txt").read_text() == "ended"
+
+
 def test_a_tools_files_have_each_line_once(cli, server):  # noqa: F811
     def answer(request):
         call = {"id": "1", "type": "function", "function": {"name": "look", "arguments": "{}"}}

@@ -3,11 +3,13 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig
 
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from nemo_aligner.settings import leaves
 
 _LENGTHS = "model.rs.length_params"
 # Of these sections, the methods use only `_USED`; the rest belongs to a training run.
@@ -62,18 +64,23 @@ class DirectSettings:
 
     @classmethod
     def of(cls, model: DictConfig, overrides: Sequence[str]) -> "DirectSettings":
-        """What the `overrides` of `load_policy` have set in the section `model`. Warns of those without effect."""
-        keys = {override.lstrip("+~").partition("=")[0]: override for override in overrides}
+        """What the `overrides` of `load_policy` have set in the section `model`. Warns of those without effect.
+
+        Raises:
+            ConfigError: for an unknown `rs.loss_normalization`.
+        """
+        if (normalization := model.rs.get("loss_normalization")) not in (None, "global_batch", "micro_batch"):
+            raise ConfigError(f"model.rs.loss_normalization: {normalization!r} is neither global_batch nor micro_batch")
+        parsed = OverridesParser.create().parse_overrides(list(overrides))
+        keys = dict.fromkeys(key for each in parsed for key, _ in leaves(each.value(), each.key_or_group))
         is_longrope = (model.get("rope_scaling") or {}).get("rope_type") == "longrope"  # the length picks its factors
         used = (*_USED, *(["model.data.seq_length"] if is_longrope else []))
         for key in keys:
             advice = next((f"; {text}" for section, text in _ARGUMENTS.items() if _is_within(key, section)), "")
             if (_is_within(key, *_OF_RUNS) and not _is_within(key, *used)) or key.endswith(UNUSED_PARAMS):
                 log.warning(f"load_policy: {key} has no effect on respond, sample or learn{advice}")
-        if (normalization := model.rs.get("loss_normalization")) not in (None, "global_batch", "micro_batch"):
-            raise ConfigError(f"model.rs.loss_normalization: {normalization!r} is neither global_batch nor micro_batch")
-        given = " ".join(override for key, override in keys.items() if _is_within(key, _LENGTHS))
-        lengths = {name: model.rs.length_params[name] for name in ("max_length", "min_length") if name in given}
+        given = (name for name in ("max_length", "min_length") if f"{_LENGTHS}.{name}" in keys)
+        lengths = {name: model.rs.length_params[name] for name in given}
         return cls(**lengths, form=replace(RecordForm.of(model.data), keeps_originals=False))
 
 

@@ -14,13 +14,12 @@ from nemo.collections.nlp.modules.common.tokenizer_utils import get_nmt_tokenize
 from omegaconf import DictConfig, OmegaConf
 from transformers import PreTrainedTokenizerFast
 
-from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
+from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, opened
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
 
 # config key -> the file name that transformers expects
 FILES = {"tokenizer_json": "tokenizer.json", "tokenizer_config_json": "tokenizer_config.json"}
-ORIGINAL_FILES = "original_zip"  # a further key, since 0.8.0; see `convert/original_files.py`
 _DROPPED_KEYS = ("add_prefix_space", "auto_map")  # they would replace what tokenizer.json describes
 # In an export's generation config: the EOS ids that stand for stop strings, which our commands take from --end.
 IDS_OF_STOP_STRINGS = "stop_string_token_ids"
