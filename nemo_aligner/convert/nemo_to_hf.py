@@ -388,7 +388,12 @@ def _choose_pad_token(tokenizer: PreTrainedTokenizerFast, hf_config: PretrainedC
     candidates = (generation_config.get("pad_token_id"), hf_config.pad_token_id, *spare, tokenizer.eos_token_id)
     size = min(len(tokenizer), hf_config.vocab_size)
     pad_token_id = next(token_id for token_id in candidates if token_id is not None and 0 <= token_id < size)
-    if pad_token_id == tokenizer.eos_token_id:
+    if pad_token_id == tokenizer.eos_token_id and hf_config.architectures[0].endswith("ForSequenceClassification"):
+        log.warning(
+            f"{tokenizer.eos_token} is both the end token and the pad token: transformers scores a text that ends with "
+            "it at the token before; set config.pad_token_id to None to score single texts at their last token"
+        )
+    elif pad_token_id == tokenizer.eos_token_id:
         log.warning(
             f"{tokenizer.eos_token} is both the end token and the pad token: code that trains the exported model must "
             "not leave it out of the loss as padding, or the model forgets how to end"

@@ -26,6 +26,7 @@ from nemo_aligner.workers.service import FORK, STOP, Service, serve
 _POLL_S = 0.5  # longest wait before timeouts are checked
 _START_S = 10.0  # for a forked worker to report its process id
 _FLUSH_S = 30.0  # for an idle worker to run the user's atexit handlers and flush its files
+_INTERRUPT_S = 2.0  # the same for a busy one, which may be in a call that a signal does not interrupt
 _CLOSED = Failure("error", "was called after its worker pool was closed")
 
 
@@ -124,8 +125,8 @@ class WorkerPool:
         """Let the worker close its service and exit, interrupting its request. Does not wait for that."""
         if not worker.is_alive:
             return
-        may_flush = self._service.has_user_files and worker not in self._busy
-        if not (timeout_s := self._service.close_timeout_s or _FLUSH_S * may_flush):
+        flush_s = (_INTERRUPT_S if worker in self._busy else _FLUSH_S) if self._service.has_user_files else 0
+        if not (timeout_s := self._service.close_timeout_s or flush_s):
             self._kill(worker)
             return
         with contextlib.suppress(OSError):

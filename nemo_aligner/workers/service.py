@@ -7,6 +7,7 @@ import atexit
 import contextlib
 import gc
 import io
+import multiprocessing.util
 import os
 import signal
 import sys
@@ -30,7 +31,7 @@ class Service:
 
     Attributes:
         close_timeout_s: time for `close` when the worker is stopped; with 0, the worker is killed at once,
-            unless it is idle and `has_user_files`.
+            unless it `has_user_files`.
         has_user_files: it runs code that may leave files open. When the worker is stopped, its
             `atexit` handlers run and the files are flushed.
     """
@@ -72,7 +73,7 @@ def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool
             os.setpgid(0, 0)
         # The pool detects a crash by end of file, so processes that user code forks must not keep the connection open.
         os.register_at_fork(after_in_child=connection.close)
-        if service.close_timeout_s:
+        if service.close_timeout_s or service.has_user_files:
             _stop_on_sigterm()
         threading.Thread(target=_watch_lifeline, args=(lifeline, service.close_timeout_s), daemon=True).start()
         with contextlib.suppress(EOFError, ConnectionError, _Stopped):
@@ -95,8 +96,7 @@ def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool
 def _end_user_code(is_fork: bool) -> None:
     """As Python does at its exit. The files are flushed first, too, since a handler may outlast the worker's time."""
     flush([*(_files_before_fork or ()), *open_files(with_frozen=not is_fork)], is_final=False)
-    for stop_executors in reversed(getattr(threading, "_threading_atexits", ())):  # the handlers would wait for them
-        stop_executors()
+    atexit.unregister(multiprocessing.util._exit_function)  # type: ignore[attr-defined]  # it would wait for busy pools
     atexit._run_exitfuncs()
     flush(_files_before_fork or (), is_final=not is_fork)
     flush(open_files(with_frozen=not is_fork), is_final=True)

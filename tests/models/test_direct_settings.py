@@ -68,3 +68,4 @@ def test_other_settings_and_arguments_without_effect(tiny_nemo, log_lines):
 def test_overrides_as_dictionaries(tiny_nemo, log_lines):
     policy = load_policy(tiny_nemo, "model={rs:{length_params:{max_length:5},sampling_params:{use_greedy:true}}}")
     assert max(lengths(policy)) <= 5 and not log_lines
+    assert load_policy(tiny_nemo, f"~{LENGTHS}.min_length").respond(["the fox"], max_length=2)

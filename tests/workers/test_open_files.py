@@ -1,6 +1,8 @@
 """What user code has written to files that it never closed is there after an orderly end."""
 
 import gzip
+import subprocess
+import sys
 import zipfile
 from pathlib import Path
 
@@ -59,14 +61,16 @@ def noting(responses):
 
 def test_a_reward_with_a_process_pool(cli):  # noqa: F811
     Path("pooled.py").write_text("""
-import atexit, concurrent.futures
+import atexit, concurrent.futures, time
 
 NOTES = open("notes.txt", "w")
 atexit.register(NOTES.write, "ended")
 POOL = concurrent.futures.ProcessPoolExecutor(1)
 
 def lengths(responses):
-    return list(POOL.map(len, map(str, responses)))
+    scores = list(POOL.map(len, map(str, responses)))
+    POOL.submit(time.sleep, 1000)
+    return scores
 """)
     Path("given.jsonl").write_text('{"question": "?", "response": "a"}\n')
     cli("score given.jsonl --reward pooled.py:lengths")
@@ -83,6 +87,23 @@ def test_a_tools_files_have_each_line_once(cli, server):  # noqa: F811
     server.answer = answer
     cli("generate", server.url, "--prompts chats.jsonl --tools noting.py:look --output out.jsonl")
     assert Path("notes.txt").read_text().split() == ["imported", *["looked"] * 6, "ended"]
+
+
+def test_a_reward_that_is_interrupted(tmp_path):
+    (tmp_path / "busy.py").write_text("""
+import os, signal, time
+
+NOTES = open("notes.txt", "w")
+
+def slow(responses):
+    NOTES.write("begun")
+    os.kill(os.getppid(), signal.SIGINT)
+    time.sleep(100)
+""")
+    (tmp_path / "given.jsonl").write_text('{"question": "?", "response": "a"}\n')
+    command = "-c", "from nemo_aligner.commands.main import main; main()", "score", "given.jsonl"
+    subprocess.run([sys.executable, *command, "--reward", "busy.py:slow"], cwd=tmp_path, check=False)
+    assert (tmp_path / "notes.txt").read_text() == "begun"
 
 
 def test_a_scripts_files_after_a_pause(tmp_path):

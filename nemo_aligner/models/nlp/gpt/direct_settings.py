@@ -72,6 +72,7 @@ class DirectSettings:
         if (normalization := model.rs.get("loss_normalization")) not in (None, "global_batch", "micro_batch"):
             raise ConfigError(f"model.rs.loss_normalization: {normalization!r} is neither global_batch nor micro_batch")
         parsed = OverridesParser.create().parse_overrides(list(overrides))
+        parsed = [each for each in parsed if not each.is_delete()]
         keys = dict.fromkeys(key for each in parsed for key, _ in leaves(each.value(), each.key_or_group))
         is_longrope = (model.get("rope_scaling") or {}).get("rope_type") == "longrope"  # the length picks its factors
         used = (*_USED, *(["model.data.seq_length"] if is_longrope else []))
