@@ -13,7 +13,7 @@ from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, json_
 from nemo_aligner.convert.source_config import read_config, text_config
 
 _DTYPES = ("torch_dtype", "dtype")
-_OF_MISSING_WEIGHTS = re.compile(r"quantization_config|mtp_.*|num_nextn_predict_layers")
+_OF_MISSING_WEIGHTS = re.compile(r"quantization_config|mtp_num_hidden_layers|num_nextn_predict_layers")
 
 
 def restore_config(folder: Path, original: Mapping[str, bytes]) -> None:

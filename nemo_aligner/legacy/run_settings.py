@@ -59,7 +59,7 @@ def legacy_switches(stored: Mapping[str, Any]) -> list[str]:
 
 def has_legacy_targets(saved: Any) -> bool:
     """`LEGACY_TARGETS` of the run with this saved YAML, which has that key since 0.8.0."""
-    return bool(saved.model.data.get(LEGACY_TARGETS.rpartition(".")[2], True))
+    return bool(value_at(saved, LEGACY_TARGETS, True))
 
 
 @dataclass(frozen=True)

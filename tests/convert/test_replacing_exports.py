@@ -8,7 +8,7 @@ import pytest
 import torch
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
-from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer, GenerationConfig
 from typer.testing import CliRunner
 
 from nemo_aligner.commands.main import app
@@ -94,7 +94,12 @@ def test_the_original_comes_back_with_the_trained_weights(trained, tmp_path):
     export_into_original(folder / "model.nemo", tmp_path / "out", folder / "hf", folder / "adapters.nemo")
     assert_equal_logits(loaded(tmp_path / "out", name), logits)
     for file in (folder / "hf").iterdir():
-        assert file.suffix == ".safetensors" or file.read_bytes() == (tmp_path / "out" / file.name).read_bytes()
+        if file.name not in ("model.safetensors", "generation_config.json"):
+            assert file.read_bytes() == (tmp_path / "out" / file.name).read_bytes()
+    before, after = (GenerationConfig.from_pretrained(path).to_dict() for path in (folder / "hf", tmp_path / "out"))
+    if before != after:  # the config of this tiny model lacks the EOS token at which its run stopped
+        ends = [before["eos_token_id"], AutoTokenizer.from_pretrained(folder / "hf").eos_token_id]
+        assert after == {**before, "eos_token_id": ends, "_from_model_config": after["_from_model_config"]}
     before, after = (load_file(path / "model.safetensors") for path in (folder / "hf", tmp_path / "out"))
     assert before.keys() == after.keys()
     assert all(torch.equal(before[key], after[key]) for key in before if "vis" in key or "norm" in key)

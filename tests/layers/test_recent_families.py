@@ -80,8 +80,9 @@ def test_rollouts_that_share_prompts_move_and_are_preempted(converted, like_a_gp
 def test_tool_turns_after_end_tokens_and_stop_strings(converted, like_a_gpu, monkeypatch):
     monkeypatch.setattr(conversing, "END_IDS", (0, *range(150, 180)))
     episodes = conversing.converse(like_a_gpu, conversing.Echo(2), conversing.needs_of(conversing.prompts(2), 2))
-    ends = {int(each.response[end - 1]) in conversing.END_IDS for each in episodes for _, end in each.turns[:-1]}
-    assert ends == {False, True}
+    turns = [each.response[start:end].tolist() for each in episodes for start, end in each.turns[:-1]]
+    has_stop_string = {not set("aeiou").isdisjoint(like_a_gpu.tokenizer.tokenizer.decode(x, True)) for x in turns}
+    assert has_stop_string == {False, True}
     for each in episodes:
         logprobs = logprobs_of(converted[1], each.tokens)[len(each.before) - 1 :]
         expected = sum(logprobs[start:end].sum().item() for start, end in each.turns)
