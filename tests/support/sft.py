@@ -15,7 +15,7 @@ from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.generation.need import Need
 from nemo_aligner.rollout import Prompt
-from tests.support.templates import ByteTokenizer
+from tests.support.templates import SPECIAL, ByteTokenizer
 
 _TRL = importlib.util.find_spec("trl")
 PUBLISHED = {
@@ -44,7 +44,9 @@ def published_tokenizer(name):
     source = PUBLISHED[name]
     stops = [*_STOPS, *(stop for family, own in _STOPS_OF.items() if name.startswith(family) for stop in own)]
     stops = [stop for stop in stops if stop in source]
-    tokenizer = ByteTokenizer(source)
+    # This token tells Granite's call format where a template writes no calls; LFM2's tokenizer lacks it.
+    shared = [token for token in SPECIAL if not (token == "<|tool_call|>" and name.startswith("lfm2"))]
+    tokenizer = ByteTokenizer(source, special=shared)
     special = sorted({*_CONTROL_TOKEN.findall(source), *stops})
     tokenizer.tokenizer.add_special_tokens({"extra_special_tokens": special}, False)
     tokenizer.tokenizer.bos_token = "<|s|>"

@@ -73,12 +73,12 @@ _OF_HARMONY = ["<|start|>", "<|channel|>", "<|message|>", "<|end|>", "<|call|>",
 class ByteTokenizer:
     """A byte-level tokenizer with the interface of NeMo's wrapper."""
 
-    def __init__(self, chat_template, ends=(END,)):
+    def __init__(self, chat_template, ends=(END,), special=SPECIAL):
         alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
         backend = Tokenizer(models.BPE({letter: index for index, letter in enumerate(alphabet)}, []))
         backend.pre_tokenizer, backend.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
         self.tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<|eos|>")
-        self.tokenizer.add_special_tokens({"extra_special_tokens": [END, *SPECIAL, *_OF_HARMONY]})
+        self.tokenizer.add_special_tokens({"extra_special_tokens": [END, *special, *_OF_HARMONY]})
         self.tokenizer.add_tokens(TAGS)
         self.tokenizer.chat_template = chat_template
         self.eos_id, self.end_ids = self.tokenizer.eos_token_id, self.tokenizer.convert_tokens_to_ids(list(ends))
