@@ -99,6 +99,7 @@ def test_the_original_comes_back_with_the_trained_weights(trained, tmp_path):
     before, after = (GenerationConfig.from_pretrained(path).to_dict() for path in (folder / "hf", tmp_path / "out"))
     if before != after:  # the config of this tiny model lacks the EOS token at which its run stopped
         ends = [before["eos_token_id"], AutoTokenizer.from_pretrained(folder / "hf").eos_token_id]
+        ends = [token for token in ends if token is not None]
         assert after == {**before, "eos_token_id": ends, "_from_model_config": after["_from_model_config"]}
     before, after = (load_file(path / "model.safetensors") for path in (folder / "hf", tmp_path / "out"))
     assert before.keys() == after.keys()
