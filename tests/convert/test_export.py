@@ -256,7 +256,7 @@ def test_the_pad_token_is_the_sources_or_a_spare_one(
     tiny_hf, log_lines, special_tokens, named_in_config, named_for_generation, expected
 ):
     tokenizer = tokenizer_without_pad_token(tiny_hf, *special_tokens)
-    config = LlamaConfig(vocab_size=384, pad_token_id=named_in_config)
+    config = LlamaConfig(architectures=["LlamaForCausalLM"], vocab_size=384, pad_token_id=named_in_config)
     generation_config = {"do_sample": True, "pad_token_id": named_for_generation}
     assert _choose_pad_token(tokenizer, config, generation_config) == expected
     pad_token_id = tokenizer.convert_tokens_to_ids(expected)
