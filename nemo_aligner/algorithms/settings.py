@@ -1,13 +1,13 @@
 """The sections `trainer.rs`, the loop, and `model.rs`, the rollouts that it trains on."""
 
-from typing import Annotated, Literal
+from typing import Annotated
 
 from pydantic import BeforeValidator, Field, NonNegativeFloat, NonNegativeInt, PositiveInt, ValidationInfo
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.environments.settings import EnvironmentSettings
 from nemo_aligner.generation.settings import GenerationSettings, LengthSettings, SamplingParams, SamplingSettings
-from nemo_aligner.models.settings import TrainingSettings
+from nemo_aligner.models.settings import LossNormalization, TrainingSettings
 from nemo_aligner.rewards.settings import RewardFunction, WeightedReward
 from nemo_aligner.sampling.settings import AcceptSettings, SelectionSettings
 from nemo_aligner.settings import NULL_IS_EMPTY, OpenSection, Section, check_multiple, check_needs
@@ -145,7 +145,7 @@ class RSSettings(OpenSection):
         examples=[True],
         description="keep a distributed optimizer's state in host memory while generating",
     )
-    loss_normalization: Literal["global_batch", "micro_batch"] = Field(
+    loss_normalization: LossNormalization = Field(
         "global_batch",
         description="global_batch: mean over all response tokens; micro_batch: mean of the micro-batch means",
     )

@@ -17,6 +17,7 @@ DISTRIBUTED_OPTIMIZER_KEYS = (
     "grad_sync_dtype", "overlap_param_gather", "align_param_gather", "align_grad_reduce", "ddp_bucket_size",
     "average_in_collective", "check_for_nan_in_grad", "overlap_param_gather_with_optimizer_step",
 )  # fmt: skip
+LossNormalization = Literal["global_batch", "micro_batch"]
 InitMethod = Literal["xavier", "normal", "kaiming", "zero"]
 
 

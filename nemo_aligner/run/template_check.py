@@ -1,14 +1,14 @@
 """Tries a run's or a job's rows with the model's chat template, before its weights are loaded."""
 
-import contextlib
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.chat.template import has_chat_template, template_of
+from nemo_aligner.checkpoint.archive import naming
 from nemo_aligner.data.nlp.chat_shapes import ChatShapes
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import with_text
@@ -54,7 +54,7 @@ def check_targets(model: str | Path, paths: Sequence[str], data: Any) -> None:
         file = PromptFile(path, form)
         for row in file.check_answers():
             prompt, answer = _prompt(file.place(row), file[row], tokenizer, form), file.answer(row)
-            with _naming(file.place(row)):
+            with naming(file.place(row)):
                 targets.of_answer(prompt, answer)
 
 
@@ -87,13 +87,5 @@ def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
 
 
 def _prompt(place: str, record: dict, tokenizer: Any, form: RecordForm) -> Prompt:
-    with _naming(place):
+    with naming(place):
         return Prompt(NO_TOKENS, record=with_text(record, tokenizer, form.legacy_reading))
-
-
-@contextlib.contextmanager
-def _naming(place: str) -> Iterator[None]:
-    try:
-        yield
-    except ConfigError as error:
-        raise ConfigError(f"{place}: {error}") from None

@@ -3,11 +3,9 @@
 User code runs in the main thread, so signals and process pools work as they do in a script.
 """
 
-import atexit
 import contextlib
 import gc
 import io
-import multiprocessing.util
 import os
 import signal
 import sys
@@ -18,6 +16,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle
 from typing import Any, NoReturn
 
+from nemo_aligner.compat.exit_handlers import clear_exit_handlers, run_exit_handlers
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.open_files import flush, open_files
 from nemo_aligner.workers.failure import Failure, describe, location
@@ -96,8 +95,7 @@ def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool
 def _end_user_code(is_fork: bool) -> None:
     """As Python does at its exit. The files are flushed first, too, since a handler may outlast the worker's time."""
     flush([*(_files_before_fork or ()), *open_files(with_frozen=not is_fork)], is_final=False)
-    atexit.unregister(multiprocessing.util._exit_function)  # type: ignore[attr-defined]  # it would wait for busy pools
-    atexit._run_exitfuncs()
+    run_exit_handlers()
     flush(_files_before_fork or (), is_final=not is_fork)
     flush(open_files(with_frozen=not is_fork), is_final=True)
 
@@ -133,7 +131,7 @@ def _fork(service: Service, connection_fd: int, lifeline: int) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the forked workers
     if os.fork() == 0:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        atexit._clear()  # those so far belong to the parent
+        clear_exit_handlers()  # those so far belong to the parent
         os.set_inheritable(connection_fd, False)
         serve(service, Connection(connection_fd), lifeline, is_fork=True)
     os.close(connection_fd)

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import get_args
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig
@@ -9,6 +10,7 @@ from omegaconf import DictConfig
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from nemo_aligner.models.settings import LossNormalization
 from nemo_aligner.settings import leaves
 
 _LENGTHS = "model.rs.length_params"
@@ -69,7 +71,7 @@ class DirectSettings:
         Raises:
             ConfigError: for an unknown `rs.loss_normalization`.
         """
-        if (normalization := model.rs.get("loss_normalization")) not in (None, "global_batch", "micro_batch"):
+        if (normalization := model.rs.get("loss_normalization")) not in (None, *get_args(LossNormalization)):
             raise ConfigError(f"model.rs.loss_normalization: {normalization!r} is neither global_batch nor micro_batch")
         parsed = OverridesParser.create().parse_overrides(list(overrides))
         parsed = [each for each in parsed if not each.is_delete()]
