@@ -5,13 +5,16 @@ import sys
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from tests.support.hurtable_server import HurtableServer
-from tests.support.launch import ForkedScript, environment
-from tests.support.training_runs import G, N, command, rollouts, workplace
+from tests.support.launch import REPOSITORY, ForkedScript, environment, run_forked
+from tests.support.training_runs import G, N, command, rollouts, trajectory, workplace
 
 __all__ = ["workplace"]  # a fixture
 SCRIPT = Path(__file__).parents[1] / "support/drop_in/train.py"
+EXAMPLE = REPOSITORY / "examples/train_from_python.py"
 PARALLEL = ("++model.tensor_model_parallel_size=1", "++model.pipeline_model_parallel_size=1")
 
 
@@ -41,3 +44,17 @@ def test_an_unmodified_script_runs_and_resumes(workplace, tmp_path):
     lines = rollouts(workplace / "drop_in", "train")
     assert [line["step"] for line in lines] == [0] * G * N + [1] * G * N + [2] * G * N
     assert len({line["prompt_index"] for line in lines}) == 3 * G  # each prompt once, also across the restart
+
+
+@pytest.mark.slow
+def test_the_short_example_trains_and_resumes_like_the_training_script(workplace):
+    def train(script, folder, max_steps):
+        settings = command(folder, f"trainer.rs.max_steps={max_steps}", "+model.optim.sched.max_steps=6")[2:]
+        process = run_forked(
+            [sys.executable, script, "--config-name=gpt_rs_actor", *settings], environment(), workplace
+        )
+        assert process.returncode == 0, process.stderr[-3000:]
+        return trajectory(workplace / folder)["loss"]
+
+    train(EXAMPLE, "short", 1)
+    assert train(EXAMPLE, "short", 2) == train(REPOSITORY / "examples/nlp/gpt/train_gpt_rs_actor.py", "whole", 2)
