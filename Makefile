@@ -58,7 +58,7 @@ QUICK_FOLDERS := chat workers
 # FOLDER/NAME stands for tests/FOLDER/test_NAME.py.
 QUICK_FILES := $(addprefix algorithms/,out_of_memory rs_trainer time_budget) checkpoint/untrusted_runs \
 	resolver/automatic legacy/reward_identity $(addprefix data/,hub_splits in_words one_reading prompt_forms published_forms) \
-	generation/engine layers/packing models/loss $(addprefix monitoring/,open_ended_text selection_watch) \
+	generation/engine layers/packing models/loss models/rs_actor $(addprefix monitoring/,open_ended_text selection_watch) \
 	project/api_names $(addprefix rewards/,reasoning_view reference_checks) \
 	$(addprefix rewards/,reward_model_conventions stored_environments trl_functions) \
 	$(addprefix rewards/graders/,code_tasks conclusions equations ifeval majority restatements units) \
@@ -125,7 +125,8 @@ GPU_INSTALLED := $(if $(filter $(BIN)/python,$(GPU_PYTHON)),$(INSTALLED)-test)
 
 # Tests are handed out one by one, in the order of tests/gpu/conftest.py.
 test-gpu: $(GPU_INSTALLED)
-	OMP_NUM_THREADS=1 $(GPU_PYTHON) -m pytest -v -ra -n logical --maxprocesses 12 --maxschedchunk 1 tests/gpu $(ARGS)
+	OMP_NUM_THREADS=1 $(GPU_PYTHON) -m pytest -v -ra -n logical --maxprocesses 12 --maxschedchunk 1 \
+		tests/gpu tests/models/test_rs_actor.py $(ARGS)
 
 # The GPU tests, the README's command and the benchmarks, with their records in runs/gpu-sequence.
 gpu-sequence: $(GPU_INSTALLED)

@@ -93,7 +93,7 @@ def main() -> None:
         actor, _ = build_actor(save_tokenizer(Path(folder)), optimizer=optimizer)
         build_s = time.perf_counter() - start
     start = time.perf_counter()
-    host_bytes = sum(copy.result().numel() for copy in actor._optimizer_offload._host._copies.values())
+    host_bytes = sum(copy.result().numel() for copy in actor._adam_state.copies._host._copies.values())
     pinning_rest_s = time.perf_counter() - start
     tensors = list(optimizer_of(actor).state_tensors())
     num_bytes = sum(t.numel() * t.element_size() for t in tensors)

@@ -23,7 +23,7 @@ from nemo_aligner.commands.main import app
 from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import Pack
 
-FORWARD = "nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor.packed_forward"
+FORWARD = "nemo_aligner.models.nlp.gpt.passes.packed_forward"
 MAX_RATIO = 1.2
 
 

@@ -16,7 +16,7 @@ MOVED = {
     "algorithms.health": "monitoring.health",
     "algorithms.held_out_watch": "monitoring.held_out_watch",
     "algorithms.journal": "sampling.journal",
-    "algorithms.legacy_rollouts": "legacy.rollouts",
+    "algorithms.legacy_rollouts": "sampling.legacy_rollouts",
     "algorithms.memory_peaks": "monitoring.memory_peaks",
     "algorithms.python_reward_server": "rewards.function_server",
     "algorithms.rollout_lines": "sampling.rollout_lines",
@@ -33,7 +33,16 @@ MOVED = {
     "algorithms.step_report": "monitoring.step_report",
     "algorithms.summaries": "monitoring.summaries",
     "algorithms.text_watch": "monitoring.text_watch",
-    "offline.released_outputs": "legacy.outputs",
+    "legacy.config_file": "resolver.legacy_config_file",
+    "legacy.jobs": "offline.legacy_jobs",
+    "legacy.logs": "report.legacy_logs",
+    "legacy.outputs": "offline.legacy_outputs",
+    "legacy.reward_identity": "rewards.legacy_identity",
+    "legacy.rollouts": "sampling.legacy_rollouts",
+    "legacy.run_folder": "storage.legacy_run_folder",
+    "legacy.run_settings": "configuration.legacy_settings",
+    "legacy.scores": "offline.legacy_scores",
+    "offline.released_outputs": "offline.legacy_outputs",
     "rewards.chat_client": "endpoints.client",
     "rewards.chat_options": "endpoints.options",
     "rewards.chat_service": "endpoints.service",
@@ -65,7 +74,6 @@ MOVED = {
     "run.stored_code": "configuration.stored_code",
     "run.trained": "loading.trained",
     "run.typed_text": "configuration.typed_text",
-    "sampling.legacy_rollouts": "legacy.rollouts",
     "servers.triton_endpoint": "servers.endpoint",
     "utils.config_checks": "configuration.config_checks",
     "utils.errors": "errors",
@@ -84,6 +92,8 @@ class _OldPlaces(MetaPathFinder, Loader):
     """Finds a module under its old name: an empty one that takes every name from the module at the new place."""
 
     def find_spec(self, fullname: str, path: object, target: ModuleType | None = None) -> ModuleSpec | None:
+        if fullname == f"{_PACKAGE}.legacy":  # all its modules have moved, so it is an empty namespace package
+            return ModuleSpec(fullname, None, is_package=True)
         is_ours = fullname.removeprefix(f"{_PACKAGE}.") in MOVED
         return ModuleSpec(fullname, self) if is_ours else None
 

@@ -1,7 +1,7 @@
 """The library's own state files: written atomically, each with the number of its format.
 
-Raise a file's number when an older release would misread it, and convert the older form in `legacy/`. A file without a
-number is from before 0.7.0.
+Raise a file's number when an older release would misread it, and convert the older form in a `legacy_*.py` beside its
+reader. A file without a number is from before 0.7.0.
 """
 
 import contextlib

@@ -69,6 +69,16 @@ def frozen_heap():
     gc.freeze()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def exact_matmuls():
+    """Float32 means float32: no TF32 in these tests."""
+    import torch
+
+    torch.backends.cuda.matmul.allow_tf32 = False
+    torch.backends.cudnn.allow_tf32 = False
+    os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # Transformer Engine ignores torch's flags; cuBLAS reads this at first use
+
+
 @pytest.fixture(scope="session")
 def smollm2() -> str:
     """The name of the quickstart's model, which is in the cache then: a hub may need to be asked again."""

@@ -13,6 +13,7 @@ from torch.nn.functional import pad
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.layers.packing import deal_to_packs, rows_of
+from nemo_aligner.log import log
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch, is_intact
 from nemo_aligner.tensors import round_up
 
@@ -152,3 +153,19 @@ def count_trained_rows(batch: Mapping) -> int:
     else:
         count = (batch["mask"] != 0).any(dim=1).sum()
     return int(over_ranks("SUM", int(count), parallel_state.get_data_parallel_group()))
+
+
+def warn_of_empty_batches(step: int, trained_rows: Sequence[int], global_batch_size: int, has_threshold: bool) -> None:
+    """Warn if any optimizer step of the RS step `step`, counted from 0, had no row to train on."""
+    if all(trained_rows):
+        return
+    reason = f"{sum(trained_rows)} rollouts were accepted"
+    if not has_threshold:
+        reason = (
+            f"{sum(trained_rows)} of {global_batch_size * len(trained_rows)} kept rollouts were trainable (the others "
+            "were truncated, empty, unscored, or answered an over-long prompt)"
+        )
+    log.warning(
+        f"RS step {step + 1}: {trained_rows.count(0)} of {len(trained_rows)} optimizer steps had nothing to train on "
+        f"and were left out; {reason}"
+    )

@@ -1,5 +1,7 @@
 """Where a run stands in its steps, prompts and time, and what is due there."""
 
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -50,8 +52,32 @@ class Position:
         return (self.step + self._num_steps_before) // self.num_steps_per_epoch
 
     @property
+    def is_at_start_of_epoch(self) -> bool:
+        """By the steps and by the prompts, which differ once an override has drawn further prompts."""
+        positions = self.step + self._num_steps_before, self.consumed_samples // self.num_prompts_per_step
+        return not any(position % self.num_steps_per_epoch for position in positions)
+
+    @property
     def _step_for_rewards(self) -> Step:
         return Step(self.step, self.max_steps, (self.step + self._num_steps_before) / self.num_steps_per_epoch)
+
+    @contextlib.contextmanager
+    def _counting_prompts(self) -> Iterator[Callable[[int], None]]:
+        """Context manager that yields `count(n)`: exactly n prompts have been consumed since it was entered.
+
+        `generate` and `generate_rollouts` each count their prompts, since scripts call both. A caller's count
+        replaces that of the methods which it has called, and after an exception nothing is counted.
+        """
+        before = self.consumed_samples
+
+        def count(num_prompts: int) -> None:
+            self.consumed_samples = before + num_prompts
+
+        try:
+            yield count
+        except BaseException:
+            count(0)
+            raise
 
     def set_max_steps(self) -> None:
         self.max_steps = self.num_steps_per_epoch * self.loop_settings.max_epochs - self._num_steps_before

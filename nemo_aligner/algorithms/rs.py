@@ -22,6 +22,7 @@ from nemo_aligner.algorithms.optimizer_batches import (
     optimizer_batches,
     split_columns,
     trained_among,
+    warn_of_empty_batches,
 )
 from nemo_aligner.algorithms.own_answers import given_responses
 from nemo_aligner.algorithms.position import Position
@@ -35,14 +36,17 @@ from nemo_aligner.algorithms.prompt_batches import PromptStream, read_prompts
 from nemo_aligner.algorithms.recovery import Recovery
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.algorithms.step_batch import StepBatch
+from nemo_aligner.algorithms.step_state import Shortcuts, StepState, Unlogged
+from nemo_aligner.algorithms.step_store import StepStore
 from nemo_aligner.checkpoint.extra_state import encoded
-from nemo_aligner.checkpoint.in_flight import saves_in_background
+from nemo_aligner.checkpoint.in_flight import advance_save, saves_in_background
 from nemo_aligner.distributed.collectives import common_width, over_ranks
 from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.distributed.timers import Timer, max_over_ranks
 from nemo_aligner.errors import PromptError
+from nemo_aligner.flag_names import named, run_folder_setting
 from nemo_aligner.generation.settings import SamplingParams
-from nemo_aligner.log import log, note
+from nemo_aligner.log import note
 from nemo_aligner.models.settings import ModelSettings
 from nemo_aligner.monitoring.health import gap_metrics
 from nemo_aligner.monitoring.measurement import Measurement, SampledStep, measure_step, measure_validation, summarize
@@ -130,20 +134,19 @@ class RSTrainer(Position):
             rollout_dir = model.log_dir / "rollouts"
         self.timer = StepClock()
         self.monitor = Monitor(
-            model, logger, self.timer, self.loop_settings, rs, rollout_dir, getattr(rm, "record_keys", ()),
-            self._inference, self._loss,
+            model, logger, self.timer, self.loop_settings, rs.accept, rs.selection, tuple(rs.rewards or ()),
+            rollout_dir, getattr(rm, "record_keys", ()), self._inference, self._loss,
         )  # fmt: skip
-        self.recovery = Recovery(self, rm, rollout_dir)
-        of_phases = rm, self.recovery.sync, self.monitor.progress.say, self.timer
+        is_adaptive = self.max_rollouts_per_prompt is not None
+        self.recovery = Recovery(model, rm, None if is_adaptive else num_rollouts_per_prompt, rollout_dir)
+        of_phases = rm, self._sync_ranks, self.monitor.progress.say, self.timer
         self.rollout_phase = RolloutPhase(model, *of_phases)
         self.given_responses = given_responses(model.cfg, train_dataloader.dataset, model.tokenizer)
         if self.given_responses is not None:
             self.given_phase = RolloutPhase(self.given_responses, *of_phases)
         self.has_updated: bool | None = None  # whether this start has changed the weights; None before its first step
-        self._is_in_step = self._is_in_inference = self._logs_validation_later = False
-        self._num_samplings = 0  # of the current step of `fit`; an override may sample more than once
-        self._step_rows: RolloutBatch | None = None  # what `generate_rs_data` has made its tensors of
-        self._trained_batches: list[Mapping] = []
+        self._step_state = StepState()
+        self._is_in_inference = self._logs_validation_later = False
         self._check_sizes()
 
     def _check_sizes(self) -> None:
@@ -171,14 +174,11 @@ class RSTrainer(Position):
                 the rollouts at hand.
         """
         prompts = PromptStream(self.train_dataloader)
-        with self.recovery.supervising():
-            if self.loop_settings.max_minutes is None:
-                self.rollout_phase.estimate = FirstEstimate(self._max_tokens_left())
-            self.recovery.finish_earlier_start(self._validate, self._stop_if_good)
+        with self._supervised_run():
+            self._begin_or_resume()
             first_step, started_at = self.step, time.monotonic()
             while self.step < self.max_steps and not self.is_time_up:
-                with self.recovery.repeatable_step():
-                    loss = self._train_one_step(prompts)
+                loss = self._train_one_step(prompts)
                 self.step += 1
                 self._fit_time_budget(self.step - first_step, time.monotonic() - started_at)
                 self.monitor.show_step(self.step_in_words(), loss, self.max_steps)
@@ -193,56 +193,27 @@ class RSTrainer(Position):
                 self.monitor.report.end_step(self.step)
 
     def _train_one_step(self, prompts: PromptStream) -> float:
-        """Sample, score, select, train; then logs and metrics, which training does not wait for. Returns the loss."""
-        self._begin_step(prompts)
-        self._is_in_step, self._step_rows = True, None
-        try:
-            with self.monitor.logging_on_error():
+        """One step of rejection sampling. Returns the loss of its last optimizer step."""
+        num_microbatches, num_drawn_before = compute_num_rollout_microbatches(self.train_dataloader), prompts.num_drawn
+        with self._counting_prompts() as count, self._new_step(prompts) as state:
+            with state.logging_on_error(self.monitor.rollout_log):
+                # 1. Sample responses, score them, and select the best.
                 with self.timer("rollout_time"):
-                    rows, metrics = self._roll_out(prompts)
-                self.monitor.before_update()
+                    rows, metrics = self.generate_rollouts(prompts, num_microbatches)
+                num_drawn = max(num_microbatches, prompts.num_drawn - num_drawn_before)  # an override may draw more
+                count(num_drawn * self.num_prompts_per_step // num_microbatches)
+                # 2. Train on them, in one or more optimizer steps.
+                if state.samples:
+                    self.monitor.before_update(state.samples[0], state.unlogged.rollouts if state.unlogged else ())
                 loss, _ = self.run_training(self._split_rows(rows))
+            # 3. Measure and log. This comes last, so that training does not wait for rewards that only metrics need.
             with self.timer("rollout_time"), self.timer("select"):
-                if self._measures_after_update:
-                    metrics = {**self._measure(self.monitor.sampled[-1]), **metrics}
-                self.monitor.log_step(self._split, self.step, metrics, self._trained_among)
-        finally:
-            self._is_in_step, self._trained_batches, self._num_samplings = False, [], 0
+                if self._shortcuts.defers_metrics:
+                    metrics = {**self._measure(state.samples[-1]), **metrics}
+                self._log_sampled_step(metrics)
         return loss
 
-    def _roll_out(self, prompts: PromptStream) -> tuple[Mapping, dict]:
-        """Counts the prompts that were really drawn, at least one step's, as a resumed run continues after those."""
-        count = compute_num_rollout_microbatches(self.train_dataloader)
-        consumed_samples, num_drawn = self.consumed_samples, prompts.num_drawn
-        result = self.generate_rollouts(prompts, count)
-        num_drawn = max(count, prompts.num_drawn - num_drawn)
-        self.consumed_samples = consumed_samples + num_drawn * self.num_prompts_per_step // count
-        return result
-
-    def _validate(self) -> None:
-        self._logs_validation_later = True
-        try:
-            with self.timer("validation_time"), self.timer("validation"):
-                self._log_validation(self.run_validation())
-        finally:
-            self._logs_validation_later = False
-
-    def _log_validation(self, metrics: dict | None) -> None:
-        num_passes = self.consumed_samples / self.train_dataloader.batch_sampler.total_samples
-        self.monitor.log_validation(self.step, metrics, num_passes, self.optimizer.param_groups[0]["lr"])
-        self._stop_if_good()
-        if self.step < self.max_steps:  # otherwise the run ends, with a report of all steps
-            self.monitor.page.refresh()
-
-    def _stop_if_good(self) -> bool:
-        """Early stopping, never before the first step of rejection sampling. Returns whether the run ends here."""
-        reason = self.monitor.held_out.reason_to_stop() if self.num_sft_steps < self.step < self.max_steps else None
-        if reason is not None:
-            note(f"{self.step_in_words()} early stopping: {reason}")
-            self.max_steps = self.step
-        return reason is not None
-
-    # Rollouts
+    # Sampling, scoring and selection
 
     @overridable
     @traced("rollouts")
@@ -252,14 +223,15 @@ class RSTrainer(Position):
         Returns:
             This replica's training rows, as from `generate_rs_data`, and the metrics to log as `train_rollouts/`.
         """
-        with self.monitor.logging_on_error(), self._inference():
-            batches, metrics = self._run_inference(dataloader_iter, num_microbatches, is_validation=False)
-            with torch.no_grad(), self.timer("select"):
-                rows, more_metrics = self.generate_rs_data(batches)
-        self.consumed_samples += self.num_prompts_per_step
+        with self._counting_prompts() as count, self._step_state.logging_on_error(self.monitor.rollout_log):
+            with self._inference():
+                batches, metrics = self._run_inference(dataloader_iter, num_microbatches, is_validation=False)
+                with torch.no_grad(), self.timer("select"):
+                    rows, more_metrics = self.generate_rs_data(batches)
+            count(self.num_prompts_per_step)
         metrics = {**metrics, **more_metrics, "consumed_samples": self.consumed_samples}
-        if not self._is_in_step:
-            self.monitor.log_step(self._split, self.step, metrics, list)
+        if not self._step_state.is_in_fit:  # `fit` logs after the update
+            self._log_sampled_step(metrics)
         return rows, metrics
 
     @overridable
@@ -270,20 +242,21 @@ class RSTrainer(Position):
         if is_validation:
             return self._sample_validation(dataloader_iter, num_microbatches)
         prompts = read_prompts(dataloader_iter, num_microbatches, self.train_dataloader.dataset)
-        consumed_samples = self.consumed_samples
-        rollouts = self.generate(prompts)
-        if is_overridden(self.select):  # it may run a model, and need the memory of the KV cache
-            self._leave_inference()
+        with self._counting_prompts() as count:
+            rollouts = self.generate(prompts)
+            if not self._shortcuts.keeps_kv_cache:
+                self._leave_inference()
+            with self.timer("select"):
+                kept = self.select(rollouts)
+            count(0)  # the caller counts these prompts
+        num_comparable = self.top_n_rollouts if self._budget.is_adaptive else self.num_rollouts_per_prompt
+        max_samples = self.max_rollouts_per_prompt or num_comparable
+        sampled = SampledStep(
+            rollouts, kept, self.num_prompts_per_step, num_comparable, max_samples, self.is_supervised
+        )
+        self._step_state.samples.append(sampled)
         with self.timer("select"):
-            kept = self.select(rollouts)
-            self.consumed_samples = consumed_samples  # `generate` has counted the prompts, and our caller does, too
-            num_comparable = self.top_n_rollouts if self._budget.is_adaptive else self.num_rollouts_per_prompt
-            sampled = SampledStep(
-                rollouts, kept, self.num_prompts_per_step, num_comparable,
-                self.max_rollouts_per_prompt or num_comparable, self.is_supervised,
-            )  # fmt: skip
-            self.monitor.sampled.append(sampled)
-            metrics = {} if self._measures_after_update else self._measure(sampled)
+            metrics = {} if self._shortcuts.defers_metrics else self._measure(sampled)
         return [StepBatch(kept, self.model.tokenizer.eos_id)], metrics
 
     @timed("rollout_time")
@@ -293,29 +266,34 @@ class RSTrainer(Position):
         Within `fit`, each call draws new responses, and adaptive sampling may leave those that cannot be trained on to
         be scored during training.
         """
-        phase = self.given_phase if self.is_supervised else self.rollout_phase
-        settings = self.selection.settings
+        with self._counting_prompts() as count:
+            rollouts = self._sample_and_score(batches)
+            if self.selection.settings.kl_penalty:
+                self._leave_inference()
+                self.monitor.progress.say("reference policy")
+                with self.timer("reference"):
+                    set_log_ratios(self.model, rollouts, is_trained=self.step > 0)
+            count(self.num_prompts_per_step)
+        return rollouts
+
+    def _sample_and_score(self, batches: Sequence[list[Prompt]]) -> list[Rollout]:
+        state, phase = self._step_state, self.given_phase if self.is_supervised else self.rollout_phase
         for prompt in (prompt for prompts in batches for prompt in prompts):
-            prompt.is_open_ended = settings.train_on_truncated and not self.is_supervised
-        repetition, self._num_samplings = self._num_samplings, self._num_samplings + self._is_in_step
+            prompt.is_open_ended = self.selection.settings.train_on_truncated and not self.is_supervised
+        repetition = state.num_samplings
+        state.num_samplings += state.is_in_fit
         key = (RESAMPLING_STREAM, self.step, repetition) if repetition else (TRAINING_STREAM, self.step)
         with torch.no_grad(), self._inference():
             self.model.seed_sampling(*key)
             rollouts = phase.run(
-                batches, self._budget, self.recovery.store("train", repetition), self._step_for_rewards,
-                self._prefetch_optimizer_states, may_defer=self._measures_after_update,
+                batches, self._budget, self._step_store("train", repetition), self._step_for_rewards,
+                self._prefetch_optimizer_states, may_defer=self._shortcuts.defers_metrics,
             )  # fmt: skip
-        pending = set(phase.pending)
+        pending = set(phase.pending)  # still being scored; other unscored rollouts are surplus samples
         needed = [rollout for rollout in rollouts if rollout.reward is not None or rollout in pending]
+        state.unlogged = Unlogged(self._split, self.step, needed)
         if not repetition:
-            self.recovery.untrained = needed
-        self.monitor.expect(self._split, self.step, needed)
-        if settings.kl_penalty:
-            self._leave_inference()
-            self.monitor.progress.say("reference policy")
-            with self.timer("reference"):
-                set_log_ratios(self.model, rollouts, is_trained=self.step > 0)
-        self.consumed_samples += self.num_prompts_per_step
+            state.first_rollouts = needed
         return rollouts
 
     @overridable
@@ -355,19 +333,13 @@ class RSTrainer(Position):
             replicas are distributed evenly.
         """
         kept = _rollouts_in(rollout_batches)
-        if self._is_in_step and not is_overridden(self.generate_rollouts, self.generate_rs_data):
-            return self._training_rows(kept), {}  # nobody reads the padded tensors, so they are never made
-        if self.acceptance is not None and not self._is_in_step:
+        if self._shortcuts.skips_padding:
+            return self._training_rows(kept), {}  # a `RolloutBatch` makes its tensors only when they are read
+        if self.acceptance is not None and not self._step_state.is_in_fit:  # within `fit`, `_split_rows` evens them out
             rank, num_ranks = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
             kept = gather_rollouts(kept)[rank::num_ranks]
-        self._step_rows = self._training_rows(kept)
-        return {name: column.clone() for name, column in _training_columns(self._step_rows).items()}, {}
-
-    @property
-    def _measures_after_update(self) -> bool:
-        """Whether a step's metrics, and the rewards that only they need, can wait: no override reads them."""
-        readers = self.generate_rollouts, self._run_inference, self.compute_global_rollout_metrics
-        return self._is_in_step and not is_overridden(*readers)
+        self._step_state.rows = self._training_rows(kept)
+        return {name: column.clone() for name, column in _training_columns(self._step_state.rows).items()}, {}
 
     def _measure(self, sampled: SampledStep) -> dict:
         self.rollout_phase.finish()
@@ -385,15 +357,13 @@ class RSTrainer(Position):
         """This replica's batch for each optimizer step."""
         size, eos_id = self.cfg.model_gbs, self.model.tokenizer.eos_id
         num_steps = self.num_prompts_per_step * self.top_n_rollouts // size
-        if self._step_rows is not None and are_equal_columns(rows, _training_columns(self._step_rows)):
-            rows = self._step_rows
-        has_override = is_overridden(self.generate_rollouts, self.generate_rs_data)
-        if has_override and over_ranks("MAX", int(not is_intact(rows))):
+        if self._step_state.rows is not None and are_equal_columns(rows, _training_columns(self._step_state.rows)):
+            rows = self._step_state.rows  # an override has changed nothing
+        if not self._shortcuts.skips_padding and over_ranks("MAX", int(not is_intact(rows))):
             columns = _training_columns(rows) if isinstance(rows, RolloutBatch) else rows
             return Batches(split_columns(columns, num_steps, size, eos_id, self._width_multiple))
         assert isinstance(rows, RolloutBatch)
-        # An override gets the global_batch_size / DP rows that NeMo-Aligner gave it.
-        in_packs = self.model.trains_on_packs and not is_overridden(self.run_training)
+        in_packs = self.model.trains_on_packs and self._shortcuts.balances_tokens
         return Batches(optimizer_batches(rows, num_steps, size, in_packs))
 
     @overridable
@@ -416,10 +386,11 @@ class RSTrainer(Position):
         for batch in dataloader_iter:
             self.monitor.progress.say(f"optimizer step {self.rs_optimization_step + 1}")
             loss, metrics = self._update(batch, trained_rows)
-            self.recovery.advance_save()
+            self._advance_save()
         if not trained_rows:
             raise ValueError("run_training got no batch: there are no rollouts to train on")
-        self._warn_of_empty_batches(trained_rows)
+        if any(trained_rows) or not self._step_state.is_in_fit:  # otherwise `SelectionWatch` names the cause
+            warn_of_empty_batches(self.step, trained_rows, self.cfg.model_gbs, self.acceptance is not None)
         self.has_updated = self.has_updated or any(trained_rows)
         with self.timer("optimizer"):
             self.model.finish_training()
@@ -432,8 +403,8 @@ class RSTrainer(Position):
         start, lr = time.monotonic(), self.optimizer.param_groups[0]["lr"]
         max_norm = self.loop_settings.gradient_clip_val
         trained_rows.append(count_trained_rows(batch))
-        if self._is_in_step:
-            self._trained_batches.append(batch)
+        if self._step_state.is_in_fit:
+            self._step_state.trained_batches.append(batch)
         loss, metrics = 0.0, {"loss": 0.0}
         grad_norm: float | None = 0.0
         if trained_rows[-1] > 0:
@@ -452,29 +423,40 @@ class RSTrainer(Position):
         self.rs_optimization_step += 1
         return loss, metrics
 
+    def _log_sampled_step(self, metrics: dict) -> None:
+        self.monitor.log_step(self._split, self.step, self._step_state.take_samples(), metrics, self._trained_among)
+
     def _trained_among(self, kept: Sequence[Rollout]) -> list[Rollout]:
         """Without those that an override has dropped or masked, so that the log does not list them as trained on."""
-        filters = self.generate_rollouts, self._run_inference, self.generate_rs_data, self.run_training
-        if not is_overridden(*filters) or not self._trained_batches:  # or the override has its own optimizer loop
+        batches = self._step_state.trained_batches  # none if an override has its own optimizer loop
+        if self._shortcuts.trains_all_selected or not batches:
             return list(kept)
-        return trained_among(kept, self._trained_batches, self.model.tokenizer.eos_id)
-
-    def _warn_of_empty_batches(self, trained_rows: list[int]) -> None:
-        if all(trained_rows) or (self._is_in_step and not any(trained_rows)):  # `SelectionWatch` has the cause
-            return
-        num_steps, num_rows = len(trained_rows), self.cfg.model_gbs * len(trained_rows)
-        reason = f"{sum(trained_rows)} rollouts were accepted"
-        if self.acceptance is None:
-            reason = (
-                f"{sum(trained_rows)} of {num_rows} kept rollouts were trainable (the others were truncated, empty, "
-                "unscored, or answered an over-long prompt)"
-            )
-        log.warning(
-            f"RS step {self.step + 1}: {trained_rows.count(0)} of {num_steps} optimizer steps had nothing to train on "
-            f"and were left out; {reason}"
-        )
+        return trained_among(kept, batches, self.model.tokenizer.eos_id)
 
     # Validation and checkpoints
+
+    def _validate(self) -> None:
+        self._logs_validation_later = True
+        try:
+            with self.timer("validation_time"), self.timer("validation"):
+                self._log_validation(self.run_validation())
+        finally:
+            self._logs_validation_later = False
+
+    def _log_validation(self, metrics: dict | None) -> None:
+        num_passes = self.consumed_samples / self.train_dataloader.batch_sampler.total_samples
+        self.monitor.log_validation(self.step, metrics, num_passes, self.optimizer.param_groups[0]["lr"])
+        self._stop_if_good()
+        if self.step < self.max_steps:  # otherwise the run ends, with a report of all steps
+            self.monitor.page.refresh()
+
+    def _stop_if_good(self) -> bool:
+        """Early stopping, never before the first step of rejection sampling. Returns whether the run ends here."""
+        reason = self.monitor.held_out.reason_to_stop() if self.num_sft_steps < self.step < self.max_steps else None
+        if reason is not None:
+            note(f"{self.step_in_words()} early stopping: {reason}")
+            self.max_steps = self.step
+        return reason is not None
 
     @timed("validation_time")
     @timed("validation")
@@ -502,7 +484,7 @@ class RSTrainer(Position):
             raise
         for prompt in (prompt for prompts in batches for prompt in prompts):
             prompt.is_padding |= prompt.is_stand_in  # the prompt that it repeats has a row of its own
-        budget, store = Budget(self.num_val_rollouts_per_prompt), self.recovery.store("val")
+        budget, store = Budget(self.num_val_rollouts_per_prompt), self._step_store("val")
         self.model.seed_sampling(VALIDATION_STREAM)
         with self.model.sampling_by(self.model.val_sampling_params):
             rollouts = self.rollout_phase.run(
@@ -530,7 +512,79 @@ class RSTrainer(Position):
             torch.distributed.barrier()
             self.ckpt_callback.custom_save(monitor_candidates=candidates, is_train_end=is_train_end)
         self.model.finish_training()
-        self.recovery.note_saved(is_train_end)
+        self.recovery.note_saved(self.step, self.ckpt_callback, is_train_end)
+
+    # The start of a run and of a step
+
+    @contextlib.contextmanager
+    def _supervised_run(self) -> Iterator[None]:
+        """Context manager for all steps: it handles signals and errors, and saves before an early end."""
+        self.is_time_up = False
+        num_steps = self.max_steps if self.loop_settings.max_minutes is None else None
+        with (
+            self.recovery.supervising(self, self.ckpt_callback),
+            self.monitor.running(num_steps, self.step),
+            self.recovery.saving_on_early_end(self, self.ckpt_callback, self.save, self.model.finish_inference),
+        ):
+            self.run_timer.start_time()
+            if getattr(self.model, "has_time_limit_per_run", False):
+                self.run_timer.count_from_process_start()
+            yield
+
+    def _begin_or_resume(self) -> None:
+        """Run the first validation, or what an earlier start left undone after its last step."""
+        step, loop = self.step, self.loop_settings
+        if loop.max_minutes is None:
+            self.rollout_phase.estimate = FirstEstimate(self._max_tokens_left())
+        is_validation_pending = step > 0 and self.recovery.unscored.is_pending("val", step)
+        self.monitor.resume(step, repeats_validation=step == 0 or is_validation_pending)
+        has_stopped = not is_validation_pending and self._stop_if_good()
+        self.timer.start()
+        if is_validation_pending:
+            self._validate()
+            _, saves, is_train_end = self.what_is_due()
+            if saves:
+                self.save(self.monitor.report.measured(), is_train_end)
+            self.monitor.report.end_step(step)
+        elif step > 0 and step >= self.max_steps and hasattr(self.ckpt_callback, "write_missing_archive"):
+            self.ckpt_callback.write_missing_archive()
+        elif step == 0 and loop.val_at_start and loop.val_check_interval > 0:
+            self._validate()
+        if step >= self.max_steps and not (is_validation_pending or has_stopped):
+            note(
+                f"step {step} of {self.max_steps}: nothing left to train; raise {named('trainer.rs.max_steps')} or "
+                f"{named('trainer.rs.max_epochs')}, or give another folder ({run_folder_setting()})"
+            )
+
+    @contextlib.contextmanager
+    def _new_step(self, prompts: PromptStream) -> Iterator[StepState]:
+        """Context manager for a step of `fit`, which starts with an empty state and its own random seeds."""
+        self._step_state = StepState(self._find_shortcuts(is_in_fit=True))
+        try:
+            with self.recovery.keeping_rollouts(self, self._step_state):
+                self.recovery.termination.sync()  # so that a stop requested during training costs no new rollouts
+                self.timer.start()
+                self.model.seed_step(self.step)
+                if self.is_at_start_of_epoch:
+                    prompts.end_epoch()
+                yield self._step_state
+        finally:
+            self._step_state = StepState()
+
+    def _find_shortcuts(self, is_in_fit: bool) -> Shortcuts:
+        metric_readers = self.generate_rollouts, self._run_inference, self.compute_global_rollout_metrics
+        row_filters = self.generate_rollouts, self._run_inference, self.generate_rs_data, self.run_training
+        return Shortcuts(
+            keeps_kv_cache=not is_overridden(self.select),
+            defers_metrics=is_in_fit and not is_overridden(*metric_readers),
+            skips_padding=is_in_fit and not is_overridden(self.generate_rollouts, self.generate_rs_data),
+            balances_tokens=not is_overridden(self.run_training),
+            trains_all_selected=not is_overridden(*row_filters),
+        )
+
+    @property
+    def _shortcuts(self) -> Shortcuts:
+        return self._step_state.shortcuts or self._find_shortcuts(is_in_fit=False)
 
     # Parts of a step
 
@@ -564,15 +618,6 @@ class RSTrainer(Position):
             num_responses += num_validations * count_validated(self.val_dataloader) * self.num_val_rollouts_per_prompt
         return num_responses * self.model.length_params["max_length"] // parallel_state.get_data_parallel_world_size()
 
-    def _begin_step(self, prompts: PromptStream) -> None:
-        self.recovery.termination.sync()  # so that a stop asked for during training costs no new rollouts
-        self.timer.start()
-        self.model.seed_step(self.step)
-        # The two positions differ once an override has taken further prompts.
-        positions = self.step + self._num_steps_before, self.consumed_samples // self.num_prompts_per_step
-        if not any(position % self.num_steps_per_epoch for position in positions):
-            prompts.end_epoch()
-
     @property
     def _width_multiple(self) -> int:
         has_sharded_rows = self.model.trains_with_sequence_parallel
@@ -603,6 +648,20 @@ class RSTrainer(Position):
         if self._is_in_inference:
             self._is_in_inference = False
             self.model.finish_inference()
+
+    def _step_store(self, split: str, repetition: int = 0) -> StepStore:
+        """Where the rollouts of this step's phase "train" or "val" go if it is interrupted."""
+        return StepStore(self.monitor.rollout_log, self.recovery.unscored, split, self.step, repetition)
+
+    def _sync_ranks(self, is_done: bool = True) -> bool:
+        """Whether all ranks are done sampling. Also answers SIGTERM and advances a background save. Collective."""
+        self._advance_save()
+        self.monitor.progress.refresh()
+        return self.recovery.termination.sync(is_done)
+
+    @timed("checkpoint")
+    def _advance_save(self) -> None:
+        advance_save(self.ckpt_callback)
 
     @timed("load_state")
     def _prefetch_optimizer_states(self, beside_rollouts: bool) -> None:

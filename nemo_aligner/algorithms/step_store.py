@@ -16,13 +16,13 @@ from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.out_of_memory import OutOfMemoryOnAllRanks
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import ConfigError, PromptError, RewardError, one_line
-from nemo_aligner.legacy.reward_identity import earlier_identities, identity_in_0_4
-from nemo_aligner.legacy.rollouts import read_legacy
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.legacy_identity import earlier_identities, identity_in_0_4
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, Key
+from nemo_aligner.sampling.legacy_rollouts import read_legacy
 from nemo_aligner.sampling.saved_rollout import SavedRollout, token_line
 
 # What ends a run, on all ranks at the same point.

@@ -12,12 +12,12 @@ from nemo_aligner.distributed.agreement import from_first_process
 from nemo_aligner.distributed.out_of_memory import OutOfMemory
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.launch.launcher import is_first_process
-from nemo_aligner.legacy.outputs import own_outputs
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
+from nemo_aligner.offline.legacy_outputs import own_outputs
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.settings import DatasetSettings, OfflineSettings, is_endpoint

@@ -16,11 +16,11 @@ from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.legacy.jobs import version_of_scores
-from nemo_aligner.legacy.scores import migrate_scores, was_own_reference
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
+from nemo_aligner.offline.legacy_jobs import version_of_scores
+from nemo_aligner.offline.legacy_scores import migrate_scores, was_own_reference
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.saved_environment import COLUMN, SavedEnvironmentReward
 from nemo_aligner.offline.scored_file import ResponseFile

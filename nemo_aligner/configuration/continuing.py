@@ -16,6 +16,12 @@ from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.configuration.command_line import CONFIGS
 from nemo_aligner.configuration.draft import Draft, Origin
+from nemo_aligner.configuration.legacy_settings import (
+    LEGACY_READING,
+    legacy_switches,
+    was_interpolated,
+    with_implicit_settings,
+)
 from nemo_aligner.configuration.resumed_rules import resumed_rules
 from nemo_aligner.configuration.run_settings import (
     ADD_REWARD,
@@ -25,7 +31,6 @@ from nemo_aligner.configuration.run_settings import (
 )
 from nemo_aligner.configuration.stored_code import check_stored_setting
 from nemo_aligner.flag_names import named
-from nemo_aligner.legacy.run_settings import LEGACY_READING, legacy_switches, was_interpolated, with_implicit_settings
 from nemo_aligner.literal_text import protected, unprotected
 from nemo_aligner.log import log
 from nemo_aligner.rewards.reasoning_view import UNDECIDED

@@ -7,9 +7,9 @@ from typing import Any
 from omegaconf import DictConfig
 
 from nemo_aligner.compat.nemo.resume import read_common_state
+from nemo_aligner.configuration.legacy_settings import legacy_switches, reward_rules_of
 from nemo_aligner.configuration.run_settings import ADD_REWARD
 from nemo_aligner.environments.settings import EnvironmentSettings
-from nemo_aligner.legacy.run_settings import legacy_switches, reward_rules_of
 from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.settings import value_at
 

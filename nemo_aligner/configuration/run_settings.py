@@ -8,10 +8,15 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.algorithms.settings import RSSettings
+from nemo_aligner.configuration.legacy_settings import (
+    LEGACY_READING,
+    LEGACY_TARGETS,
+    unknown_settings,
+    with_implicit_settings,
+)
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned, run_folder_setting
-from nemo_aligner.legacy.run_settings import LEGACY_READING, LEGACY_TARGETS, unknown_settings, with_implicit_settings
 from nemo_aligner.log import log
 from nemo_aligner.models.settings import (
     DISTRIBUTED_OPTIMIZER_KEYS,
@@ -75,7 +80,7 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
             plain = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
             settings.update(leaves(plain, f"model.{key}"))
     settings["model.peft.peft_scheme"] = settings["model.peft.peft_scheme"] or "none"
-    # These are always stored, as `legacy/run_settings.py` tells earlier releases by their absence.
+    # These are always stored, as `legacy_settings.py` tells earlier releases by their absence.
     settings |= {key: bool(settings.get(key)) for key in (LEGACY_READING, LEGACY_TARGETS)}
     if settings.get(f"{_ENVIRONMENT}.target"):
         settings.setdefault(_REWARD_WEIGHT, _DEFAULTS[_REWARD_WEIGHT])

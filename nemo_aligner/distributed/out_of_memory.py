@@ -83,7 +83,12 @@ class Backoff:
         """`number`, halved as often as needed so far, but not to less than `least`."""
         return max(min(number, least), number >> self.num_halvings)
 
-    def retry(self, attempt: Callable[[], T], can_halve: Callable[[], bool], undo: Callable[[], object]) -> T:
+    def retry(
+        self,
+        attempt: Callable[[], T],
+        can_halve: Callable[[], bool] = lambda: False,
+        undo: Callable[[], object] = lambda: None,
+    ) -> T:
         """The value of `attempt`, which is repeated while it runs out of memory. It must not start collectives.
 
         Args:

@@ -19,7 +19,7 @@ def response_ids(
 
     Args:
         prompt: the whole text before it.
-        empty_block: begins a response that has no reasoning; see `legacy/sft_rendering.py`.
+        empty_block: begins a response that has no reasoning; see `chat/legacy_rendering.py`.
 
     Raises:
         ConfigError: if the response has reasoning, but the prompt turns reasoning off.

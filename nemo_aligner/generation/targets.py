@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from nemo_aligner.chat import legacy_rendering
 from nemo_aligner.chat.answers import RenderedAnswer, render_answer
 from nemo_aligner.chat.messages import is_trained, tools_of
 from nemo_aligner.chat.reasoning import Message
@@ -14,7 +15,6 @@ from nemo_aligner.chat.tokens import without_end_tokens
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.response_tokens import response_ids
-from nemo_aligner.legacy import sft_rendering
 from nemo_aligner.log import warn_once
 from nemo_aligner.rollout import Episode, Prompt, Rollout
 
@@ -48,7 +48,7 @@ class Targets:
         """
         text, is_blank = prompt.record["text"], False
         if self.legacy_targets:
-            block = "" if self.legacy_reading else sft_rendering.empty_reasoning_after(text, self.tokenizer)
+            block = "" if self.legacy_reading else legacy_rendering.empty_reasoning_after(text, self.tokenizer)
             tokens = response_ids(text, message["content"], self.tokenizer, is_finished, block)
         elif "messages" in prompt.record or self._is_rendered_chat(text):
             rendered = self._render(prompt, [message], is_finished)
@@ -80,7 +80,7 @@ class Targets:
                 "template already; give it as a list of messages, to a model with a chat template"
             )
         if self.legacy_targets:
-            rendered = sft_rendering.render_transcript(self.tokenizer, record, messages)
+            rendered = legacy_rendering.render_transcript(self.tokenizer, record, messages)
         else:
             escaped = template_of(self.tokenizer).replies_as_plain_text(messages) if is_sampled else messages
             rendered = self._render(prompt, escaped, is_finished)

@@ -39,6 +39,14 @@ def blocked_later(num_tokens: int, device: torch.device) -> torch.Tensor:
     return torch.ones(1, 1, num_tokens, num_tokens, dtype=torch.bool, device=device).triu(1)
 
 
+def dense_attention_inputs(tokens: torch.Tensor, eod_id: int, **resets: bool) -> tuple[torch.Tensor, torch.Tensor]:
+    """As `attention_mask_and_position_ids`, with a mask also for purely causal attention."""
+    mask, position_ids = attention_mask_and_position_ids(tokens, eod_id, **resets)
+    if mask is None:
+        mask = blocked_later(tokens.size(1), tokens.device).expand(tokens.size(0), -1, -1, -1)
+    return mask, position_ids
+
+
 def has_own_masks(policy: Any) -> bool:
     """Whether the user's code has replaced the policy's `get_ltor_masks_and_position_ids`."""
     return hasattr(policy, "get_ltor_masks_and_position_ids") and is_overridden(policy.get_ltor_masks_and_position_ids)

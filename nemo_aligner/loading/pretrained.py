@@ -13,9 +13,9 @@ from nemo_aligner.checkpoint.archive import CONFIG_FILE, check_archive
 from nemo_aligner.convert.hub import check_given, has_weights, local_model
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
-from nemo_aligner.legacy.run_folder import converted_model
 from nemo_aligner.loading.model_cache import cache_entry, convert_cached
 from nemo_aligner.log import log
+from nemo_aligner.storage.legacy_run_folder import converted_model
 from nemo_aligner.storage.run_folder import kept_for
 from nemo_aligner.terminal import waiting
 

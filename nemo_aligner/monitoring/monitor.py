@@ -4,7 +4,7 @@ import contextlib
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 
@@ -26,25 +26,33 @@ from nemo_aligner.monitoring.text_watch import TextWatch, remedy_for_hacking
 from nemo_aligner.report.background import BackgroundPage
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.selection import Acceptance
+from nemo_aligner.sampling.settings import AcceptSettings, SelectionSettings
 from nemo_aligner.terminal import ProgressLine
 
-if TYPE_CHECKING:
-    from nemo_aligner.algorithms.settings import LoopSettings, RSSettings
-
 _STEPS_BETWEEN_TEXT_LINES = 10  # in a run without validation
+
+
+class MonitoredLoop(Protocol):
+    """The settings in `trainer.rs` that the monitor reads."""
+
+    model_gbs: int | None
+    val_check_interval: int
+    val_at_start: bool
+    stop_at_reward: float | None
+    patience: int | None
+    profile: int
+    report: bool
 
 
 class Monitor:
     """Its methods are collective over the job.
 
     Args:
+        reward_names: the keys of `rs.rewards`.
         folder: of the rollout logs; None writes none.
         record_keys: the dataset columns that the reward takes.
         inference: context manager in which `loss` may be called.
         loss: the forward-only loss of rollouts that all ranks have.
-
-    Attributes:
-        sampled: the current step's rollouts, until they are logged. An override may sample more than once.
     """
 
     def __init__(
@@ -52,8 +60,10 @@ class Monitor:
         model: Any,
         logger: Any,
         timer: StepClock,
-        loop: "LoopSettings",
-        rs: "RSSettings",
+        loop: MonitoredLoop,
+        accept: AcceptSettings,
+        selection: SelectionSettings,
+        reward_names: tuple[str, ...],
         folder: Path | None,
         record_keys: Collection[str],
         inference: Callable[[], contextlib.AbstractContextManager],
@@ -61,7 +71,7 @@ class Monitor:
     ):
         self._model, self._logger, self._timer, self._loop = model, logger, timer, loop
         self._inference, self._loss = inference, loss
-        self._acceptance = Acceptance.of(rs.accept, tuple(rs.rewards or ()))
+        self._acceptance = Acceptance.of(accept, reward_names)
         is_first, log_dir = torch.distributed.get_rank() == 0, model.log_dir
         has_tools = getattr(model, "environments", None) is not None
         self.profile = StepProfile(loop.profile, None if log_dir is None else log_dir / "profile")
@@ -72,15 +82,13 @@ class Monitor:
         self.page = BackgroundPage(log_dir if is_first and loop.report else None)
         self.progress = ProgressLine(is_shown=is_first)
         self.health = HealthWatch(has_tools)
-        self.selection = SelectionWatch(self._acceptance, has_tools, rs.selection.at_random)
+        self.selection = SelectionWatch(self._acceptance, has_tools, selection.at_random)
         self.example = ExampleWatch(model.tokenizer, folder)
         self.held_out = HeldOutWatch(loop.stop_at_reward, loop.patience)
-        self.text = TextWatch(folder, remedy_for_hacking(rs.accept.at_least, bool(rs.rewards), rs.selection.kl_penalty))
+        self.text = TextWatch(folder, remedy_for_hacking(accept.at_least, bool(reward_names), selection.kl_penalty))
         self._first_validation = StartingPoint(folder, loop.model_gbs or 0)
         self._first_step = StartingPoint(folder, loop.model_gbs or 0, "first_step.pt")
         self._has_first_step = False
-        self.sampled: list[SampledStep] = []
-        self._unlogged: tuple[str, int, Sequence[Rollout]] | None = None
         self._step_in_words: Callable[[float], str] = _loss_in_words
         self._validation: tuple[Measurement, bool] | None = None
         self._validation_metrics: dict = {}
@@ -105,36 +113,24 @@ class Monitor:
 
     # Training steps
 
-    def expect(self, split: str, step: int, rollouts: Sequence[Rollout]) -> None:
-        """Note the rollouts that `logging_on_error` writes."""
-        self._unlogged = split, step, rollouts
-
-    @contextlib.contextmanager
-    def logging_on_error(self) -> Iterator[None]:
-        """Context manager that logs the expected rollouts if an error prevents `log_step`."""
-        try:
-            yield
-        except BaseException:
-            unlogged, self._unlogged, self.sampled = self._unlogged, None, []
-            if unlogged is not None:
-                self.rollout_log.write(*unlogged)
-            raise
-
-    def before_update(self) -> None:
-        """Show an example; and once, unless validation does it, keep responses from which drift is measured."""
-        for step in self.sampled[:1]:
-            self.example.look(step.chosen)
-            if self._has_first_step or step.is_supervised or self._validation_measures_drift:
-                return
-            self._has_first_step, in_loss = True, {each for each in step.chosen if each.is_in_loss}
-            needed = () if self._unlogged is None else self._unlogged[2]
-            usable = [each for each in needed if each.is_judged or each.reward is None]
-            others = {each.prompt: each for each in reversed(usable) if each not in in_loss}
-            with self._timer("reference"):
-                self._distance(self._first_step, list(reversed(others.values())))
+    def before_update(self, step: SampledStep, sampled: Sequence[Rollout]) -> None:
+        """Show an example; and once, unless validation does it, keep some of `sampled` to measure drift on."""
+        self.example.look(step.chosen)
+        if self._has_first_step or step.is_supervised or self._validation_measures_drift:
+            return
+        self._has_first_step, in_loss = True, {each for each in step.chosen if each.is_in_loss}
+        usable = [each for each in sampled if each.is_judged or each.reward is None]
+        others = {each.prompt: each for each in reversed(usable) if each not in in_loss}
+        with self._timer("reference"):
+            self._distance(self._first_step, list(reversed(others.values())))
 
     def log_step(
-        self, split: str, step: int, metrics: dict, trained_among: Callable[[Sequence[Rollout]], list[Rollout]]
+        self,
+        split: str,
+        step: int,
+        sampled: Sequence[SampledStep],
+        metrics: dict,
+        trained_among: Callable[[Sequence[Rollout]], list[Rollout]],
     ) -> None:
         """Log the `sampled` rollouts and these metrics, and warn of what is wrong with them.
 
@@ -142,7 +138,7 @@ class Monitor:
             split: "train" or "sft".
             trained_among: those of the kept rollouts that reached the optimizer.
         """
-        sampled, self.sampled, self._unlogged, own = self.sampled, [], None, {}
+        own = {}
         self._step_in_words = _loss_in_words
         for each in sampled:
             assert each.measurement is not None

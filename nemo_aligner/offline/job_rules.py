@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.legacy.jobs import RULES_OF, ReleaseRules, rules_today, version_of_jobs
+from nemo_aligner.offline.legacy_jobs import RULES_OF, ReleaseRules, rules_today, version_of_jobs
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.work_folder import JOB
 from nemo_aligner.rewards.reasoning_view import Sees

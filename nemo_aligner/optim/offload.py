@@ -148,7 +148,8 @@ class OptimizerOffload:
         """
         coming = [(key, list({t.untyped_storage()._cdata: None for t in group})) for key, group in groups.items()]
         self._way_back.wait_for(self._way_out.stream)
-        here, departures = deque(), deque()
+        here: deque[tuple[Key, list[_Away], torch.cuda.Event]] = deque()
+        departures: deque[torch.cuda.Event] = deque()
         self._is_passing = True
         try:
             while coming or here:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from nemo_aligner.legacy.logs import add_missing_columns
+from nemo_aligner.report.legacy_logs import add_missing_columns
 from nemo_aligner.terminal import counting
 
 PAGE = "report.html"

@@ -10,8 +10,8 @@ from nemo_aligner.configuration.command_line import configuration, read_config_f
 from nemo_aligner.configuration.draft import Draft, Origin
 from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_STEPS, SPLIT, Flags
 from nemo_aligner.errors import ConfigError, one_line
-from nemo_aligner.legacy.config_file import spell_out_rules
 from nemo_aligner.literal_text import escaped
+from nemo_aligner.resolver.legacy_config_file import spell_out_rules
 from nemo_aligner.resolver.other_names import pointer
 from nemo_aligner.rewards.names import stored_target
 from nemo_aligner.settings import leaves, misspelt, plain, value_at

@@ -16,10 +16,10 @@ from omegaconf.errors import UnsupportedValueType
 from nemo_aligner.configuration.command_line import configuration, read_config_file
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_STEPS, Flags, spelled
+from nemo_aligner.configuration.legacy_settings import LEGACY_TARGETS, has_legacy_targets
 from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.legacy.run_settings import LEGACY_TARGETS, has_legacy_targets
 from nemo_aligner.literal_text import protected
 from nemo_aligner.resolver.config_file import (
     fill_null_sections,

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nemo_aligner.chat.completion import Completion
-from nemo_aligner.legacy.reward_identity import earlier_identities, identity_in_0_4
+from nemo_aligner.rewards.legacy_identity import earlier_identities, identity_in_0_4
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.saved_rollout import SavedRollout
 from nemo_aligner.stored_files import FORMAT_KEY, check_format

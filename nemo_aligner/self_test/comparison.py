@@ -124,6 +124,6 @@ def _error_of_draws(policy: Any, rollouts: Sequence[Rollout], probabilities: Seq
         allowed = of_tokens[:, : policy.tokenizer.vocab_size].double()
         ends = torch.nn.functional.pad((allowed / allowed.sum(1, keepdim=True)).cumsum(1), (1, 0))
         low, high = (ends.gather(1, rollout.response[:, None] + shift)[:, 0] for shift in (0, 1))
-        uniform = policy._random_numbers([(rollout.prompt.index, rollout.number)])[0, : len(low)]
+        uniform = policy._random_streams.draw([(rollout.prompt.index, rollout.number)], len(low))[0]
         distances.append(torch.maximum(low - uniform, uniform - high).clamp(min=0))
     return torch.cat(distances).mean().item()

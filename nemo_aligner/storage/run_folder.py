@@ -26,10 +26,10 @@ from omegaconf.errors import OmegaConfBaseException
 from typing_extensions import Self
 
 from nemo_aligner.configuration.interpolations import protect_escapes
+from nemo_aligner.configuration.legacy_settings import is_before_0_7
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
-from nemo_aligner.legacy import run_folder as legacy
-from nemo_aligner.legacy.run_settings import is_before_0_7
+from nemo_aligner.storage import legacy_run_folder as legacy
 from nemo_aligner.storage.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.storage.claim import Claim
 from nemo_aligner.storage.run_lock import LOCK

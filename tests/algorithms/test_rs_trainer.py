@@ -353,7 +353,8 @@ def test_number_of_steps(max_epochs, max_steps, done):
 @pytest.fixture
 def messages(monkeypatch):
     caught = []
-    monkeypatch.setattr("nemo_aligner.algorithms.recovery.note", caught.append)
+    for module in ("recovery", "rs"):
+        monkeypatch.setattr(f"nemo_aligner.algorithms.{module}.note", caught.append)
     return caught
 
 

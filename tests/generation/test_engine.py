@@ -353,7 +353,7 @@ def test_optimizer_states_come_back_beside_rollouts_if_there_is_room(generating,
     actor, calls = generating(max_rows=3), []
     actor.infer(batch_of(actor, ragged_prompts(3)))
     offload = SimpleNamespace(num_bytes_away=100, start_onload=lambda: calls.append("onload"))
-    monkeypatch.setattr(actor, "_optimizer_offload", offload)
+    monkeypatch.setattr(actor._adam_state, "copies", offload)
     monkeypatch.setattr(actor, "distributed_adam_offload_manager", offload)
     monkeypatch.setattr(megatron_gpt_rs_actor, "usable_memory", lambda device: room)
     actor.prefetch_adam_states(beside_rollouts=True)

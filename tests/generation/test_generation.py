@@ -11,7 +11,7 @@ from nemo.collections.nlp.modules.common.text_generation_utils import get_defaul
 from nemo_aligner.generation import device_batch, module_decoder, rollouts
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.micro_batch import MicroBatch
-from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
+from nemo_aligner.models.nlp.gpt import length_strategy
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.utils.text_generation_utils import TrackLengthGPTModelTextGenerationStrategy
 from tests.support.tiny import load_actor, prompt_batch, prompts_of
@@ -132,13 +132,6 @@ def hf_greedy(tiny_hf, tiny):
     return generate
 
 
-def test_greedy_tokens_equal_those_of_transformers(configured, hf_greedy):
-    actor = configured(max_length=20)
-    rollouts = actor.infer(prompt_batch(RAGGED, actor.tokenizer.eos_id, 20))
-    assert_well_formed(rollouts, RAGGED, actor.tokenizer.eos_id)
-    assert responses_of(rollouts) == hf_greedy(RAGGED, 20)
-
-
 def test_greedy_with_repetition_penalty_equals_transformers(configured, hf_greedy):
     actor = configured(max_length=20, repetition_penalty=1.7)
     rollouts = actor.infer(prompt_batch(RAGGED, actor.tokenizer.eos_id, 20))
@@ -165,7 +158,7 @@ def test_greedy_tokens_and_lengths_equal_those_of_nemos_generate(configured):
 
 def test_nemos_generate_begins_texts_as_a_dataset_does(configured, monkeypatch):
     actor = configured(max_length=6)
-    monkeypatch.setattr(megatron_gpt_rs_actor, "prompt_ids", lambda text, tokenizer: [9, *tokenizer.text_to_ids(text)])
+    monkeypatch.setattr(length_strategy, "prompt_ids", lambda text, tokenizer: [9, *tokenizer.text_to_ids(text)])
     texts = ["one two", "a"]
     prompts = [[9, *actor.tokenizer.text_to_ids(text)] for text in texts]
     rollouts = actor.infer(prompt_batch(prompts, actor.tokenizer.eos_id, 6))
@@ -463,21 +456,3 @@ def test_the_callers_tensors_stay_as_they_are(configured):
     assert all(value.data_ptr() != batch["text"].data_ptr() for value in rollouts.values())
     clean = actor.infer(prompt_batch(RAGGED, actor.tokenizer.eos_id, 6))
     assert torch.equal(rollouts["response_tokens"], clean["response_tokens"])
-
-
-def test_inference_settings_come_in_pairs(tiny_nemo):
-    checkpointing = {
-        "activations_checkpoint_granularity": "full",
-        "activations_checkpoint_method": "uniform",
-        "activations_checkpoint_num_layers": 1,
-    }
-    actor = load_actor(tiny_nemo, **checkpointing)
-    training = {key: actor.cfg[key] for key in checkpointing}
-    assert training == checkpointing and actor.model.config.recompute_granularity == "full"
-    actor.prepare_for_inference()
-    actor.prepare_for_inference()
-    assert actor.cfg.activations_checkpoint_granularity is None and not actor.model.training
-    assert actor.model.config.recompute_granularity is None
-    actor.finish_inference()
-    assert {key: actor.cfg[key] for key in checkpointing} == checkpointing
-    assert actor.model.config.recompute_granularity == "full" and actor.model.training

@@ -38,10 +38,11 @@ def in_order_of_value(items: list[pytest.Item]) -> list[pytest.Item]:
 
 @pytest.hookimpl(trylast=True)  # after pytest has grouped the cases by their fixtures
 def pytest_collection_modifyitems(items):
-    if all("tests/gpu" in str(item.path) for item in items):
+    of_gpu = [item for item in items if "tests/gpu" in str(item.path) or item.path.name == "test_rs_actor.py"]
+    if len(of_gpu) == len(items):
         items[:] = in_order_of_value(items)
-    for item in items:  # CI cannot keep a list of the warnings of drivers and GPU libraries
-        if "tests/gpu" in str(item.path):
+    for item in of_gpu:  # CI cannot keep a list of the warnings of drivers and GPU libraries
+        if torch.cuda.is_available() or "tests/gpu" in str(item.path):
             item.add_marker(pytest.mark.filterwarnings(r"default:::(nemo_aligner|tests)\."))
     if not torch.cuda.is_available():
         skip = pytest.mark.skip(reason="needs a GPU")
@@ -49,14 +50,6 @@ def pytest_collection_modifyitems(items):
             is_interpreted = INTERPRETED and getattr(item.module, "RUNS_INTERPRETED", False)
             if "tests/gpu" in str(item.path) and not is_interpreted:
                 item.add_marker(skip)
-
-
-@pytest.fixture(scope="session", autouse=True)
-def exact_matmuls():
-    """Float32 means float32: no TF32 in these tests."""
-    torch.backends.cuda.matmul.allow_tf32 = False
-    torch.backends.cudnn.allow_tf32 = False
-    os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # Transformer Engine ignores torch's flags; cuBLAS reads this at first use
 
 
 @pytest.fixture(params=[False, True], ids=["any GPU", "Hopper"])

@@ -13,7 +13,8 @@ from transformers import LlamaForCausalLM
 from nemo_aligner.compat.torch import float32_accumulation
 from nemo_aligner.layers import logprobs
 from nemo_aligner.layers.norm import _has_kernel
-from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor, passes
+from nemo_aligner.models.nlp.gpt import loss as loss_module
+from nemo_aligner.models.nlp.gpt import passes
 from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
 from nemo_aligner.rollout import Prompt, Rollout
 from tests.support.layer_formulas import layer_norm_formula, norm, rms_formula
@@ -154,10 +155,10 @@ def test_nothing_in_the_loop_over_packs_makes_the_host_wait(tiny_nemo, monkeypat
     training_step(actor, packing=True)
     assert num_packs == [NUM_PACKS]
 
-    def loss_that_waits(self, total, *args, loss=megatron_gpt_rs_actor.MegatronGPTRSModel._normalized_loss):
-        total.item()
-        return loss(self, total, *args)
+    def loss_that_waits(logprobs, *args, masked_loss=loss_module.masked_loss):
+        logprobs.sum().item()
+        return masked_loss(logprobs, *args)
 
-    monkeypatch.setattr(megatron_gpt_rs_actor.MegatronGPTRSModel, "_normalized_loss", loss_that_waits)
+    monkeypatch.setattr(loss_module, "masked_loss", loss_that_waits)
     with pytest.raises(RuntimeError, match="synchronizing CUDA operation"):
         training_step(actor, packing=True)

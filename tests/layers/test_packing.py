@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from nemo_aligner.compat.torch import float32_accumulation
 from nemo_aligner.layers import logprobs, packed_forward, packing
 from nemo_aligner.layers.target_logprobs import TargetLogprobs, add_piece_
-from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor, passes
+from nemo_aligner.models.nlp.gpt import passes
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.settings import TrainingSettings
 from tests.support.packed_steps import ROW_WIDTH, ROWS
@@ -106,7 +106,7 @@ def test_packs_never_hold_more_than_the_rows_they_stand_for():
 def padded_step(actor, *args, **kwargs):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(actor, "_training", TrainingSettings(packing=False))
-        patch.setattr(megatron_gpt_rs_actor, "packed_forward", None)
+        patch.setattr(passes, "packed_forward", None)
         return training_step(actor, *args, **kwargs)
 
 
@@ -256,7 +256,7 @@ def test_the_model_is_left_as_it_was(llama, monkeypatch):
 
 def test_what_cannot_be_packed_goes_the_padded_way_with_one_line(llama, archives, log_lines, monkeypatch):
     batch = make_batch(ROWS)
-    monkeypatch.setattr(megatron_gpt_rs_actor, "packed_forward", None)
+    monkeypatch.setattr(passes, "packed_forward", None)
 
     class WithItsOwnWay(MegatronGPTRSModel):
         def get_actor_forward_output_and_loss_func(self):
@@ -271,8 +271,8 @@ def test_what_cannot_be_packed_goes_the_padded_way_with_one_line(llama, archives
     assert "WithItsOwnWay.get_actor_forward_output_and_loss_func" in line and "padded" in line
     with monkeypatch.context() as patch:
         patch.setattr(llama, "get_actor_forward_output_and_loss_func", lambda: None, raising=False)
-        assert "get_actor_forward_output_and_loss_func" in llama._why_not_packed()
-    assert llama._why_not_packed() is None
+        assert "get_actor_forward_output_and_loss_func" in llama._packed_passes._unsupported_feature()
+    assert llama._packed_passes._unsupported_feature() is None
     for name, value, reason in (
         ("rotary_interleaved", True, "rotary_interleaved"), ("apply_rope_fusion", True, "apply_rope_fusion"),
     ):  # fmt: skip

@@ -2,10 +2,10 @@
 
 import pytest
 
-from nemo_aligner.legacy.reward_identity import _as_in_release
 from nemo_aligner.rewards.arguments import load_function
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.legacy_identity import _as_in_release
 from nemo_aligner.sampling.journal import Journal
 
 

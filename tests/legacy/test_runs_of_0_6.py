@@ -5,7 +5,7 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.configuration import continuing
 from nemo_aligner.configuration.draft import Draft, Origin
-from nemo_aligner.legacy.run_settings import LEGACY_READING
+from nemo_aligner.configuration.legacy_settings import LEGACY_READING
 from nemo_aligner.literal_text import protected, unprotected
 from nemo_aligner.storage.run_folder import RunFolder
 

@@ -1,4 +1,4 @@
-"""The actor's loss and gradients on the tiny model, compared with transformers and between batch layouts.
+"""Edge cases of the actor's loss and gradients, compared with transformers and between batch layouts.
 
 Legend: R rows of the global batch, S padded width; a token is trained on if the mask is 1 at the position before it.
 """
@@ -34,12 +34,6 @@ def hf_model(tiny_hf):
     from transformers import LlamaForCausalLM
 
     return LlamaForCausalLM.from_pretrained(tiny_hf).eval()
-
-
-def test_loss_and_gradients_equal_plain_pytorch(actor, hf_model):
-    batch = make_batch(ROWS)
-    expected = token_loss(hf_logprobs(hf_model, batch["response_tokens"]), batch["mask"])
-    assert_same(training_step(actor, batch, 2), hf_training_step(hf_model, actor, expected))
 
 
 @pytest.mark.parametrize("micro_batch_size", [2, 4])
@@ -86,14 +80,6 @@ def test_extreme_logits(actor):
     assert 1e4 < loss < 1e7
     assert all(gradient.isfinite().all() for gradient in gradients.values())
     assert sum(gradient.abs().sum() for gradient in gradients.values()) > 0
-
-
-def test_validation_leaves_no_gradients(actor):
-    batch = make_batch(ROWS)
-    loss, _ = training_step(actor, batch)
-    actor.zero_grad()
-    assert actor.get_loss_and_metrics(batch, forward_only=True)[0] == pytest.approx(loss, rel=1e-7)
-    assert all(parameter.grad is None for parameter in actor.parameters())
 
 
 def test_gradients_of_two_batches_accumulate(actor):
@@ -178,5 +164,8 @@ def test_stages_send_what_the_next_one_expects(actor, monkeypatch):
     assert output.dtype == torch.bfloat16
 
     batch = make_batch(ROWS)
+    monkeypatch.undo()
     logits = torch.randn(*batch["response_tokens"].shape, 384).bfloat16()
-    assert [loss.dtype for loss in actor._loss(logits, batch, None, 1)] == [torch.float32] * 2
+    output, loss_func = step(iter([{**batch, "is_weighted": True}]), lambda *args, **kwargs: logits)
+    loss, report = loss_func(output)
+    assert [each.dtype for each in (loss, report["loss"], report["nll"])] == [torch.float32] * 3

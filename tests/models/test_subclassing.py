@@ -24,7 +24,7 @@ def run(step, monkeypatch):
             own.pop("generate" if base is RSTrainer else "", None)
             monkeypatch.setattr(owner, "__class__", type("Mine", (base,), own))
         trainer.fit()
-        return step.result(trainer)
+        return step.result()
 
     return with_methods
 

@@ -74,7 +74,7 @@ def main_gradients(
             raise torch.OutOfMemoryError
 
     numbers = itertools.count()
-    embedding = model._gpt_model.embedding
+    embedding = model._packed_passes._gpt_model.embedding
     if in_backward:
         embedding.register_forward_hook(lambda _, __, output: output.register_hook(run_out_of_memory) and None)
     else:

@@ -7,21 +7,11 @@ import torch
 
 from nemo_aligner.optim.apex import ApexOptimizer
 from nemo_aligner.optim.plain import PlainOptimizer
-from tests.support.tiny import load_actor
 
 
 class FakeOffload:
     def __init__(self, calls: list):
         self.calls, self.num_bytes_away = calls, 0
-
-    def __enter__(self):
-        self.calls.append("leave")
-
-    def __exit__(self, *_):
-        self.calls.append("come back")
-
-    def start_onload(self):
-        self.calls.append("come back")
 
     def passing_through(self, groups):
         for key, tensors in groups.items():
@@ -63,20 +53,3 @@ def test_another_optimizer_is_refused(calls):
     model = SimpleNamespace(_optimizer=torch.optim.AdamW([torch.zeros(1)]))
     with pytest.raises(ValueError, match=r"needs a distributed optimizer .* not AdamW"):
         PlainOptimizer(model).complete(FakeOffload(calls), streams_state=True)
-
-
-@pytest.mark.parametrize("streams", [False, True])
-def test_a_streamed_state_comes_back_for_a_checkpoint_alone(tiny_nemo, monkeypatch, calls, streams):
-    actor = load_actor(tiny_nemo, rs={"training.stream_adam_states": streams}, micro_batch_size=1, global_batch_size=1)
-    monkeypatch.setattr(actor, "_optimizer_offload", FakeOffload(calls))
-    monkeypatch.setattr(actor, "_offloads", lambda: True)
-    monkeypatch.setattr("nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor.grad_reductions", lambda model: None)
-    actor.prepare_for_inference()
-    actor.prefetch_adam_states()
-    actor.finish_inference()
-    actor.prepare_for_training()
-    actor.finish_training_step()
-    assert calls[0] == "leave" and set(calls[1:]) == {"leave" if streams else "come back"}
-    calls.clear()
-    actor.onload_adam_states()  # as a save does
-    assert calls == (["come back"] if streams else [])

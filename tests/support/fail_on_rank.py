@@ -11,14 +11,14 @@ import torch
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  as the script itself
 from nemo_aligner.data.nlp.datasets import RLHFDataset
-from nemo_aligner.models.nlp.gpt import passes
+from nemo_aligner.models.nlp.gpt import loss, passes
 from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import MegatronGPTRewardModel
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 
 SCRIPTS = Path(__file__).parents[2] / "examples/nlp/gpt"
 PLACES = {
     "infer": (MegatronGPTRSModel, "begin_rollouts", RuntimeError("CUDA error:\nan illegal access")),
-    "loss": (MegatronGPTRSModel, "_normalized_loss", ValueError("a loss that is none")),
+    "loss": (loss, "masked_loss", ValueError("a loss that is none")),
     "data": (RLHFDataset, "__getitem__", RuntimeError("the prompts are odd")),
     "disk": (RLHFDataset, "__getitem__", OSError("the prompts are gone")),
     "score": (MegatronGPTRewardModel, "infer", MemoryError("no room")),

@@ -45,31 +45,36 @@ class Step:
         for parameter, start in zip(actor.parameters(), self.start, strict=True):
             parameter.data.copy_(start)
         actor._rollout_generator = RolloutGenerator(actor, GenerationSettings(self.backend, 8))
-        actor._packed_passes, actor._optimizer = PackedPasses(actor), torch.optim.SGD(actor.parameters(), lr=1.0)
+        actor._packed_passes = PackedPasses(actor, actor._packed_passes.settings)
+        actor._optimizer = torch.optim.SGD(actor.parameters(), lr=1.0)
         loop = {
             "max_epochs": 1, "max_steps": 1, "val_check_interval": 0, "save_interval": 0, "model_gbs": 8,
             "gradient_clip_val": 1e9, "model_mbs": 2, "rollout_batch_seq_length": None,
         }  # fmt: skip
         cfg = OmegaConf.create({"model": {"seed": 5, "data": {"num_workers": 0}}})
         loader = build_dataloader(cfg, Prompts(PROMPTS, ()), 0, 4, 4, collate_fn=identity_collate, load_gbs=False)
-        return RSTrainer(
+        trainer = RSTrainer(
             OmegaConf.create(loop), actor, actor._optimizer, SimpleNamespace(step=lambda: None), loader, loader,
             Logger(), Checkpoints([]), Timer(None), 3, 2,
             PythonRewardModel(load_reward_function(f"{__name__}.reward"), actor.tokenizer), rollout_dir,
         )  # fmt: skip
+        trainer.generate = lambda batches: self._noted(type(trainer).generate(trainer, batches))
+        return trainer
 
-    def result(self, trainer) -> tuple[list, torch.Tensor]:
+    def _noted(self, rollouts):
+        self.responses = [each.response.tolist() for each in rollouts]
+        return rollouts
+
+    def result(self) -> tuple[list, torch.Tensor]:
         """The responses, and the gradient, which is the change of the weights."""
         changes = [start - each.detach() for each, start in zip(self.actor.parameters(), self.start, strict=True)]
-        return [each.response.tolist() for each in trainer.recovery.untrained], torch.cat(
-            [x.flatten() for x in changes]
-        )
+        return self.responses, torch.cat([x.flatten() for x in changes])
 
     def run(self, allocations: Allocations, rollout_dir=None) -> tuple[list, torch.Tensor]:
         trainer = self.trainer(rollout_dir)
         with allocations:
             trainer.fit()
-        return self.result(trainer)
+        return self.result()
 
 
 def assert_same(found, expected, site=None):

@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from nemo_aligner.chat.reasoning import reasoning_of
 from nemo_aligner.data.nlp.chats import as_chat
 from nemo_aligner.data.nlp.columns import MISSING, find, parsed
+from nemo_aligner.data.nlp.legacy_answers import cut_target
 from nemo_aligner.data.nlp.prompt_forms import RESPONSES, Reading, answer_text, whole_answer
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.response_columns import reasoning_in, unwrap
 from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message, may_be_samples
 from nemo_aligner.errors import one_line
-from nemo_aligner.legacy.sft_answers import cut_target
 
 _USE_ROLLOUTS = "train on it with --rollouts"
 

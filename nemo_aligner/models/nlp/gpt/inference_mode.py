@@ -76,7 +76,7 @@ class InferenceMode:
     def _switches(self) -> Iterator[tuple[object, dict]]:
         modules = [module for chunk in self._model.get_model_module_list() for module in chunk.modules()]
         configs = [self._model.model_parallel_config, *(getattr(module, "config", None) for module in modules)]
-        configs = {id(config): config for config in configs if isinstance(config, ModelParallelConfig)}
+        distinct = {id(config): config for config in configs if isinstance(config, ModelParallelConfig)}
         yield self._model.cfg, OFF_IN_INFERENCE
-        yield from ((config, _OFF_IN_MEGATRON_CONFIGS) for config in configs.values())
+        yield from ((config, _OFF_IN_MEGATRON_CONFIGS) for config in distinct.values())
         yield from ((module, _OFF_IN_MODULES) for module in modules)

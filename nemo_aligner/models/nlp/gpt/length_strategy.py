@@ -1,18 +1,42 @@
 """Generation by NeMo's `generate`, for scripts that call it and for subclasses that override it."""
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
 
 import torch
 from megatron.core import parallel_state
+from nemo.collections.nlp.modules.common.lm_utils import pad_batch
 from nemo.collections.nlp.modules.common.text_generation_strategy import GPTModelTextGenerationStrategy
-from nemo.collections.nlp.modules.common.text_generation_utils import get_default_sampling_params
+from nemo.collections.nlp.modules.common.text_generation_utils import (
+    get_default_length_params,
+    get_default_sampling_params,
+)
 
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp
 from nemo_aligner.generation.ends import end_strings_of
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.tensors import batch_pad_to_fixed_len
+
+
+class GeneratingModel(Protocol):
+    """The part of `MegatronGPTRSModel` that samples through methods which a subclass may override."""
+
+    cfg: Any
+    tokenizer: Any
+
+    @property
+    def length_params(self) -> dict[str, int]: ...
+
+    @property
+    def sampling_params(self) -> dict[str, Any]: ...
+
+    def infer(self, inference_batch: dict) -> dict[str, torch.Tensor]: ...
+
+    def generate(
+        self, inputs: Any, length_params: Any, sampling_params: Any = None, *, strategy: Any = None
+    ) -> Any: ...
 
 
 class TrackLengthGPTModelTextGenerationStrategy(GPTModelTextGenerationStrategy):
@@ -86,7 +110,16 @@ class TrackLengthGPTModelTextGenerationStrategy(GPTModelTextGenerationStrategy):
         return is_end
 
 
-def respond_by_generate(policy: Any, prompts: Sequence[Prompt]) -> list[Rollout]:
+def generate_inputs(inputs: Any, length_params: Mapping | None, tokenizer: Any) -> Any:
+    """For NeMo's `generate`: a list of texts as padded tokens and lengths on the device; other inputs unchanged."""
+    if not (isinstance(inputs, list) and all(isinstance(text, str) for text in inputs)):
+        return inputs
+    max_length = (length_params or get_default_length_params())["max_length"]
+    columns = pad_batch([prompt_ids(text, tokenizer) for text in inputs], tokenizer.eos_id, max_length)
+    return tuple(torch.tensor(column, device=current_device()) for column in columns)
+
+
+def respond_by_generate(policy: GeneratingModel, prompts: Sequence[Prompt]) -> list[Rollout]:
     """A rollout for each prompt, from `policy.generate`. All ranks of a replica call it together.
 
     Raises:

@@ -1,26 +1,49 @@
 """Runs micro-batches through Megatron's pipeline schedule, with smaller packs after an out-of-memory error."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import torch
-from megatron.core import parallel_state
+from megatron.core import ModelParallelConfig, parallel_state
 from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
-from megatron.core.utils import get_model_config
+from megatron.core.utils import get_attr_wrapped_model, get_model_config
 
+from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.out_of_memory import Backoff, OutOfMemoryOnAllRanks, is_out_of_memory, message_for
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
+from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, without_padding
+from nemo_aligner.layers.masks import attention_inputs, unusual_attention
+from nemo_aligner.layers.packed_forward import packed_forward, unsupported_by_packing
 from nemo_aligner.layers.packing import Pack, pack_batch
 from nemo_aligner.layers.spec import fuses_all_layers
+from nemo_aligner.log import warn_once
+from nemo_aligner.models.settings import TrainingSettings
 from nemo_aligner.optim.step import GRADIENT_RESET
+from nemo_aligner.overrides import is_overridden
 
-Policy = Any  # a `MegatronGPTRSModel`, whose module imports this one
 Rows = list[tuple[torch.Tensor, torch.Tensor]]  # see `rows_of`
 
 
+class PipelineModel(Protocol):
+    """The part of `MegatronGPTRSModel` that forward and backward passes use."""
+
+    cfg: Any
+    tokenizer: Any
+    model: torch.nn.Module | list[torch.nn.Module]
+    model_parallel_config: ModelParallelConfig
+    resets: dict[str, bool]
+    trains_with_sequence_parallel: bool
+
+    def get_model_module_list(self) -> list[torch.nn.Module]: ...
+
+    def get_actor_forward_output_and_loss_func(self) -> Callable: ...
+
+    def free_spare_memory(self) -> None: ...
+
+
 def run_schedule(
-    policy: Policy, step: Callable, microbatches: list, width: int, size: int, forward_only: bool, **options: Any
+    policy: PipelineModel, step: Callable, microbatches: list, width: int, size: int, forward_only: bool, **options: Any
 ) -> list:
     """On the last stage, what the loss function of `step` reports for each micro-batch; on the others, nothing.
 
@@ -43,6 +66,45 @@ def run_schedule(
         )
 
 
+def stage_inputs(policy: PipelineModel, microbatch: dict) -> dict[str, Any]:
+    """The inputs of a padded micro-batch that this pipeline stage needs, on its device; None for the others."""
+    tokens = microbatch["response_tokens"].to(current_device(), non_blocking=True)
+    attention_mask, position_ids = attention_inputs(policy, tokens)
+    is_first, is_last = parallel_state.is_pipeline_first_stage(), parallel_state.is_pipeline_last_stage()
+    return {
+        "attention_mask": attention_mask,
+        "position_ids": position_ids if is_first else None,
+        "response_tokens": tokens if is_first or is_last else None,
+        "mask": microbatch["mask"].to(current_device(), non_blocking=True) if is_last else None,
+    }
+
+
+def forward_padded(policy: PipelineModel, chunk: Callable, inputs: dict[str, Any]) -> torch.Tensor:
+    """The output for `stage_inputs`: vocab-parallel logits [B, S, V / TP] on the last stage, else hidden states."""
+    output = chunk(inputs["response_tokens"], inputs["position_ids"], inputs["attention_mask"], labels=None)
+    return _for_next_stage(policy, output)
+
+
+def forward_packed(policy: PipelineModel, chunk: torch.nn.Module, pack: Pack) -> torch.Tensor:
+    """The log-probabilities of the pack's loss tokens, float32 [R], on the last stage; else hidden states."""
+    return _for_next_stage(policy, packed_forward(chunk, pack))
+
+
+def _for_next_stage(policy: PipelineModel, output: torch.Tensor) -> torch.Tensor:
+    return output if parallel_state.is_pipeline_last_stage() else output.to(policy.model_parallel_config.pipeline_dtype)
+
+
+def target_logprobs(policy: PipelineModel, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
+    """The log-probability of each token but the first, [B, S - 1], given the logits of `forward_padded`."""
+    logits = without_padding(logits, policy.cfg.get("unpadded_vocab_size"))
+    return from_parallel_logits_to_logprobs(logits, tokens, higher_stability=True)
+
+
+def is_loss_per_micro_batch(policy: PipelineModel) -> bool:
+    """Whether each micro-batch has its own mean, so that sequences must stay in their micro-batches."""
+    return policy.cfg.rs.get("loss_normalization") == "micro_batch"
+
+
 class PackedPasses:
     """A policy's passes over packed rows.
 
@@ -50,8 +112,8 @@ class PackedPasses:
         affordable_tokens: of a pack that is known to fit in memory. Short rows fill it, unless a size is configured.
     """
 
-    def __init__(self, policy: Policy):
-        self._policy = policy
+    def __init__(self, policy: PipelineModel, settings: TrainingSettings):
+        self._policy, self.settings = policy, settings
         self.affordable_tokens = 0
         self._backoff = Backoff(
             "training ran out of memory, and continues with smaller packs; the gradients stay the same. A lower "
@@ -60,6 +122,20 @@ class PackedPasses:
         )
         self._packs: list[Pack] = []
         self._may_be_reducing = False
+
+    def is_enabled(self) -> bool:
+        """Whether to pack instead of padding. Warns once if packing is configured but not supported."""
+        if not self.settings.packing:
+            return False
+        if (reason := self._unsupported_feature()) is not None:
+            warn_once(f"training: packing does not support {reason}; falling back to padded rows, which are slower")
+        return reason is None
+
+    def _unsupported_feature(self) -> str | None:
+        policy = self._policy
+        if is_overridden(policy.get_actor_forward_output_and_loss_func):
+            return f"{type(policy).__name__}.get_actor_forward_output_and_loss_func"
+        return unusual_attention(policy) or unsupported_by_packing(policy.get_model_module_list()[0])
 
     def run(
         self,
@@ -113,7 +189,7 @@ class PackedPasses:
 
     def _can_halve(self) -> bool:
         """Whether a pack of the failed attempt had several rows."""
-        return not self._policy._is_loss_per_micro_batch() and any(pack.num_rows > 1 for pack in self._packs)
+        return not is_loss_per_micro_batch(self._policy) and any(pack.num_rows > 1 for pack in self._packs)
 
     def _watched(self, step: Callable, forward_only: bool) -> Callable:
         """Notes when a collective may have started, after which the attempt cannot be repeated on this rank alone."""
@@ -142,9 +218,9 @@ class PackedPasses:
         With pipeline stages there are always `num_microbatches`: fewer would enlarge the pipeline bubble, and virtual
         stages need a multiple of the number of stages.
         """
-        policy, config = self._policy, self._policy.model_parallel_config
+        config = self._policy.model_parallel_config
         has_stages = parallel_state.get_pipeline_model_parallel_world_size() > 1
-        in_order = policy._is_loss_per_micro_batch()
+        in_order = is_loss_per_micro_batch(self._policy)
         max_tokens = None if has_stages else self._max_tokens(width)
         if max_tokens and self._backoff.num_halvings and not in_order:
             lengths = [len(tokens) for tokens, weights in rows if weights.any()]
@@ -159,7 +235,7 @@ class PackedPasses:
                 in_order=in_order,
                 equal_lengths=has_stages,
                 multiple=config.tensor_model_parallel_size if config.sequence_parallel else 1,
-                share_up_to=max_tokens if max_tokens and fuses_all_layers(policy._gpt_model) else 0,
+                share_up_to=max_tokens if max_tokens and fuses_all_layers(self._gpt_model) else 0,
             )
 
         packs = packed(num_microbatches, max_tokens)
@@ -175,10 +251,13 @@ class PackedPasses:
         unfused attention or all logits (benchmarks/train_step.py). The layers' own modules save as much per token as
         without packing, and so do experts, and full recomputation, which keeps the input of each layer.
         """
-        policy = self._policy
-        if policy._training.max_tokens_per_pack is not None:
-            return policy._training.max_tokens_per_pack
-        gpt_model = policy._gpt_model
+        if self.settings.max_tokens_per_pack is not None:
+            return self.settings.max_tokens_per_pack
+        gpt_model = self._gpt_model
         keeps_as_much = gpt_model.config.recompute_granularity == "full" or gpt_model.config.num_moe_experts
         takes_half = fuses_all_layers(gpt_model) and not keeps_as_much
-        return max(self.affordable_tokens, policy.cfg.micro_batch_size * (2 * width if takes_half else width))
+        return max(self.affordable_tokens, self._policy.cfg.micro_batch_size * (2 * width if takes_half else width))
+
+    @property
+    def _gpt_model(self) -> torch.nn.Module:
+        return get_attr_wrapped_model(self._policy.get_model_module_list()[0], "decoder", return_model_obj=True)

@@ -9,19 +9,23 @@ from megatron.core.num_microbatches_calculator import get_num_microbatches
 
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp, common_width, over_ranks
-from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, without_padding
-from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import Pack
-from nemo_aligner.models.nlp.gpt.passes import run_schedule
+from nemo_aligner.models.nlp.gpt.passes import (
+    PackedPasses,
+    PipelineModel,
+    forward_packed,
+    forward_padded,
+    run_schedule,
+    stage_inputs,
+    target_logprobs,
+)
 from nemo_aligner.optim.gradients import set_eval, set_sync_funcs, set_train
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from nemo_aligner.tensors import round_up
 
-Policy = Any  # a `MegatronGPTRSModel`, whose module imports this one
-
 
 @torch.no_grad()
-def response_logprobs(policy: Policy, rollouts: Sequence[Rollout]) -> list[float]:
+def response_logprobs(policy: PipelineModel, packed: PackedPasses, rollouts: Sequence[Rollout]) -> list[float]:
     """Of each rollout, the sum over the model's own tokens, in nats, at temperature 1 and without dropout.
 
     Collective over the job, each replica with its own rollouts, and outside `prepare_for_inference`. A forward pass
@@ -40,54 +44,50 @@ def response_logprobs(policy: Policy, rollouts: Sequence[Rollout]) -> list[float
     set_sync_funcs(policy, forward_only=True)
     set_eval(policy)
     try:
-        sums = (_of_packs if policy._is_packing() else _of_padded_rows)(policy, rows, width)
+        sums = _of_packs(policy, packed, rows, width) if packed.is_enabled() else _of_padded_rows(policy, rows, width)
     finally:
         set_train(policy)
     return broadcast_tensor_within_pp(sums).tolist()[: len(rollouts)]
 
 
-def _of_packs(policy: Policy, rows: list[Rollout], width: int) -> torch.Tensor:
+def _of_packs(policy: PipelineModel, packed: PackedPasses, rows: list[Rollout], width: int) -> torch.Tensor:
     """float64 [rows], valid on the last stage. A token's weight in its pack is the number of its row, from 1."""
     numbered = [(each.tokens, each.loss_mask() * number) for number, each in enumerate(rows, start=1)]
 
     def forward(pack: Pack, chunk: torch.nn.Module) -> torch.Tensor:
-        return packed_forward(chunk, pack.to(current_device()))
+        return forward_packed(policy, chunk, pack.to(current_device()))
 
     sums = torch.zeros(1 + len(rows), dtype=torch.float64)
-    step, num_packs = _pipeline_step(policy, forward), len(rows) // policy.cfg.micro_batch_size
-    results = policy._packed_passes.run(numbered, width, num_packs, lambda _: step, True, collect_non_loss_data=True)
+    step, num_packs = _pipeline_step(forward), len(rows) // policy.cfg.micro_batch_size
+    results = packed.run(numbered, width, num_packs, lambda _: step, True, collect_non_loss_data=True)
     for pack, logprobs_R in results:
         sums.index_add_(0, pack.weights_R.long(), logprobs_R.cpu().double())
     return sums[1:]
 
 
-def _of_padded_rows(policy: Policy, rows: list[Rollout], width: int) -> torch.Tensor:
+def _of_padded_rows(policy: PipelineModel, rows: list[Rollout], width: int) -> torch.Tensor:
     """As `_of_packs`."""
     batch, size = RolloutBatch(rows, policy.tokenizer.eos_id, width), policy.cfg.micro_batch_size
     parts = zip(batch["response_tokens"].split(size), batch["mask"].split(size), strict=True)
 
     def forward(microbatch: dict, chunk: torch.nn.Module) -> torch.Tensor:
-        inputs = policy._stage_inputs(microbatch)
-        output = chunk(inputs["response_tokens"], inputs["position_ids"], inputs["attention_mask"], labels=None)
+        inputs = stage_inputs(policy, microbatch)
+        output = forward_padded(policy, chunk, inputs)
         if not parallel_state.is_pipeline_last_stage():
             return output
-        logits = without_padding(output, policy.cfg.get("unpadded_vocab_size"))
-        logprobs = from_parallel_logits_to_logprobs(logits, inputs["response_tokens"], higher_stability=True)
+        logprobs = target_logprobs(policy, output, inputs["response_tokens"])
         return torch.where(inputs["mask"] != 0, logprobs, 0.0).sum(dim=1, dtype=torch.float64)
 
     microbatches = [{"response_tokens": tokens, "mask": mask} for tokens, mask in parts]
-    step = _pipeline_step(policy, forward)
+    step = _pipeline_step(forward)
     outputs = run_schedule(policy, step, microbatches, width, size, forward_only=True, collect_non_loss_data=True)
     return torch.cat(outputs) if outputs else torch.zeros(len(rows), dtype=torch.float64)
 
 
-def _pipeline_step(policy: Policy, forward: Callable[[Any, torch.nn.Module], torch.Tensor]) -> Callable:
+def _pipeline_step(forward: Callable[[Any, torch.nn.Module], torch.Tensor]) -> Callable:
     """A step whose result on the last stage is what `forward` returns for the micro-batch."""
 
     def step(data_iterator: Iterator, chunk: torch.nn.Module) -> tuple[torch.Tensor, Callable]:
-        output = forward(next(data_iterator), chunk)
-        if not parallel_state.is_pipeline_last_stage():
-            output = output.to(policy.model_parallel_config.pipeline_dtype)
-        return output, lambda result, non_loss_data: result
+        return forward(next(data_iterator), chunk), lambda result, non_loss_data: result
 
     return step

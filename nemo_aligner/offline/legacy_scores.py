@@ -8,9 +8,9 @@ from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_forms import REFERENCE_COLUMNS
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
-from nemo_aligner.legacy.reward_identity import identity_in_0_4
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.scorer import RunningRewards
+from nemo_aligner.rewards.legacy_identity import identity_in_0_4
 from nemo_aligner.sampling.journal import DISCARDED, Journal
 from nemo_aligner.terminal import console
 

@@ -1,0 +1,80 @@
+"""The state that the trainer's methods share within one step."""
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from nemo_aligner.monitoring.measurement import SampledStep
+from nemo_aligner.monitoring.rollout_log import RolloutLog
+from nemo_aligner.rollout import Rollout, RolloutBatch
+
+
+@dataclass(frozen=True)
+class Shortcuts:
+    """The fast paths that a step may take, because no override of the trainer's methods could notice them.
+
+    Attributes:
+        keeps_kv_cache: selection runs before the KV cache is freed; an override may need that memory for a model.
+        defers_metrics: the metrics, and the rewards that only they need, are computed after the update.
+        skips_padding: the selected rollouts reach the optimizer as they are, without padded tensors.
+        balances_tokens: replicas may get equal numbers of tokens, instead of equal numbers of rows.
+        trains_all_selected: the rollout log need not check which selected rollouts reached the optimizer.
+    """
+
+    keeps_kv_cache: bool
+    defers_metrics: bool
+    skips_padding: bool
+    balances_tokens: bool
+    trains_all_selected: bool
+
+
+class Unlogged(NamedTuple):
+    """Rollouts that are not yet in the rollout log, and their place there."""
+
+    split: str
+    step: int
+    rollouts: list[Rollout]
+
+
+@dataclass
+class StepState:
+    """What a step has produced so far, on this replica. An override may sample several times in a step.
+
+    Attributes:
+        shortcuts: None outside a step of `fit`, where a script calls the trainer's methods itself.
+        num_samplings: the calls of `generate` within `fit`; each has its own random numbers.
+        first_rollouts: those of the first call, which are saved for the next start if training runs out of memory.
+        unlogged: those of the latest call, which are logged even if the step fails.
+        samples: each sampling's rollouts and selection, until the step is logged.
+        rows: the rollouts of which `generate_rs_data` has made padded tensors.
+        trained_batches: the batches of the optimizer steps within `fit`.
+    """
+
+    shortcuts: Shortcuts | None = None
+    num_samplings: int = 0
+    first_rollouts: list[Rollout] | None = None
+    unlogged: Unlogged | None = None
+    samples: list[SampledStep] = field(default_factory=list)
+    rows: RolloutBatch | None = None
+    trained_batches: list[Mapping] = field(default_factory=list)
+
+    @property
+    def is_in_fit(self) -> bool:
+        return self.shortcuts is not None
+
+    def take_samples(self) -> list[SampledStep]:
+        """The samples, for the caller to log."""
+        samples, self.samples, self.unlogged = self.samples, [], None
+        return samples
+
+    @contextlib.contextmanager
+    def logging_on_error(self, log: RolloutLog) -> Iterator[None]:
+        """Context manager that writes the `unlogged` rollouts if an exception leaves it."""
+        try:
+            yield
+        except BaseException:
+            unlogged, self.unlogged, self.samples = self.unlogged, None, []
+            if unlogged is not None:
+                log.write(*unlogged)
+            raise

@@ -1,0 +1,41 @@
+"""Makes NeMo's write of a `.nemo` archive atomic."""
+
+import contextlib
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import torch
+
+from nemo_aligner.checkpoint.in_flight import failing_on_all_ranks
+from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
+
+
+@contextlib.contextmanager
+def writing_atomically(path: Path) -> Iterator[Path]:
+    """Context manager that yields a staging path, and renames the archive written there to `path`. Collective.
+
+    Raises:
+        OSError: on every rank, if any rank could not write. An earlier file at `path` is then unchanged.
+    """
+    # NeMo writes the weights next to the archive, so it needs a folder without the leftovers of a killed process.
+    folder = path.with_name(f".partial-{path.name}")
+    is_first_rank = torch.distributed.get_rank() == 0
+    try:
+        with failing_on_all_ranks():
+            if is_first_rank:
+                shutil.rmtree(folder, ignore_errors=True)
+                folder.mkdir(parents=True)
+                # torch.save writes the first, small file on rank 0 alone, and hides a full disk in a RuntimeError.
+                (folder / "room").write_bytes(bytes(2**16))
+                (folder / "room").unlink()
+        with failing_on_all_ranks(), saving_temporary_files():
+            yield folder / path.name
+    except OSError:
+        if is_first_rank:
+            shutil.rmtree(folder, ignore_errors=True)
+        raise
+    if is_first_rank:
+        (folder / path.name).replace(path)
+        shutil.rmtree(folder)
+    torch.distributed.barrier()

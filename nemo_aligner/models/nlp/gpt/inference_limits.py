@@ -1,0 +1,51 @@
+"""What a policy can sample: the lengths of prompts, and episodes with tools."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from omegaconf import DictConfig
+
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.layers.config import check_longest
+from nemo_aligner.log import warn_once
+from nemo_aligner.models.nlp.gpt.length_strategy import GeneratingModel
+from nemo_aligner.models.settings import ModelSettings
+from nemo_aligner.overrides import is_overridden
+from nemo_aligner.rollout import Prompt
+
+
+def longest_prompt(cfg: DictConfig, max_length: int) -> int:
+    """The most prompt tokens after which a model with this config can generate up to `max_length` tokens."""
+    if (cfg.get("rope_scaling") or {}).get("rope_type") == "longrope":  # see `check_longest`
+        return cfg.data.seq_length - max_length
+    return cfg.encoder_seq_length - (max_length if _has_position_table(cfg) else 1)
+
+
+def check_lengths(prompts: Iterable[Prompt], max_length: int, cfg: DictConfig, transformer_config: Any) -> None:
+    """Raise ValueError if a prompt is empty, or if it and `max_length` more tokens exceed the model's positions."""
+    lengths = [len(prompt.tokens) for prompt in prompts]
+    if min(lengths) < 1:
+        raise ValueError("an empty prompt cannot be continued: every prompt needs at least one token")
+    if _has_position_table(cfg) and max(lengths) + max_length > cfg.encoder_seq_length:
+        raise ValueError(
+            f"a prompt of {max(lengths)} tokens and rs.length_params.max_length={max_length} exceed the model's "
+            f"{cfg.encoder_seq_length} positions; lower max_length or model.data.seq_length"
+        )
+    check_longest(transformer_config, max(lengths) + max_length, cfg.data.seq_length)
+
+
+def check_tool_calling(policy: GeneratingModel, has_engine: bool) -> None:
+    """Raise ConfigError unless the generation engine can sample episodes; warn if that bypasses an override."""
+    if is_overridden(policy.infer):
+        raise ConfigError("model.rs.environment: tool calling cannot use an override of `infer`; remove it")
+    if not has_engine or _has_position_table(policy.cfg):
+        raise ConfigError(
+            "model.rs.environment: tool calling requires model.rs.generation.backend=engine, and a model with "
+            "rotary position embeddings that the engine supports"
+        )
+    if is_overridden(policy.generate):
+        warn_once(f"episodes with tools are sampled by the engine, not by {type(policy).__name__}.generate")
+
+
+def _has_position_table(cfg: DictConfig) -> bool:
+    return ModelSettings.view(cfg).position_embedding_type == "learned_absolute"

@@ -1,0 +1,85 @@
+"""Where a policy's optimizer state is: on the GPU, on the host, or on its way back."""
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, Protocol
+
+import torch
+
+from nemo_aligner.device import on_cpu
+from nemo_aligner.optim.gradients import optimizer_of
+from nemo_aligner.optim.offload import OptimizerOffload
+from nemo_aligner.optim.settings import kind_of
+
+LOADING_WARNING = (
+    "loading the optimizer state or the reference policy ran out of memory; retrying without the CUDA graphs"
+)
+
+
+class OffloadingModel(Protocol):
+    """The attributes that NeMo-Aligner's actor has for offloading, and which scripts may read and set."""
+
+    cfg: Any
+    to_offload_adam_states: bool
+    with_distributed_adam: bool
+    distributed_adam_offload_manager: contextlib.AbstractContextManager | None
+    _optimizer: Any
+
+
+class StatePlacement:
+    """Moves the optimizer state and records where it is. Each method may be called in any state.
+
+        on the GPU    the model's `distributed_adam_offload_manager` is None
+        on the host   it is the context manager that `offload` has entered
+        prefetching   as on the host, and `is_prefetching`; the state must not be read before `onload`
+
+    Attributes:
+        is_streamed: the state stays on the host in training, too, and the optimizer step streams it through the GPU.
+        copies: makes the copies between GPU and host.
+    """
+
+    def __init__(self, model: OffloadingModel, is_streamed: bool):
+        self._model, self.is_streamed = model, is_streamed
+        self.copies = OptimizerOffload(lambda: optimizer_of(model).state_tensors())
+        self.is_prefetching = False
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether `offload` moves anything: it is configured, and a distributed optimizer has been built."""
+        model = self._model
+        return model.to_offload_adam_states and model.with_distributed_adam and model._optimizer is not None
+
+    @property
+    def is_saved_from_host(self) -> bool:
+        """Whether checkpoints are written from the host copy."""
+        return self.is_enabled and kind_of(self._model.cfg.optim.name).saves_from_host and not on_cpu()
+
+    def offload(self) -> None:
+        """Move the state to the host, also while it is being prefetched."""
+        manager = self._model.distributed_adam_offload_manager
+        if manager is None:
+            manager = self.copies if self.is_enabled else contextlib.nullcontext()
+            self._model.distributed_adam_offload_manager = manager
+        manager.__enter__()
+        self.is_prefetching = False
+
+    def prefetch(self) -> None:
+        """Start the copies to the GPU. Without enough memory the state stays on the host, and `onload` moves it."""
+        self.is_prefetching = True
+        if self._model.distributed_adam_offload_manager is not None:
+            with contextlib.suppress(torch.OutOfMemoryError):
+                self.copies.start_onload()
+
+    def onload(self) -> None:
+        """Make the state usable on the GPU. After a `torch.OutOfMemoryError`, it is still on the host."""
+        if (manager := self._model.distributed_adam_offload_manager) is not None:
+            manager.__exit__(None, None, None)
+            self._model.distributed_adam_offload_manager = None
+        self.is_prefetching = False
+
+    @contextlib.contextmanager
+    def building_optimizer(self) -> Iterator[None]:
+        """Context manager in which the model builds its optimizer. A streamed state may be created on the host."""
+        with optimizer_of(self._model).being_built(self.is_streamed):
+            yield
+            optimizer_of(self._model).complete(self.copies, self.is_streamed)
