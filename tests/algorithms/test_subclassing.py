@@ -8,6 +8,7 @@ import json
 import pytest
 import torch
 
+from nemo_aligner.algorithms.prompt_batches import read_prompts
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from nemo_aligner.testing.utils import Utils
@@ -296,3 +297,17 @@ def rows_in_and_out(rank: int):
 def filtered_on_rank(rank: int):
     Utils.initialize_model_parallel()
     return trained_rows(fitted(FILTERS["Rollouts"], num_val=2))
+
+
+@in_one_process
+def test_rollouts_outside_fit_count_their_prompts_once_or_not_at_all():
+    def _run_inference(self, prompts, count, is_validation):
+        rollouts = self.generate(read_prompts(prompts, count, self.train_dataloader.dataset))
+        return [RolloutBatch(self.select(rollouts), EOS)], {}
+
+    trainer = subclassed([_run_inference])
+    assert trainer.generate_rollouts(iter(trainer.train_dataloader), 2)[1]["consumed_samples"] == 2
+    trainer.select = None
+    with pytest.raises(TypeError):
+        trainer.generate_rollouts(iter(trainer.train_dataloader), 2)
+    assert trainer.consumed_samples == 2

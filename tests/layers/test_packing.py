@@ -105,7 +105,7 @@ def test_packs_never_hold_more_than_the_rows_they_stand_for():
 
 def padded_step(actor, *args, **kwargs):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(actor, "_training", TrainingSettings(packing=False))
+        patch.setattr(actor._packed_passes, "settings", TrainingSettings(packing=False))
         patch.setattr(passes, "packed_forward", None)
         return training_step(actor, *args, **kwargs)
 
@@ -226,7 +226,7 @@ def test_a_pack_holds_twice_a_padded_micro_batch_where_a_token_takes_half(llama,
     monkeypatch.delattr(llama._packed_passes, "_max_tokens")
     for batch in (make_batch(ROWS), make_batch(ROWS, width=30)):
         training_step(llama, batch, 2)
-    monkeypatch.setattr(llama, "_training", TrainingSettings(max_tokens_per_pack=25))
+    monkeypatch.setattr(llama._packed_passes, "settings", TrainingSettings(max_tokens_per_pack=25))
     training_step(llama, make_batch(ROWS), 2)
     assert given == [factor * 2 * LONGEST, factor * 2 * 30, 25]
 

@@ -101,7 +101,9 @@ def slow(responses):
     time.sleep(100)
 """)
     (tmp_path / "given.jsonl").write_text('{"question": "?", "response": "a"}\n')
-    command = "-c", "from nemo_aligner.commands.main import main; main()", "score", "given.jsonl"
+    # A shell's background jobs inherit an ignored SIGINT.
+    program = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)\n"
+    command = "-c", program + "from nemo_aligner.commands.main import main; main()", "score", "given.jsonl"
     subprocess.run([sys.executable, *command, "--reward", "busy.py:slow"], cwd=tmp_path, check=False)
     assert (tmp_path / "notes.txt").read_text() == "begun"
 
