@@ -34,7 +34,7 @@ def main(cfg: DictConfig) -> None:
     resumed = setup.retrieve_custom_trainer_state_dict(lightning)
     setup.init_distributed(lightning, model, cfg.model.get("transformer_engine", False))
 
-    # The prompts
+    # The prompts: all of each split (-1), in micro-batches. On resuming, `load_state_dict` skips the consumed ones.
     rs, data = cfg.model.rs, cfg.model.data
     train, validation, _ = build_train_valid_test_rlhf_datasets(
         cfg.model, data.data_prefix, data.data_impl, data.splits_string, [-1, -1, -1], data.seq_length, cfg.model.seed,
@@ -71,7 +71,7 @@ def main(cfg: DictConfig) -> None:
             top_n_rollouts=rs.top_n_rollouts,
             rm=reward,
         )
-        if resumed is not None:
+        if resumed is not None:  # with exp_manager.resume_if_exists=True and a checkpoint
             trainer.load_state_dict(resumed)
         trainer.fit()
 

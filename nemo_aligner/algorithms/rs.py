@@ -73,18 +73,20 @@ class RSTrainer(Position):
     """Runs the rejection-sampling loop over a policy. `fit` calls these methods, and uses what an override returns:
 
         generate_rollouts
-            generate                        samples and scores
-            select                          keeps the best
-            compute_global_rollout_metrics  also in validation
+            _run_inference
+                generate                    samples and scores
+                select                      keeps the best
             generate_rs_data                makes tensors of the kept rollouts
         run_training
+        compute_global_rollout_metrics      also in validation; in `_run_inference` if an override could read them
         run_validation
         save
 
     Every rank calls each of them, and must take the same branches, as they hold collectives.
 
     Rules for overrides:
-        Training rows beyond a step's size make additional updates.
+        An override must be in place when a step begins, which is when the trainer chooses its fast paths.
+        Training rows beyond `top_n_rollouts` for each of the step's prompts make additional updates.
         Metrics such as the number of kept responses count what `select` returned, before any later filter.
         Early stopping uses the scored rewards, not the metrics that an override reports.
         An override may sample several times in a step. Each call draws new responses, and the prompts continue into
@@ -93,6 +95,10 @@ class RSTrainer(Position):
 
     Args:
         cfg: the section `trainer.rs`.
+        model: the policy, such as a `MegatronGPTRSModel`.
+        train_dataloader, val_dataloader: prompts, from `build_dataloader`; a global batch is one step's prompts.
+        optimizer, scheduler, logger, ckpt_callback, run_timer: see examples/train_from_python.py.
+        num_rollouts_per_prompt, top_n_rollouts: the N responses that are sampled per prompt, and the K that are kept.
         rm: scores rollouts: `rm.infer_rm(rollout_batch).result()` gives float32 [rows, 1].
         rollout_dir: where every rollout is written; None takes `rollouts` in the folder that NeMo's exp_manager has
             set up, and writes nothing if there is none.
@@ -166,12 +172,12 @@ class RSTrainer(Position):
     def fit(self) -> None:
         """Roll out, score, select, train, validate, save, until the steps, the epochs or the time are used up.
 
+        Before it raises, it saves the model, and the rollouts at hand for the next start.
+
         Raises:
-            PromptError, RewardError: if prompts could not be read, or rewards not be had.
-            OutOfMemory: if smaller batches do not help. The model is saved only if it is an `OutOfMemoryOnAllRanks`.
-            StopRequested: after SIGTERM or Ctrl-C, which are answered while rollouts are generated or scored, or after
-                the step's training. The model is saved before any of these is raised, and the next start resumes with
-                the rollouts at hand.
+            PromptError, RewardError: if prompts could not be read or scored.
+            StopRequested: after SIGTERM or Ctrl-C, which take effect during sampling and scoring, or after a step.
+            OutOfMemory: if smaller batches do not help. Only an `OutOfMemoryOnAllRanks` allows saving the model.
         """
         prompts = PromptStream(self.train_dataloader)
         with self._supervised_run():
@@ -203,11 +209,11 @@ class RSTrainer(Position):
                 num_drawn = max(num_microbatches, prompts.num_drawn - num_drawn_before)  # an override may draw more
                 count(num_drawn * self.num_prompts_per_step // num_microbatches)
                 # 2. Train on them, in one or more optimizer steps.
-                if state.samples:
+                if state.samples:  # one for each time that the step has sampled; none if an override did it alone
                     self.monitor.before_update(state.samples[0], state.unlogged.rollouts if state.unlogged else ())
                 loss, _ = self.run_training(self._split_rows(rows))
             # 3. Measure and log. This comes last, so that training does not wait for rewards that only metrics need.
-            with self.timer("rollout_time"), self.timer("select"):
+            with self.timer("rollout_time"), self.timer("select"):  # the logged timings count it there
                 if self._shortcuts.defers_metrics:
                     metrics = {**self._measure(state.samples[-1]), **metrics}
                 self._log_sampled_step(metrics)
@@ -248,7 +254,7 @@ class RSTrainer(Position):
                 self._leave_inference()
             with self.timer("select"):
                 kept = self.select(rollouts)
-            count(0)  # the caller counts these prompts
+            count(0)  # undoes the count of `generate`: our caller counts these prompts
         num_comparable = self.top_n_rollouts if self._budget.is_adaptive else self.num_rollouts_per_prompt
         max_samples = self.max_rollouts_per_prompt or num_comparable
         sampled = SampledStep(
@@ -281,7 +287,8 @@ class RSTrainer(Position):
         for prompt in (prompt for prompts in batches for prompt in prompts):
             prompt.is_open_ended = self.selection.settings.train_on_truncated and not self.is_supervised
         repetition = state.num_samplings
-        state.num_samplings += state.is_in_fit
+        if state.is_in_fit:
+            state.num_samplings += 1
         key = (RESAMPLING_STREAM, self.step, repetition) if repetition else (TRAINING_STREAM, self.step)
         with torch.no_grad(), self._inference():
             self.model.seed_sampling(*key)
@@ -359,10 +366,11 @@ class RSTrainer(Position):
         num_steps = self.num_prompts_per_step * self.top_n_rollouts // size
         if self._step_state.rows is not None and are_equal_columns(rows, _training_columns(self._step_state.rows)):
             rows = self._step_state.rows  # an override has changed nothing
-        if not self._shortcuts.skips_padding and over_ranks("MAX", int(not is_intact(rows))):
+        may_be_changed = not (self._shortcuts.skips_padding and is_intact(rows))
+        if may_be_changed and over_ranks("MAX", int(not is_intact(rows))):  # on any replica
             columns = _training_columns(rows) if isinstance(rows, RolloutBatch) else rows
             return Batches(split_columns(columns, num_steps, size, eos_id, self._width_multiple))
-        assert isinstance(rows, RolloutBatch)
+        assert isinstance(rows, RolloutBatch)  # since it is intact
         in_packs = self.model.trains_on_packs and self._shortcuts.balances_tokens
         return Batches(optimizer_batches(rows, num_steps, size, in_packs))
 
@@ -668,7 +676,7 @@ class RSTrainer(Position):
         self.model.prefetch_adam_states(beside_rollouts)
 
     def _loss(self, rollouts: list[Rollout]) -> float:
-        """The forward-only loss of up to one global batch, which all ranks have; NaN if that cannot be had."""
+        """For the monitor: the forward-only loss of up to one global batch, replicated on all ranks, or else NaN."""
         if is_overridden(self.generate_rollouts, self.generate_rs_data) and self.model.has_own_loss:
             return math.nan  # that loss may need columns which only the trainer's override makes
         replica, num_replicas = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()

@@ -18,7 +18,7 @@ class Shortcuts:
         keeps_kv_cache: selection runs before the KV cache is freed; an override may need that memory for a model.
         defers_metrics: the metrics, and the rewards that only they need, are computed after the update.
         skips_padding: the selected rollouts reach the optimizer as they are, without padded tensors.
-        balances_tokens: replicas may get equal numbers of tokens, instead of equal numbers of rows.
+        balances_tokens: replicas may get equal numbers of tokens; an override of `run_training` expects equal rows.
         trains_all_selected: the rollout log need not check which selected rollouts reached the optimizer.
     """
 
@@ -61,6 +61,7 @@ class StepState:
 
     @property
     def is_in_fit(self) -> bool:
+        """Whether `fit` is sampling or training; false while it validates or saves."""
         return self.shortcuts is not None
 
     def take_samples(self) -> list[SampledStep]:

@@ -26,6 +26,7 @@ def apply() -> None:
     )
     from nemo_aligner.compat.nemo import (
         adapters,
+        generation_strategy,
         lightning_version,
         log_noise,
         no_apex,
@@ -42,6 +43,7 @@ def apply() -> None:
     for each in (
         torch_version, gradient_fusion, numpy_version, adapters, checkpoint_writer, resume, adam_step, virtual_stages,
         mcore_optimizer, communicators, log_noise, token_ids, warm_up, lightning_version, tokenizers, seed_zero,
+        generation_strategy,
     ):  # fmt: skip
         each.apply()
     cpu.follow_trainers()

@@ -311,3 +311,16 @@ def test_rollouts_outside_fit_count_their_prompts_once_or_not_at_all():
     with pytest.raises(TypeError):
         trainer.generate_rollouts(iter(trainer.train_dataloader), 2)
     assert trainer.consumed_samples == 2
+
+
+@in_one_process
+def test_a_filter_that_is_installed_within_a_step_applies():
+    def generate(self, batches):
+        def generate_rs_data(kept):
+            rows, metrics = RSTrainer.generate_rs_data(self, kept)
+            return without_second_prompt({x: rows[x] for x in ("response_tokens", "mask", "prompt_tokens")}), metrics
+
+        self.generate_rs_data = generate_rs_data
+        return RSTrainer.generate(self, batches)
+
+    assert fitted(generate).model.weight.item() == -2

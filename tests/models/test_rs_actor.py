@@ -6,6 +6,7 @@ tests/generation/test_generation.py.
 
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 from omegaconf import OmegaConf
@@ -70,6 +71,7 @@ def with_distributed_adam(archive, **rs):
 
 def train_one_step(actor, batch):
     actor.prepare_for_training()
+    actor._optimizer.zero_grad()
     actor.prepare_for_training_step()
     loss, _ = actor.get_loss_and_metrics(batch, forward_only=False)
     actor.finish_training_step()
@@ -202,8 +204,11 @@ def test_inference_switches_off_the_training_settings_and_restores_them(tiny_nem
     assert actor.model.config.recompute_granularity == "full" and actor.model.training
 
 
-def test_alternating_phases_sample_from_the_updated_weights(tiny_nemo, reference):
+@pytest.mark.parametrize("overrides_generate", [False, True])
+def test_alternating_phases_sample_from_the_updated_weights(tiny_nemo, reference, overrides_generate):
     actor, batch = with_distributed_adam(tiny_nemo), make_batch(ROWS)
+    if overrides_generate:
+        actor.generate = mock.Mock(wraps=actor.generate)
     adam, seen = torch.optim.AdamW(reference.parameters(), **ADAM), []
     for _ in range(2):
         actor.prepare_for_inference()
@@ -222,3 +227,8 @@ def test_alternating_phases_sample_from_the_updated_weights(tiny_nemo, reference
 def test_the_text_methods_are_ordinary_methods(name):
     method = getattr(MegatronGPTRSModel, name)
     assert method.__qualname__ == f"MegatronGPTRSModel.{name}" and method.__doc__
+
+
+def test_max_length_may_be_a_numpy_integer(tiny_nemo):
+    actor = load_actor(tiny_nemo)
+    assert actor.respond(["one two"], max_length=np.int64(4)) == actor.respond(["one two"], max_length=4)

@@ -1,6 +1,7 @@
 """Converts between the texts of `respond`, `sample` and `learn`, and the tokens of the policy."""
 
 import inspect
+import operator
 from collections.abc import Iterable, Mapping, Sequence
 
 import torch
@@ -64,4 +65,5 @@ def check_sampling(changes: Mapping[str, object], configured: Mapping, max_lengt
     SamplingSettings.of({**configured, **changes}, "sampling")
     for name in filter(changes.get, UNUSED_PARAMS):
         warn_once(f"{name} has no effect on respond or sample")
+    max_length = operator.index(max_length) if hasattr(max_length, "__index__") else max_length  # such as NumPy's
     LengthSettings.of({"max_length": max_length, "min_length": min_length}, "sampling")

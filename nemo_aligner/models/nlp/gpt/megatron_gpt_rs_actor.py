@@ -72,14 +72,15 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         rollouts = model.infer({"text": prompts, "length": prompt_lengths})
         model.finish_inference()
         model.prepare_for_training()  # reloads it
+        optimizer.zero_grad()
         model.prepare_for_training_step()
         loss, metrics = model.get_loss_and_metrics({"response_tokens": tokens, "mask": mask}, forward_only=False)
         model.finish_training_step()  # reduces the gradients
         optimizer.step()
         model.finish_training()
 
-    `RSTrainer` drives this loop, and `respond`, `sample` and `learn` offer its parts for texts.
-    docs/reference.md, "Subclassing", says what overriding a method costs.
+    `RSTrainer` drives this loop, and `respond`, `sample` and `learn` offer its parts for texts. The base class
+    `AlignableGenerativeInterface` has `roll_out`, the sampling settings, and the docstrings that are missing here.
     """
 
     def __init__(self, cfg: DictConfig, trainer: Trainer):
@@ -124,7 +125,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         Args:
             inference_batch: `text` int64 [B, at least P], right-padded prompts, and `length` int64 [B], on any device.
                 The optional `rollout_id`, int64 [B, any], selects each sequence's random stream on any rank.
-            check: see `infer_each`; only the fallback for models that the engine does not support calls it.
+            check: called between tokens, so that it can raise, but only for models that the engine does not support.
 
         Returns:
             On every rank's device: `response_tokens` int64 [B, S], each a prompt, its response and padding;
@@ -198,7 +199,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             weights, "nll" is the unweighted loss of the sequences with a nonzero weight. Gradients accumulate.
 
         Raises:
-            ValueError: for a wrong B, a negative mask, or weights that are malformed or meet a loss per micro-batch.
+            ValueError: for a wrong B, a negative mask, malformed weights, or weights with a loss per micro-batch.
             torch.OutOfMemoryError: without a retry, which would discard the gradients that the caller has accumulated.
         """
         num_microbatches, size = get_num_microbatches(), self.cfg.micro_batch_size
@@ -364,7 +365,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """Yield `n` rollouts of each prompt. Collective over the replica, and over replicas that share its experts.
 
         Args:
-            prompts: questions, chats or dataset rows, in a list, an array, pandas or a `datasets.Dataset`.
+            prompts: questions, chats or dataset rows, in a list, an array, pandas or a `datasets.Dataset`. They get
+                the model's chat template, if it has one, except for a row {"text": ...}.
             max_length: maximum number of tokens per response; by default that of `load_policy`, or 256.
             seed: random seed; equal calls give equal responses.
             environment, tools: a class and functions that the model may call, or their names.
@@ -421,7 +423,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.finish_training()
         return loss_before
 
-    # NeMo's hooks
+    # NeMo's hooks and callbacks
 
     def _build_tokenizer(self) -> None:
         if self.cfg.tokenizer.get("files") is None:
@@ -480,7 +482,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         return None if self._is_saving_archive else sharded_adapters(self)
 
     def get_peft_state_dict(self) -> dict:
-        return adapter_state(self)  # NeMo's mistakes the one-element list of megatron-core's DDP for virtual stages
+        return adapter_state(self)  # NeMo's version fails with megatron-core's distributed optimizer
 
     def save_to(self, save_path: str) -> None:
         """Atomically write a `.nemo` archive of the model, or of its adapters. Collective, as is an OSError."""
