@@ -33,6 +33,7 @@ from tests.support.training_steps import (
 
 PROMPTS = [[5, 6, 7], [9, 10, 11, 12, 13], [40], [200, 3, 50, 60, 70, 80, 90, 8, 9]]
 MAX_LENGTH = 16
+NO_TOKENS = list(range(320, 384))  # ids of the model that its tokenizer lacks
 # (prompt, response). The lengths differ, so that a mean of means is not the mean over tokens.
 ROWS = [([5, 6, 7], [8, 9, 10, 11, 12, END_ID]), ([13], [14, END_ID]), ([15, 16], [17, 18, 19]), ([20] * 5, [21])]
 ADAM = {"lr": 1e-3, "betas": [0.9, 0.98], "eps": 1e-4, "weight_decay": 0.0}  # see `SMOOTH_ADAM` for this eps
@@ -49,8 +50,8 @@ def reference_loss(reference, batch):
 
 
 def reference_responses(reference, end_ids):
-    """Greedy responses, among the 320 ids that the tokenizer has."""
-    options = {"max_new_tokens": MAX_LENGTH, "do_sample": False, "suppress_tokens": list(range(320, 384))}
+    """Greedy responses."""
+    options = {"max_new_tokens": MAX_LENGTH, "do_sample": False, "suppress_tokens": NO_TOKENS}
     inputs = [torch.tensor([prompt], device=reference.device) for prompt in PROMPTS]
     return [reference.generate(ids, eos_token_id=end_ids, **options)[0, ids.size(1) :].tolist() for ids in inputs]
 
@@ -106,6 +107,14 @@ def test_infer_gives_the_tokens_and_lengths_of_transformers(tiny_nemo, reference
     assert rollouts["response_tokens"].is_cuda != on_cpu()
     if route == "overridden generate":
         assert isinstance(actor.generate.call_args.kwargs["strategy"], TrackLengthGPTModelTextGenerationStrategy)
+
+
+def test_nemos_generate_takes_texts(tiny_nemo, reference):
+    actor = load_actor(tiny_nemo)
+    ids = torch.tensor([actor.tokenizer.text_to_ids("the quick brown")], device=reference.device)
+    actor.prepare_for_inference()
+    found = actor.generate(["the quick brown"], {"max_length": 4, "min_length": 0})["token_ids"]
+    assert found == reference.generate(ids, max_new_tokens=4, do_sample=False, suppress_tokens=NO_TOKENS).tolist()
 
 
 # 2. The loss, through Megatron's pipeline schedule

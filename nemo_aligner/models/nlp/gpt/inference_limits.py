@@ -24,6 +24,8 @@ def longest_prompt(cfg: DictConfig, max_length: int) -> int:
 def check_lengths(prompts: Iterable[Prompt], max_length: int, cfg: DictConfig, transformer_config: Any) -> None:
     """Raise ValueError if a prompt is empty, or if it and `max_length` more tokens exceed the model's positions."""
     lengths = [len(prompt.tokens) for prompt in prompts]
+    if not lengths:
+        raise ValueError("there is no prompt to respond to")
     if min(lengths) < 1:
         raise ValueError("an empty prompt cannot be continued: every prompt needs at least one token")
     if _has_position_table(cfg) and max(lengths) + max_length > cfg.encoder_seq_length:

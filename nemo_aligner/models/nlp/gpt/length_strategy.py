@@ -110,13 +110,14 @@ class TrackLengthGPTModelTextGenerationStrategy(GPTModelTextGenerationStrategy):
         return is_end
 
 
-def generate_inputs(inputs: Any, length_params: Mapping | None, tokenizer: Any) -> Any:
-    """For NeMo's `generate`: a list of texts as padded tokens and lengths on the device; other inputs unchanged."""
-    if not (isinstance(inputs, list) and all(isinstance(text, str) for text in inputs)):
-        return inputs
-    max_length = (length_params or get_default_length_params())["max_length"]
-    columns = pad_batch([prompt_ids(text, tokenizer) for text in inputs], tokenizer.eos_id, max_length)
-    return tuple(torch.tensor(column, device=current_device()) for column in columns)
+def generate_arguments(policy: GeneratingModel, inputs: Any, length_params: Mapping | None, strategy: Any) -> tuple:
+    """`inputs` and `strategy` for NeMo's `generate`. A list of texts becomes padded tokens and their lengths."""
+    if isinstance(inputs, list) and all(isinstance(text, str) for text in inputs):
+        tokenizer, max_length = policy.tokenizer, (length_params or get_default_length_params())["max_length"]
+        columns = pad_batch([prompt_ids(text, tokenizer) for text in inputs], tokenizer.eos_id, max_length)
+        inputs = tuple(torch.tensor(column, device=current_device()) for column in columns)
+    # NeMo would choose the same strategy, after importing its vision models, which need torchvision.
+    return inputs, strategy or GPTModelTextGenerationStrategy(policy)
 
 
 def respond_by_generate(policy: GeneratingModel, prompts: Sequence[Prompt]) -> list[Rollout]:

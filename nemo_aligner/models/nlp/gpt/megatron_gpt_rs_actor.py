@@ -42,7 +42,7 @@ from nemo_aligner.models.nlp.gpt import direct_use, inference_limits, loss
 from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
 from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, fill_missing_keys, switch_off_O2_in_float32
-from nemo_aligner.models.nlp.gpt.length_strategy import generate_inputs, respond_by_generate
+from nemo_aligner.models.nlp.gpt.length_strategy import generate_arguments, respond_by_generate
 from nemo_aligner.models.nlp.gpt.lora import adapter_state, sharded_adapters
 from nemo_aligner.models.nlp.gpt.passes import PackedPasses, is_loss_per_micro_batch, run_schedule
 from nemo_aligner.models.nlp.gpt.random_streams import RandomStreams
@@ -176,7 +176,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     def generate(self, inputs: Any, length_params: Any, sampling_params: Any = None, *, strategy: Any = None) -> Any:
         """NeMo's `generate`, except that texts are tokenized like a dataset's prompts, whatever `add_BOS` says."""
         check_gathered(self.get_model_module_list())
-        inputs = generate_inputs(inputs, length_params, self.tokenizer)
+        inputs, strategy = generate_arguments(self, inputs, length_params, strategy)
         return super().generate(inputs, length_params, sampling_params, strategy=strategy)
 
     def longest_prompt(self, max_length: int) -> int:
@@ -196,7 +196,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
         Returns:
             The mean loss per masked token of the global batch, and {"loss": the same}, equal on all ranks. With
-            weights, "nll" is the unweighted loss of the sequences with a nonzero weight. Gradients accumulate.
+            weights, "nll" is the loss with 1 for every nonzero weight. Gradients accumulate.
 
         Raises:
             ValueError: for a wrong B, a negative mask, malformed weights, or weights with a loss per micro-batch.
