@@ -20,6 +20,7 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.compat.torch import captured_collectives
+from nemo_aligner.distributed.agreement import world_size
 from nemo_aligner.distributed.out_of_memory import Backoff, out_of_memory_error
 from nemo_aligner.flag_names import named
 from nemo_aligner.generation.attention import DecodeAttention, PrefillAttention
@@ -29,6 +30,7 @@ from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.kv_cache import KVCache, bytes_per_position, min_over_ranks, usable_memory
 from nemo_aligner.generation.pacing import break_even_batch, concurrent_sequences, pacing_for, page_size_for
 from nemo_aligner.generation.prefixes import MOST_PREFIXES
+from nemo_aligner.generation.reordered_weights import ReorderedWeights
 from nemo_aligner.generation.running import RunningSequences
 from nemo_aligner.generation.scheduler import MAX_PROMPTS_PER_PREFILL, Action, Changes, Prefill, Scheduler
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
@@ -147,6 +149,7 @@ class MicroBatch:
         if not captured_collectives.IS_TOLD_OF_SHUTDOWN and parallel_state.get_tensor_model_parallel_world_size() > 1:
             self._graphs = None
         self._weights: list[Weights] = []  # gathered experts are copies
+        self.reordered = ReorderedWeights(self._weights, self._spare_bytes)
         self._cache: Any = None  # a `KVCache`
         self._is_limited = False  # by memory
 
@@ -167,6 +170,7 @@ class MicroBatch:
             share: fraction of the free memory that this micro-batch may use.
         """
         self._weights, self._decoding = find_weights_of_chunks(self._chunks), decoding
+        self.reordered = ReorderedWeights(self._weights, self._spare_bytes)
         self._snapshots: deque[Snapshot] = deque()
         may_grow, reduced = demand.may_grow, self._backoff.reduced
         page_size = page_size_for(self.pacing, demand.mean_shared, demand.mean_own + decoding.max_length // 2)
@@ -232,6 +236,10 @@ class MicroBatch:
         """See `pacing.break_even_batch`; call it after `begin`. Collective over the replica."""
         typical = self._sequence_bytes(prompt_length + self._decoding.max_length // 2)
         return min_over_ranks(break_even_batch(self._weight_bytes, typical))
+
+    def _spare_bytes(self) -> int:
+        """This rank's share of the free memory, once the KV cache is full; a CPU allocates its pages as they fill."""
+        return usable_memory(self._device) // world_size() - self._cache.num_bytes
 
     def _rows_for_memory(self, longest: int, share: float) -> int:
         length = round_up(longest, self.pacing.prefill_step) + self._decoding.max_length
@@ -419,7 +427,9 @@ class MicroBatch:
             self._apply(turn.changes, turn.num_before)
         for action in turn.actions:
             if isinstance(action, Prefill):
-                outputs.append(self._prefill(action, weights, inputs.popleft() if inputs else None))
+                self.reordered.prepare(action.num_tokens)
+                hidden_MH = inputs.popleft() if inputs else None
+                outputs.append(self._prefill(action, self.reordered.chunks[chunk], hidden_MH))
                 continue
             if action.pages:
                 self._cache.copy_pages_(action.pages, action.length, weights.cache_layers(KVSpec))
@@ -428,6 +438,7 @@ class MicroBatch:
         if turn.num_rows:
             if inputs:
                 self._hidden_RH[: turn.num_rows] = inputs.popleft()
+            self.reordered.prepare(turn.num_rows)
             step = self._graphs.run if self._has_graphs else self._step
             for _ in range(self.pacing.steps_per_turn):
                 step(turn.num_rows, chunk)
@@ -459,7 +470,7 @@ class MicroBatch:
 
     def _step(self, num_rows: int, chunk: int) -> None:
         """One decode step for the first `num_rows` sequences; all its inputs are on the device."""
-        weights = self._weights[chunk]
+        weights = self.reordered.chunks[chunk]
         tokens_B, positions_B = self._batch.newest_tokens(num_rows)
         is_done_B = self._batch.is_done_R[:num_rows]
         attention = DecodeAttention(weights, self._rope_T2A, self._cache, positions_B, is_done_B)
@@ -476,7 +487,7 @@ class MicroBatch:
 
     def _logits(self, hidden_BH: torch.Tensor) -> torch.Tensor:
         """Next-token logits of the first sequences, [B, V]."""
-        return vocabulary_logits(self._weights[-1], hidden_BH)
+        return vocabulary_logits(self.reordered.chunks[-1], hidden_BH)
 
 
 def _unless_out_of_memory(make: Callable[[], KVCache]) -> KVCache | None:

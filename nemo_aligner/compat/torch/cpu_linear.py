@@ -16,12 +16,18 @@ from torch.nn import functional as F
 # oneDNN first reorders its second operand, which costs as much as the product if the first has few rows: then the two
 # are swapped.
 _FEW_ROWS = range(16, 65)
+# On Intel's processors, MKL reads a large matrix at nearly the full bandwidth for so few rows, and oneDNN does not.
+_MKL_ROWS = 2 if "Intel" in getattr(torch.cpu, "get_capabilities", dict)().get("cpu_name", "") else 0
+_LARGE_MATRIX = 2**18  # elements
 
 
 def linear(x_MI: torch.Tensor, weight_OI: torch.Tensor, bias_O: torch.Tensor | None = None) -> torch.Tensor:
     """`torch.nn.functional.linear` without gradients, [M, O]."""
+    if weight_OI.is_mkldnn:
+        return onednn_linear(x_MI, weight_OI, bias_O)
     is_float32_on_cpu = x_MI.device.type == "cpu" and x_MI.dtype == torch.float32
-    if not (is_float32_on_cpu and x_MI.numel() > 0 and torch.backends.mkldnn.is_available()):
+    prefers_mkl = x_MI.size(0) <= _MKL_ROWS and weight_OI.numel() >= _LARGE_MATRIX
+    if prefers_mkl or not (is_float32_on_cpu and x_MI.numel() > 0 and torch.backends.mkldnn.is_available()):
         return F.linear(x_MI, weight_OI, bias_O)
     if x_MI.size(0) in _FEW_ROWS:
         y_MO = onednn_linear(weight_OI, x_MI).t().contiguous()
@@ -31,6 +37,22 @@ def linear(x_MI: torch.Tensor, weight_OI: torch.Tensor, bias_O: torch.Tensor | N
 
 def onednn_linear(x_MI: torch.Tensor, weight_OI: torch.Tensor, bias_O: torch.Tensor | None = None) -> torch.Tensor:
     return torch.ops.mkldnn._linear_pointwise(x_MI, weight_OI, bias_O, "none", [], "")
+
+
+def can_reorder(weight_OI: torch.Tensor) -> bool:
+    """Whether `reordered` supports it. On Arm, oneDNN multiplies through another library, with layouts of its own."""
+    has_operator = torch.backends.mkldnn.is_available() and torch.backends.cpu.get_cpu_capability().startswith("AVX")
+    return has_operator and weight_OI.is_cpu and weight_OI.dtype == torch.float32 and weight_OI.numel() > 0
+
+
+def gains_from_reordering(num_rows: int) -> bool:
+    """Whether `linear` is faster for so many rows with a `reordered` weight."""
+    return num_rows > max(1, _MKL_ROWS)
+
+
+def reordered(weight_OI: torch.Tensor) -> torch.Tensor:
+    """A copy in oneDNN's blocked layout, which only `linear` can read."""
+    return torch.ops.mkldnn._reorder_linear_weight(weight_OI.detach(), _FEW_ROWS.start)
 
 
 def matmul(left_MI: torch.Tensor, right_IO: torch.Tensor) -> torch.Tensor:

@@ -310,6 +310,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def prepare_for_training(self) -> None:
         """Set the batch sizes and reload the Adam state, unless `rs.training.stream_adam_states` is set."""
+        self._rollout_generator.discard_weight_copies()  # a caller of `sample` may `learn` between two prompts
         num_replicas = parallel_state.get_data_parallel_world_size()
         gradients.configure_batch_sizes(self.cfg.micro_batch_size, self.cfg.global_batch_size, num_replicas)
         if self._adam_state.is_streamed:
