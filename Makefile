@@ -17,7 +17,7 @@ export TOKENIZERS_PARALLELISM := false
 # Modules are compiled when they are first imported. The tests start many processes, which must not each repeat that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install model quickstart test test-quick test-slow test-all test-pytriton test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
+.PHONY: install model quickstart test test-quick test-slow test-exhaustive test-all test-pytriton test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
 
 # Everything that the examples, the tests and the linters need. The other targets install only their own part.
 install: $(INSTALLED)-dev
@@ -68,9 +68,13 @@ test: $(INSTALLED)-test $(SMOLLM2).Q4_1.gguf
 	$(PYTEST) -m "not slow"
 
 test-slow: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4
-	$(PYTEST) -m slow
+	$(PYTEST) -m "slow and not exhaustive"
 
-test-all: test test-slow test-pytriton
+# Further seeds and combinations of the slow tests; see tests/exhaustive.txt.
+test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo
+	$(PYTEST) -m exhaustive
+
+test-all: test test-slow test-exhaustive test-pytriton
 
 # The core, in the folders and files that start few processes.
 test-quick: $(INSTALLED)-test

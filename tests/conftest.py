@@ -57,6 +57,13 @@ def pytest_collection(session):
         return (yield)
 
 
+def pytest_itemcollected(item):
+    from tests.support.tiers import is_exhaustive
+
+    if is_exhaustive(item):
+        item.add_marker(pytest.mark.exhaustive)
+
+
 def pytest_collection_modifyitems(items):
     """Whole runs take longest, so they start first: no worker of xdist is left with one at the end."""
     items.sort(key=lambda item: item.path.parent.name != "end_to_end")

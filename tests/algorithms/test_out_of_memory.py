@@ -27,13 +27,13 @@ def like_a_gpu(monkeypatch):
     monkeypatch.setattr(out_of_memory, "gc", SimpleNamespace(collect=lambda: gc.collect(0)))  # a full one is slow
 
 
-def check_every_site(step, phases, known=()) -> set:
-    """Each site fails once, in the middle of its allocations. Returns the sites."""
+def check_sites(step, part, phases, known=()) -> set:
+    """Every fourth site, from number `part` on, fails once in the middle of its allocations. Returns all sites."""
     step.run(Allocations())  # some tensors are cached
     expected = step.run(counting := Allocations())
     sites = {site for site in counting.counts if site[0] in phases} - set(known)
     assert {phase for phase, _ in sites} == set(phases)
-    for site in sorted(sites):
+    for site in sorted(sites)[part::4]:
         failing = Allocations(lambda *now, site=site: now == (site, counting.counts[site] // 2), most=1)
         try:
             assert_same(step.run(failing), expected, site)
@@ -44,16 +44,18 @@ def check_every_site(step, phases, known=()) -> set:
 
 
 @pytest.mark.slow
-def test_every_allocation_of_a_step(step):
-    assert len(check_every_site(step, ("sampling", "training", "other"))) > 150
+@pytest.mark.parametrize("part", range(4))
+def test_every_allocation_of_a_step(step, part):
+    assert len(check_sites(step, part, ("sampling", "training", "other"))) > 150
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("family", "backend"), [("nemotron_h", "engine"), ("llama", "nemo")])
-def test_allocations_of_recurrent_layers_experts_and_the_other_backend(step, tmp_path, family, backend):
+@pytest.mark.parametrize("part", range(4))
+def test_allocations_of_recurrent_layers_experts_and_the_other_backend(step, tmp_path, family, backend, part):
     step.run(of_llama := Allocations())
     other = Step(tmp_path, family, backend)
-    check_every_site(other, ("sampling", "training") if backend == "engine" else ("sampling",), of_llama.counts)
+    check_sites(other, part, ("sampling", "training") if backend == "engine" else ("sampling",), of_llama.counts)
 
 
 @pytest.mark.parametrize("phase", ["sampling", "training"])

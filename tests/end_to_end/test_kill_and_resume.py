@@ -62,13 +62,14 @@ def wait_for_checkpoint(folder: Path, pid: int) -> None:
 
 
 @pytest.mark.slow
-def test_kills_at_any_moment_change_nothing(workplace, zygote, undisturbed):
+@pytest.mark.parametrize("half", range(2))
+def test_kills_at_any_moment_change_nothing(workplace, zygote, undisturbed, half):
     expected, seconds = undisturbed
-    moments = [0.8 - 0.03 * number for number in range(20)]  # as shares of an undisturbed run's time
+    moments = [0.8 - 0.03 * number for number in range(half, 20, 2)]  # as shares of an undisturbed run's time
     kills, attempt, num_saved = 0, 0, 0
     while kills < len(moments):
         attempt += 1
-        log_dir = f"killed{attempt}"
+        log_dir = f"killed{half}_{attempt}"
         finished = False
         while not finished:
             is_fresh = not (workplace / log_dir).exists()

@@ -310,8 +310,10 @@ def of_two(tiny_nemo):
 
 
 @pytest.fixture(scope="module")
-def of_four(tiny_nemo):
-    return run_ranks(run_layouts, 4, str(tiny_nemo), 4, OF_FOUR)
+def of_four(tiny_nemo, request):
+    selected = {item.name for item in request.session.items}
+    layouts = {name: each for name, each in OF_FOUR.items() if f"test_four_processes_decode_as_one[{name}]" in selected}
+    return run_ranks(run_layouts, 4, str(tiny_nemo), 4, layouts)
 
 
 def test_the_rows_of_these_tests_end_at_very_different_times(of_one):

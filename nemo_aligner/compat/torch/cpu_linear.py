@@ -16,8 +16,9 @@ from torch.nn import functional as F
 # oneDNN first reorders its second operand, which costs as much as the product if the first has few rows: then the two
 # are swapped.
 _FEW_ROWS = range(16, 65)
+_CAPABILITIES = torch.cpu.get_capabilities() if hasattr(torch.cpu, "get_capabilities") else {}  # not in older torch
 # On Intel's processors, MKL reads a large matrix at nearly the full bandwidth for so few rows, and oneDNN does not.
-_MKL_ROWS = 2 if "Intel" in getattr(torch.cpu, "get_capabilities", dict)().get("cpu_name", "") else 0
+_MKL_ROWS = 2 if "Intel" in _CAPABILITIES.get("cpu_name", "") else 0
 _LARGE_MATRIX = 2**18  # elements
 
 
