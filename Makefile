@@ -111,7 +111,7 @@ browser: | $(INSTALLED)-test-slow
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ \
 		transformers==4.57.6 tokenizers==0.22.2 huggingface_hub==0.36.2 peft==0.18.1
 
-# All commands in docs/ as they stand there, with their output; `make test-slow` runs them at a tiny size.
+# All commands in docs/ as they stand there, with their output; the slow tests run them at a tiny size.
 test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
 	$(PYTEST) -n 2 --dist load --maxschedchunk 1 -rP --durations 0 tests/end_to_end/test_manual.py --slow-docs
 
