@@ -10,6 +10,7 @@ from megatron.core import parallel_state
 from tests.support.tiny import load_actor
 from tests.support.training_steps import (
     END_ID,
+    ROWS,
     assert_same,
     hf_logprobs,
     hf_training_step,
@@ -17,9 +18,6 @@ from tests.support.training_steps import (
     token_loss,
     training_step,
 )
-
-# (prompt, response) of each row; lengths differ, so that a mean of means is not the mean over tokens
-ROWS = [([5, 6, 7], [8, 9, 10, 11, 12, END_ID]), ([13], [14, END_ID]), ([15, 16], [17, 18, 19]), ([20] * 5, [21])]
 
 
 @pytest.fixture(scope="module")

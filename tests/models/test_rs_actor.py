@@ -19,10 +19,12 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.optim import gradients
 from nemo_aligner.run.setup import init_using_ptl
 from nemo_aligner.utils.text_generation_utils import TrackLengthGPTModelTextGenerationStrategy
+from tests.support.engine import responses_of
 from tests.support.launch import run_ranks
 from tests.support.tiny import load_actor, prompt_batch
 from tests.support.training_steps import (
     END_ID,
+    ROWS,
     assert_same,
     hf_logprobs,
     hf_training_step,
@@ -34,8 +36,6 @@ from tests.support.training_steps import (
 PROMPTS = [[5, 6, 7], [9, 10, 11, 12, 13], [40], [200, 3, 50, 60, 70, 80, 90, 8, 9]]
 MAX_LENGTH = 16
 NO_TOKENS = list(range(320, 384))  # ids of the model that its tokenizer lacks
-# (prompt, response). The lengths differ, so that a mean of means is not the mean over tokens.
-ROWS = [([5, 6, 7], [8, 9, 10, 11, 12, END_ID]), ([13], [14, END_ID]), ([15, 16], [17, 18, 19]), ([20] * 5, [21])]
 ADAM = {"lr": 1e-3, "betas": [0.9, 0.98], "eps": 1e-4, "weight_decay": 0.0}  # see `SMOOTH_ADAM` for this eps
 
 
@@ -54,11 +54,6 @@ def reference_responses(reference, end_ids):
     options = {"max_new_tokens": MAX_LENGTH, "do_sample": False, "suppress_tokens": NO_TOKENS}
     inputs = [torch.tensor([prompt], device=reference.device) for prompt in PROMPTS]
     return [reference.generate(ids, eos_token_id=end_ids, **options)[0, ids.size(1) :].tolist() for ids in inputs]
-
-
-def responses_of(rollouts):
-    bounds = zip(rollouts["prompt_lengths"].tolist(), rollouts["response_lengths"].tolist(), strict=True)
-    return [row[start:end].tolist() for row, (start, end) in zip(rollouts["response_tokens"], bounds, strict=True)]
 
 
 def with_distributed_adam(archive, **rs):

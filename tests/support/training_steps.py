@@ -9,6 +9,8 @@ from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
 # prompt and response lengths of the training rows; the longest row has 23 tokens, an odd width
 ROW_LENGTHS = [(3, 14), (6, 9), (1, 20), (4, 17), (2, 21), (5, 5), (8, 3), (7, 12)]
 END_ID = 0
+# (prompt, response) of each row; lengths differ, so that a mean of means is not the mean over tokens
+ROWS = [([5, 6, 7], [8, 9, 10, 11, 12, END_ID]), ([13], [14, END_ID]), ([15, 16], [17, 18, 19]), ([20] * 5, [21])]
 
 
 def training_batch(model, dp_rank: int, dp_size: int) -> dict[str, torch.Tensor]:
