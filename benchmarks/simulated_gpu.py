@@ -10,7 +10,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 from unittest import mock
 
@@ -41,7 +41,7 @@ class Device:
 
 
 @contextlib.contextmanager
-def simulated_gpu(device: Device, end_id: int, text_ids: Sequence[int], speculates: bool = True) -> Iterator[None]:
+def simulated_gpu(device: Device, end_id: int, text_ids: Sequence[int]) -> Iterator[None]:
     """Context manager in which new engines are paced as on a GPU. Responses repeat `text_ids`."""
     runner = getattr(engine, "MicroBatch", None) or engine.Lane  # the latter in version 0.4.0
     module, begin, text_T = sys.modules[runner.__module__], runner.begin, torch.tensor(text_ids)
@@ -63,7 +63,7 @@ def simulated_gpu(device: Device, end_id: int, text_ids: Sequence[int], speculat
 
     def paced_begin(micro_batch: Any, *arguments: object) -> None:
         if hasattr(micro_batch, "pacing"):
-            micro_batch.pacing = replace(module.pacing_for(True, WEIGHT_BYTES), speculates=speculates)
+            micro_batch.pacing = module.pacing_for(True, WEIGHT_BYTES)
             micro_batch._weight_bytes, micro_batch._sequence_bytes = (
                 WEIGHT_BYTES,
                 lambda length: length * BYTES_PER_POSITION,

@@ -274,8 +274,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       # maximum number of concurrent sequences; lowered if the KV cache does not fit in memory; null: 512 to 2,048, as
       # many as fit
       max_rows_in_flight: 256
-      # on a GPU, adaptive sampling starts surplus samples to save time; False saves reward calls
-      speculative_samples: true
+      speculative_samples: true # adaptive sampling starts surplus samples to save time; False saves reward calls
 
     training:
       packing: true # sequence packing; False: padded batches, the slower reference

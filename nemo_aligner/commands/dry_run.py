@@ -116,6 +116,7 @@ def _memory(config: RunConfig) -> Iterator[str]:
         f"activations of {num_tokens:,} tokens": num_tokens * needed.per_token,
         **({"CUDA graphs and sampling": needed.graphs, "NCCL buffers": needed.communication} if needed.on_gpu else {}),
         "peak in training, with overhead": needed.in_training(num_tokens, run.streams),
+        **({"copy for faster sampling, if it fits": needed.reordered} if needed.reordered else {}),
         **({"reward models and other processes": reserved * GIB} if reserved else {}),
         "available": memory_there(run),
         "one checkpoint on disk": needed.checkpoint,

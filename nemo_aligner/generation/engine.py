@@ -66,7 +66,7 @@ class Engine:
     Args:
         chunks: one model, or, with virtual stages, one for each.
         max_rows: maximum number of running sequences; lowered if memory is short. None chooses it from the memory.
-        may_speculate: with False, adaptive sampling starts no more samples on a GPU than on a CPU.
+        may_speculate: whether adaptive sampling may start samples that will probably be surplus; see `Speculation`.
         backoff: for out-of-memory errors.
 
     Attributes:
@@ -131,11 +131,10 @@ class Engine:
             mean_own=sum(own) // max(1, len(prompts)),
         )
         self._allocate()
-        speculates = self._may_speculate and self.micro_batches[0].pacing.speculates
-        adaptive = [need for need in self._needs if need.is_adaptive and speculates]
+        adaptive = [need for need in self._needs if need.is_adaptive and self._may_speculate]
         mean_length = sum(len(prompt.tokens) for prompt in prompts) // max(1, len(prompts))
         break_even = num_stages * self.micro_batches[0].break_even_batch(mean_length) if adaptive else 0
-        self._speculation.begin(adaptive, break_even)
+        self._speculation.begin(adaptive, break_even, self.micro_batches[0].pacing.cheap_batch)
         self._tick, self._last_tick = 0, -1
         self._outputs: list[torch.Tensor] = []
         self._events: deque[tuple[int, Callable[[], object]]] = deque()

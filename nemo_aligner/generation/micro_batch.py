@@ -149,7 +149,7 @@ class MicroBatch:
         if not captured_collectives.IS_TOLD_OF_SHUTDOWN and parallel_state.get_tensor_model_parallel_world_size() > 1:
             self._graphs = None
         self._weights: list[Weights] = []  # gathered experts are copies
-        self.reordered = ReorderedWeights(self._weights, self._spare_bytes)
+        self.reordered = ReorderedWeights(self._weights)
         self._cache: Any = None  # a `KVCache`
         self._is_limited = False  # by memory
 
@@ -170,7 +170,7 @@ class MicroBatch:
             share: fraction of the free memory that this micro-batch may use.
         """
         self._weights, self._decoding = find_weights_of_chunks(self._chunks), decoding
-        self.reordered = ReorderedWeights(self._weights, self._spare_bytes)
+        self.reordered = ReorderedWeights(self._weights)
         self._snapshots: deque[Snapshot] = deque()
         may_grow, reduced = demand.may_grow, self._backoff.reduced
         page_size = page_size_for(self.pacing, demand.mean_shared, demand.mean_own + decoding.max_length // 2)
@@ -427,7 +427,7 @@ class MicroBatch:
             self._apply(turn.changes, turn.num_before)
         for action in turn.actions:
             if isinstance(action, Prefill):
-                self.reordered.prepare(action.num_tokens)
+                self.reordered.prepare(action.num_tokens, self._spare_bytes)
                 hidden_MH = inputs.popleft() if inputs else None
                 outputs.append(self._prefill(action, self.reordered.chunks[chunk], hidden_MH))
                 continue
@@ -438,7 +438,7 @@ class MicroBatch:
         if turn.num_rows:
             if inputs:
                 self._hidden_RH[: turn.num_rows] = inputs.popleft()
-            self.reordered.prepare(turn.num_rows)
+            self.reordered.prepare(turn.num_rows, self._spare_bytes)
             step = self._graphs.run if self._has_graphs else self._step
             for _ in range(self.pacing.steps_per_turn):
                 step(turn.num_rows, chunk)

@@ -25,7 +25,8 @@ class Pacing:
         steps_per_turn: decode steps between two looks of the host.
         turns_ahead: turns that are queued before the host reads the tokens of an earlier one.
         pads_batches: decode steps have only the sizes of `graph_size`.
-        speculates: adaptive sampling starts samples that will probably be surplus; see `Speculation`.
+        cheap_batch: adaptive sampling starts surplus samples only up to a batch of this size, which costs a decode step
+            little more than one sequence. With None, it also starts them to save a round; see `Speculation`.
         least_saved: tokens that a common prefix must save to be worth a prefill of its own.
     """
 
@@ -34,7 +35,7 @@ class Pacing:
     steps_per_turn: int = 1
     turns_ahead: int = 0
     pads_batches: bool = False
-    speculates: bool = False
+    cheap_batch: int | None = 12
     least_saved: int = 64
 
 
@@ -53,7 +54,7 @@ def pacing_for(has_kernels: bool, weight_bytes: int) -> Pacing:
         return Pacing()
     steps_per_turn = 4 if weight_bytes < _SMALL_MODEL_BYTES else 2
     return Pacing(
-        PAGE_SIZE, PREFILL_STEP, steps_per_turn, turns_ahead=1, pads_batches=True, speculates=True,
+        PAGE_SIZE, PREFILL_STEP, steps_per_turn, turns_ahead=1, pads_batches=True, cheap_batch=None,
         least_saved=4 * PREFILL_STEP,
     )  # fmt: skip
 

@@ -1,7 +1,7 @@
 """Copies of the weight matrices in oneDNN's blocked layout, with which a CPU multiplies about a third faster.
 
-A copy costs as much as some dozen decode steps gain, so it is made only once a phase has shown that much work. That
-follows from token counts and never from timings, so equal runs round alike. LoRA adapters and experts are not copied.
+A copy costs as much as some dozen decode steps gain, so it is made only once a phase has shown that much work, counted
+in tokens, and only if memory is free. LoRA adapters and experts are not copied.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,14 +25,13 @@ class ReorderedWeights:
 
     Args:
         originals: from `find_weights_of_chunks`.
-        spare_bytes: returns the memory that is free for the copies.
 
     Attributes:
         chunks: the `originals`, or copies of their current values.
     """
 
-    def __init__(self, originals: Sequence[Weights], spare_bytes: Callable[[], int]):
-        self._originals, self._spare_bytes = originals, spare_bytes
+    def __init__(self, originals: Sequence[Weights]):
+        self._originals = originals
         self._matrices = [matrix for chunk in originals for matrix in _matrices_of(chunk)]
         self._num_bytes = sum(matrix.nbytes for matrix in self._matrices)
         self._is_possible = self._num_bytes >= _SMALLEST_MODEL_BYTES and all(map(can_reorder, self._matrices))
@@ -44,8 +43,8 @@ class ReorderedWeights:
         self._copies: list[Weights] = []
         self._copied_versions: list[int] = []
 
-    def prepare(self, num_tokens: int) -> None:
-        """Choose `chunks` for a forward pass over so many tokens."""
+    def prepare(self, num_tokens: int, spare_bytes: Callable[[], int]) -> None:
+        """Choose `chunks` for a forward pass over so many tokens. `spare_bytes` returns the memory that is free."""
         self.chunks = self._originals
         if not (self._is_possible and gains_from_reordering(num_tokens)):
             return
@@ -54,7 +53,7 @@ class ReorderedWeights:
             self.discard()
         self._missed_gain += _GAIN_PER_PASS + num_tokens
         if not self._copies and self._missed_gain >= _COST * len(self._originals):
-            self._is_possible = self._num_bytes <= self._spare_bytes()
+            self._is_possible = self._num_bytes <= spare_bytes()
             if self._is_possible:
                 self._copies, self._copied_versions = list(map(_with_reordered_matrices, self._originals)), versions
         self.chunks = self._copies or self._originals

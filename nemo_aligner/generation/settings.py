@@ -83,5 +83,5 @@ class GenerationSettings(Section):
         "512 to 2,048, as many as fit",
     )
     speculative_samples: bool = Field(
-        True, description="on a GPU, adaptive sampling starts surplus samples to save time; False saves reward calls"
+        True, description="adaptive sampling starts surplus samples to save time; False saves reward calls"
     )

@@ -1,4 +1,4 @@
-"""Adaptive sampling on a GPU: how many samples of a prompt run ahead of their rewards.
+"""Adaptive sampling: how many samples of a prompt run ahead of their rewards.
 
 Each round of waiting for rewards costs a response's worth of decode steps, however few sequences run, so it is cheaper
 to start samples that turn out to be surplus. Acceptance goes by sample number, so the accepted ones stay the same.
@@ -21,12 +21,12 @@ class Speculation:
         self._num_judged = self._num_accepted = 0.0
         self._open: dict[Need, None] = {}  # unsolved prompts, in order
 
-    def begin(self, needs: Collection[Need], break_even_batch: int) -> None:
-        """Start a phase, and with it as many samples as the pass rate and the batch size justify."""
+    def begin(self, needs: Collection[Need], break_even_batch: int, cheap_batch: int | None) -> None:
+        """Start a phase, with as many samples as the pass rate justifies, or as fill `Pacing.cheap_batch`."""
         self._open = dict.fromkeys(need for need in needs if need.is_adaptive)
         if self._open:
             self._num_judged, self._num_accepted = _HISTORY * self._num_judged, _HISTORY * self._num_accepted
-            self._break_even, self._level = break_even_batch, 0
+            self._break_even, self._cheap_batch, self._level = break_even_batch, cheap_batch, 0
             self._raise_level()
 
     def observe(self, need: Need, judgement: Judgement) -> None:
@@ -43,16 +43,19 @@ class Speculation:
         """The level is the number of running samples for each missing acceptance; started ones cannot be recalled."""
         if not self._open:
             return
-        expected = (self._num_judged + 2) / (self._num_accepted + 1)
         first = next(iter(self._open))
-        share = _BATCHES * self._break_even / (len(self._open) * first.num_wanted)
-        level = min(first.max_rollouts, math.floor(max(_SAMPLES_PER_EXPECTED * expected, share)))
-        if self._is_another_round_dearer(first, level, pass_rate=1 / expected):
-            level = first.max_rollouts
+        num_missing = len(self._open) * first.num_wanted
+        level = self._level_for_pass_rate(first) if self._cheap_batch is None else self._cheap_batch // num_missing
         if level > self._level:
             self._level = level
             for need in self._open:
                 need.run_ahead(level)
+
+    def _level_for_pass_rate(self, need: Need) -> int:
+        expected = (self._num_judged + 2) / (self._num_accepted + 1)
+        share = _BATCHES * self._break_even / (len(self._open) * need.num_wanted)
+        level = min(need.max_rollouts, math.floor(max(_SAMPLES_PER_EXPECTED * expected, share)))
+        return need.max_rollouts if self._is_another_round_dearer(need, level, pass_rate=1 / expected) else level
 
     def _is_another_round_dearer(self, need: Need, level: int, pass_rate: float) -> bool:
         """Whether holding back the samples above `level` saves less than waiting for them is expected to cost.

@@ -53,6 +53,8 @@ class RunMemory:
             training also on its GPU.
         graphs: of the CUDA graphs of sampling, with logits and top-p filtering. They stay on each GPU in training.
         communication: of NCCL's buffers, on each GPU.
+        reordered: of the copy of the weights from which a CPU samples faster. It is made only if memory is free, and
+            freed before training, so no plan depends on it.
     """
 
     held: int
@@ -65,6 +67,7 @@ class RunMemory:
     reference: int = 0
     graphs: int = 0
     communication: int = 0
+    reordered: int = 0
 
     def at_least(self, streams: bool) -> int:
         """However few tokens there are; without graphs and buffers, whose sizes are rough or can be reduced."""
@@ -107,6 +110,7 @@ def memory_of_run(model: Mapping, run: Sizing) -> RunMemory:
     )
     num_trained = num_adapted // shards if run.has_lora else held_here
     is_recomputed = own.get("activations_checkpoint_granularity") == "full"
+    samples_from_copy = not (run.on_gpu or in_bf16 or run.data_impl == "rollouts")
     held_bytes = held * held_here + of_trained * num_adapted // shards
     return RunMemory(
         held=held_bytes,
@@ -120,6 +124,7 @@ def memory_of_run(model: Mapping, run: Sizing) -> RunMemory:
         graphs=_graph_pool(own, run, weight, held_bytes, shards) if run.on_gpu else 0,
         communication=communication_bytes(run.num_ranks, tensor_size, num_stages, num_sharing) if run.on_gpu else 0,
         reference=weight * num_trained if run.kl_penalty else 0,
+        reordered=weight * (of_rank - num_in_experts(own) // shards) if samples_from_copy else 0,
     )
 
 

@@ -13,12 +13,13 @@ from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.kv_cache import USABLE_SHARE
 from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.need import Need
-from nemo_aligner.generation.pacing import concurrent_sequences
+from nemo_aligner.generation.pacing import Pacing, concurrent_sequences
 from nemo_aligner.generation.rollouts import RolloutGenerator
 from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.scheduler import Scheduler
 from nemo_aligner.generation.sequence import Decoding, Sequence, shared_prompts
 from nemo_aligner.generation.settings import GenerationSettings
+from nemo_aligner.generation.speculation import Speculation
 from tests.support import by_need
 from tests.support.engine import NO_STOP_STRINGS, ragged_prompts
 from tests.support.pacing import pace
@@ -64,16 +65,30 @@ def test_tokens_equal_those_of_the_plain_path(actor, monkeypatch, max_rows, num_
     assert found_logprobs == pytest.approx(logprobs, rel=1e-4)
 
 
-def test_adaptive_sampling_accepts_the_same_responses_with_more_samples_only_on_a_gpu(actor, monkeypatch):
-    prompts = prompts_of(ragged_prompts(6))
-    plain = by_need.by_need(by_need.phase_of(with_new_engine(actor, 128), by_need.SlowReward()), prompts)
-    pace(monkeypatch)
-    speculated = by_need.by_need(by_need.phase_of(with_new_engine(actor, 128), by_need.SlowReward()), prompts)
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
+def test_surplus_samples_do_not_change_the_accepted_responses(actor, monkeypatch, device):
+    def sample(**settings):
+        return by_need.by_need(by_need.phase_of(with_new_engine(actor, 128, **settings), by_need.SlowReward()), prompts)
+
+    prompts = prompts_of(ragged_prompts(6 if device == "gpu" else 1))
+    with monkeypatch.context() as frugal:
+        frugal.setattr(Need, "run_ahead", lambda *args: pytest.fail("speculated"))
+        plain = sample(speculative_samples=False)
+    if device == "gpu":
+        pace(monkeypatch)
+    speculated = sample()
     assert by_need.accepted(speculated) == by_need.accepted(plain) != {}
-    assert len(plain) < len(speculated) == len(prompts) * by_need.MAX_ROLLOUTS
-    frugal = with_new_engine(actor, 128, speculative_samples=False)
-    monkeypatch.setattr(Need, "run_ahead", lambda *args: pytest.fail("speculated"))
-    assert len(by_need.by_need(by_need.phase_of(frugal, by_need.SlowReward()), prompts)) < len(speculated)
+    assert len(plain) < len(speculated)
+    assert device == "cpu" or len(speculated) == len(prompts) * by_need.MAX_ROLLOUTS
+
+
+@pytest.mark.parametrize(("num_prompts", "expected"), [(1, 12), (3, 4), (16, 2)])
+def test_a_cpu_starts_surplus_samples_only_to_fill_a_small_batch(num_prompts, expected):
+    needs = [Need(1, 32) for _ in range(num_prompts)]
+    for need in needs:
+        need.begin(lambda number: number)
+    Speculation().begin(needs, break_even_batch=500, cheap_batch=Pacing().cheap_batch)
+    assert {len(need.rows) for need in needs} == {expected}
 
 
 class Counting(TorchDispatchMode):
