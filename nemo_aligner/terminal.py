@@ -1,172 +1,213 @@
-"""What the user of a run sees of it: our notes and warnings, and a line of progress that no other line tears."""
+"""What a user sees of a command: its lines, and the progress of the task that it is busy with.
+
+A terminal shows the progress in its last line, which is redrawn and finally erased. Redirected output gets a progress
+line after `SILENCE_S` seconds without any output, and then at doubling intervals.
+"""
 
 import contextlib
 import logging
 import os
+import re
 import sys
+import textwrap
 import threading
 import time
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
+from typing import TypeVar
 
 from rich.console import Console
 from rich.live import Live
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.progress_bar import ProgressBar
 from rich.spinner import Spinner
+from rich.table import Column, Table
 from rich.text import Text
 
 from nemo_aligner.log import NOTE
+from nemo_aligner.words import duration_in_words
 
 # What a cell of a notebook starts has a terminal that erases nothing: the rests of a progress line would stay there.
 _IS_TERMINAL = False if "JPY_PARENT_PID" in os.environ else None  # None: to be found out
 # no markup, as paths may have [brackets]
 console = Console(stderr=True, highlight=False, markup=False, force_terminal=_IS_TERMINAL)
-_REFRESH_S = 0.5
-_FIRST_LINE_S, _LINE_EVERY_S = 10.0, 30.0
-_STYLES = {logging.WARNING: "yellow", logging.ERROR: "red"}
-# While rich starts or stops a live display, the line is on screen but the streams are not redirected.
-_REDIRECTION_LOCK = threading.RLock()  # reentrant, as garbage collection may end a `counting` generator in any thread
+
+INDENT = " " * 11  # the column of labels, such as "model" or "step 1/8"
+WARNING = "warning: "
+SILENCE_S, _LONGEST_SILENCE_S = 14.0, 600.0
+_REFRESH_S, _IDLE_S = 0.25, 1.0
+_STARTED = time.monotonic()
+_COMMAND = re.compile(r"\s*\S*megatron-rs ")
+_WITHIN_FIGURE = re.compile(r"(?<=\w) {1,2}(?=[-+]?\d+\.\d|±|\d+$)|(?<=±) |(?<=\d) (?=tokens?\b)")
+# Held by whoever writes. While rich starts or stops a live display, it is on screen but the streams are not redirected.
+_LOCK = threading.RLock()  # reentrant, as garbage collection may end a `counting` generator in any thread
+# A child that was forked while the progress is drawn would inherit the console's locks.
+os.register_at_fork(before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release)
+
+Item = TypeVar("Item")
+
+
+def show(message: str, on: Console = console) -> None:
+    """Print above the progress. In a file, a line stays one line; on a terminal, all but commands wrap at words."""
+    lines = [wrapped(line, on.width) if on.is_terminal else line for line in message.split("\n")]
+    with _LOCK:
+        _display.note_output()
+        on.print(Text("\n".join(lines), "yellow" if message.startswith(WARNING) else ""), soft_wrap=True)
+
+
+def wrapped(line: str, width: int) -> str:
+    """With a hanging indent. Paths stay whole, and figures with their names."""
+    if len(line) <= width or _COMMAND.match(line):
+        return line
+    indent = INDENT if line[len(INDENT) - 1 : len(INDENT)] == " " and not line.startswith(WARNING) else "  "
+    joined = _WITHIN_FIGURE.sub(lambda spaces: "\0" * len(spaces[0]), line)
+    filled = textwrap.fill(joined, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+    return filled.replace("\0", " ")
 
 
 def write_lines(stream: str, lines: str) -> None:
-    """Write whole lines to `sys.stdout` or `sys.stderr`, by name, from any thread, above a spinner or progress bar."""
-    with _REDIRECTION_LOCK:
+    """Write whole lines to `sys.stdout` or `sys.stderr`, by name, from any thread, above the progress."""
+    with _LOCK:
         getattr(sys, stream).write(lines)
-
-
-@contextlib.contextmanager
-def _showing(display: Live | Progress) -> Iterator[None]:
-    with _REDIRECTION_LOCK:
-        display.__enter__()
-    try:
-        yield
-    finally:
-        with _REDIRECTION_LOCK:
-            display.__exit__(None, None, None)
-
-
-class Heartbeat:
-    """Prints progress as plain lines, at most one every `_LINE_EVERY_S` seconds, if the output is not a terminal."""
-
-    def __init__(self) -> None:
-        self._started = time.monotonic()
-        self._due_at = self._started + min(_FIRST_LINE_S, _LINE_EVERY_S)
-
-    @property
-    def is_due(self) -> bool:
-        return time.monotonic() >= self._due_at and not console.is_terminal
-
-    def say(self, what: str, seconds_left: float | None = None) -> None:
-        if self.is_due:
-            now = time.monotonic()
-            self._due_at = now + _LINE_EVERY_S
-            what += f"; about {duration_in_words(seconds_left)} left" if seconds_left and seconds_left >= 1 else ""
-            console.print(f"{'':11}[{timedelta(seconds=round(now - self._started))}] {what}", soft_wrap=True)
-
-
-def duration_in_words(seconds: float) -> str:
-    """An estimate, such as "40 s", "12 min" or "3.5 h"."""
-    if seconds < 90:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 90 * 60 else f"{seconds / 3600:,.1f} h"
-
-
-def counting(items: Iterable, what: str, total: int | None = None) -> Iterable:
-    """The items, with their progress as a bar on a terminal, and as lines in a file."""
-    columns = (TextColumn("{task.description}", markup=False), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    heartbeat, started = Heartbeat(), time.monotonic()
-    progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
-    with _showing(progress):
-        for done, item in enumerate(progress.track(items, total, description=what)):
-            if heartbeat.is_due:
-                left = (time.monotonic() - started) * (total - done) / done if total and done else None
-                heartbeat.say(f"{what}: {done:,}" + ("" if total is None else f" of {total:,}"), left)
-            yield item
-
-
-@contextlib.contextmanager
-def waiting(what: str) -> Iterator[None]:
-    """Context manager that says what takes its time: a spinner on a terminal, and lines in a file."""
-    heartbeat, is_over = Heartbeat(), threading.Event()
-    spinner = Spinner("dots", Text(what), style="status.spinner")
-
-    def beat() -> None:
-        while not is_over.wait(1.0):
-            heartbeat.say(what)
-
-    thread = threading.Thread(target=beat, daemon=True)
-    thread.start()
-    try:
-        with _showing(Live(spinner, console=console, transient=True, refresh_per_second=12.5)):
-            yield
-    finally:
-        is_over.set()
-        thread.join()
 
 
 class _OnTerminal(logging.Handler):
     """Writes messages without when and where: those are in the log files."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        # the terminal breaks long lines, not we: in a file a message is one line, and a command can be copied
-        shown_on = Console(stderr=True) if hasattr(record, "is_of_this_rank") and console.quiet else console
-        shown_on.print(Text(self.format(record), _STYLES.get(record.levelno, "")), soft_wrap=True)
+        prefix = WARNING if record.levelno == logging.WARNING else ""
+        is_exempt = hasattr(record, "is_of_this_rank") and console.quiet
+        show(prefix + self.format(record), Console(stderr=True) if is_exempt else console)
 
 
 ON_TERMINAL = _OnTerminal(NOTE)
 
 
-class ProgressLine:
-    """The last line of a terminal while a run goes on: steps done, time left, and what is going on.
+class Progress:
+    """A task that the user waits for. Of those within `shown`, the newest is displayed.
 
-    Whatever is printed meanwhile appears above it. It has no thread, whose locks a forked process could inherit, so it
-    is drawn by its methods. If the output is redirected, it is printed as a line now and then.
+    Attributes:
+        text: what is going on.
+        done, total: units of work; the total is None if it is unknown.
+        usual_silence_s: for so long, the task is known to print nothing, and a file needs no progress line.
     """
 
-    def __init__(self, is_shown: bool, unit: str = "step"):
-        self._unit, self._heartbeat = unit, Heartbeat() if is_shown else None
-        self._progress = Progress(
-            TextColumn(unit + " {task.completed}{task.fields[of_total]}"),
-            BarColumn(bar_width=20),
-            TimeRemainingColumn(),
-            TextColumn("left   {task.description}", markup=False),
-            console=console,
-            transient=True,
-            auto_refresh=False,
-            redirect_stdout=sys.stdout is not None and sys.stdout.isatty(),
-            speed_estimate_period=float("inf"),  # a step may take hours
-            disable=not (is_shown and console.is_terminal),
-        )
-        self._task = self._progress.add_task("", total=None, of_total="")
-        self._drawn_at = 0.0
+    def __init__(self, text: str = "", total: int | None = None, done: int = 0):
+        self.text, self.total, self.usual_silence_s = text, total, 0.0
+        self.restart(done)
+
+    def restart(self, done: int) -> None:
+        """Measure the speed from here on."""
+        self.done = self._done_at_start = done
+        self._started_at = self._advanced_at = time.monotonic()
+
+    def advance(self, count: int = 1) -> None:
+        self.done += count
+        self._advanced_at = time.monotonic()
+
+    @property
+    def seconds_left(self) -> float:
+        """At the speed so far; 0 if that is unknown."""
+        if self.total is None or self.done == self._done_at_start:
+            return 0.0
+        per_unit = (self._advanced_at - self._started_at) / (self.done - self._done_at_start)
+        return max(0.0, per_unit * (self.total - self.done) - min(per_unit, time.monotonic() - self._advanced_at))
+
+    def __str__(self) -> str:
+        left = self.seconds_left
+        return self.text + (f"; about {duration_in_words(left)} left" if left >= 1 else "")
 
     @contextlib.contextmanager
-    def running(self, total: int | None, completed: int) -> Iterator[None]:
-        """Context manager in which the line is on the terminal. `total`: None if it is not known yet."""
-        self._progress.reset(self._task, completed=completed)
-        self.advance(0, total)  # from here on the time is taken
-        with _showing(self._progress):
-            console.show_cursor(True)  # a process that is killed would leave it hidden
+    def shown(self) -> Iterator[None]:
+        _display.add(self)
+        try:
             yield
+        finally:
+            _display.remove(self)
 
-    def say(self, what: str) -> None:
-        """Tell what is going on within a step."""
-        self._progress.update(self._task, description=what, refresh=True)
-        if self._heartbeat is not None:
-            (task,) = self._progress.tasks
-            self._heartbeat.say(
-                f"{self._unit} {task.completed:.0f}{task.fields['of_total']} done; {what}", task.time_remaining
-            )
 
-    def advance(self, count: int = 1, total: int | None = None) -> None:
-        """That many more steps are done, of a new `total` if one is given."""
-        if total is not None:
-            (task,) = self._progress.tasks
-            task.total, task.fields["of_total"] = total, f" of {total}"  # `update` would discard the measured speed
-        self._progress.advance(self._task, count)
+def waiting(what: str) -> contextlib._GeneratorContextManager[None]:
+    """Context manager or decorator that says what takes its time."""
+    return Progress(what).shown()
 
-    def refresh(self) -> None:
-        """To be called often: keeps the time left up to date."""
-        if time.monotonic() - self._drawn_at > _REFRESH_S:
-            self._progress.refresh()
-            self._drawn_at = time.monotonic()
+
+def counting(items: Iterable[Item], what: str, total: int | None = None) -> Iterator[Item]:
+    """The items, with their count as the progress."""
+    progress, of_total = Progress(what, total), "" if total is None else f" of {total:,}"
+    with progress.shown():
+        for item in items:
+            progress.text = f"{what}: {progress.done:,}{of_total}"
+            yield item
+            progress.advance()
+
+
+class _Display:
+    """Shows the newest task, from a thread that runs while there is one."""
+
+    def __init__(self) -> None:
+        self._tasks: list[Progress] = []
+        self._stack, self._spinner = contextlib.ExitStack(), Spinner("line", style="status.spinner")
+        self._idle_since = _STARTED
+        self.is_hidden = False
+        self.note_output()
+
+    def note_output(self) -> None:
+        self._silent_since, self._interval_s = time.monotonic(), 0.0
+        self._announced: Progress | None = None
+
+    def add(self, task: Progress) -> None:
+        with _LOCK:
+            self._tasks.append(task)
+            if len(self._tasks) == 1 and not (console.quiet or self.is_hidden):
+                self._start()
+
+    def remove(self, task: Progress) -> None:
+        with _LOCK:
+            self._tasks.remove(task)
+            if not self._tasks:
+                self._stack.close()
+                self._idle_since = time.monotonic()
+
+    def _start(self) -> None:
+        if time.monotonic() - self._idle_since > _IDLE_S:  # the user's own code has run meanwhile
+            self.note_output()
+        live, is_over = None, threading.Event()
+        if console.is_terminal:
+            shares_terminal = sys.stdout is not None and sys.stdout.isatty()
+            live = Live(console=console, transient=True, auto_refresh=False, redirect_stdout=shares_terminal)
+            self._stack.enter_context(live)
+            console.show_cursor(True)  # a process that is killed would leave it hidden
+        self._stack.callback(is_over.set)
+        threading.Thread(target=self._run, args=(live, is_over), daemon=True).start()
+
+    def _run(self, live: Live | None, is_over: threading.Event) -> None:
+        while not is_over.wait(_REFRESH_S):
+            with _LOCK:
+                if is_over.is_set():
+                    return
+                if live is None:
+                    self._announce(self._tasks[-1])
+                else:
+                    live.update(self._drawn(self._tasks[-1]), refresh=True)
+
+    def _drawn(self, task: Progress) -> Table:
+        cells: list[Spinner | ProgressBar] = [self._spinner]
+        if task.total:
+            cells.append(ProgressBar(task.total, task.done, width=10))
+        row = Table.grid(*(Column() for _ in cells), Column(ratio=1, no_wrap=True), padding=(0, 1), expand=True)
+        row.add_row(*cells, Text(str(task)))
+        return row
+
+    def _announce(self, task: Progress) -> None:
+        now = time.monotonic()
+        interval_s = max(SILENCE_S, task.usual_silence_s, self._interval_s if task is self._announced else 0.0)
+        if now - self._silent_since >= interval_s:
+            self._silent_since, self._interval_s, self._announced = now, min(2 * interval_s, _LONGEST_SILENCE_S), task
+            console.print(f"{INDENT}[{timedelta(seconds=round(now - _STARTED))}] {task}", soft_wrap=True)
+
+
+_display = _Display()
+
+
+def hide_progress() -> None:
+    """For a process whose progress another one shows."""
+    _display.is_hidden = True

@@ -76,6 +76,12 @@ def frozen_heap():
     gc.freeze()
 
 
+@pytest.fixture(autouse=True)
+def no_progress_lines(monkeypatch):
+    """They would depend on the machine's speed."""
+    monkeypatch.setattr("nemo_aligner.terminal.SILENCE_S", float("inf"))
+
+
 @pytest.fixture(scope="session", autouse=True)
 def exact_matmuls():
     """Float32 means float32: no TF32 in these tests."""

@@ -15,7 +15,7 @@ import pyte
 import pytest
 
 from nemo_aligner.log import log, warn_from_any_rank
-from nemo_aligner.terminal import ON_TERMINAL, console
+from nemo_aligner.terminal import ON_TERMINAL, console, wrapped
 
 ROOT = Path(__file__).parents[1]
 REWARD = """
@@ -71,7 +71,7 @@ def written(command: list[str], width: int = 80) -> str:
 def check(lines: list[str], num_printed: int) -> None:
     printed = [line for line in lines if line in ("scoring", "half a line and the rest")]
     assert len(printed) == num_printed
-    shown = [line for line in lines if line not in printed and not line.startswith(" ")]  # which go on with another
+    shown = [line for line in lines if line not in printed and line[:1].strip()]  # others go on with the one before
     names = [line[:10].strip() for line in shown]
     first = next(number for number, name in enumerate(names) if name.startswith("step"))
     assert names[:first] == [
@@ -79,26 +79,25 @@ def check(lines: list[str], num_printed: int) -> None:
         "model sees", "validation", "loss on",
     ]  # fmt: skip
     assert re.fullmatch(r"step 1/2   reward  \d\.\d+   selected  \d\.\d+   loss \d\.\d+", shown[first])
-    assert re.fullmatch(r"validation  \d\.\d+ ± \d\.\d+   [+-]\d\.\d+ since the start", shown[first + 2])
-    assert re.fullmatch(r"text +length \d+ -> \d+   repetition \d+% -> \d+%   drift \S+ nats/token", shown[first + 3])
+    assert re.fullmatch(r"validation reward  \d\.\d+ ± \d\.\d+", shown[first + 2])
     scores = shown.index("2 validation prompts, steps 0 and 2; means ± standard errors")
-    assert names[first + 4] == "example" and names[first:scores].count("example") == 2  # long responses wrap
+    assert names[first + 3] == "example" and names[first:scores].count("example") == 2  # long responses wrap
     assert "model      run/checkpoints/run.nemo" in shown[first:] and names[-3:] == ["report", "model", "next"]
 
 
 def test_nothing_is_drawn_anew_in_a_notebook(monkeypatch):
     """Its output keeps what a terminal would erase."""
     program = """if True:
-        from nemo_aligner.terminal import ProgressLine, console, waiting
+        import time
+        from nemo_aligner.terminal import console, counting, show, waiting
         with waiting("loading"):
-            line = ProgressLine(is_shown=True)
-        with line.running(total=2, completed=0):
-            line.say("training")
-            console.print("step 1/2")
-            line.advance()
+            for _ in counting(["one"], "training", 2):
+                time.sleep(0.6)
+                show("step 1/2")
         print(console.is_terminal)
     """
     assert on_terminal([sys.executable, "-c", program], 80) == ["step 1/2", "True"]
+    assert "training: 0 of 2" in written([sys.executable, "-c", program])
     monkeypatch.setenv("JPY_PARENT_PID", "1")
     assert written([sys.executable, "-c", program]) == "step 1/2\r\nFalse\r\n"
 
@@ -150,6 +149,15 @@ def test_a_run_in_a_file(command):
     check(lines, num_printed=2 * lines.count("scoring"))
     log = Path("run/nemo_log_globalrank-0_localrank-0.txt").read_text()
     assert "Experiments will be logged at" in log and "step 1/2   reward" in log
+    assert re.search(r"text +length \d+ -> \d+   repetition \d+% -> \d+%   drift \S+ nats/token", log)
+
+
+@pytest.mark.slow
+def test_a_dry_run_fits_on_one_screen(command):
+    lines = on_terminal([*command, "--dry-run", "--lora"], 80)
+    labels = [line[:10].strip() for line in lines if line[0] != " "]
+    assert len(lines) < 24 and {"model sees", "loss on", "reward", "needs", "LoRA", "optimizer"} < set(labels)
+    assert "length     2 steps" in lines and not Path("run").exists()
 
 
 def test_a_quiet_rank_shows_its_own_warning(monkeypatch, capsys):
@@ -158,4 +166,15 @@ def test_a_quiet_rank_shows_its_own_warning(monkeypatch, capsys):
     monkeypatch.setattr(log, "propagate", False)
     log.warning("of every rank")
     warn_from_any_rank("of this rank")
-    assert capsys.readouterr().err == "of this rank\n"
+    assert capsys.readouterr().err == "warning: of this rank\n"
+
+
+def test_lines_wrap_between_words_but_commands_do_not():
+    path = "a-folder/" * 9
+    assert wrapped(f"folder     {path} has it", 40).split("\n")[-1] == f"{'':11}has it"
+    assert path in wrapped(f"folder     {path} has it", 40)
+    assert wrapped("step 1/2   reward  0.500 ± 0.100   loss 0.250", 40).split("\n") == [
+        "step 1/2   reward  0.500 ± 0.100", f"{'':11}loss 0.250",
+    ]  # fmt: skip
+    command = f"{'':11}.venv/bin/megatron-rs convert {path} {path}"
+    assert wrapped(command, 40) == command

@@ -155,8 +155,8 @@ def count_trained_rows(batch: Mapping) -> int:
     return int(over_ranks("SUM", int(count), parallel_state.get_data_parallel_group()))
 
 
-def warn_of_empty_batches(step: int, trained_rows: Sequence[int], global_batch_size: int, has_threshold: bool) -> None:
-    """Warn if any optimizer step of the RS step `step`, counted from 0, had no row to train on."""
+def warn_of_empty_batches(step: str, trained_rows: Sequence[int], global_batch_size: int, has_threshold: bool) -> None:
+    """Warn if any optimizer step of the RS step with this name had no row to train on."""
     if all(trained_rows):
         return
     reason = f"{sum(trained_rows)} rollouts were accepted"
@@ -166,6 +166,6 @@ def warn_of_empty_batches(step: int, trained_rows: Sequence[int], global_batch_s
             "were truncated, empty, unscored, or answered an over-long prompt)"
         )
     log.warning(
-        f"RS step {step + 1}: {trained_rows.count(0)} of {len(trained_rows)} optimizer steps had nothing to train on "
+        f"{step}: {trained_rows.count(0)} of {len(trained_rows)} optimizer steps had nothing to train on "
         f"and were left out; {reason}"
     )

@@ -21,6 +21,7 @@ from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.log import log
 from nemo_aligner.rewards.trl import Step
+from nemo_aligner.words import step_name
 
 
 class Position:
@@ -127,7 +128,8 @@ class Position:
         return validates, saves or is_train_end or self.is_time_up, is_train_end  # a run always leaves its model
 
     def step_in_words(self) -> str:
-        return f"step {self.step:>{len(str(self.max_steps))}}/{self.max_steps}".ljust(10)
+        """The last step that is done, as the label of a line."""
+        return step_name(self.step, self.num_sft_steps, self.max_steps).ljust(10)
 
     def state_dict(self) -> dict[str, int]:
         return {name: getattr(self, name) for name in COUNTERS}

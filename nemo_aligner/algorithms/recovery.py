@@ -105,7 +105,7 @@ class Recovery:
                 raise  # the next start begins at an earlier step, with other weights
             where = self.unscored.save("train", position.step, state.first_rollouts)
             if is_ahead and position.rs_optimization_step > num_updates:
-                where += f"; the checkpoint of step {position.step} includes some of the next step's optimizer steps"
+                where += "; the checkpoint includes some of the unfinished step's optimizer steps"
             raise type(error)(f"{error}{where}") from error
 
 

@@ -63,6 +63,7 @@ from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.sampling.selection import Acceptance, Selection
 from nemo_aligner.sampling.settings import SelectionSettings
 from nemo_aligner.tensors import round_up
+from nemo_aligner.words import step_name
 
 # First number of the key from which the random stream of a phase is derived.
 TRAINING_STREAM, VALIDATION_STREAM, RESAMPLING_STREAM = 0, 1, 2
@@ -141,15 +142,14 @@ class RSTrainer(Position):
         self.timer = StepClock()
         self.monitor = Monitor(
             model, logger, self.timer, self.loop_settings, rs.accept, rs.selection, tuple(rs.rewards or ()),
-            rollout_dir, getattr(rm, "record_keys", ()), self._inference, self._loss,
+            rollout_dir, getattr(rm, "record_keys", ()), self._inference, self._loss, self.num_sft_steps,
         )  # fmt: skip
         is_adaptive = self.max_rollouts_per_prompt is not None
         self.recovery = Recovery(model, rm, None if is_adaptive else num_rollouts_per_prompt, rollout_dir)
-        of_phases = rm, self._sync_ranks, self.monitor.progress.say, self.timer
-        self.rollout_phase = RolloutPhase(model, *of_phases)
+        self.rollout_phase = RolloutPhase(model, rm, self._sync_ranks, self.monitor.progress.say, self.timer)
         self.given_responses = given_responses(model.cfg, train_dataloader.dataset, model.tokenizer)
         if self.given_responses is not None:
-            self.given_phase = RolloutPhase(self.given_responses, *of_phases)
+            self.given_phase = RolloutPhase(self.given_responses, rm, self._sync_ranks, lambda _: None, self.timer)
         self.has_updated: bool | None = None  # whether this start has changed the weights; None before its first step
         self._step_state = StepState()
         self._is_in_inference = self._logs_validation_later = False
@@ -187,13 +187,13 @@ class RSTrainer(Position):
                 loss = self._train_one_step(prompts)
                 self.step += 1
                 self._fit_time_budget(self.step - first_step, time.monotonic() - started_at)
-                self.monitor.show_step(self.step_in_words(), loss, self.max_steps)
+                self.monitor.show_step(self.step, self.max_steps, loss)
                 self.rollout_phase.estimate = None  # the progress line now estimates from whole steps
                 validates, saves, is_train_end = self.what_is_due()
                 if validates:
                     self._validate()
                     is_train_end = self.step >= self.max_steps  # which early stopping lowers
-                self.monitor.show_text(self.step, is_due=validates or is_train_end)
+                self.monitor.log_text(self.step, is_due=validates or is_train_end)
                 if saves or is_train_end:
                     self.save(self.monitor.report.measured(), is_train_end)
                 self.monitor.report.end_step(self.step)
@@ -276,7 +276,7 @@ class RSTrainer(Position):
             rollouts = self._sample_and_score(batches)
             if self.selection.settings.kl_penalty:
                 self._leave_inference()
-                self.monitor.progress.say("reference policy")
+                self.monitor.progress.say("computing the KL penalty")
                 with self.timer("reference"):
                     set_log_ratios(self.model, rollouts, is_trained=self.step > 0)
             count(self.num_prompts_per_step)
@@ -388,17 +388,18 @@ class RSTrainer(Position):
             ValueError: if there is no batch.
         """
         self.monitor.report.memory.end("rollouts")
+        self.monitor.progress.say("training")
         with self.timer("load_state"):
             self.model.prepare_for_training()
         trained_rows: list[int] = []
         for batch in dataloader_iter:
-            self.monitor.progress.say(f"optimizer step {self.rs_optimization_step + 1}")
             loss, metrics = self._update(batch, trained_rows)
             self._advance_save()
         if not trained_rows:
             raise ValueError("run_training got no batch: there are no rollouts to train on")
         if any(trained_rows) or not self._step_state.is_in_fit:  # otherwise `SelectionWatch` names the cause
-            warn_of_empty_batches(self.step, trained_rows, self.cfg.model_gbs, self.acceptance is not None)
+            name = step_name(self.step + 1, self.num_sft_steps)
+            warn_of_empty_batches(name, trained_rows, self.cfg.model_gbs, self.acceptance is not None)
         self.has_updated = self.has_updated or any(trained_rows)
         with self.timer("optimizer"):
             self.model.finish_training()
@@ -475,6 +476,7 @@ class RSTrainer(Position):
         """
         if self.monitor.has_unlogged_validation and self._logs_validation_later:  # an override validates again
             self._log_validation(None)
+        self.monitor.progress.begin("validation")
         loader = self.val_dataloader
         num_microbatches = min(len(loader.batch_sampler), compute_num_rollout_microbatches(loader))
         with torch.no_grad(), self._inference():
@@ -495,9 +497,7 @@ class RSTrainer(Position):
         budget, store = Budget(self.num_val_rollouts_per_prompt), self._step_store("val")
         self.model.seed_sampling(VALIDATION_STREAM)
         with self.model.sampling_by(self.model.val_sampling_params):
-            rollouts = self.rollout_phase.run(
-                batches, budget, store, self._step_for_rewards, kind="validation responses"
-            )
+            rollouts = self.rollout_phase.run(batches, budget, store, self._step_for_rewards)
             is_plain_sample = SamplingParams.of(self.model.sampling_params).is_plain
         measurement = measure_validation(rollouts, budget.limit, self.acceptance, self.model.tokenizer)
         self.monitor.add_validation(self.step, measurement, is_plain_sample)
@@ -510,6 +510,7 @@ class RSTrainer(Position):
         Its name and the choice of the best come from the counters and `extra_candidates`. What an override adds
         to `state_dict` is stored too, and a resumed run passes it to `load_state_dict`.
         """
+        self.monitor.progress.begin("saving a checkpoint")
         self.model.prepare_for_training()
         state = self.state_dict()
         self.model.rs_extra_state = encoded(state)
@@ -528,10 +529,9 @@ class RSTrainer(Position):
     def _supervised_run(self) -> Iterator[None]:
         """Context manager for all steps: it handles signals and errors, and saves before an early end."""
         self.is_time_up = False
-        num_steps = self.max_steps if self.loop_settings.max_minutes is None else None
         with (
             self.recovery.supervising(self, self.ckpt_callback),
-            self.monitor.running(num_steps, self.step),
+            self.monitor.running(),
             self.recovery.saving_on_early_end(self, self.ckpt_callback, self.save, self.model.finish_inference),
         ):
             self.run_timer.start_time()
@@ -560,7 +560,7 @@ class RSTrainer(Position):
             self._validate()
         if step >= self.max_steps and not (is_validation_pending or has_stopped):
             note(
-                f"step {step} of {self.max_steps}: nothing left to train; raise {named('trainer.rs.max_steps')} or "
+                f"{self.step_in_words()} nothing left to train; raise {named('trainer.rs.max_steps')} or "
                 f"{named('trainer.rs.max_epochs')}, or give another folder ({run_folder_setting()})"
             )
 
@@ -568,6 +568,8 @@ class RSTrainer(Position):
     def _new_step(self, prompts: PromptStream) -> Iterator[StepState]:
         """Context manager for a step of `fit`, which starts with an empty state and its own random seeds."""
         self._step_state = StepState(self._find_shortcuts(is_in_fit=True))
+        is_length_known = self.loop_settings.max_minutes is None or self.is_limited_by_time
+        self.monitor.progress.begin_step(self.step, self.max_steps if is_length_known else None)
         try:
             with self.recovery.keeping_rollouts(self, self._step_state):
                 self.recovery.termination.sync()  # so that a stop requested during training costs no new rollouts
@@ -664,7 +666,6 @@ class RSTrainer(Position):
     def _sync_ranks(self, is_done: bool = True) -> bool:
         """Whether all ranks are done sampling. Also answers SIGTERM and advances a background save. Collective."""
         self._advance_save()
-        self.monitor.progress.refresh()
         return self.recovery.termination.sync(is_done)
 
     @timed("checkpoint")

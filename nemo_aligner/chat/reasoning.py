@@ -104,6 +104,11 @@ class Message:
         return {"role": self.fields["role"], "content": content, **self.fields}
 
 
+def mentions_reasoning(text: str) -> bool:
+    """Whether a text or a template has one of the tags or keys that mark reasoning."""
+    return bool(_ANY_TAG.search(text)) or "reasoning_content" in text or "<|channel|>" in text
+
+
 def without_reasoning(text: str, prompt: str = "") -> str:
     """What a response states; empty if its reasoning is never closed.
 

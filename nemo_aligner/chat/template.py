@@ -26,7 +26,7 @@ from nemo_aligner.chat.messages import (
     tool_message,
     with_call_ids,
 )
-from nemo_aligner.chat.reasoning import MISTRAL_THINK, Message, ReasoningField
+from nemo_aligner.chat.reasoning import MISTRAL_THINK, Message, ReasoningField, mentions_reasoning
 from nemo_aligner.chat.tokens import as_plain_text, control_tokens, end_tokens
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import warn_once
@@ -443,6 +443,11 @@ class ChatTemplate:
 
 def has_chat_template(tokenizer: Any) -> bool:
     return getattr(getattr(tokenizer, "tokenizer", None), "chat_template", None) is not None
+
+
+def may_reason(tokenizer: Any, example: str) -> bool:
+    """Whether the model's chat template or an example's text has a place for reasoning. It only affects messages."""
+    return mentions_reasoning(f"{tokenizer.tokenizer.chat_template if has_chat_template(tokenizer) else ''}{example}")
 
 
 def template_of(tokenizer: Any) -> ChatTemplate:

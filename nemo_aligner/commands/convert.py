@@ -27,7 +27,7 @@ from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.claim import explaining_a_full_disk, report_displaced
 from nemo_aligner.storage.outputs import Outputs
-from nemo_aligner.terminal import console
+from nemo_aligner.terminal import show, waiting
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ def convert(job: Conversion, target: Path) -> None:
     outputs.claim(target, "target")
     if not is_export and target.is_dir():
         raise ConfigError(f"{target}: the output is a folder; give a file name ending in .nemo")
-    with explaining_a_full_disk("repeat the command"), outputs.writing(target) as staged:
+    with waiting(f"writing {target}"), explaining_a_full_disk("repeat the command"), outputs.writing(target) as staged:
         if is_export:
             _export(job, staged)
         else:
@@ -71,7 +71,7 @@ def convert(job: Conversion, target: Path) -> None:
                 hf_to_nemo.convert(str(source), str(staged), precision, tokenizer_path=tokenizer and str(tokenizer))
             except ValueError as error:
                 raise ConfigError(str(error)) from error
-    console.print(f"written    {outputs.place_of(target)}", soft_wrap=True)
+    show(f"written    {outputs.place_of(target)}")
     report_displaced(outputs)
 
 

@@ -1,15 +1,20 @@
 """`megatron-rs train --dry-run`: what a run would do. Loads no weights and writes no files."""
 
+import sys
 import tempfile
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
 import torch
+from rich.console import Console
 
 from nemo_aligner.algorithms.own_answers import given_responses
+from nemo_aligner.chat.template import may_reason
 from nemo_aligner.commands.train import check_responses
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
@@ -20,57 +25,67 @@ from nemo_aligner.data.nlp.data_files import data_in_words
 from nemo_aligner.data.nlp.datasets import RLHFDataset
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.environments.pool import EnvironmentPool
+from nemo_aligner.errors import quoted
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.pretrained import is_archive
 from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config
 from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
+from nemo_aligner.memory.model_size import num_in_adapters
 from nemo_aligner.memory.plan import check_room, plan_in_words
 from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.monitoring.example_watch import example_of, first_example
-from nemo_aligner.report.example import visible
+from nemo_aligner.report.example import Example, visible
 from nemo_aligner.resolver.config_file import as_yaml, referenced_numbers
 from nemo_aligner.resolver.resolve import resolve
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
+from nemo_aligner.run.header import method_lines, model_lines
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.sampling.selection import Acceptance
+from nemo_aligner.terminal import show, waiting
+from nemo_aligner.words import counted
 
 _LONGEST_TEXT = 2000  # characters
 
 
 @exit_on_config_error()
 def dry_run(request: TrainRequest, user_code: UserCode) -> None:
-    """Print the resolved settings as YAML for `--config`, and as comments an example and the memory estimate."""
+    """On a terminal, print a summary. Otherwise print the settings as YAML for `--config`, and the rest as comments."""
     show_only_notes()
-    model = config_and_tokenizer(request.model)
-    stored = stored_config(model)
-    if model.is_file() and not is_archive(model):  # GGUF
-        folder = user_code.enter_context(tempfile.TemporaryDirectory())
-        open_source(model).tokenizer().save_pretrained(folder)
-        model = Path(folder)
-    draft = resolve(request, stored).draft
-    config = resolve_config(draft.values, stored)
-    scoring = config.scoring
-    print(as_yaml(draft))
-    for line in [
-        "Values of the references above:",  # they stay references, so that they follow flags beside --config
-        *(f"  {key}: {number}" for key, number in referenced_numbers(draft)),
-        "",
-        *_example(request.data.trained[0], config, model, user_code.tools(scoring)),
-        *_memory(config),
-    ]:
-        print(f"# {line}".rstrip())
+    is_terminal = sys.stdout.isatty()
+    with waiting("choosing the settings"):
+        model = config_and_tokenizer(request.model)
+        stored = stored_config(model)
+        if model.is_file() and not is_archive(model):  # GGUF
+            folder = user_code.enter_context(tempfile.TemporaryDirectory())
+            open_source(model).tokenizer().save_pretrained(folder)
+            model = Path(folder)
+        draft = resolve(request, stored).draft
+        config, tokenizer = resolve_config(draft.values, stored), load_tokenizer(model)
+    if not is_terminal:
+        print(as_yaml(draft))
+    tools = user_code.tools(config.scoring)
+    example, answer = _first_example(request.data.trained[0], config, tokenizer, tools)
+    write = partial(show, on=Console()) if is_terminal else lambda line: print(f"# {line}".rstrip())
+    lines = _summary(request, config, example, answer) if is_terminal else _comments(draft, config, example, answer)
+    for line in lines:
+        write(line)
     check_user_code(config, user_code, str(model))
-    for line in user_code.reward_in_words(user_code.reward_sources(scoring), user_code.tools(scoring)):
-        print(f"# {line}")
+    reward_lines = user_code.reward_in_words(user_code.reward_sources(config.scoring), tools)
+    for line in reward_lines(may_reason(tokenizer, example.text)):
+        write(line)
     check_responses(request, Draft(config.values), model)
     check_room(config.values)
+    if is_terminal:
+        write("next       to train, leave out --dry-run; for all settings, add > run.yaml")
 
 
-def _example(path: str, config: RunConfig, model: Path, tools: EnvironmentPool | None) -> Iterator[str]:
-    tokenizer, section, settings = load_tokenizer(model), config.values.model, config.settings.model
+@waiting("reading the prompts")
+def _first_example(path: str, config: RunConfig, tokenizer: Any, tools: EnvironmentPool | None) -> tuple[Example, Any]:
+    """The example, and its reference answer if it has one that the loss does not cover."""
+    section, settings = config.values.model, config.settings.model
     data = settings.data
     dataset = build_dataset_generic(
         RLHFDataset, section, [path], data.data_impl, -1, data.seq_length, settings.seed, tokenizer, "train"
@@ -82,15 +97,44 @@ def _example(path: str, config: RunConfig, model: Path, tools: EnvironmentPool |
     if tools is not None and not example.in_loss:
         tokens = prompt_ids(text_of_record({**record, "tools": list(tools.tools)}, tokenizer), tokenizer)
         example = example_of(Rollout(Prompt(torch.tensor(tokens)), NO_TOKENS, is_end=False), tokenizer)
-    yield from (f"Read as: {line}" for line in data_in_words(section.data))
+    return example, None if example.in_loss else record.get("answer")
+
+
+def _summary(request: TrainRequest, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:
+    """Fits on one screen."""
+    model, run, loop = config.values.model, Sizing.of(config.values), config.settings.trainer.rs
+    yield from model_lines(request.model, num_parameters(model), num_in_adapters(model, run.lora), run)
+    needed = memory_of_run(model, run)
+    yield (
+        f"needs      about {needed.in_training(tokens_at_a_time(run), run.streams) / GIB:.1f} of "
+        f"{memory_there(run) / GIB:.1f} GiB of memory{' per GPU' if run.on_gpu else ''}, and "
+        f"{needed.checkpoint / GIB:.1f} GiB of disk per checkpoint"
+    )
+    limits = [counted(loop.max_steps, "step") if loop.max_steps >= 0 else counted(loop.max_epochs, "epoch")]
+    yield f"length     {', or '.join([*limits, *([f'{loop.max_minutes:g} min'] if loop.max_minutes else [])])}"
+    yield from method_lines(config.settings)
+    yield from (f"read as    {line}" for line in data_in_words(model.data))
+    yield from example.lines()
+    if not example.in_loss:
+        yield "loss on    the model's own responses, never the prompt"
+    if answer is not None:
+        yield f"answer     {quoted(str(answer), 60)}"
+
+
+def _comments(draft: Draft, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:
+    yield "Values of the references above:"  # they stay references, so that they follow flags beside --config
+    yield from (f"  {key}: {number}" for key, number in referenced_numbers(draft))
+    yield ""
+    yield from (f"Read as: {line}" for line in data_in_words(config.values.model.data))
     yield f"First prompt, as the model reads it ({example.num_in_prompt} tokens):"
     yield from _quoted("|", example.prompt)
     if example.in_loss:
         yield f"The loss covers these {example.num_in_loss} tokens:"
         yield from _quoted(">", "\n[...]\n".join(example.in_loss))
-    if "answer" in record and not example.in_loss:
-        yield f"Reference answer: {record['answer']!r:.200}"
+    if answer is not None:
+        yield f"Reference answer: {answer!r:.200}"
     yield ""
+    yield from _memory(config)
 
 
 def _quoted(mark: str, text: str) -> Iterator[str]:

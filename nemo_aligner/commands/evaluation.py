@@ -43,6 +43,7 @@ from nemo_aligner.sampling.rollout_lines import as_line
 from nemo_aligner.storage.claim import report_displaced
 from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.terminal import counting
+from nemo_aligner.words import counted
 
 _FOLDER = Path("runs/evaluation")
 _OF_READING = ("columns", "system_prompt", "chat_template_kwargs", "encoding", "delimiter")
@@ -170,7 +171,8 @@ class _KeptResponses:
         others = len(self._file) - counts.total() - num_null
         notes = f"; its {others} responses to others are left out" if others else ""
         notes += f"; skipped {num_null} rows whose response is null" if num_null else ""
-        say(f"{path}: {counts.total()} responses to {len(counts)} of the {len(self._prompts)} prompts{notes}")
+        answered = f"{len(counts)} of {counted(len(self._prompts), 'prompt')}"
+        say(f"{path}: {counted(counts.total(), 'response')} to {answered}{notes}")
         if others_are_sampled:
             _tell_other_sampling(path, {"max_length": settings.sampling.max_length, **settings.sampling.params})
 

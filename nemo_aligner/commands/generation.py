@@ -24,6 +24,7 @@ from nemo_aligner.offline.settings import DatasetSettings, OfflineSettings, is_e
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.storage.claim import report_displaced
 from nemo_aligner.storage.outputs import Outputs
+from nemo_aligner.words import counted
 
 
 @ending_in_one_line()
@@ -116,12 +117,14 @@ def select(path: str, settings: OfflineSettings, output: Path) -> None:
 
 
 def _responses_in_words(tally: Tally, settings: OfflineSettings) -> str:
-    parts = [f"{tally.num_responses:,} responses to {tally.num_prompts:,} prompts"]
+    parts = [f"{counted(tally.num_responses, 'response')} to {counted(tally.num_prompts, 'prompt')}"]
     is_scored = tally.num_unscored < tally.num_responses
     if is_scored and not settings.selection.is_adaptive:  # stopping at the first success biases the mean
         parts.append(f"mean reward {tally.mean_reward}")
     if tally.num_truncated:
         parts.append(f"{tally.num_truncated:,} truncated (see --max-length)")
+    if tally.num_broken_off:
+        parts.append(f"{tally.num_broken_off:,} in which a tool failed or timed out")
     if tally.num_malformed:
         parts.append(f"{tally.num_malformed:,} with a malformed tool call")
     if tally.num_unanswered:
@@ -141,12 +144,12 @@ def _why_no_examples(tally: Tally, selection: DatasetSettings, remedy: str) -> s
 
 
 def _report_examples(tally: Tally, selection: DatasetSettings, output: Path, remedy: str) -> None:
-    kind = "SFT examples" if selection.format == "sft" else "preference pairs"
+    kind = "SFT example" if selection.format == "sft" else "preference pair"
     if tally.num_examples == 0:
-        raise ConfigError(f"no {kind} were written: {_why_no_examples(tally, selection, remedy)}")
-    share = f"{tally.num_solved:,} of {tally.num_prompts:,} prompts"
+        raise ConfigError(f"no {kind}s were written: {_why_no_examples(tally, selection, remedy)}")
+    share = f"{tally.num_solved:,} of {counted(tally.num_prompts, 'prompt')}"
     threshold = "" if selection.min_reward is None else f", accepted with a reward of {selection.min_reward:g} or more"
     threshold += f" for {selection.threshold_on}" if selection.threshold_on else ""
-    say(f"dataset    {output}: {tally.num_examples:,} {kind}, from {share}{threshold}")
+    say(f"dataset    {output}: {counted(tally.num_examples, kind)}, from {share}{threshold}")
     if tally.num_unrewarded and selection.min_reward is None:
         say(f"warning: {tally.num_unrewarded:,} examples have a reward of 0 or less; --min-reward leaves them out")

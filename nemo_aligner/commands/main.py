@@ -2,6 +2,7 @@
 
 import contextlib
 import subprocess
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
@@ -115,13 +116,13 @@ def _check_and_train(
     from nemo_aligner.run.user_code import UserCode
     from nemo_aligner.storage.claim import explaining_a_full_disk
     from nemo_aligner.storage.run_folder import RunFolder
-    from nemo_aligner.terminal import console, waiting
+    from nemo_aligner.terminal import show, waiting
 
     with exit_on_config_error(), explaining_a_full_disk("repeat the command"), contextlib.ExitStack() as stack:
         run = run_folder(flags)
         beside = flags.config.with_suffix("") if flags.config and "run" not in flags.given else run
         if is_run(beside) and beside.resolve() != run.resolve():
-            console.print(f"warning: {flags.config} names the run {run}; to use {beside}, pass --run {beside}")
+            show(f"warning: {flags.config} names the run {run}; to use {beside}, pass --run {beside}")
         check_model_for_run(model, run)
         folder = None if flags.dry_run else stack.enter_context(RunFolder(run, output, flags.all_stop_strings))
         user_code = stack.enter_context(UserCode())
@@ -130,9 +131,10 @@ def _check_and_train(
         with waiting("checking the data and the reward"):
             check_files_and_rewards(request.draft, user_code, data.trained, data.validation, data.sft_epochs > 0)
         if folder is None:
-            from nemo_aligner.commands.dry_run import dry_run as show
+            with _starting():
+                from nemo_aligner.commands.dry_run import dry_run
 
-            return show(request, user_code)
+            return dry_run(request, user_code)
         if (config := before_long_preparation(model, request.folder)) is not None:
             with waiting("checking that the model fits"), long_lived_objects():
                 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first
@@ -141,10 +143,19 @@ def _check_and_train(
                 from nemo_aligner.resolver.resolve import check_fits
 
                 check_fits(request, config)
-        with preparing_for_run(model, request.folder), waiting("loading"), long_lived_objects():
+        with preparing_for_run(model, request.folder), _starting():
             from nemo_aligner.commands.train import train
 
         train(request, user_code, folder, subclasses)
+
+
+@contextlib.contextmanager
+def _starting() -> Iterator[None]:
+    """Context manager for a command's slow imports."""
+    from nemo_aligner.terminal import waiting
+
+    with waiting("starting"), long_lived_objects():
+        yield
 
 
 def _check_source(context: typer.Context, given: str) -> str:
@@ -190,7 +201,7 @@ def generate(
     with exit_on_config_error():
         settings = generate_settings(flags, is_file)
     _prepare_sources([model])
-    with long_lived_objects():
+    with _starting():
         from nemo_aligner.commands import generation
 
     (generation.select if is_file else generation.generate)(model, settings, output)
@@ -230,7 +241,7 @@ def evaluate(
         settings = evaluate_settings(flags, samples=not all(map(is_data_file, models)))
         threshold = passing_reward(settings.rewards, min_reward)
     _prepare_sources(models)
-    with long_lived_objects():
+    with _starting():
         from nemo_aligner.commands import evaluation
 
     evaluation.evaluate(models, settings, output, threshold)
@@ -258,7 +269,7 @@ def score(
 
     with exit_on_config_error():
         rewards, form = rewards_of(flags), form_of(flags)
-    with long_lived_objects():
+    with _starting():
         from nemo_aligner.commands.scoring import score_file
 
     score_file(rollouts_file, rewards, form, output)
@@ -304,11 +315,10 @@ def serve(
     settings += [f"reward.sees={reward_sees}"] if reward_sees else []
     from nemo_aligner.configuration.command_line import exit_on_config_error
     from nemo_aligner.configuration.yaml_flags import mapping
-    from nemo_aligner.terminal import waiting
 
     with exit_on_config_error():
         given = mapping("--kwargs", kwargs)
-    with waiting("loading"), long_lived_objects():
+    with _starting():
         from nemo_aligner.commands.serve import serve
 
     serve(reward, tokenizer, settings, given)
@@ -353,7 +363,7 @@ def convert(
     for flag in sorted(given_names(context) & {"precision", "tokenizer"}) if original else ():
         raise typer.BadParameter(f"--original keeps the original's precision and tokenizer; leave out --{flag}")
     model, of_tokenizer = _fetch(source), _fetch(tokenizer, needs_weights=False) if tokenizer else None
-    with long_lived_objects():
+    with _starting():
         from nemo_aligner.commands.convert import Conversion, convert
 
     base = _fetch(original) if original else None
@@ -368,7 +378,7 @@ def report(
 ) -> None:
     """Print the results of a run or an evaluation, and write its HTML report."""
     from nemo_aligner.configuration.command_line import exit_on_config_error
-    from nemo_aligner.report.best_step import best_in_words
+    from nemo_aligner.report.best_step import best_in_words, sft_steps_of
     from nemo_aligner.report.evaluation import print_evaluation
     from nemo_aligner.report.page import write_page
     from nemo_aligner.report.run_files import read_rollouts
@@ -377,8 +387,8 @@ def report(
     with exit_on_config_error():
         page = write_page(run)
     print_evaluation(run)
-    heldout = read_rollouts(run, "val")
-    for line in [*changes_in_words(heldout), *best_in_words(run, heldout), f"report     {page}"]:
+    heldout, num_sft = read_rollouts(run, "val"), sft_steps_of(run)
+    for line in [*changes_in_words(heldout, num_sft), *best_in_words(run, heldout, num_sft), f"report     {page}"]:
         typer.echo(line)
 
 

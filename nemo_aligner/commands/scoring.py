@@ -32,7 +32,8 @@ from nemo_aligner.rewards.arguments import OF_A_RUN
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.sampling.journal import DISCARDED, Journal
 from nemo_aligner.storage.claim import report_displaced
-from nemo_aligner.terminal import console
+from nemo_aligner.terminal import show
+from nemo_aligner.words import counted
 
 _RETRY = 1  # in the journal, the rollout number of a row that is scored again
 
@@ -63,7 +64,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             file.warn_of_copies()
             environment = SavedEnvironmentReward(file, running)
             for line in environment.in_words():
-                console.print(line, soft_wrap=True)
+                show(line)
             with owner.working(rules, running.settings):
                 journal = Journal(saved, _identity(environment, file, form))
                 migrate_scores(journal, file, running)
@@ -74,18 +75,17 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                     if output is None:
                         shutil.copymode(path, staged)
                 skipped = f"; skipped {survey.num_null} rows whose response is null" if survey.num_null else ""
-                console.print(
-                    f"{len(file) - survey.num_null} responses: {survey.means(journal, environment.columns)}{skipped}"
-                )
+                count = counted(len(file) - survey.num_null, "response")
+                show(f"{count}: {survey.means(journal, environment.columns)}{skipped}")
                 if not num_failed:
                     owner.remove()
                 elif output is None:
                     rewritten = ResponseFile(str(path), form, default_reward=1.0)
                     _carry_over(journal, Journal(saved, _identity(environment, rewritten, form)))
     if output is not None:
-        console.print(f"written    {owner.outputs.place_of(output)}", soft_wrap=True)
+        show(f"written    {owner.outputs.place_of(output)}")
     if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
-        console.print(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
+        show(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
     report_failures(num_failed, len(file), "responses", "their reward is null, and the same command retries only these")
     report_displaced(owner.outputs)
 
@@ -108,7 +108,7 @@ def _with_usable_scores(
             return earlier
         why = "saved rewards are discarded, as an earlier version graded this file's responses against themselves"
     if count := journal.num_discarded():
-        console.print(f"warning: {count:,} {why}", soft_wrap=True)
+        show(f"warning: {count:,} {why}")
     return journal
 
 
@@ -187,7 +187,7 @@ def _score_remaining(
 ) -> int:
     """Score the rows that have no saved scores or are `to_retry`. Returns how many have failed now."""
     if to_retry:
-        console.print(f"{to_retry.count(0)} of {len(file)} responses have been scored before")
+        show(f"{to_retry.count(0)} of {len(file)} responses have been scored before")
     rows = (
         (row, row.rollout(number=_RETRY if place < len(to_retry) else 0))
         for place, row in enumerate(file.rows("scoring"))

@@ -35,7 +35,7 @@ from nemo_aligner.run.training import Supervisor, run
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.storage.claim import failing, report_displaced
 from nemo_aligner.storage.run_folder import RunFolder
-from nemo_aligner.terminal import console
+from nemo_aligner.terminal import show, waiting
 
 PAUSED = 75  # the exit code of a run that has steps left: EX_TEMPFAIL of sysexits.h
 
@@ -50,7 +50,8 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     if is_first_process():
         check_same_model(request)  # before another one is converted
     archive = archive_for_run(request.model, folder.folder)
-    resolution = resolve(request, load_checkpoint_model_config(str(archive)))
+    with waiting("choosing the settings"):
+        resolution = resolve(request, load_checkpoint_model_config(str(archive)))
     draft, config, settings = resolution.draft, resolution.config_for(archive), resolution.draft.settings
     stored = StoredRun(folder.folder, resolution.state, config)
     is_legacy = settings.trainer.rs.legacy_exit_codes
@@ -61,7 +62,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         check_responses(request, draft, archive)
         stored.check(request, writes_output=lambda: not folder.is_exported(), only_warns=is_legacy)
         for name in folder.changed_inputs(inputs):
-            log.warning(f"warning: {name} has changed; the first {stored.step} steps were trained with its old content")
+            log.warning(f"{name} has changed; the steps so far were trained with its old content")
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model
     if not stored.has_work_left and is_current(folder.archive, wants_best):
         folder.accept()
@@ -77,7 +78,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
             _export(folder, settings, archive)
         elif is_first_process():
             unwritten = "" if folder.output is None else f"; {folder.output} is written when the run has finished"
-            console.print(f"paused     steps remain{unwritten}", soft_wrap=True)
+            show(f"paused     steps remain{unwritten}")
             if not is_legacy or folder.output is not None:
                 sys.exit(ConfigError.exit_code if is_legacy else PAUSED)
 
@@ -104,7 +105,7 @@ class _Start(Supervisor):
         text = self.resolution.saved_file(rules, keeps_length=not self.stored.has_work_left)
         with failing("repeat the command", self.legacy_exit_codes):
             self.folder.begin(text, self.inputs, self.stored.step)
-            console.print(f"settings   {self.folder.settings_file} (reuse it with --config)", soft_wrap=True)
+            show(f"settings   {self.folder.settings_file} (reuse it with --config)")
             yield
 
     def saved(self, step: int | None) -> None:
@@ -123,12 +124,13 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
         return
     safe = f"the trained model is in {folder.archive}"
     try:
-        with failing("the same command or `megatron-rs convert` exports it"):
+        with failing("the same command or `megatron-rs convert` exports it"), waiting("exporting the model"):
             place = folder.export(partial(_write_folder, folder.archive, settings, base, folder.all_stop_strings))
     except CommandFailed as error:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
     if place is not None:
-        console.print(f"written    {place}", soft_wrap=True)
+        kind = "" if place.suffix == ".nemo" else ", as a Hugging Face folder"
+        show(f"written    {place} (the trained model{kind})")
     report_displaced(folder.outputs)
 
 

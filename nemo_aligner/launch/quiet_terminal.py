@@ -3,7 +3,7 @@
 import logging
 
 from nemo_aligner.log import log
-from nemo_aligner.terminal import ON_TERMINAL
+from nemo_aligner.terminal import ON_TERMINAL, hide_progress
 
 
 def show_only_notes() -> None:
@@ -21,5 +21,6 @@ def show_only_notes() -> None:
         logger = logging.getLogger(name)
         logger.handlers = [handler for handler in logger.handlers if type(handler) is not logging.StreamHandler]
     if not is_global_rank_zero():
+        hide_progress()
         ON_TERMINAL.addFilter(lambda record: hasattr(record, "is_of_this_rank"))
     log.addHandler(ON_TERMINAL)

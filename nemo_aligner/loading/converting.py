@@ -7,6 +7,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.fast_imports import long_lived_objects, owning_the_process
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.new_process import python
+from nemo_aligner.terminal import WARNING, hide_progress
 
 
 def convert_apart(source: Path, archive: Path, precision: str | None) -> list[str]:
@@ -26,12 +27,13 @@ def convert_apart(source: Path, archive: Path, precision: str | None) -> list[st
     if done.returncode != 0:
         kind, _, problem = (lines or ["it was killed"])[-1].partition(": ")
         raise ConfigError(problem or kind)
-    return lines
+    return [line.removeprefix(WARNING) for line in lines]
 
 
 @owning_the_process()
 def convert_here(source: str, archive: str, precision: str) -> None:
     """Write the archive; say on stderr what is lost with it, and nothing else."""
+    hide_progress()
     with long_lived_objects():
         import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first
 

@@ -16,6 +16,7 @@ from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.report.best_step import best_checkpoint
 from nemo_aligner.storage.run_folder import kept_for
 from nemo_aligner.terminal import waiting
+from nemo_aligner.words import step_name
 
 
 def model_of_run(run: Path, quiet: bool = False) -> Path:
@@ -28,7 +29,9 @@ def model_of_run(run: Path, quiet: bool = False) -> Path:
     """
     best, say = best_checkpoint(run), log.info if quiet else note
     if best is not None:
-        say(f"model      {run}: its best checkpoint in validation, from step {read_run_state(best)['step']}")
+        state = read_run_state(best)
+        step = step_name(state["step"], (state.get("settings") or {}).get("model.rs.sft_steps") or 0)
+        say(f"model      {run}: its best checkpoint in validation, from {step}")
         return best
     archives = sorted((run / "checkpoints").glob("*.nemo"), key=lambda path: path.stat().st_mtime)
     last = newest_complete_checkpoint(run / "checkpoints", settles=False) or next(reversed(archives), None)

@@ -94,8 +94,7 @@ def memory_of_run(model: Mapping, run: Sizing) -> RunMemory:
     held, state = (_OF_APEX if optimizer.stores_remainders else _IN_BF16) if in_bf16 else _IN_FLOAT32
     of_trained, in_checkpoint, num_adapted = held + state, weight + state, 0
     if run.has_lora:  # their optimizer state is too small to be worth offloading, so it counts as held
-        lora = {"target_modules": run.lora_targets, "adapter_dim": run.lora_rank, "layer_selection": run.lora_layers}
-        held, state, num_adapted = weight, 0, num_in_adapters(own, lora)
+        held, state, num_adapted = weight, 0, num_in_adapters(own, run.lora)
     tensor_size, num_stages = (own.get(f"{kind}_model_parallel_size") or 1 for kind in ("tensor", "pipeline"))
     shards = tensor_size * num_stages
     num_replicas = run.num_ranks // shards if optimizer.is_distributed else 1

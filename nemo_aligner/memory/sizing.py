@@ -101,6 +101,11 @@ class Sizing:
         return self.peft_scheme == "lora"
 
     @property
+    def lora(self) -> dict[str, Any]:
+        """The keys of the section `lora_tuning` that decide the size of the adapters."""
+        return {"target_modules": self.lora_targets, "adapter_dim": self.lora_rank, "layer_selection": self.lora_layers}
+
+    @property
     def can_resize_packs(self) -> bool:
         return bool(self.packing) and self.loss_normalization == "global_batch"
 

@@ -7,6 +7,7 @@ import pandas as pd
 from nemo_aligner.flag_names import named
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.monitoring.rollout_metrics import EQUAL
+from nemo_aligner.words import step_name
 
 ALL_EQUAL = (
     "all responses of an RS step got the same reward, so none was better than another; if this continues, check the "
@@ -67,9 +68,9 @@ class HealthWatch:
         has_tools: whether rollouts are episodes, which have further limits.
     """
 
-    def __init__(self, has_tools: bool = False):
+    def __init__(self, has_tools: bool = False, num_sft_steps: int = 0):
         self._first: tuple[int, dict[str, float]] | None = None  # step and metrics of this start's first one
-        self._has_tools = has_tools
+        self._has_tools, self._num_sft_steps = has_tools, num_sft_steps
         self._has_collapsed = self.has_lost_to_truncation = False
 
     def look_at_truncation(self, table: pd.DataFrame) -> None:
@@ -109,6 +110,7 @@ class HealthWatch:
             if name in first and name in metrics
         ]
         log.warning(
-            f"the policy has collapsed: since step {began + 1}, train_rollouts/{', '.join(changes)}; start a new "
+            f"the policy has collapsed: since {step_name(began + 1, self._num_sft_steps)}, "
+            f"train_rollouts/{', '.join(changes)}; start a new "
             f"run with a lower {named('model.optim.lr')}, from the original model or a checkpoint before the collapse"
         )

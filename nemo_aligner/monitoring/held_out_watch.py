@@ -12,6 +12,7 @@ from nemo_aligner.log import log
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.scores import SURE
+from nemo_aligner.words import step_name
 
 _COLUMNS = ["prompt", "problem", "reward"]
 
@@ -50,16 +51,11 @@ def logged_validations(rollouts: pd.DataFrame) -> list[Validation]:
 class HeldOutWatch:
     """Follows the validations of a run over all of its starts."""
 
-    def __init__(self, stop_at_reward: float | None = None, patience: int | None = None):
-        """The arguments are settings of `LoopSettings`."""
-        self._stop_at_reward, self._patience = stop_at_reward, patience
+    def __init__(self, stop_at_reward: float | None = None, patience: int | None = None, num_sft_steps: int = 0):
+        """The first two arguments are settings of `LoopSettings`."""
+        self._stop_at_reward, self._patience, self._num_sft_steps = stop_at_reward, patience, num_sft_steps
         self._validations: list[Validation] = []
         self._has_fallen = False
-
-    @property
-    def first_reward(self) -> float | None:
-        """Mean reward of the first validation; None before it."""
-        return self._validations[0].reward if self._validations else None
 
     def restore(self, log: RolloutLog) -> None:
         """Take up the validations of earlier starts, if they are logged. Collective over all ranks."""
@@ -94,8 +90,8 @@ class HeldOutWatch:
                     f"the length limit, as {1 - best.finished:.0%} of the responses were truncated and not trained on"
                 )
             log.warning(
-                f"the model has become worse since step {best.step}: reward {change:+.3f} ± {error:.3f} for the same "
-                f"validation prompts; likely cause: {cause}"
+                f"the model has become worse since {step_name(best.step, self._num_sft_steps)}: reward {change:+.3f} "
+                f"± {error:.3f} for the same validation prompts; likely cause: {cause}"
             )
 
     def reason_to_stop(self) -> str | None:
@@ -107,7 +103,8 @@ class HeldOutWatch:
             return f"the validation reward has reached trainer.rs.stop_at_reward={self._stop_at_reward:g}"
         num_since = len(self._validations) - 1 - self._validations.index(best)
         if self._patience is not None and num_since >= self._patience:
-            return f"no validation since step {best.step} was better (trainer.rs.patience={self._patience})"
+            since = step_name(best.step, self._num_sft_steps)
+            return f"no validation since {since} was better (trainer.rs.patience={self._patience})"
         return None
 
     def _best(self) -> Validation:

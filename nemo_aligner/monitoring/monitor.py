@@ -3,6 +3,7 @@
 import contextlib
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -10,24 +11,26 @@ import torch
 
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.generation.settings import SamplingParams
-from nemo_aligner.log import note
+from nemo_aligner.log import log, note
 from nemo_aligner.monitoring.distance import StartingPoint
 from nemo_aligner.monitoring.example_watch import ExampleWatch
 from nemo_aligner.monitoring.health import HealthWatch
 from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, Validation
 from nemo_aligner.monitoring.measurement import Measurement, SampledStep
 from nemo_aligner.monitoring.rollout_log import TRAINED_ON, RolloutLog
+from nemo_aligner.monitoring.run_progress import RunProgress
 from nemo_aligner.monitoring.selection_watch import TRUNCATED, SelectionWatch
 from nemo_aligner.monitoring.step_clock import StepClock
 from nemo_aligner.monitoring.step_profile import StepProfile
 from nemo_aligner.monitoring.step_report import StepReport
-from nemo_aligner.monitoring.summaries import detectable_change, held_out, taught, trained
+from nemo_aligner.monitoring.summaries import detectable_change, held_out, imitated, taught, trained
 from nemo_aligner.monitoring.text_watch import TextWatch, remedy_for_hacking
 from nemo_aligner.report.background import BackgroundPage
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.selection import Acceptance
 from nemo_aligner.sampling.settings import AcceptSettings, SelectionSettings
-from nemo_aligner.terminal import ProgressLine
+from nemo_aligner.terminal import INDENT
+from nemo_aligner.words import step_name
 
 _STEPS_BETWEEN_TEXT_LINES = 10  # in a run without validation
 
@@ -53,6 +56,7 @@ class Monitor:
         record_keys: the dataset columns that the reward takes.
         inference: context manager in which `loss` may be called.
         loss: the forward-only loss of rollouts that all ranks have.
+        num_sft_steps: of the warm-up, which messages count apart from the other steps.
     """
 
     def __init__(
@@ -68,9 +72,10 @@ class Monitor:
         record_keys: Collection[str],
         inference: Callable[[], contextlib.AbstractContextManager],
         loss: Callable[[list[Rollout]], float],
+        num_sft_steps: int,
     ):
         self._model, self._logger, self._timer, self._loop = model, logger, timer, loop
-        self._inference, self._loss = inference, loss
+        self._inference, self._loss, self._num_sft_steps = inference, loss, num_sft_steps
         self._acceptance = Acceptance.of(accept, reward_names)
         is_first, log_dir = torch.distributed.get_rank() == 0, model.log_dir
         has_tools = getattr(model, "environments", None) is not None
@@ -80,12 +85,13 @@ class Monitor:
             folder, model.tokenizer, model.sampling_params["end_strings"], get_model_parallel_src_rank(), record_keys
         )
         self.page = BackgroundPage(log_dir if is_first and loop.report else None)
-        self.progress = ProgressLine(is_shown=is_first)
-        self.health = HealthWatch(has_tools)
-        self.selection = SelectionWatch(self._acceptance, has_tools, selection.at_random)
+        self.progress = RunProgress(num_sft_steps, is_shown=is_first)
+        self.health = HealthWatch(has_tools, num_sft_steps)
+        self.selection = SelectionWatch(self._acceptance, has_tools, selection.at_random, num_sft_steps)
         self.example = ExampleWatch(model.tokenizer, folder)
-        self.held_out = HeldOutWatch(loop.stop_at_reward, loop.patience)
-        self.text = TextWatch(folder, remedy_for_hacking(accept.at_least, bool(reward_names), selection.kl_penalty))
+        self.held_out = HeldOutWatch(loop.stop_at_reward, loop.patience, num_sft_steps)
+        remedy = remedy_for_hacking(accept.at_least, bool(reward_names), selection.kl_penalty)
+        self.text = TextWatch(folder, remedy, num_sft_steps)
         self._first_validation = StartingPoint(folder, loop.model_gbs or 0)
         self._first_step = StartingPoint(folder, loop.model_gbs or 0, "first_step.pt")
         self._has_first_step = False
@@ -94,12 +100,13 @@ class Monitor:
         self._validation_metrics: dict = {}
 
     @contextlib.contextmanager
-    def running(self, num_steps: int | None, step: int) -> Iterator[None]:
-        """Context manager for all steps of a start; `num_steps` is None if it is not known yet."""
-        with self.progress.running(num_steps, step):
+    def running(self) -> Iterator[None]:
+        """Context manager for all steps of a start."""
+        with self.progress.shown():
             try:
                 yield
             finally:
+                self.progress.begin("writing the logs and the report")
                 self.profile.close()
                 self._logger.finalize()
                 self.page.finish()
@@ -144,10 +151,10 @@ class Monitor:
             assert each.measurement is not None
             self.rollout_log.write(split, step, each.scored, trained_among(each.kept))
             self._watch(split, step, each, each.measurement)
-            own, num_prompts, in_words = each.measurement.metrics, each.num_prompts, (trained, taught)[split == "sft"]
+            own = each.measurement.metrics
         self.report.log_rollouts(split, step, metrics, own)
         if sampled:
-            self._step_in_words = lambda loss: in_words({**own, **metrics}, num_prompts, loss)
+            self._step_in_words = partial(_summary_of(sampled[-1], split), {**own, **metrics}, sampled[-1].num_prompts)
 
     def _watch(self, split: str, step: int, sampled: SampledStep, measurement: Measurement) -> None:
         table = measurement.table
@@ -159,13 +166,16 @@ class Monitor:
             self.health.look(step, measurement.metrics, table.reward)
             self.text.look(step, measurement.metrics)
 
-    def show_step(self, place: str, loss: float, num_steps: int) -> None:
+    def show_step(self, step: int, last_step: int, loss: float) -> None:
         """Print the line of the step that was logged last."""
-        note(f"{place} {self._step_in_words(loss)}")
-        self.progress.advance(total=num_steps)
+        label, time_left = step_name(step, self._num_sft_steps, last_step), self.progress.end_step(step, last_step)
+        note(f"{label:10} {self._step_in_words(loss)}{time_left}")
 
-    def show_text(self, step: int, is_due: bool) -> None:
-        """Print how the responses have changed, if that `is_due`, and regularly in a run without validation."""
+    def log_text(self, step: int, is_due: bool) -> None:
+        """Log how the responses have changed, if that `is_due`, and regularly in a run without validation.
+
+        The terminal shows it only while they look like reward hacking.
+        """
         if not (is_due or (self._loop.val_check_interval <= 0 and step % _STEPS_BETWEEN_TEXT_LINES == 0)):
             return
         drift = self.report.metrics.get("val", {}).get("distance_from_start", math.nan)
@@ -175,7 +185,7 @@ class Monitor:
             if not math.isnan(drift):
                 self._logger.log_metrics({"distance_from_start": drift}, step=step, prefix="drift/")
         if line := self.text.in_words(drift):
-            note(line)
+            (note if self.text.suspects_hacking else log.info)(line)
 
     # Validation
 
@@ -208,9 +218,9 @@ class Monitor:
             self.report.log_rollouts("val", step, metrics, {})
             return
         table, own = validation[0].table, validation[0].metrics
-        note(f"validation {held_out(own, self.held_out.first_reward, self._acceptance is not None)}")
+        note(f"validation {held_out(own, self._acceptance is not None)}")
         if step == 0 and (line := detectable_change(own, table.problem.nunique())):
-            note(f"{'':11}{line}")
+            note(INDENT + line)
         self.report.log_rollouts("val", step, metrics, own)
         self.held_out.look(Validation.of(step, table), num_passes, lr, self.health.has_lost_to_truncation)
 
@@ -222,6 +232,12 @@ class Monitor:
     def _distance(self, start: StartingPoint, rollouts: Sequence[Rollout]) -> float:
         with torch.no_grad(), self._inference():
             return start.distance(rollouts, self._loss)
+
+
+def _summary_of(step: SampledStep, split: str) -> Callable[[dict, int, float], str]:
+    if step.is_supervised:
+        return taught if split == "sft" else imitated
+    return partial(trained, num_first=step.num_comparable if step.num_comparable < step.max_samples else None)
 
 
 def _loss_in_words(loss: float) -> str:

@@ -9,6 +9,7 @@ from nemo_aligner.log import log
 from nemo_aligner.monitoring.health import truncation_remedy
 from nemo_aligner.rollout import PART_PREFIX, Rollout
 from nemo_aligner.sampling.selection import Acceptance
+from nemo_aligner.words import step_name
 
 NOTHING_TRAINED = "trained on nothing"
 TRUNCATED = "truncated"
@@ -26,8 +27,14 @@ class SelectionWatch:
         kind: the same as a short name, such as `TRUNCATED`.
     """
 
-    def __init__(self, acceptance: Acceptance | None, has_tools: bool = False, selects_at_random: bool = False):
-        self._acceptance, self._has_tools = acceptance, has_tools
+    def __init__(
+        self,
+        acceptance: Acceptance | None,
+        has_tools: bool = False,
+        selects_at_random: bool = False,
+        num_sft_steps: int = 0,
+    ):
+        self._acceptance, self._has_tools, self._num_sft_steps = acceptance, has_tools, num_sft_steps
         self._may_warn_of_wrong = acceptance is None and not selects_at_random
         self._said: set[str] = set()
         self.cause: str | None = None
@@ -41,17 +48,18 @@ class SelectionWatch:
             source: of the responses: "model", "file", or "answers" for the reference answers of an SFT warm-up.
         """
         trained = table[(table.kept == 1) & (table.fit == 1)]
+        name = step_name(step + 1, self._num_sft_steps)
         self.cause = self.kind = None
         if len(trained):
             if self._may_warn_of_wrong and source != "answers":
-                self._look_for_wrong_answers(step, table, trained)
+                self._look_for_wrong_answers(name, table, trained)
         elif len(table):
             self.kind, self.cause = self._cause(table, rollouts, source)
             if self.kind not in self._said:
                 self._said.add(self.kind)
-                log.warning(f"step {step + 1} {NOTHING_TRAINED}: {self.cause} (shown once)")
+                log.warning(f"{name} {NOTHING_TRAINED}: {self.cause} (shown once)")
 
-    def _look_for_wrong_answers(self, step: int, table: pd.DataFrame, trained: pd.DataFrame) -> None:
+    def _look_for_wrong_answers(self, step: str, table: pd.DataFrame, trained: pd.DataFrame) -> None:
         parts = [name for name in table if name.startswith(PART_PREFIX)]
         for column in parts or ["reward"]:
             count = int((trained[column] == 0).sum())
@@ -59,7 +67,7 @@ class SelectionWatch:
                 self._may_warn_of_wrong, name = False, column.removeprefix(PART_PREFIX)
                 of_which, flag = (f" for {name}", f"{name}=1") if parts else ("", "1")
                 log.warning(
-                    f"{count} of the {len(trained)} responses that step {step + 1} trained on have a reward of 0"
+                    f"{count} of the {len(trained)} responses that {step} trained on have a reward of 0"
                     f"{of_which}, as there is no threshold; if that means wrong, pass --min-reward {flag} (shown once)"
                 )
                 return

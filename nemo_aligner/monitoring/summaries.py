@@ -1,10 +1,13 @@
 """A run's steps and validations in a line each, and an example of its rollouts."""
 
 import math
+from collections.abc import Sequence
 
 from nemo_aligner.generation.completions import prompt_text
+from nemo_aligner.monitoring.rollout_metrics import EQUAL
 from nemo_aligner.report.scores import SURE, TARGET_ERROR, with_error
 from nemo_aligner.rollout import PART_PREFIX, Rollout
+from nemo_aligner.words import counted
 
 
 def example(rollout: Rollout, tokenizer) -> dict:
@@ -16,11 +19,12 @@ def example(rollout: Rollout, tokenizer) -> dict:
     }
 
 
-def trained(metrics: dict, num_prompts: int, loss: float) -> str:
-    """What a step of `num_prompts` prompts has brought."""
-    parts = [f"reward {metrics['global_rewards']:6.3f}{_parts(metrics)}"]
+def trained(metrics: dict, num_prompts: int, loss: float, num_first: int | None = None) -> str:
+    """A step of rejection sampling. With adaptive sampling, its reward covers each prompt's `num_first` samples."""
+    scope = [] if num_first is None else ["first try" if num_first == 1 else f"first {num_first} tries"]
+    parts = [_reward(f"{metrics['global_rewards']:6.3f}", metrics, scope)]
     if "skipped_prompts" in metrics:
-        parts.append(f"solved {num_prompts - metrics['skipped_prompts']} of {num_prompts} prompts")
+        parts.append(f"solved {num_prompts - metrics['skipped_prompts']} of {counted(num_prompts, 'prompt')}")
     elif (count := metrics["trained_prompts"]) == 0:
         parts.append("nothing to train on")
     else:
@@ -31,22 +35,29 @@ def trained(metrics: dict, num_prompts: int, loss: float) -> str:
     return "   ".join([*parts, *_unjudged(metrics), f"loss {loss:.3f}"])
 
 
+def imitated(metrics: dict, num_prompts: int, loss: float) -> str:
+    """A step on the responses of a file. Its rewards are shown only if they have made a difference."""
+    is_plain = metrics["selected_rewards_mean"] == metrics["global_rewards"] and not _unjudged(metrics)
+    if is_plain and metrics["trained_prompts"] == num_prompts:
+        return f"loss {loss:.3f}"
+    return trained(metrics, num_prompts, loss)
+
+
 def taught(metrics: dict, num_prompts: int, loss: float) -> str:
     """An SFT step on the reference answers of `num_prompts` prompts. The model is not sampled, so it has no score."""
-    parts = ["SFT", f"loss {loss:.3f}"]
+    parts = [f"loss {loss:.3f}"]
     if skipped := metrics.get("skipped_prompts", 0):
         parts.append(f"skipped {skipped} of {num_prompts} reference answers (rejected by the reward, or too long)")
     return "   ".join([*parts, *_unjudged(metrics)])
 
 
-def held_out(metrics: dict, first_reward: float | None, has_threshold: bool) -> str:
-    """The score of a validation, its standard error, and how far it is from that of the first one."""
+def held_out(metrics: dict, has_threshold: bool) -> str:
+    """The reward of a validation with its standard error, and the pass rates that differ from it."""
     mean = metrics["global_rewards"]
-    line = f"{' ' if mean >= 0 else ''}{with_error(mean, metrics['global_rewards_stderr'])}{_parts(metrics)}"
-    if first_reward is not None:
-        line += f"   {metrics['global_rewards'] - first_reward:+.3f} since the start"
+    reward = _reward(f"{' ' if mean >= 0 else ''}{with_error(mean, metrics['global_rewards_stderr'])}", metrics)
     rates = [name for name in metrics if has_threshold and name.startswith("pass@") and not name.endswith("stderr")]
-    return "   ".join([line, *(f"{name} {metrics[name]:.0%}" for name in rates), *_unjudged(metrics)])
+    shown = [f"{name} {metrics[name]:.0%}" for name in rates if name != "pass@1" or abs(metrics[name] - mean) > EQUAL]
+    return "   ".join([reward, *shown, *_unjudged(metrics)])
 
 
 def detectable_change(metrics: dict, num_prompts: int) -> str | None:
@@ -55,14 +66,16 @@ def detectable_change(metrics: dict, num_prompts: int) -> str | None:
     if not error > TARGET_ERROR:
         return None
     change = SURE * math.sqrt(2) * error
-    return f"{num_prompts} prompts can detect a change of about {change:.2f} or more"
+    return f"{num_prompts} prompts can detect a reward change of {change:.2f}; less may be noise"
 
 
 def _unjudged(metrics: dict) -> list[str]:
     return [f"unscored {metrics['fraction_unjudged']:.0%}"] if metrics["fraction_unjudged"] > 0 else []
 
 
-def _parts(metrics: dict) -> str:
-    """The named rewards of which a reward is the weighted sum."""
-    parts = {name.removeprefix(PART_PREFIX): mean for name, mean in metrics.items() if name.startswith(PART_PREFIX)}
-    return f" ({', '.join(f'{name} {mean:.3f}' for name, mean in parts.items())})" if parts else ""
+def _reward(value: str, metrics: dict, remarks: Sequence[str] = ()) -> str:
+    """With the named rewards of which it is the weighted sum."""
+    parts = [
+        f"{name.removeprefix(PART_PREFIX)} {mean:.3f}" for name, mean in metrics.items() if name.startswith(PART_PREFIX)
+    ]
+    return f"reward {value}" + (f" ({', '.join([*remarks, *parts])})" if remarks or parts else "")

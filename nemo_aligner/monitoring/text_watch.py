@@ -13,6 +13,7 @@ from nemo_aligner.log import log
 from nemo_aligner.report.scores import SURE
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.stored_files import read_record, write_record
+from nemo_aligner.words import step_name
 
 # The share of repeated pairs grows with the amount of text, so that is bounded. Loops show at the end of a response.
 _MOST_RESPONSES, _LAST_TOKENS = 128, 64
@@ -81,7 +82,8 @@ class TextWatch:
         suspects_hacking: the last step had a clearly higher reward than the first, and degenerate responses.
     """
 
-    def __init__(self, folder: Path | None, remedy: str | None):
+    def __init__(self, folder: Path | None, remedy: str | None, num_sft_steps: int = 0):
+        self._num_sft_steps = num_sft_steps
         self._path, self._remedy = None if folder is None else folder / "first_step.json", remedy
         self._first: StepText | None = None
         self._last: StepText | None = None
@@ -98,9 +100,9 @@ class TextWatch:
         if self.suspects_hacking and not self._has_warned:
             self._has_warned = True
             log.warning(
-                f"possible reward hacking: since step {first.step + 1}, the reward rose from {first.reward:.2f} to "
-                f"{now.reward:.2f} while {change}. Read the responses in the report; if they are worse, "
-                f"{self._remedy} (shown once)"
+                f"possible reward hacking: since {step_name(first.step + 1, self._num_sft_steps)}, the reward rose "
+                f"from {first.reward:.2f} to {now.reward:.2f} while {change}. Read the responses in the report; if "
+                f"they are worse, {self._remedy} (shown once)"
             )
 
     def in_words(self, drift: float) -> str | None:
@@ -122,7 +124,7 @@ class TextWatch:
             if (record := read_record(self._path)) and (first := StepText(**record)).step < now.step:
                 return first
         except (OSError, ValueError, TypeError) as error:
-            log.warning(f"{self._path} cannot be read, so responses are compared with step {now.step + 1}: {error}")
+            log.warning(f"{self._path} cannot be read, so responses are compared with this step: {error}")
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             write_record(self._path, asdict(now))

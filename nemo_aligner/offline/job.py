@@ -36,7 +36,7 @@ from nemo_aligner.run.user_code import Signatures
 from nemo_aligner.sampling.journal import DISCARDED
 from nemo_aligner.settings import check_needs, value_at
 from nemo_aligner.storage.outputs import Outputs
-from nemo_aligner.terminal import console, counting, waiting
+from nemo_aligner.terminal import counting, show, waiting
 
 _FLAGS = {"max_length": "--max-length", "top_p": "--top-p", "end_strings": "--end", "extra_body": "--extra-body"}
 
@@ -44,7 +44,7 @@ _FLAGS = {"max_length": "--max-length", "top_p": "--top-p", "end_strings": "--en
 def say(line: str) -> None:
     """Print a line once per job."""
     if is_first_process():
-        console.print(line, soft_wrap=True)
+        show(line)
 
 
 class Job(contextlib.ExitStack):
@@ -72,7 +72,7 @@ class Job(contextlib.ExitStack):
         with waiting("reading the prompts"):
             self.prompts = PromptSet(settings.prompts, settings.form)
         for file in self.prompts.files:
-            say(f"prompts    {len(file)}: {prompts_in_words(file.path, settings.form)}")
+            say(f"prompts    {len(file):,} {prompts_in_words(file.path, settings.form)}")
         with contextlib.ExitStack() as stack, waiting("checking the prompts and the reward"):
             self.tools = stack.enter_context(having_tools(**asdict(settings.tools)))
             given = () if self.tools is None else OF_TOOLS
@@ -91,7 +91,12 @@ class Job(contextlib.ExitStack):
                 if is_endpoint(model) and is_first_process()
             }
             self.enter_context(stack.pop_all())
-        for line in self.rewards.in_words:
+        self._has_only_local_models = bool(models) and not has_endpoint
+        if not self._has_only_local_models:  # otherwise their templates tell which lines apply
+            self._show_reward(may_reason=True)
+
+    def _show_reward(self, may_reason: bool) -> None:
+        for line in self.rewards.in_words(may_reason):
             say(line)
 
     def _resolve_threshold(self) -> None:
@@ -146,7 +151,7 @@ class Job(contextlib.ExitStack):
             self._check_models_fit()
         with end_all_ranks_on_error():
             if is_to_join:
-                with waiting("loading"):
+                with waiting("starting"):
                     self._join(self.rewards.signatures)
             yield
 
@@ -154,13 +159,16 @@ class Job(contextlib.ExitStack):
         with waiting("checking that the model fits"):
             from nemo_aligner.launch.quiet_terminal import show_only_notes
             from nemo_aligner.loading.pretrained_config import config_and_tokenizer
-            from nemo_aligner.run.template_check import check_chat_template
+            from nemo_aligner.run.template_check import check_chat_template, model_may_reason
 
             show_only_notes()
             for model in self._local_models:
                 self._layouts[model] = self._layout(model)
                 records = chain.from_iterable(file.to_render() for file in self.prompts.files)
                 check_chat_template(config_and_tokenizer(model), records, self.settings.form)
+            if self._has_only_local_models:
+                models, first = map(config_and_tokenizer, self._local_models), str(self.prompts.read(range(1))[0])
+                self._show_reward(any(model_may_reason(each, first, self.settings.form) for each in models))
 
     def _layout(self, model: str) -> tuple[int, int]:
         """Its tensor- and pipeline-parallel size, beside the rewards of this process."""

@@ -12,7 +12,7 @@ from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.scorer import RunningRewards
 from nemo_aligner.rewards.legacy_identity import identity_in_0_4
 from nemo_aligner.sampling.journal import DISCARDED, Journal
-from nemo_aligner.terminal import console
+from nemo_aligner.terminal import show
 
 
 def was_own_reference(row: Row, form: RecordForm) -> bool:
@@ -53,7 +53,7 @@ def migrate_scores(journal: Journal, file: ResponseFile, rewards: RunningRewards
     if first.strip() == call.hexdigest():
         journal.add_scores([(number, 0, fields) for number, fields in enumerate(scores)])
     elif scores:
-        console.print(f"warning: {len(scores):,} {DISCARDED}", soft_wrap=True)
+        show(f"warning: {len(scores):,} {DISCARDED}")
 
 
 def _as_in_0_4(row: Row, file: ResponseFile) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.phase import RolloutPhase
-from nemo_aligner.terminal import ProgressLine
+from nemo_aligner.terminal import Progress
 
 # Large enough that the engine is rarely draining, small enough for the host's memory.
 RESPONSES_PER_CHUNK = 4096
@@ -71,20 +71,20 @@ class Sampler:
             RewardError, StopRequested: on every rank; everything that was sampled or scored is saved.
         """
         replica, num_replicas = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
-        progress, termination = ProgressLine(torch.distributed.get_rank() == 0, "prompt"), TerminationWatch()
-        num_done = len(self._prompts) - sum(len(self._rows(chunk)) for chunk in self.pending)
+        num_prompts, termination = len(self._prompts), TerminationWatch()
+        num_done = num_prompts - sum(len(self._rows(chunk)) for chunk in self.pending)
+        progress = Progress("sampling", num_prompts if len(self._chunks) > 1 else None, num_done)
 
         def say(what: str) -> None:
-            progress.say(what + status(num_done, len(self._prompts)))
+            of_chunks = f"{progress.done:,} of {num_prompts:,} prompts done; next batch: " if progress.total else ""
+            progress.text = f"{of_chunks}{what}{status(progress.done, num_prompts)}"
 
         phase = RolloutPhase(source, self._scorer, termination.sync, say, scores_each_once=True)
-        with termination.watching(), progress.running(len(self._prompts), num_done):
+        with termination.watching(), progress.shown():
             for start in range(0, len(self.pending), num_replicas):
                 chunks = self.pending[start : start + num_replicas]
                 self._run_chunk(phase, source, chunks[replica] if replica < len(chunks) else len(self._chunks))
-                count = sum(len(self._rows(chunk)) for chunk in chunks)
-                num_done += count
-                progress.advance(count)
+                progress.advance(sum(len(self._rows(chunk)) for chunk in chunks))
         torch.distributed.barrier()
         self.pending = self._find_pending()
 

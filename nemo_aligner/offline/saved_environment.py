@@ -39,7 +39,7 @@ class SavedEnvironmentReward:
 
     def in_words(self) -> list[str]:
         """As `RunningRewards.in_words`, with this term."""
-        formula, *others = self._rewards.in_words
+        formula, *others = self._rewards.in_words(True)
         if self._weight:
             return [f"{formula} + {self._weight:g} x {COLUMN}", *others]
         left_out = f"{'':11}the column {COLUMN} is not added (--environment-weight 1 adds it)"

@@ -10,6 +10,7 @@ from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.arguments import check_records
 from nemo_aligner.rewards.build import build_scorer
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.formula import RewardLines
 from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.function_workers import default_num_workers, start_processes
 from nemo_aligner.rewards.scorer import Scorer
@@ -25,7 +26,7 @@ class RunningRewards:
         functions: the first process of each, by name.
         identity: changes when saved rewards are no longer valid.
         settings: those that were given, with what each function sees and the environment's weight decided.
-        in_words: lines that tell the user what the reward is.
+        in_words: returns the lines that tell the user what the reward is.
         signatures: for the other ranks.
         processes: all of them, including those that are not started yet.
     """
@@ -34,7 +35,7 @@ class RunningRewards:
     functions: Mapping[str, FunctionProcess]
     identity: list[object]
     settings: Rewards
-    in_words: list[str]
+    in_words: RewardLines
     signatures: Signatures
     processes: list[FunctionProcess]
 

@@ -7,16 +7,16 @@ import numpy as np
 import pandas as pd
 import yaml
 
-from nemo_aligner.report.scores import SURE, mean_and_error, problems_of, with_error
+from nemo_aligner.report.scores import PASSES, SURE, mean_and_error, problems_of, with_error
+from nemo_aligner.terminal import INDENT
+from nemo_aligner.words import step_name
 
 _STEP = re.compile(r"\bstep=(\d+)")
 
 
 def best_checkpoint(run: Path) -> Path | None:
     """The checkpoint that a run has kept as its best, by the metric that it ranks them by, which is in their names."""
-    settings = run / "hparams.yaml"
-    manager = yaml.safe_load(settings.read_text())["exp_manager"] if settings.exists() else {}
-    ranking = manager.get("checkpoint_callback_params") or {}
+    ranking = _settings_of(run).get("exp_manager", {}).get("checkpoint_callback_params") or {}
     value = re.compile(rf"{re.escape(ranking.get('monitor', 'val_global_rewards'))}=(-?\d+(?:\.\d+)?)")
     sign = -1 if ranking.get("mode") == "min" else 1
     ranked = {}
@@ -25,6 +25,16 @@ def best_checkpoint(run: Path) -> Path | None:
         if found is not None and not path.name.endswith("-last") and (path / "metadata.json").exists():
             ranked[path] = sign * float(found[1])
     return max(ranked, key=lambda path: ranked[path], default=None)
+
+
+def sft_steps_of(run: Path) -> int:
+    """The length of the run's SFT warm-up."""
+    return _settings_of(run).get("model", {}).get("rs", {}).get("sft_steps") or 0
+
+
+def _settings_of(run: Path) -> dict:
+    file = run / "hparams.yaml"
+    return yaml.safe_load(file.read_text()) if file.exists() else {}
 
 
 def difference(before: pd.DataFrame, after: pd.DataFrame) -> tuple[float, float]:
@@ -36,10 +46,10 @@ def difference(before: pd.DataFrame, after: pd.DataFrame) -> tuple[float, float]
     return mean_and_error(gained, problems_of(before, after))
 
 
-def best_in_words(run: Path, heldout: pd.DataFrame) -> list[str]:
-    """The best step of a run and how it compares with the last, as lines for the terminal; none if it has one step.
+def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> list[str]:
+    """Lines for the terminal: two if the last step of a run is not its best, and one if the start was better than both.
 
-    It is that of the checkpoint that was kept or, without one, that with the highest reward.
+    The best step is that of the checkpoint that was kept or, without one, that with the highest reward.
 
     Args:
         heldout: the rollouts of all validations, as `read_rollouts` has them.
@@ -50,24 +60,22 @@ def best_in_words(run: Path, heldout: pd.DataFrame) -> list[str]:
     rewards, last = trained.groupby("step").reward.mean(), trained.step.max()
     kept = _STEP.search(getattr(best_checkpoint(run), "name", ""))
     best = int(kept[1]) if kept and int(kept[1]) in rewards.index else rewards.idxmax()
-    start = heldout[heldout.step == 0].reward.mean()
+    start, name = heldout[heldout.step == 0].reward.mean(), step_name(best, num_sft_steps)
     if best == last:
-        return [
-            f"best       step {last}, the last" + (f", but the start had {start:.3f}" if start > rewards[best] else "")
-        ]
+        return [f"best       {name}, the last, but it is below the start"] if start > rewards[best] else []
     change, error = difference(*(trained[trained.step == step] for step in (best, last)))
     caution = "was selected on these prompts, so its score is slightly optimistic"
     if start >= rewards[best]:
-        caution = f"is no better than the start, {start:.3f}"
+        caution = "is no better than the start"
     return [
-        f"best       step {best} with {rewards[best]:.3f}; the last, {last}, has {rewards[last]:.3f}, "
-        f"{with_error(change, error, '+')} on the same prompts",
-        f"           Step {best} {caution}." + (f" Pass {run} as a model to load step {best}." if kept else ""),
+        f"best       {name} with a reward of {rewards[best]:.3f}; the last step differs by "
+        + with_error(change, error, "+"),
+        f"{INDENT}{name} {caution}" + (f"; pass {run} as a model to load it" if kept else ""),
     ]
 
 
 def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int = 0) -> list[str]:
-    """Why more steps may help, in words; nothing if the model is clearly worse than it has been.
+    """Why more steps may help, in words; nothing if the last validation is perfect, or clearly below the best.
 
     Args:
         heldout: the rollouts of all validations, as `read_rollouts` has them.
@@ -79,12 +87,14 @@ def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, 
         of_step, last = dict(list(heldout.groupby("step"))), heldout.step.max()
         best = max(of_step, key=lambda step: np.nan_to_num(of_step[step].reward.mean(), nan=-np.inf))
         change, error = difference(of_step[best], of_step[last])
-        if change < -SURE * error:
+        if change < -SURE * error or (of_step[last].reward == PASSES).all():
             return []
-        if middle := max((step for step in of_step if step <= (num_sft_steps + last) / 2), default=0):
+        middle = max((step for step in of_step if step <= (num_sft_steps + last) / 2), default=0)
+        if middle and best == last:
             change, error = difference(of_step[middle], of_step[last])
             if change > SURE * error:
-                reasons.append(f"still improving, by {with_error(change, error, '+')} since step {middle}")
+                since = step_name(middle, num_sft_steps)
+                reasons.append(f"the reward rose by {with_error(change, error)} since {since}")
     if num_seen < num_prompts:
         reasons.append(f"only {num_seen:,} of {num_prompts:,} prompts were used")
     return reasons

@@ -16,6 +16,8 @@ from nemo_aligner.report.chats import question_of
 from nemo_aligner.report.run_files import rollout_table, texts_of
 from nemo_aligner.report.scores import PASSES, comparison, count_in_words, first_and_last
 from nemo_aligner.stored_files import FORMAT_KEY, check_format
+from nemo_aligner.terminal import show
+from nemo_aligner.words import counted, shortened
 
 NOTES = "evaluation.yaml"
 THRESHOLD = "min_reward"  # its key in the notes, unless it is `PASSES`
@@ -54,7 +56,7 @@ def read_evaluation(folder: Path) -> dict[str, pd.DataFrame]:
 
 def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.DataFrame]:
     """Title and table, as `changes` has them of a run."""
-    title = f"{count_in_words('prompts', *models.values())}; means ± standard errors"
+    title = f"{count_in_words('prompt', *models.values())}; means ± standard errors"
     threshold = notes.get(THRESHOLD, PASSES)
     if threshold is None and all(each.reward.dropna().isin((0, PASSES)).all() for each in models.values()):
         threshold = PASSES
@@ -71,15 +73,18 @@ def print_evaluation(folder: Path) -> None:
     if not models:
         return
     title, cells = scores(models, read_notes(folder))
+    if {"reward", "pass@1"} <= set(cells.index) and cells.loc["reward"].equals(cells.loc["pass@1"]):
+        title, cells = f"{title}; the mean reward equals pass@1", cells.drop("pass@1")
     table = Table("", *(Column(Text(name), overflow="fold") for name in cells), box=None)
     for row in cells.itertuples():
         table.add_row(*map(Text, row))
-    console.print(title, soft_wrap=True)
+    show(f"\n{title}", console)
     console.print(table)
     first, *others = models
     for name in others:
         for line in _changed(first, models[first], name, models[name]):
-            console.print(line, soft_wrap=True)
+            show(line, console)
+    console.print()
 
 
 def first_examples(heldout: pd.DataFrame) -> Iterator[str]:
@@ -100,7 +105,7 @@ def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame)
     gains = (after.groupby("prompt").reward.mean() - before.groupby("prompt").reward.mean()).dropna().round(9)
     for word, sign in (("better", 1), ("worse", -1)):
         largest = (sign * gains)[sign * gains > 0].sort_values(ascending=False, kind="stable")
-        yield f"\n{second} is {word} than {first} on {len(largest)} of {len(gains)} prompts"
+        yield f"\n{second} is {word} than {first} on {len(largest)} of {counted(len(gains), 'prompt')}"
         for prompt in largest.index[:_NUM_EXAMPLES]:
             of_both = [of[of.prompt == prompt] for of in (before, after)]
             # the responses that show it: the worst of the one, and the best of the other
@@ -113,5 +118,4 @@ def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame)
 
 def _short(text: str) -> str:
     """In one line, with its beginning and its end."""
-    half = _WIDTH // 2
-    return repr(text if len(text) <= _WIDTH else f"{text[:half]} … {text[-half:]}")
+    return repr(shortened(text, _WIDTH // 2, _WIDTH // 2))

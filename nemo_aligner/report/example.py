@@ -5,9 +5,10 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from nemo_aligner.stored_files import read_record, write_record
+from nemo_aligner.words import counted, shortened
 
 _FILE = "example.json"
-_WIDTH = 69  # characters, so that a line with its label has 80
+_NUM_FIRST = 55  # characters
 
 
 @dataclass(frozen=True)
@@ -28,16 +29,21 @@ class Example:
         return self.pieces[0][0]
 
     @property
+    def text(self) -> str:
+        return "".join(text for text, _ in self.pieces)
+
+    @property
     def in_loss(self) -> list[str]:
         """A text for each turn that is trained on."""
         return [text for text, is_in_loss in self.pieces if is_in_loss]
 
     def lines(self, with_prompt: bool = True) -> list[str]:
-        """For the terminal: up to three for the prompt, and two for the loss."""
-        lines = _labelled("model sees", self.prompt, f"{self.num_in_prompt:,} tokens") if with_prompt else []
+        """For the terminal: one for the prompt, and one for the loss."""
+        prompt = f"model sees {_quoted(self.prompt, 2 * _NUM_FIRST)} ({counted(self.num_in_prompt, 'token')})"
+        lines = [prompt] if with_prompt else []
         if turns := self.in_loss:
-            count = f"{self.num_in_loss:,} tokens" + (f" in {len(turns)} turns" if len(turns) > 1 else "")
-            lines += _labelled("loss on", " … ".join(turns), count, num_lines=2)
+            count = counted(self.num_in_loss, "token") + (f" in {len(turns)} turns" if len(turns) > 1 else "")
+            lines.append(f"loss on    {_quoted(' … '.join(turns), _NUM_FIRST)} ({count})")
         return lines
 
     def save(self, folder: Path) -> None:
@@ -57,15 +63,6 @@ def visible(text: str, kept: str = "") -> str:
     return "".join(each if each.isprintable() or each in kept else repr(each)[1:-1] for each in text)
 
 
-def _labelled(label: str, text: str, count: str, num_lines: int = 3) -> list[str]:
-    """The text's beginning in one line and its end in the others, which is where a prompt has its question."""
-    suffix = f" ({count})"
-    text, room = f"'{visible(text[:1000] + text[1000:][-1000:])}'", num_lines * _WIDTH - len(suffix)
-    if len(text) > room:
-        text = f"{text[: _WIDTH - 2]} …{text[_WIDTH - room :]}"
-    lines = [text[start : start + _WIDTH] for start in range(0, len(text), _WIDTH)]
-    if len(lines[-1] + suffix) > _WIDTH:
-        lines.append(suffix.strip())
-    else:
-        lines[-1] += suffix
-    return [f"{label if number == 0 else '':11}{line}" for number, line in enumerate(lines)]
+def _quoted(text: str, num_last: int) -> str:
+    """The text's beginning, and more of its end, which is where a prompt has its question."""
+    return f"'{shortened(visible(text[:1000] + text[1000:][-1000:]), _NUM_FIRST, num_last)}'"

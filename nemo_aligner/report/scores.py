@@ -7,6 +7,7 @@ import numpy as np
 import pandas as pd
 
 from nemo_aligner.report.run_files import reward_names
+from nemo_aligner.words import counted, step_name
 
 PASSES = 1.0  # what a grader gives a right response
 SURE = 2  # a difference of so many standard errors is no accident
@@ -48,8 +49,8 @@ def count_in_words(noun: str, *tables: pd.DataFrame) -> str:
     """How many prompts the tables have, and how many different ones if some are repeats."""
     problems = problems_of(*tables)
     if problems.is_unique:
-        return f"{len(problems)} {noun}"
-    return f"{len(problems)} {noun} ({problems.nunique()} distinct; repeats count as one in the errors)"
+        return counted(len(problems), noun)
+    return f"{counted(len(problems), noun)} ({problems.nunique()} distinct; repeats count as one in the errors)"
 
 
 def first_and_last(heldout: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame] | None:
@@ -59,19 +60,25 @@ def first_and_last(heldout: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame] |
     return heldout[heldout.step == heldout.step.min()], heldout[heldout.step == heldout.step.max()]
 
 
-def changes(heldout: pd.DataFrame) -> tuple[str, pd.DataFrame] | None:
-    """Title and table of the scores in the first and the last validation; None if there were not two."""
+def changes(heldout: pd.DataFrame, num_sft_steps: int = 0) -> tuple[str, pd.DataFrame] | None:
+    """Title and table of the scores in the first and the last validation; None if there were not two.
+
+    With `num_sft_steps`, the title counts the steps of the warm-up apart, as the terminal does.
+    """
     if (validations := first_and_last(heldout)) is None:
         return None
     before, after = validations
-    steps = f"steps {heldout.step.min()} and {heldout.step.max()}"
-    title = f"{count_in_words('validation prompts', after)}, {steps}; means ± standard errors"
+    first, last = heldout.step.min(), heldout.step.max()
+    steps = f"steps {first} and {last}"
+    if num_sft_steps:
+        steps = f"{step_name(first, num_sft_steps) if first else 'the start'} and {step_name(last, num_sft_steps)}"
+    title = f"{count_in_words('validation prompt', after)}, {steps}; means ± standard errors"
     return title, comparison({"before": before, "after": after}, "change")
 
 
-def changes_in_words(heldout: pd.DataFrame) -> list[str]:
+def changes_in_words(heldout: pd.DataFrame, num_sft_steps: int = 0) -> list[str]:
     """`changes` as lines for the terminal."""
-    found = changes(heldout)
+    found = changes(heldout, num_sft_steps)
     return [] if found is None else [found[0], *map(str.rstrip, found[1].to_string().splitlines())]
 
 
@@ -128,6 +135,6 @@ def _others(rollouts: pd.DataFrame) -> dict[str, str]:
     unjudged, length = rollouts.reward.isna().mean(), rollouts.num_tokens.mean()
     return {
         **({"unscored": f"{unjudged:.0%}"} if unjudged else {}),
-        "finished": f"{rollouts.finished.mean():.0%}",
-        "tokens": "" if pd.isna(length) else f"{length:.1f}",
+        "truncated": f"{1 - rollouts.finished.mean():.0%}",
+        "mean tokens": "" if pd.isna(length) else f"{length:.1f}",
     }

@@ -16,7 +16,7 @@ from nemo_aligner.resolver.other_names import pointer
 from nemo_aligner.rewards.names import stored_target
 from nemo_aligner.settings import leaves, misspelt, plain, value_at
 from nemo_aligner.stored_files import FORMAT_KEY, check_format
-from nemo_aligner.terminal import console
+from nemo_aligner.terminal import show
 
 _AUTOMATIC = "automatic"
 _AUTOMATIC_COMMENT = """
@@ -68,7 +68,7 @@ def warn_of_reset_updates(content: dict, flags: Flags) -> None:
     is_reset = flags.updates is None and flags.given & {"batch_size", "keep"}
     if is_reset and all(isinstance(each, int) and each > 0 for each in sizes) and prompts * kept > size:
         updates = prompts * kept // size
-        console.print(f"warning: {flags.config} has {updates} updates per step; to keep them, pass --updates {updates}")
+        show(f"warning: {flags.config} has {updates} updates per step; to keep them, pass --updates {updates}")
 
 
 def _outdated_keys(content: dict, flags: Flags) -> Iterator[str]:

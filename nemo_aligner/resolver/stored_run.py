@@ -32,7 +32,8 @@ from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
-from nemo_aligner.terminal import console
+from nemo_aligner.terminal import show
+from nemo_aligner.words import counted
 
 _WEIGHT = "model.rs.reward.weight"
 KIND_OF_RUN = ("model.data.data_impl", "model.data.data_prefix", "model.rs.reward.target", _WEIGHT, "model.rs.rewards")
@@ -108,7 +109,7 @@ class StoredRun:
         except ConfigError as error:
             if not only_warns:
                 raise
-            log.warning(f"warning: {error}")
+            log.warning(str(error))
 
     def _check_length(self, given: Draft, writes_output: Callable[[], bool]) -> None:
         loop = self._cfg.trainer.rs
@@ -142,10 +143,11 @@ class StoredRun:
             )
 
     def tell_finished(self, archive: Path) -> None:
-        done = f"early, after {self.step} steps" if self._has_stopped_early else f"all {self.step} steps"
-        console.print(f"finished   {done}; the report is {self._folder / PAGE}", soft_wrap=True)
-        console.print(f"model      {archive}", soft_wrap=True)
-        console.print(f"next       {self._more} continues training; another --run starts over", soft_wrap=True)
+        steps = counted(self._num_rs_steps, "step")
+        show(f"finished   {'early, after' if self._has_stopped_early else 'after'} {steps}; nothing is left to train")
+        show(f"report     {self._folder / PAGE}")
+        show(f"model      {archive}")
+        show(f"next       {self._more} continues training; another --run starts over")
 
     @property
     def _more(self) -> str:

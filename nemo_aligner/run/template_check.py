@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from nemo_aligner.chat.reasoning import Message
-from nemo_aligner.chat.template import has_chat_template, template_of
+from nemo_aligner.chat.template import has_chat_template, may_reason, template_of
 from nemo_aligner.checkpoint.archive import naming
 from nemo_aligner.data.nlp.chat_shapes import ChatShapes
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -35,6 +35,11 @@ def check_chat_template(model: str | Path, records: Iterable[tuple[str, dict]], 
     if (first := next(records, None)) is not None and (tokenizer := _tokenizer_of(model, form)) is not None:
         for place, record in chain([first], records):
             _prompt(place, record, tokenizer, form)
+
+
+def model_may_reason(model: str | Path, example: str, form: RecordForm) -> bool:
+    """`may_reason` of an archive or a Hugging Face folder; True if its tokenizer cannot be read on its own."""
+    return (tokenizer := _tokenizer_of(model, form)) is None or may_reason(tokenizer, example)
 
 
 def check_targets(model: str | Path, paths: Sequence[str], data: Any) -> None:

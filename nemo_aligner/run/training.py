@@ -46,7 +46,8 @@ from nemo_aligner.models.restore import load_from_nemo
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.trial import check_references
-from nemo_aligner.run.overview import tell_beginning, tell_end
+from nemo_aligner.run.header import show_header
+from nemo_aligner.run.results import show_results
 from nemo_aligner.run.reward_errors import exit_on_reward_error
 from nemo_aligner.run.setup import (
     CustomLoggerWrapper,
@@ -63,6 +64,7 @@ from nemo_aligner.run.template_check import check_chat_template
 from nemo_aligner.run.used_prompts import used_prompts
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode, warn_of_hidden_keys
 from nemo_aligner.storage.run_lock import hold_log_dir
+from nemo_aligner.terminal import waiting
 
 
 class Supervisor:
@@ -117,9 +119,10 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
             check_user_code(config, user_code)
             rules = user_code.reward_rules(config.scoring)
         for_nemo = config.for_nemo()
-        trainer = create_trainer(for_nemo, "rs")
-        check_room(config.values)
-        join_started_processes(trainer)
+        with waiting("starting"):
+            trainer = create_trainer(for_nemo, "rs")
+            check_room(config.values)
+            join_started_processes(trainer)
         if (known_dir := config.settings.exp_manager.explicit_log_dir) is not None:
             supervisor.lock(known_dir)  # must come before an earlier start's logs are moved
         with supervisor.started(rules):
@@ -134,6 +137,7 @@ def _check_checkpoint(cfg: DictConfig) -> None:
             check_immutable(stored, tracked_settings(cfg.model, None, 0), checkpoint)
 
 
+@waiting("trying the prompts and the reward")
 def check_user_code(config: RunConfig, user_code: UserCode, model: str | None = None) -> None:
     """Try the reward functions and tools with the model's tokenizer, and check the reference answers that it will use.
 
@@ -165,6 +169,20 @@ def _join_user_code(config: RunConfig, user_code: UserCode, tokenizer: Any) -> N
 
 
 def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode, supervisor: Supervisor) -> bool:
+    rs_trainer, log_dir = _set_up(config, for_nemo, trainer, user_code, supervisor)
+    rs_trainer.fit()
+    is_complete = rs_trainer.step >= rs_trainer.max_steps
+    if is_complete and is_global_rank_zero():
+        supervisor.finished()
+        show_results(config.settings, log_dir, rs_trainer, supervisor.output)
+    return is_complete
+
+
+@waiting("loading the model")
+def _set_up(
+    config: RunConfig, for_nemo: DictConfig, trainer: Any, user_code: UserCode, supervisor: Supervisor
+) -> tuple[RSTrainer, Path]:
+    """The trainer, ready for its first or next step, and the run's folder. Shows the header."""
     settings, cfg, scoring = config.settings, config.values, config.scoring
     rs, restore_path = settings.model.rs, settings.pretrained_checkpoint.restore_from_path
     log_dir = exp_manager(trainer, for_nemo.exp_manager)
@@ -174,7 +192,8 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
 
     model_class = supervisor.model_class or MegatronGPTRSModel
     # New adapters continue the random stream of the initialization, and a seed has to give the same ones as before.
-    with nullcontext() if has_adapters(settings.model) else uninitialized_weights():
+    has_new_adapters = has_adapters(settings.model) and trainer.ckpt_path is None
+    with nullcontext() if has_new_adapters else uninitialized_weights():
         model = load_from_nemo(model_class, for_nemo.model, trainer, strict=True, restore_path=restore_path)
     init_peft(model, for_nemo.model)
     resumed_state = retrieve_custom_trainer_state_dict(trainer)
@@ -217,13 +236,8 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
     )
     if resumed_state is not None:
         rs_trainer.load_state_dict(resumed_state)
-    tell_beginning(config, reward_lines, model, rs_trainer, log_dir)
-    rs_trainer.fit()
-    is_complete = rs_trainer.step >= rs_trainer.max_steps
-    if is_complete and is_global_rank_zero():
-        supervisor.finished()
-        tell_end(settings, log_dir, rs_trainer, supervisor.output)
-    return is_complete
+    show_header(config, reward_lines, rs_trainer, log_dir)
+    return rs_trainer, log_dir
 
 
 def _with_archive(cfg: DictConfig) -> DictConfig:
@@ -238,6 +252,7 @@ def _with_archive(cfg: DictConfig) -> DictConfig:
     return OmegaConf.merge(cfg, {"pretrained_checkpoint": {"restore_from_path": str(archive)}})
 
 
+@waiting("reading the prompts")
 def build_data(cfg, model, resumed_state, log_dir, collates=False):
     """The training prompts, their dataloader, and the dataloader of the validation prompts.
 

@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from itertools import product
 
 from nemo_aligner.configuration.scoring import Scoring
@@ -12,7 +13,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.formula import reward_in_words
+from nemo_aligner.rewards.formula import RewardLines, reward_in_words
 from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.reasoning_view import UNDECIDED
 from nemo_aligner.rewards.sources import RewardSource, with_environment_reward
@@ -108,10 +109,10 @@ class UserCode(contextlib.ExitStack):
             rules[f"{KEY}.add_reward"] = any(each.target == ENVIRONMENT_REWARD for each in sources.values())
         return rules
 
-    def reward_in_words(self, sources: Mapping[str, RewardSource], tools: EnvironmentPool | None) -> list[str]:
-        """See `formula.reward_in_words`."""
+    def reward_in_words(self, sources: Mapping[str, RewardSource], tools: EnvironmentPool | None) -> RewardLines:
+        """`formula.reward_in_words`, as a function of its last argument."""
         functions = {name: self.function(each).signature for name, each in sources.items() if each.target}
-        return list(reward_in_words(sources, functions, tools is not None and tools.has_reward))
+        return partial(reward_in_words, sources, functions, tools is not None and tools.has_reward)
 
     def close_tools(self) -> None:
         """End the tools' processes; the pool's attributes stay readable."""

@@ -3,9 +3,10 @@
 import time
 
 from nemo_aligner.log import note
-from nemo_aligner.terminal import duration_in_words
+from nemo_aligner.words import duration_in_words
 
 MEASURED_S = 20.0
+_SHORTEST_S = 600.0  # a shorter run soon has steps to estimate from
 
 
 class FirstEstimate:
@@ -30,6 +31,8 @@ class FirstEstimate:
         if self._is_over or self._seconds < MEASURED_S or self._num_tokens == 0:
             return
         self._is_over, speed = True, self._num_tokens / self._seconds
+        if self._max_tokens / speed < _SHORTEST_S:
+            return
         note(
             f"estimate   {duration_in_words(self._max_tokens / speed)} of sampling at {speed:,.0f} tokens/s, if every "
             "prompt needs all its responses at full length"

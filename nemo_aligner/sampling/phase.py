@@ -78,7 +78,6 @@ class RolloutPhase:
         store: RolloutStore,
         step: int | None = None,
         prefetch: Callable[[bool], object] = lambda beside_rollouts: None,
-        kind: str = "responses",
         may_defer: bool = False,
     ) -> list[Rollout]:
         """Rollouts for each prompt, in the order of their numbers, with rewards.
@@ -88,7 +87,6 @@ class RolloutPhase:
         Args:
             batches: the prompts, in micro-batches; empty on a replica that only waits for the others.
             step: of the training run, for rewards that ask for it.
-            kind: what the responses are called in progress messages.
             may_defer: return without the rewards on which an adaptive budget does not depend; see `finish`. The first
                 phase never does, so a reward that does not work is reported before any training.
             prefetch: called with True when few rollouts are left to be generated, with False when none is.
@@ -112,7 +110,7 @@ class RolloutPhase:
                 _raise(late_failure)
                 if batches:
                     with self.timer("rollout"), explaining_out_of_memory("sampling"):
-                        self._generate(batches, queue, store, prefetch, kind)
+                        self._generate(batches, queue, store, prefetch)
             except RewardError as error:  # the other replicas go on
                 failure = error
             except OutOfMemory as error:
@@ -158,14 +156,13 @@ class RolloutPhase:
         queue: ScoringQueue,
         store: RolloutStore,
         prefetch: Callable[[bool], object],
-        kind: str,
     ) -> None:
         """Sample what the groups lack; rollouts are scored as they end."""
         needs = {prompt: group.need() for prompt, group in queue.groups.items()}
         stream = self.model.begin_rollouts(batches, needs, lambda: self.sync(False))
         steps_between_judgements = 1 if num_ranks_of_replica() == 1 else STEPS_BETWEEN_JUDGEMENTS
         has_prefetched = False
-        self.say(f"{queue.progress} {kind}")
+        self.say(queue.progress)
         for step in count(1):
             if stream.is_done:
                 return
@@ -179,7 +176,7 @@ class RolloutPhase:
             if self.estimate is not None:
                 self.estimate.observe(stream.tokens_per_step, is_first_step=step == 1)
             if stream.is_waiting or step % stream.steps_between_syncs == 0:
-                self.say(f"{queue.progress} {kind}")
+                self.say(queue.progress)
                 self.sync(False)
             if stream.awaits_rewards:
                 queue.score_partial_batches()
@@ -197,6 +194,7 @@ class RolloutPhase:
         self, queue: ScoringQueue, are_open: Callable[[], bool], failure: Exception | None = None
     ) -> None:
         """Until all replicas have theirs, or have failed to get them."""
+        self.say("scoring")
         while True:
             is_open = are_open() and (failure is None or isinstance(failure, SamplingStopped))
             with self.timer("score" if is_open else "rollout"):

@@ -11,6 +11,7 @@ from nemo_aligner.generation.need import Judgement
 from nemo_aligner.rewards.scorer import Scorer, ScoresFuture, assign, submit
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.budget import Budget, PromptGroup
+from nemo_aligner.words import counted
 
 # How long an idle replica waits for rewards before it synchronizes with the others: process groups give up on a rank
 # that stays away from a collective for some minutes, and Ctrl-C should be answered soon.
@@ -101,11 +102,11 @@ class ScoringQueue:
 
     @property
     def progress(self) -> str:
-        """For the progress line, which continues with "responses"."""
+        """For the progress line."""
         if not self._budget.is_adaptive:
-            return f"{self._num_ended} of {sum(self._batch_sizes)}"
+            return f"sampled {self._num_ended:,} of {counted(sum(self._batch_sizes), 'response')}"
         num_solved = sum(group.is_solved for group in self.groups.values())
-        return f"{num_solved} of {len(self.groups)} prompts solved, {self._num_ended}"
+        return f"solved {num_solved:,} of {counted(len(self.groups), 'prompt')}, sampled {self._num_ended:,}"
 
     @property
     def is_open(self) -> bool:

@@ -13,7 +13,7 @@ from nemo_aligner.errors import CommandFailed, ConfigError, OutputDisplaced
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.storage.run_lock import LOCK, lock_folder, name_holder
-from nemo_aligner.terminal import console
+from nemo_aligner.terminal import show
 
 
 @contextlib.contextmanager
@@ -85,7 +85,7 @@ class Claim:
         """As `Outputs.claim`, with a warning if the output will go beside its place."""
         if is_first_process() and not self.outputs.claim(path, is_resumed=is_resumed):
             warning = f"warning: something else has taken the place of {path}; the result will be written beside it"
-            console.print(warning, soft_wrap=True)
+            show(warning)
 
     def accept(self) -> None:
         """All checks have passed: from here on, the command may change files."""

@@ -157,7 +157,7 @@ def test_without_a_token_to_train_on_the_weights_stay_as_they_are(warnings):
     assert trainer.model.events == ["prepare_for_training", "finish_training"]  # no pass
     assert weight.item() == 3.0 and trainer.optimizer.state_dict()["state"] == {}
     assert warnings == [
-        "RS step 1: 1 of 1 optimizer steps had nothing to train on and were left out; 0 of 2 kept rollouts were "
+        "step 1: 1 of 1 optimizer steps had nothing to train on and were left out; 0 of 2 kept rollouts were "
         "trainable (the others were truncated, empty, unscored, or answered an over-long prompt)"
     ]
     trainer.run_training(iter([something]))
@@ -365,7 +365,7 @@ def test_a_run_with_nothing_left_to_do_says_so(messages, limits, last):
     first_messages = list(messages)
     trainer.fit()
     nothing_left = (
-        f"step {last} of {last}: nothing left to train; raise trainer.rs.max_steps or trainer.rs.max_epochs, or give "
+        f"step {last}/{last}   nothing left to train; raise trainer.rs.max_steps or trainer.rs.max_epochs, or give "
         "another folder (--run, or exp_manager.explicit_log_dir)"
     )
     assert messages[len(first_messages) :] == [nothing_left]

@@ -64,7 +64,7 @@ def test_the_flag_reaches_an_endpoint_a_dataset_and_a_reward(invoke, server):  #
     assert read("given.jsonl") == [{**questions(1)[0], "reward": 1.0}]
     (rollouts,) = Path().glob("sft*rollouts*")
     compared = invoke("evaluate", rollouts, "--prompts", "chats.jsonl", *REWARD)
-    assert "2 responses to 2 of the 2 prompts" in compared.output
+    assert "2 responses to 2 of 2 prompts" in compared.output
 
 
 def test_a_variable_that_the_template_does_not_use_gets_a_warning(invoke, model, log_lines):  # noqa: F811

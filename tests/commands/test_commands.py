@@ -140,7 +140,7 @@ def test_a_run_continues_none_of_another_kind_and_overwrites_nothing(run, tiny_n
         )
         assert result.exit_code == 2 and problem in result.output
     said = run("train", tiny_nemo, "--rollouts", "a.jsonl", "--run", "run", "--output", "trained.nemo")
-    assert "finished   all 1 steps" in said and "next       --epochs 2 continues training" in said
+    assert "finished   after 1 step;" in said and "next       --epochs 2 continues training" in said
     assert Path("trained.nemo").read_bytes() == Path("run/checkpoints/run.nemo").read_bytes()
 
 
@@ -203,7 +203,7 @@ def test_responses_to_the_same_question_behind_another_system_prompt_are_no_answ
     Path("kept.jsonl").write_text(json.dumps({"record": record, "response": "two"}) + "\n")
     Path("one.jsonl").write_text('{"question": "one"}\n')
     arguments = ["evaluate", "kept.jsonl", "--prompts", "one.jsonl", "--reward", "rewards.py:length"]
-    assert "1 responses to 1 of the 1 prompts" in run(*arguments, "--system-prompt", "Be brief.")
+    assert "1 response to 1 of 1 prompt" in run(*arguments, "--system-prompt", "Be brief.")
     assert "system_prompt: Be brief." in Path("runs/evaluation/evaluation.yaml").read_text()
     result = CliRunner().invoke(app, [*arguments, "--system-prompt", "Be kind."])
     assert result.exit_code == 2 and "kept.jsonl has no response to any of the prompts" in result.output
@@ -374,5 +374,5 @@ def test_the_report_of_a_run(run):
     lines = run("report", "run").splitlines()
     assert lines[0] == "2 validation prompts, steps 0 and 4; means ± standard errors"
     assert lines[2].split() == ["reward", *["0.250", "±", "0.250", "0.875", "±", "0.125", "+0.625", "±", "0.375"]]
-    assert lines[4].split() == ["tokens", "2.0", "6.0"] and lines[5].split() == ["report", "run/report.html"]
+    assert lines[4].split() == ["mean", "tokens", "2.0", "6.0"] and lines[5].split() == ["report", "run/report.html"]
     assert '"note": "trained on"' in Path("run/report.html").read_text()

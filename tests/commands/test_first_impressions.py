@@ -9,7 +9,7 @@ from pytorch_lightning import Trainer
 from typer.testing import CliRunner
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401
-from nemo_aligner import compat, terminal
+from nemo_aligner import compat
 from nemo_aligner.commands.main import app
 from nemo_aligner.sampling import first_estimate
 
@@ -39,13 +39,3 @@ def test_a_slow_first_step_gets_one_estimate(monkeypatch):
     for is_first_step in (True, True, False, False, False):
         estimate.observe(500, is_first_step)
     assert len(notes) == 1 and notes[0].startswith("estimate   2.0 h of sampling at 50 tokens/s")
-
-
-def test_redirected_progress_says_how_long_is_left(monkeypatch, capsys):
-    monkeypatch.setattr(terminal, "_LINE_EVERY_S", 0)
-    line, clock = terminal.ProgressLine(is_shown=True), iter([0, 0, 60, 60, 60])
-    line._progress.get_time = lambda: next(clock)
-    with line.running(total=5, completed=0):
-        line.advance()
-        line.say("7 of 9 responses")
-    assert "step 1 of 5 done; 7 of 9 responses; about 4 min left" in capsys.readouterr().err

@@ -29,7 +29,7 @@ def test_a_run_that_has_stopped_early_refuses_changed_settings_at_once(invoke, t
     before = files()
     result = invoke(*command, "trainer.rs.stop_at_reward=-1", "--lr", 0.5, "--output", "trained")
     assert result.exit_code == 2 and "--lr 0.5 (was" in result.output and files() == before
-    assert "finished   early, after 1 steps" in invoke(*command, "trainer.rs.stop_at_reward=-1").output
+    assert "finished   early, after 1 step;" in invoke(*command, "trainer.rs.stop_at_reward=-1").output
 
 
 @pytest.mark.slow
@@ -106,7 +106,7 @@ def test_validation_takes_a_tenth_of_the_sampling_up_to_an_error_of_one_point(tm
 
 def test_a_noisy_validation_says_what_it_can_detect():
     assert detectable_change({"global_rewards_stderr": 0.017}, 128).startswith(
-        "128 prompts can detect a change of about 0.05"
+        "128 prompts can detect a reward change of 0.05"
     )
     assert not any(detectable_change({"global_rewards_stderr": error}, 128) for error in (0.01, float("nan")))
 
@@ -120,7 +120,9 @@ def validations(solved: dict[int, int]) -> pd.DataFrame:
 @pytest.mark.parametrize(
     ("solved", "num_seen", "expected"),
     [
-        ({0: 5, 10: 10, 20: 20}, 9000, ["still improving, by +0.100 ± 0.030 since step 10"]),
+        ({0: 5, 10: 10, 20: 20}, 9000, ["the reward rose by 0.100 ± 0.030 since step 10"]),
+        ({0: 5, 10: 10, 15: 41, 20: 40}, 9000, []),  # it has stopped rising
+        ({0: 5, 10: 50, 20: 100}, 1260, []),  # nothing is left to gain
         ({0: 5, 10: 20, 20: 21}, 9000, []),
         ({0: 5, 10: 20}, 9000, []),  # all of the gain may be from the first step
         ({0: 5, 10: 20, 20: 21}, 1260, ["only 1,260 of 7,345 prompts were used"]),
@@ -133,7 +135,7 @@ def test_reasons_to_continue(solved, num_seen, expected):
 
 
 def test_gains_of_the_sft_warm_up_are_no_reason_to_continue():
-    heldout = validations({0: 0, 10: 0, 25: 40, 27: 40})
+    heldout = validations({0: 0, 10: 0, 25: 40, 27: 41})
     assert reasons_to_continue(heldout, 1, 1) and not reasons_to_continue(heldout, 1, 1, num_sft_steps=25)
 
 

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from nemo_aligner import terminal
 from nemo_aligner.configuration.config_checks import check_rs_config
 from nemo_aligner.configuration.run_settings import with_implicit_settings
 from nemo_aligner.configuration.scoring import Scoring
@@ -206,16 +205,6 @@ def test_the_first_task_of_another_node_is_not_first(monkeypatch):
     assert not is_first_process() and started_layout() == (2, 4)
     monkeypatch.setenv("SLURM_PROCID", "0")
     assert is_first_process()
-
-
-def test_redirected_output_gets_progress_lines(monkeypatch, capsys):
-    monkeypatch.setattr(terminal, "_LINE_EVERY_S", 0)
-    line = terminal.ProgressLine(is_shown=True)
-    with line.running(total=5, completed=2):
-        line.say("7 of 9 responses")
-    list(terminal.counting("ab", "scoring", 2))
-    shown = [text.partition("] ")[2] for text in capsys.readouterr().err.splitlines()]
-    assert shown == ["step 2 of 5 done; 7 of 9 responses", "scoring: 0 of 2", "scoring: 1 of 2"]
 
 
 def test_a_kl_penalty_replaces_adaptive_sampling_and_is_in_the_memory_estimate(dry_run, tiny_hf):

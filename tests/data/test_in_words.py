@@ -11,4 +11,4 @@ def test_a_system_message_is_mentioned(tmp_path):
 
 def test_the_first_prompt_keeps_its_whitespace(tmp_path):
     (path := tmp_path / "prompts.jsonl").write_text(r'{"text": " Q:  1\nA:"}')
-    assert r"such as ' Q:  1\nA:';" in prompts_in_words(str(path), RecordForm())
+    assert r"such as ' Q:  1\nA:'" in prompts_in_words(str(path), RecordForm())

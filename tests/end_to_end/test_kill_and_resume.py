@@ -226,7 +226,7 @@ def test_the_time_limit_saves_first(workplace, zygote, undisturbed):
 def test_without_a_step_to_train_a_run_only_validates(workplace, zygote):
     run(zygote, workplace, "no_steps", "trainer.rs.max_steps=0", "trainer.rs.val_at_start=True")
     assert {line["step"] for line in rollouts(workplace / "no_steps", "val")} == {0}
-    assert "step 0 of 0: nothing left to train" in (workplace / "no_steps.log").read_text()
+    assert "step 0/0   nothing left to train" in (workplace / "no_steps.log").read_text()
 
 
 @pytest.mark.slow

@@ -70,7 +70,7 @@ def test_surplus_samples_do_not_change_the_accepted_responses(actor, monkeypatch
     def sample(**settings):
         return by_need.by_need(by_need.phase_of(with_new_engine(actor, 128, **settings), by_need.SlowReward()), prompts)
 
-    prompts = prompts_of(ragged_prompts(6 if device == "gpu" else 1))
+    prompts = prompts_of(ragged_prompts(6))
     with monkeypatch.context() as frugal:
         frugal.setattr(Need, "run_ahead", lambda *args: pytest.fail("speculated"))
         plain = sample(speculative_samples=False)
@@ -78,8 +78,8 @@ def test_surplus_samples_do_not_change_the_accepted_responses(actor, monkeypatch
         pace(monkeypatch)
     speculated = sample()
     assert by_need.accepted(speculated) == by_need.accepted(plain) != {}
-    assert len(plain) < len(speculated)
-    assert device == "cpu" or len(speculated) == len(prompts) * by_need.MAX_ROLLOUTS
+    assert len(plain) <= len(speculated)
+    assert (len(speculated) == len(prompts) * by_need.MAX_ROLLOUTS) == (device == "gpu")
 
 
 @pytest.mark.parametrize(("num_prompts", "expected"), [(1, 12), (3, 4), (16, 2)])

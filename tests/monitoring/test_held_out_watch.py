@@ -34,14 +34,15 @@ def test_the_best_step_is_told_with_its_difference_to_the_last(tmp_path):
     measured = {0: (1.0, 1.0, 1.0), 4: (1.0, 0.0, 0.5), 8: (0.5, 0.0, 0.4)}
     heldout = pd.concat(rollouts(*rewards).assign(step=step) for step, rewards in measured.items())
     first, second = best_in_words(tmp_path, heldout)
-    assert first == "best       step 4 with 0.500; the last, 8, has 0.300, -0.200 ± 0.153 on the same prompts"
-    assert "Step 4 is no better than the start, 1.000" in second
-    assert "Step 4 was selected" in best_in_words(tmp_path, heldout[heldout.step > 0])[1]
+    assert first == "best       step 4 with a reward of 0.500; the last step differs by -0.200 ± 0.153"
+    assert "step 4 is no better than the start" in second
+    assert best_in_words(tmp_path, heldout, num_sft_steps=4)[0].startswith("best       SFT step 4 with")
+    assert "step 4 was selected" in best_in_words(tmp_path, heldout[heldout.step > 0])[1]
     for data in (pd.DataFrame(), heldout[heldout.step < 8]):
         assert best_in_words(tmp_path, data) == []
     (tmp_path / "checkpoints/gpt-step=8-val_global_rewards=0.300").mkdir(parents=True)
     (tmp_path / "checkpoints/gpt-step=8-val_global_rewards=0.300/metadata.json").touch()
-    assert best_in_words(tmp_path, heldout) == ["best       step 8, the last, but the start had 1.000"]  # it was kept
+    assert best_in_words(tmp_path, heldout) == ["best       step 8, the last, but it is below the start"]  # it was kept
 
 
 def test_the_best_checkpoint_is_that_of_the_metric_that_the_run_ranks_by(tmp_path):

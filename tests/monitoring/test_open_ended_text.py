@@ -118,7 +118,7 @@ def test_a_damaged_record_of_the_first_step_is_replaced_with_a_warning(tmp_path,
     (tmp_path / "first_step.json").write_text('{"step": 0, "rew')
     TextWatch(tmp_path, "stop").look(5, step(1))
     TextWatch(tmp_path, "stop").look(6, step(1))
-    assert len(log_lines) == 1 and "first_step.json cannot be read" in log_lines[0] and "step 6" in log_lines[0]
+    assert len(log_lines) == 1 and "first_step.json cannot be read" in log_lines[0] and "with this step" in log_lines[0]
 
 
 def test_a_run_without_validation_measures_drift_on_responses_that_it_did_not_train_on(tmp_path):

@@ -199,7 +199,7 @@ def test_rollouts_that_are_not_of_the_trained_policy_are_said(log_lines):
 @pytest.mark.filterwarnings("error")  # of what NumPy 2 refuses
 def test_a_validation_is_told_from_numbers_of_numpy():
     metrics = {"global_rewards": np.float64(0.5), "global_rewards_stderr": np.float64(0.1), "fraction_unjudged": 0}
-    assert held_out(metrics, None, has_threshold=True) == " 0.500 ± 0.100"
+    assert held_out(metrics, has_threshold=True) == "reward  0.500 ± 0.100"
 
 
 def test_the_distance_from_the_start_is_that_of_the_first_validations_responses(tmp_path):

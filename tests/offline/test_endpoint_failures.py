@@ -159,7 +159,8 @@ def test_a_malformed_call_is_kept_and_not_called_truncated(cli, server):
 def test_progress_projects_the_total(cli, server, monkeypatch):
     prompts(100)
     lines = []
-    monkeypatch.setattr("nemo_aligner.terminal.ProgressLine.say", lambda _, line: lines.append(line))
+    text = property(lambda _: lines[-1], lambda _, line: lines.append(line))
+    monkeypatch.setattr("nemo_aligner.terminal.Progress.text", text, raising=False)
     cli("generate", server.url, JOB, "--concurrency 1")
     totals = {found[1] for line in lines if (found := re.search(r"\d of about ([\d,]+) tokens", line))}
     assert "1,300" in totals

@@ -21,11 +21,11 @@ def test_only_the_models_own_turns_are_in_the_loss(tiny_hf):
 
 
 @pytest.mark.parametrize("length", [0, 40, 120, 170, 100_000])
-def test_a_few_lines_have_both_ends(length, tmp_path):
+def test_a_line_has_both_ends(length, tmp_path):
     example = Example([(f"<s>\b{'x' * length}\n<go>", False), ("y" * length + "</s>", True)], 12_345, 7)
     lines = example.lines()
     text = "".join(line[11:] for line in lines)
-    assert len(lines) <= 5 and max(map(len, lines)) <= 80
+    assert len(lines) == 2 and max(map(len, lines)) <= 200
     assert text.startswith("'<s>\\x08") and "\\n<go>'" in text and "</s>'" in text
     example.save(tmp_path)
     assert Example.read(tmp_path) == example

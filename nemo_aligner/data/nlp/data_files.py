@@ -35,10 +35,10 @@ def data_in_words(data: DictConfig) -> list[str]:
     """What was understood of the first files to train on, a line for each; none for indexed data."""
     files = data.data_prefix["train"] if isinstance(data.data_prefix, Mapping) else data.data_prefix
     paths = [path for _, path in _weights_and_paths(files)]
-    in_words = responses_in_words if data.data_impl == "rollouts" else prompts_in_words
+    noun, in_words = ("", responses_in_words) if data.data_impl == "rollouts" else ("prompts ", prompts_in_words)
     shown = [] if data.data_impl == "mmap" else paths[:_MOST_SHOWN]
     # The run shows an example of its first file by itself.
-    lines = [in_words(path, RecordForm.of(data), with_example=number > 0) for number, path in enumerate(shown)]
+    lines = [noun + in_words(path, RecordForm.of(data), with_example=number > 0) for number, path in enumerate(shown)]
     return lines if len(paths) == 1 else [f"{path}: {line}" for path, line in zip(shown, lines, strict=True)]
 
 

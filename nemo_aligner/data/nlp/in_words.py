@@ -22,7 +22,9 @@ def prompts_in_words(path: str, form: RecordForm, with_example: bool = True) -> 
     (source, _), *others = sources.most_common()
     record, reading = next(pair for pair in readings if _source(pair[1], form) == source)
     example = f", such as {_prompt(record)}" if with_example else ""
-    words = f"{source}{example}; rewards get {_columns(record, reading) or 'no other column'}"
+    words = f"from {'the template' if '{' in source else 'the column'} {source}{example}"
+    if columns := _columns(record, reading):
+        words += f"; columns for the reward: {columns}"
     for other, count in others:
         words += f"; {count} of {len(readings)} prompts are from {other}"
     return words + _doubt(record)
@@ -88,7 +90,7 @@ def _columns(record: dict, reading: Reading) -> str:
     if "answer" not in record:
         return ", ".join(names)
     origin = f", from {reading.answer_column}" if reading.answer_column not in ("", "answer") else ""
-    return ", ".join([f"answer ({quoted(str(record['answer']), 40)}{origin})", *names])
+    return ", ".join([f"answer (such as {quoted(str(record['answer']), 40)}{origin})", *names])
 
 
 def _doubt(record: dict) -> str:

@@ -1,0 +1,141 @@
+"""The lines with which a run says, before its first step, what it will do. A dry run shows most of them, too."""
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import torch
+from megatron.core import parallel_state
+
+from nemo_aligner.algorithms.progress import count_validated
+from nemo_aligner.algorithms.rs import RSTrainer
+from nemo_aligner.chat.template import may_reason
+from nemo_aligner.configuration.config import RunConfig
+from nemo_aligner.configuration.settings import RunSettings
+from nemo_aligner.data.nlp.data_files import data_in_words
+from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned
+from nemo_aligner.log import log, note
+from nemo_aligner.memory.plan import plan_in_words
+from nemo_aligner.memory.sizing import Sizing
+from nemo_aligner.monitoring.example_watch import first_example
+from nemo_aligner.overrides import is_overridden
+from nemo_aligner.rewards.formula import RewardLines
+from nemo_aligner.terminal import INDENT
+from nemo_aligner.words import counted, step_name
+
+
+def show_header(config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_dir: Path) -> None:
+    """Collective over all ranks."""
+    settings, sizing, model = config.settings, Sizing.of(config.values), trainer.model
+    example, given = None, trainer.given_responses if trainer.is_supervised else None
+    with contextlib.suppress(OSError, ConfigError):  # the step that reads this prompt ends the run on all ranks
+        example = first_example(trainer.train_dataloader.dataset, model.tokenizer, given, trainer.acceptance)
+    num_adapted = _count(each for each in model.parameters() if each.requires_grad) if sizing.has_lora else 0
+    name = Path(settings.pretrained_checkpoint.restore_from_path).stem
+    selector = f"what {type(trainer).__name__}.select keeps" if is_overridden(trainer.select) else None
+    for line in [
+        *model_lines(name, _count(model.parameters()) - num_adapted, num_adapted, sizing),
+        *_prompt_lines(trainer, settings.model.data.in_order),
+        *(f"read as    {understood}" for understood in data_in_words(config.values.model.data)),
+        *reward(example is None or may_reason(model.tokenizer, example.text)),
+        *method_lines(settings, selector),
+        f"folder     {log_dir} (full log, responses, checkpoints)",
+    ]:
+        note(line)
+    if example is not None:
+        trainer.monitor.example.show(example)
+    if model.trainer.ckpt_path is not None:
+        note(f"continues  after {step_name(trainer.step, trainer.num_sft_steps)}, from {model.trainer.ckpt_path}")
+    loop, num_steps = settings.trainer.rs, trainer.max_steps - trainer.num_sft_steps
+    if num_steps < loop.max_steps:
+        log.warning(
+            f"{assigned('trainer.rs.max_epochs', loop.max_epochs)} ends the run after "
+            f"{counted(max(0, num_steps), 'step')}, before {assigned('trainer.rs.max_steps', loop.max_steps)}; raise "
+            "the number of epochs to take all of them"
+        )
+    note("")
+
+
+def model_lines(name: str, num_parameters: int, num_adapted: int, run: Sizing) -> Iterator[str]:
+    """The model and where it runs. `num_parameters` excludes those of LoRA, `num_adapted`."""
+    place = counted(run.num_ranks, "GPU") if run.on_gpu else "the CPU"
+    place += f" ({run.num_ranks} processes)" if run.num_ranks > 1 and not run.on_gpu else ""
+    dtype = "bf16" if run.in_bf16 else "fp16" if "16" in str(run.precision) else "float32"
+    yield f"model      {name}, {_size(num_parameters)} parameters, {dtype} on {place}"
+    if run.has_lora:
+        targets = ", ".join("all linear layers" if each == "all" else each for each in run.lora_targets or ())
+        yield f"LoRA       rank {run.lora_rank} on {targets}; {_size(num_adapted)} trainable parameters"
+    if plan := plan_in_words(run):
+        yield f"memory     {plan}"
+
+
+def method_lines(settings: RunSettings, selector: str | None = None) -> Iterator[str]:
+    """What the steps sample and train on. `selector` describes a selection that replaces that of the settings."""
+    rs, has_responses = settings.model.rs, settings.model.data.data_impl == "rollouts"
+    if rs.sft_steps:
+        yield f"warm-up    {counted(rs.sft_steps, 'step')} of SFT on the reference answers, before step 1"
+    if tools := [*filter(None, [rs.environment.target]), *(rs.environment.tools or ())]:
+        yield f"tools      {', '.join(tools)}; up to {counted(rs.environment.max_turns, 'turn')}"
+    number = counted(rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt, "response")
+    responses = f"x {'up to ' if rs.max_rollouts_per_prompt else ''}{number} of up to "
+    responses += counted(rs.length_params.max_length, "token") + (" per turn" if tools else "")
+    updates = rs.num_rollout_samples * rs.top_n_rollouts // settings.model.global_batch_size
+    yield (
+        f"each step  {counted(rs.num_rollout_samples, 'prompt')} "
+        f"{'with the responses from the data (SFT)' if has_responses else responses}"
+        + (f"; {updates} optimizer updates" if updates > 1 else "")
+    )
+    yield f"trains on  {selector or _selection_in_words(settings, has_responses)}"
+    yield f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}"
+
+
+def _selection_in_words(settings: RunSettings, has_responses: bool) -> str:
+    rs = settings.model.rs
+    num_kept, most, selection = rs.top_n_rollouts, rs.num_rollouts_per_prompt, rs.selection
+    which = "first" if rs.max_rollouts_per_prompt else "best"
+    kept = f"the {which} {'response' if num_kept == 1 else f'{num_kept} responses'} to each prompt"
+    if num_kept >= (rs.max_rollouts_per_prompt or most):
+        kept = "every response"
+    if rs.accept.at_least is not None:
+        kept += f" with a reward of {rs.accept.at_least:g} or more"
+        kept += f" for {rs.accept.reward}" if isinstance(rs.accept.reward, str) else ""
+    if selection.kl_penalty:
+        kept += f", ranked by reward - {selection.kl_penalty:g} x KL"
+    if selection.at_random:
+        kept = "randomly chosen responses, as a control experiment"
+    elif selection.method != "raft":
+        kept = f"up to {num_kept} correct and wrong responses per prompt, weighted by {selection.method}"
+    if has_responses and most > num_kept:
+        kept += f"; prompts have up to {most} responses, and --keep {most} trains on all of them"
+    return kept + (", even if truncated" if selection.train_on_truncated else "")
+
+
+def _prompt_lines(trainer: RSTrainer, is_in_order: bool | None) -> Iterator[str]:
+    """How many are used, of those that there are."""
+    there, held_out = (of.batch_sampler.total_samples for of in (trainer.train_dataloader, trainer.val_dataloader))
+    per_step = trainer.num_prompts_per_step
+    consumed_at_end = trainer.consumed_samples + max(0, trainer.max_steps - trainer.step) * per_step
+    parts = [f"{_part(consumed_at_end, there)} for training"]
+    if trainer.cfg.val_check_interval != 0:
+        parts.append(f"{_part(count_validated(trainer.val_dataloader), held_out)} for validation")
+    yield f"prompts    {', '.join(parts)}"
+    if consumed_at_end > there - per_step and (left_out := there % per_step):
+        yield f"{INDENT}each epoch skips {'the last' if is_in_order else 'a random'} {left_out}, too few for a step"
+
+
+def _part(number: int, whole: int) -> str:
+    return f"{number:,} of {whole:,}" if number < whole else f"{whole:,}"
+
+
+def _count(parameters: Iterable[torch.Tensor]) -> int:
+    """Summed over the shards of a replica."""
+    own = sum(each.numel() for each in parameters)
+    return int(over_ranks("SUM", own, parallel_state.get_model_parallel_group()))
+
+
+def _size(count: int) -> str:
+    """Such as 135M or 1.7B."""
+    unit, letter = (1e9, "B") if count >= 1e9 else (1e6, "M") if count >= 1e6 else (1e3, "K")
+    return f"{count / unit:.{0 if count >= 10 * unit else 1}f}{letter}"

@@ -1,0 +1,111 @@
+"""The lines with which a run ends: its results, its files, and what to do next."""
+
+import os
+import shlex
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pandas as pd
+
+from nemo_aligner.algorithms.rs import RSTrainer
+from nemo_aligner.checkpoint.to_archive import step_of_archive
+from nemo_aligner.configuration.settings import RunSettings
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.log import note
+from nemo_aligner.models.settings import has_adapters
+from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue
+from nemo_aligner.report.evaluation import first_examples
+from nemo_aligner.report.run_files import PAGE, read_rollouts
+from nemo_aligner.report.scores import changes_in_words
+from nemo_aligner.settings import value_at
+from nemo_aligner.storage.run_folder import saved_settings
+from nemo_aligner.terminal import INDENT, waiting
+
+
+@waiting("summarizing the run")
+def show_results(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None = None) -> None:
+    """`output` is where the caller exports the model, if it does."""
+    heldout = read_rollouts(log_dir, "val")
+    best = best_in_words(log_dir, heldout, trainer.num_sft_steps)
+    for paragraph in (
+        [*first_examples(heldout)],
+        [*changes_in_words(heldout, trainer.num_sft_steps), *best],
+        [
+            *_advice(settings, log_dir, trainer, output, heldout),
+            *_files(settings, log_dir, trainer, output, last_is_best=len(best) <= 1),
+        ],
+    ):
+        for line in ["", *paragraph] if paragraph else ():
+            note(line)
+
+
+def _advice(
+    settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None, heldout: pd.DataFrame
+) -> Iterator[str]:
+    if trainer.has_updated is False:
+        cause = trainer.monitor.selection.cause or "an override left no token in the loss"
+        yield f"caution    these steps did not change the model: {cause}"
+    elif trainer.monitor.text.suspects_hacking:
+        yield "caution    the responses degenerated while the reward rose; read some before you use this model"
+    elif trainer.monitor.held_out.reason_to_stop() is None:
+        if trainer.is_limited_by_time:
+            yield f"budget     {settings.trainer.rs.max_minutes:g} min are used up; the same command trains further"
+        num_prompts = trainer.train_dataloader.batch_sampler.total_samples if trainer.epoch == 0 else 0
+        if reasons := reasons_to_continue(heldout, trainer.consumed_samples, num_prompts, trainer.num_sft_steps):
+            yield f"continue   more steps may help: {'; '.join(reasons)}"
+            yield INDENT + _how_to_continue(settings, trainer, log_dir, output)
+
+
+def _files(
+    settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None, last_is_best: bool
+) -> Iterator[str]:
+    if (log_dir / PAGE).exists():
+        yield f"report     {log_dir / PAGE}"
+    own = log_dir / "checkpoints" / f"{settings.exp_manager.name}.nemo"
+    archive = own if own.exists() else next((log_dir / "checkpoints").glob("*.nemo"), None)
+    if archive is None:
+        return
+    remarks = ["LoRA adapters only"] if has_adapters(settings.model) else []
+    if not last_is_best:
+        remarks.append("the last step" if step_of_archive(archive) is None else "the best step")
+    yield f"{'model' if output is None else 'archive':11}{archive}" + (f" ({'; '.join(remarks)})" if remarks else "")
+    if settings.model.data.system_prompt:
+        yield f"{INDENT}it was trained with a system prompt; use the same one for inference"
+    if kwargs := RecordForm.of(trainer.model.cfg.data).chat_template_kwargs:
+        yield f"{INDENT}for inference, give the chat template the same variables: {kwargs}"
+    if output is None:
+        is_best = best_checkpoint(log_dir) is not None and last_is_best
+        yield "next       export the model for transformers or vLLM:"
+        yield INDENT + _how_to_export(settings, trainer, log_dir, log_dir if is_best else archive)
+
+
+def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, model: Path) -> str:
+    """`model` is the run's archive, or its folder, which stands for the best checkpoint."""
+    arguments: list[object] = [model]
+    if model != log_dir and has_adapters(settings.model):
+        arguments = [settings.pretrained_checkpoint.restore_from_path, "--lora", model]
+    arguments.append(log_dir / "hugging_face")
+    if value_at(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
+        arguments += ["--original", value_at(trainer.model.cfg, "hf_base_model.name") or "MODEL"]
+    return shlex.join([_command(), "convert", *map(str, arguments)])
+
+
+def _how_to_continue(settings: RunSettings, trainer: RSTrainer, log_dir: Path, output: Path | None) -> str:
+    """For as long again. A run of `megatron-rs train` has its settings in a file."""
+    file, num_steps = saved_settings(log_dir), 2 * (trainer.step - trainer.num_sft_steps)
+    if not (settings.exp_manager.resume_if_exists and getattr(trainer.ckpt_callback, "save_last", False)):
+        return "a longer run would start over: resuming needs exp_manager's resume_if_exists and save_last"
+    if file is None:
+        limits = "" if trainer.is_limited_by_time else f", trainer.rs.max_steps={num_steps} and enough max_epochs"
+        return f"run the training script with exp_manager.explicit_log_dir={log_dir}{limits}"
+    limit = [] if trainer.is_limited_by_time else ["--max-steps", str(num_steps)]
+    export = [] if output is None else ["--output", str(output)]
+    return shlex.join([_command(), "train", "--config", str(file), *limit, *export])
+
+
+def _command() -> str:
+    """As it can be typed here."""
+    path = Path(sys.executable).with_name("megatron-rs")
+    return path.name if shutil.which(path.name) else min(os.path.relpath(path), str(path), key=len)
