@@ -3,9 +3,10 @@ PYTHON ?= $(shell for each in python3.11 python3 python3.12 python3.13 python3.1
 	$$each -c 'import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 15))' 2> /dev/null && { echo $$each; exit; }; done; echo python3)
 SEED ?= 1
 RUN ?= runs/quickstart-$(shell date +%Y%m%d-%H%M%S)
-BIN := .venv/bin
+VENV := .venv
+BIN := $(VENV)/bin
 # The library is installed once this file exists, and an extra of pyproject.toml once $(INSTALLED)-EXTRA does.
-INSTALLED := .venv/.installed
+INSTALLED := $(VENV)/.installed
 EXTRAS := dev docs lint test test-slow
 # What the quickstart trains: a name on the Hugging Face hub, a folder, a GGUF file or a .nemo archive.
 MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct
@@ -17,14 +18,14 @@ export TOKENIZERS_PARALLELISM := false
 # Modules are compiled when they are first imported. The tests start many processes, which must not each repeat that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install model quickstart test test-quick test-slow test-exhaustive test-all test-pytriton test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
+.PHONY: install model quickstart test test-quick test-slow test-exhaustive test-all test-newest-python test-pytriton test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
 
 # Everything that the examples, the tests and the linters need. The other targets install only their own part.
 install: $(INSTALLED)-dev
 	@touch $(EXTRAS:%=$(INSTALLED)-%)
 
 $(INSTALLED): requirements.lock pyproject.toml
-	$(PYTHON) -m venv .venv
+	$(PYTHON) -m venv $(VENV)
 	@$(BIN)/python scripts/install.py
 	@touch $@
 
@@ -74,11 +75,24 @@ test-slow: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transform
 test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo
 	$(PYTEST) -m exhaustive
 
-test-all: test test-slow test-exhaustive test-pytriton
+test-all: test test-slow test-exhaustive test-newest-python test-pytriton
 
 # The core, in the folders and files that start few processes.
 test-quick: $(INSTALLED)-test
 	$(PYTEST) -n 2 -m "not slow" $(QUICK_FOLDERS:%=tests/%) $(foreach each,$(QUICK_FILES),tests/$(dir $(each))test_$(notdir $(each)).py)
+
+# The core tests, and a run that trains, resumes and exports, on the newest Python that we support.
+# numcodecs has no wheel for it, and would take minutes to optimize.
+NEWEST := 3.14
+test-newest-python: .python$(NEWEST)/bin/python
+	CFLAGS=-O0 $(MAKE) test-quick VENV=.venv$(NEWEST) PYTHON=$<
+	OMP_NUM_THREADS=1 .venv$(NEWEST)/bin/python -m pytest tests/end_to_end/test_installed_command.py
+
+# The system's if it has that version; otherwise conda-forge's, or the one that uv downloads.
+.python$(NEWEST)/bin/python: | $(INSTALLED)
+	python$(NEWEST) -m venv --without-pip .python$(NEWEST) 2> /dev/null \
+		|| micromamba create -q -y -p $(CURDIR)/.python$(NEWEST) -c conda-forge python=$(NEWEST) 2> /dev/null \
+		|| $(BIN)/uv venv -q --clear --python $(NEWEST) .python$(NEWEST)
 
 # PyTriton needs NumPy 1, and so its own environment.
 test-pytriton: .venv-pytriton/.installed
@@ -167,4 +181,4 @@ lock: | $(INSTALLED)
 	sed -E "/^(nvidia-|cuda-|triton==|pip==)/d; s/ (;|and) sys_platform == 'linux'$$//" .venv/resolved.txt > requirements.lock
 
 clean:
-	rm -rf .venv .venv-pytriton .megatron .transformers4 .triton models runs
+	rm -rf .venv .venv$(NEWEST) .python$(NEWEST) .venv-pytriton .megatron .transformers4 .triton models runs
