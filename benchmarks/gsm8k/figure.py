@@ -1,6 +1,6 @@
-"""Draws the GSM8K figure of the manual from the published records.
+"""Draws the GSM8K figure of experiments.md from the published records.
 
-python -m benchmarks.gsm8k.figure benchmarks/results/gsm8k-h200-2026-12-26.json docs/gsm8k.png
+python -m benchmarks.gsm8k.figure benchmarks/results/gsm8k-h200-2026-12-26.json benchmarks/gsm8k.png
 """
 
 import argparse
