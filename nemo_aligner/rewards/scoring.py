@@ -20,7 +20,6 @@ from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.texts import Answer
 from nemo_aligner.workers.failure import Failure, failed
 
-ENVIRONMENT_FAILED = "was not asked, as the environment"  # begins the reason why such an episode has no reward
 FLOAT32_MAX = torch.finfo(torch.float32).max
 
 
@@ -112,7 +111,7 @@ def scores_of(
             "finished": finished, "raw_responses": raw_responses, "step": step, "environments": environments,
         }  # fmt: skip
         scores = scores_of(function, **_of_rows(given, rows)).spread(rows, len(prompts))
-        scores.unjudged |= {row: f"{ENVIRONMENT_FAILED} {reason}" for row, reason in lost.items()}
+        scores.unjudged |= {row: f"was not asked, as the environment {reason}" for row, reason in lost.items()}
         return scores
     signature = signature_of(function)
     columns: dict[str, Any] = {
