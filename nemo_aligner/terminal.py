@@ -33,7 +33,7 @@ console = Console(stderr=True, highlight=False, markup=False, force_terminal=_IS
 
 INDENT = " " * 11  # the column of labels, such as "model" or "step 1/8"
 WARNING = "warning: "
-SILENCE_S, _LONGEST_SILENCE_S = 14.0, 600.0
+SILENCE_S, _LONGEST_SILENCE_S = 12.0, 600.0
 _REFRESH_S, _IDLE_S = 0.25, 1.0
 _STARTED = time.monotonic()
 _COMMAND = re.compile(r"\s*\S*megatron-rs ")
@@ -68,6 +68,11 @@ def write_lines(stream: str, lines: str) -> None:
     """Write whole lines to `sys.stdout` or `sys.stderr`, by name, from any thread, above the progress."""
     with _LOCK:
         getattr(sys, stream).write(lines)
+
+
+def show_from_signal_handler(line: str) -> None:
+    """In place of the progress line, and without the locks of a `print` that the signal may have interrupted."""
+    os.write(2, ("\r\x1b[K" if console.is_terminal else "\n").encode() + f"{line}\n".encode())
 
 
 class _OnTerminal(logging.Handler):
@@ -132,7 +137,7 @@ def waiting(what: str) -> contextlib._GeneratorContextManager[None]:
 
 def counting(items: Iterable[Item], what: str, total: int | None = None) -> Iterator[Item]:
     """The items, with their count as the progress."""
-    progress, of_total = Progress(what, total), "" if total is None else f" of {total:,}"
+    progress, of_total = Progress(what, total), " so far" if total is None else f" of {total:,}"
     with progress.shown():
         for item in items:
             progress.text = f"{what}: {progress.done:,}{of_total}"

@@ -108,7 +108,7 @@ def _summary(request: TrainRequest, config: RunConfig, example: Example, answer:
     yield (
         f"needs      about {needed.in_training(tokens_at_a_time(run), run.streams) / GIB:.1f} of "
         f"{memory_there(run) / GIB:.1f} GiB of memory{' per GPU' if run.on_gpu else ''}, and "
-        f"{needed.checkpoint / GIB:.1f} GiB of disk per checkpoint"
+        f"{max(0.1, needed.checkpoint / GIB):.1f} GiB of disk per checkpoint"
     )
     limits = [counted(loop.max_steps, "step") if loop.max_steps >= 0 else counted(loop.max_epochs, "epoch")]
     yield f"length     {', or '.join([*limits, *([f'{loop.max_minutes:g} min'] if loop.max_minutes else [])])}"

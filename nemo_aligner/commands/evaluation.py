@@ -170,7 +170,7 @@ class _KeptResponses:
         self._num_answered = len(counts)
         others = len(self._file) - counts.total() - num_null
         notes = f"; its {others} responses to others are left out" if others else ""
-        notes += f"; skipped {num_null} rows whose response is null" if num_null else ""
+        notes += f"; skipped {counted(num_null, 'row')} whose response is null" if num_null else ""
         answered = f"{len(counts)} of {counted(len(self._prompts), 'prompt')}"
         say(f"{path}: {counted(counts.total(), 'response')} to {answered}{notes}")
         if others_are_sampled:

@@ -111,20 +111,21 @@ def select(path: str, settings: OfflineSettings, output: Path) -> None:
         say(line)
     if tally.num_unscored == tally.num_responses:
         raise ConfigError(f"{path}: no response has a reward; add them with `megatron-rs score`")
+    say(f"summary    {tally.outcomes_in_words}")
     say(f"rollouts   {path}: {_responses_in_words(tally, settings)}")
     _report_examples(tally, settings.selection, outputs.place_of(output), "sample more responses")
     report_displaced(outputs)
 
 
 def _responses_in_words(tally: Tally, settings: OfflineSettings) -> str:
-    parts = [f"{counted(tally.num_responses, 'response')} to {counted(tally.num_prompts, 'prompt')}"]
+    parts = [counted(tally.num_responses, "response")]
     is_scored = tally.num_unscored < tally.num_responses
     if is_scored and not settings.selection.is_adaptive:  # stopping at the first success biases the mean
         parts.append(f"mean reward {tally.mean_reward}")
     if tally.num_truncated:
-        parts.append(f"{tally.num_truncated:,} truncated (see --max-length)")
-    if tally.num_broken_off:
-        parts.append(f"{tally.num_broken_off:,} in which a tool failed or timed out")
+        has_tools = settings.tools.environment or settings.tools.tools
+        of_tools = ", --max-turns and --tools-timeout; or a tool crashed" if has_tools else ""
+        parts.append(f"{tally.num_truncated:,} truncated (see --max-length{of_tools})")
     if tally.num_malformed:
         parts.append(f"{tally.num_malformed:,} with a malformed tool call")
     if tally.num_unanswered:
@@ -147,9 +148,8 @@ def _report_examples(tally: Tally, selection: DatasetSettings, output: Path, rem
     kind = "SFT example" if selection.format == "sft" else "preference pair"
     if tally.num_examples == 0:
         raise ConfigError(f"no {kind}s were written: {_why_no_examples(tally, selection, remedy)}")
-    share = f"{tally.num_solved:,} of {counted(tally.num_prompts, 'prompt')}"
-    threshold = "" if selection.min_reward is None else f", accepted with a reward of {selection.min_reward:g} or more"
+    threshold = "" if selection.min_reward is None else f" with a reward of {selection.min_reward:g} or more"
     threshold += f" for {selection.threshold_on}" if selection.threshold_on else ""
-    say(f"dataset    {output}: {counted(tally.num_examples, kind)}, from {share}{threshold}")
+    say(f"dataset    {output}: {counted(tally.num_examples, kind)}{threshold}")
     if tally.num_unrewarded and selection.min_reward is None:
         say(f"warning: {tally.num_unrewarded:,} examples have a reward of 0 or less; --min-reward leaves them out")

@@ -74,7 +74,9 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                     write(staged, survey.updates(journal))
                     if output is None:
                         shutil.copymode(path, staged)
-                skipped = f"; skipped {survey.num_null} rows whose response is null" if survey.num_null else ""
+                skipped = (
+                    f"; skipped {counted(survey.num_null, 'row')} whose response is null" if survey.num_null else ""
+                )
                 count = counted(len(file) - survey.num_null, "response")
                 show(f"{count}: {survey.means(journal, environment.columns)}{skipped}")
                 if not num_failed:

@@ -130,7 +130,11 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
     if place is not None:
         kind = "" if place.suffix == ".nemo" else ", as a Hugging Face folder"
-        show(f"written    {place} (the trained model{kind})")
+        show(f"written    {place} (that model{kind})")
+        if kind:
+            mention_sampling(place, load_checkpoint_model_config(str(folder.archive)))
+    elif folder.output is not None and folder.output.resolve() != folder.archive.resolve():
+        show(f"output     {folder.output} is up to date")
     report_displaced(folder.outputs)
 
 
@@ -138,7 +142,6 @@ def _write_folder(trained: Path, settings: RunSettings, base: Path, all_stop_str
     whole, lora = (base, str(trained)) if has_adapters(settings.model) else (trained, None)
     precision = "bf16" if "bf16" in str(settings.trainer.precision) else "32"
     nemo_to_hf.export(str(whole), str(folder), precision, lora, all_stop_strings=all_stop_strings)
-    mention_sampling(folder, load_checkpoint_model_config(str(trained)))
     nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
 
 

@@ -36,7 +36,7 @@ def mention_sampling(folder: Path, trained: DictConfig) -> None:
         return
     shown = [key for key in changed if key in _OF_ALL_DECODING or exported["do_sample"]]
     before, after = (_arguments(*each) for each in ((exported, shown), (validated, changed)))
-    note(f"sampling   the export defaults to {before}; to sample as in validation, pass {after} to generate")
+    note(f"sampling   the export defaults to {before}; to sample as in validation, pass {after} to generate()")
 
 
 def _as_in_transformers(trained: DictConfig) -> dict[str, Any]:

@@ -14,6 +14,7 @@ import torch
 
 from nemo_aligner.device import current_device
 from nemo_aligner.open_files import flush, open_files
+from nemo_aligner.terminal import show_from_signal_handler
 
 # Launchers pass on signals that their processes have received already: what comes this soon is the same request.
 SAME_REQUEST_S = 0.5
@@ -95,9 +96,9 @@ class TerminationWatch:
     def _remember(self, signum: int, frame) -> None:
         self._signum, is_warning = signum, signum in WARNINGS
         self._answer(WARNINGS if is_warning else self._heeded, signal.SIG_IGN)
-        if torch.distributed.get_rank() == 0:  # not by `print`, which the signal may have interrupted
+        if torch.distributed.get_rank() == 0:
             more = "" if is_warning else "; a second one ends the run at once"
-            os.write(2, f"\n{_REQUESTS[signum].sender}: saving first{more}\n".encode())
+            show_from_signal_handler(f"{_REQUESTS[signum].sender}: saving first{more}")
         if not is_warning:
             time.sleep(SAME_REQUEST_S)
             self._answer((signal.SIGTERM, signal.SIGINT), signal.SIG_DFL)  # which the main thread cannot delay

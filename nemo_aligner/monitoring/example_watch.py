@@ -56,22 +56,30 @@ class ExampleWatch:
     """
 
     def __init__(self, tokenizer: Any, folder: Path | None):
-        self._tokenizer, self._folder, self._lacks_response = tokenizer, folder, False
+        self._tokenizer, self._folder = tokenizer, folder
+        self._prompt: str | None = None  # the one that was shown
+        self._lacks_response = False
 
-    def show(self, example: Example) -> None:
-        """Before the first step."""
-        self._lacks_response = example.num_in_loss == 0
-        self._publish(example, example.lines())
+    def show(self, example: Example | None) -> None:
+        """Before the first step. None waits for the first episode, which begins with more than its prompt."""
+        self._lacks_response = example is None or example.num_in_loss == 0
+        if example is not None:
+            self._publish(example, example.lines())
 
-    def look(self, kept: Sequence[Rollout]) -> None:
-        """At each step, with this replica's selected rollouts."""
-        rollout = next((each for each in kept if each.is_fit), None) if self._lacks_response else None
-        if rollout is not None:
+    def look(self, kept: Sequence[Rollout], sampled: Sequence[Rollout]) -> None:
+        """At each step, with this replica's selected rollouts, and all of them."""
+        if not self._lacks_response:
+            return
+        if (rollout := next((each for each in kept if each.is_fit), None)) is not None:
             self._lacks_response, example = False, example_of(rollout, self._tokenizer)
-            # An episode begins with more than its prompt: the tools, and the environment's observation.
-            self._publish(example, example.lines(with_prompt=rollout.episode is not None))
+            remark = "" if self._prompt in (None, example.prompt) else ", which answers another prompt"
+            self._publish(example, example.lines(with_prompt=self._prompt is None, remark=remark))
+        elif self._prompt is None and sampled:
+            example = example_of(Rollout(Prompt(sampled[0].before), NO_TOKENS, is_end=False), self._tokenizer)
+            self._publish(example, example.lines())
 
     def _publish(self, example: Example, lines: list[str]) -> None:
+        self._prompt = example.prompt
         if torch.distributed.get_rank() != 0:
             return
         for line in lines:

@@ -83,9 +83,10 @@ class HealthWatch:
             return
         self.has_lost_to_truncation = True
         fix = truncation_remedy(self._has_tools)
+        best = f", including the best one of {num_best} of {len(of_lost)} prompts" if num_best else ""
         log.warning(
-            f"the length limit truncated {is_lost.mean():.0%} of a step's responses, including the best one of "
-            f"{num_best} of {len(of_lost)} prompts, and truncated responses are not trained on; {fix} (shown once; "
+            f"the length limit truncated {is_lost.mean():.0%} of a step's responses{best}, and truncated responses "
+            f"are not trained on; {fix} (shown once; "
             "see train_rollouts/fraction_finished)"
         )
 

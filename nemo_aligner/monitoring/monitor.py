@@ -122,7 +122,7 @@ class Monitor:
 
     def before_update(self, step: SampledStep, sampled: Sequence[Rollout]) -> None:
         """Show an example; and once, unless validation does it, keep some of `sampled` to measure drift on."""
-        self.example.look(step.chosen)
+        self.example.look(step.chosen, step.rollouts)
         if self._has_first_step or step.is_supervised or self._validation_measures_drift:
             return
         self._has_first_step, in_loss = True, {each for each in step.chosen if each.is_in_loss}

@@ -21,7 +21,7 @@ def example(rollout: Rollout, tokenizer) -> dict:
 
 def trained(metrics: dict, num_prompts: int, loss: float, num_first: int | None = None) -> str:
     """A step of rejection sampling. With adaptive sampling, its reward covers each prompt's `num_first` samples."""
-    scope = [] if num_first is None else ["first try" if num_first == 1 else f"first {num_first} tries"]
+    scope = [] if num_first is None else ["first sample" if num_first == 1 else f"first {num_first} samples"]
     parts = [_reward(f"{metrics['global_rewards']:6.3f}", metrics, scope)]
     if "skipped_prompts" in metrics:
         parts.append(f"solved {num_prompts - metrics['skipped_prompts']} of {counted(num_prompts, 'prompt')}")
@@ -32,7 +32,8 @@ def trained(metrics: dict, num_prompts: int, loss: float, num_first: int | None 
         parts.append(f"selected {metrics['selected_rewards_mean']:6.3f}{of_some}")
     if "kl" in metrics:
         parts.append(f"KL {round(metrics['kl'], 2) + 0.0:.2f}")
-    return "   ".join([*parts, *_unjudged(metrics), f"loss {loss:.3f}"])
+    has_trained = metrics.get("trained_prompts") != 0
+    return "   ".join([*parts, *_unjudged(metrics), *([f"loss {loss:.3f}"] if has_trained else [])])
 
 
 def imitated(metrics: dict, num_prompts: int, loss: float) -> str:
@@ -66,7 +67,7 @@ def detectable_change(metrics: dict, num_prompts: int) -> str | None:
     if not error > TARGET_ERROR:
         return None
     change = SURE * math.sqrt(2) * error
-    return f"{num_prompts} prompts can detect a reward change of {change:.2f}; less may be noise"
+    return f"{num_prompts} prompts can detect a change of {change:.2f}; a smaller one may be noise"
 
 
 def _unjudged(metrics: dict) -> list[str]:

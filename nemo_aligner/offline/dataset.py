@@ -17,7 +17,6 @@ from nemo_aligner.offline.settings import DatasetSettings
 from nemo_aligner.offline.writing import Seen, writing
 from nemo_aligner.report.run_files import problem_of_line
 from nemo_aligner.report.scores import mean_and_error, with_error
-from nemo_aligner.rewards.scoring import ENVIRONMENT_FAILED
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.rollout_lines import as_line
 from nemo_aligner.words import counted
@@ -33,22 +32,18 @@ class Tally:
     Attributes:
         skipped: how many prompts failed or were left out, by reason.
         outcomes: the number of prompts for each of `OUTCOMES`.
-        num_broken_off: episodes that could not go on, because their environment failed.
         num_malformed: responses with a tool call that could not be parsed.
         num_unanswered: responses that ended by themselves, but have only reasoning.
-        num_solved: prompts with at least one example.
         num_unrewarded: examples with a reward of 0 or less.
     """
 
     num_prompts: int = 0
     num_responses: int = 0
     num_truncated: int = 0
-    num_broken_off: int = 0
     num_malformed: int = 0
     num_unanswered: int = 0
     num_unscored: int = 0
     num_examples: int = 0
-    num_solved: int = 0
     num_unrewarded: int = 0
     skipped: Counter[str] = field(default_factory=Counter)
     outcomes: Counter[str] = field(default_factory=Counter)
@@ -65,7 +60,6 @@ class Tally:
         self.num_prompts += 1
         self.num_responses += len(responses)
         self.num_truncated += sum(map(_is_truncated, responses))
-        self.num_broken_off += sum(map(_is_broken_off, responses))
         self.num_malformed += sum(not each.parsed.is_well_formed for each in responses)
         ended = (each.parsed for each in responses if each.is_end)
         self.num_unanswered += sum(each.is_blank and each.answer.has_reasoning for each in ended)
@@ -106,11 +100,7 @@ class Tally:
 
 def _is_truncated(rollout: Rollout) -> bool:
     """A malformed call ends an endpoint's episode early, too."""
-    return not rollout.is_end and rollout.parsed.is_well_formed and not _is_broken_off(rollout)
-
-
-def _is_broken_off(rollout: Rollout) -> bool:
-    return str(rollout.details.get("unjudged")).startswith(ENVIRONMENT_FAILED)
+    return not rollout.is_end and rollout.parsed.is_well_formed
 
 
 def _problem(rollouts: Sequence[Rollout]) -> str | None:
@@ -151,7 +141,6 @@ def write_dataset(
                     write_response(as_line(rollout))
             if write_example is not None:
                 rows = list(examples(responses, selection))
-                tally.num_solved += bool(rows)
                 for row in (row for row in rows if seen.add(identity(row))):
                     write_example(row)
                     tally.num_examples += 1

@@ -47,7 +47,7 @@ def difference(before: pd.DataFrame, after: pd.DataFrame) -> tuple[float, float]
 
 
 def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> list[str]:
-    """Lines for the terminal: two if the last step of a run is not its best, and one if the start was better than both.
+    """Lines for the terminal: several if a run's last step is not its best, and one if only the start was better.
 
     The best step is that of the checkpoint that was kept or, without one, that with the highest reward.
 
@@ -64,18 +64,19 @@ def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> l
     if best == last:
         return [f"best       {name}, the last, but it is below the start"] if start > rewards[best] else []
     change, error = difference(*(trained[trained.step == step] for step in (best, last)))
-    caution = "was selected on these prompts, so its score is slightly optimistic"
+    last_one = "equals it" if change == 0 else f"differs by {with_error(change, error, '+')}"
+    caution = "was selected on these prompts, so its score is a little optimistic"
     if start >= rewards[best]:
         caution = "is no better than the start"
     return [
-        f"best       {name} with a reward of {rewards[best]:.3f}; the last step differs by "
-        + with_error(change, error, "+"),
-        f"{INDENT}{name} {caution}" + (f"; pass {run} as a model to load it" if kept else ""),
+        f"best       {name}, reward {rewards[best]:.3f}; the last step {last_one}",
+        f"{INDENT}{name} {caution}",
+        *([f"{INDENT}as a model, the folder {run} stands for {name}"] if kept else []),
     ]
 
 
 def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int = 0) -> list[str]:
-    """Why more steps may help, in words; nothing if the last validation is perfect, or clearly below the best.
+    """Why more steps may help, in words; nothing if the last validation is perfect, or has fallen.
 
     Args:
         heldout: the rollouts of all validations, as `read_rollouts` has them.
@@ -88,6 +89,8 @@ def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, 
         best = max(of_step, key=lambda step: np.nan_to_num(of_step[step].reward.mean(), nan=-np.inf))
         change, error = difference(of_step[best], of_step[last])
         if change < -SURE * error or (of_step[last].reward == PASSES).all():
+            return []
+        if of_step[last].reward.mean() < of_step[min(of_step)].reward.mean():
             return []
         middle = max((step for step in of_step if step <= (num_sft_steps + last) / 2), default=0)
         if middle and best == last:

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from nemo_aligner.report.chats import question_of
 from nemo_aligner.report.run_files import rollout_table, texts_of
-from nemo_aligner.report.scores import PASSES, comparison, count_in_words, first_and_last
+from nemo_aligner.report.scores import LEGEND, PASSES, comparison, count_in_words, first_and_last
 from nemo_aligner.stored_files import FORMAT_KEY, check_format
 from nemo_aligner.terminal import show
 from nemo_aligner.words import counted, shortened
@@ -73,13 +73,15 @@ def print_evaluation(folder: Path) -> None:
     if not models:
         return
     title, cells = scores(models, read_notes(folder))
-    if {"reward", "pass@1"} <= set(cells.index) and cells.loc["reward"].equals(cells.loc["pass@1"]):
+    is_repeated = {"reward", "pass@1"} <= set(cells.index) and cells.loc["reward"].equals(cells.loc["pass@1"])
+    if is_repeated and console.is_terminal:  # a script may read either row
         title, cells = f"{title}; the mean reward equals pass@1", cells.drop("pass@1")
     table = Table("", *(Column(Text(name), overflow="fold") for name in cells), box=None)
     for row in cells.itertuples():
         table.add_row(*map(Text, row))
     show(f"\n{title}", console)
     console.print(table)
+    show(LEGEND, console)
     first, *others = models
     for name in others:
         for line in _changed(first, models[first], name, models[name]):
@@ -105,7 +107,8 @@ def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame)
     gains = (after.groupby("prompt").reward.mean() - before.groupby("prompt").reward.mean()).dropna().round(9)
     for word, sign in (("better", 1), ("worse", -1)):
         largest = (sign * gains)[sign * gains > 0].sort_values(ascending=False, kind="stable")
-        yield f"\n{second} is {word} than {first} on {len(largest)} of {counted(len(gains), 'prompt')}"
+        if len(largest):
+            yield f"\n{second} is {word} than {first} on {len(largest)} of {counted(len(gains), 'prompt')}"
         for prompt in largest.index[:_NUM_EXAMPLES]:
             of_both = [of[of.prompt == prompt] for of in (before, after)]
             # the responses that show it: the worst of the one, and the best of the other

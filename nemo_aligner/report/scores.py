@@ -12,6 +12,7 @@ from nemo_aligner.words import counted, step_name
 PASSES = 1.0  # what a grader gives a right response
 SURE = 2  # a difference of so many standard errors is no accident
 TARGET_ERROR = 0.01  # the standard error that a validation aims for
+LEGEND = "(finished: not cut off at the length limit; tokens: mean response length)"  # scripts read the rows by name
 
 
 def with_error(mean: float, error: float, sign: str = "") -> str:
@@ -79,7 +80,7 @@ def changes(heldout: pd.DataFrame, num_sft_steps: int = 0) -> tuple[str, pd.Data
 def changes_in_words(heldout: pd.DataFrame, num_sft_steps: int = 0) -> list[str]:
     """`changes` as lines for the terminal."""
     found = changes(heldout, num_sft_steps)
-    return [] if found is None else [found[0], *map(str.rstrip, found[1].to_string().splitlines())]
+    return [] if found is None else [found[0], *map(str.rstrip, found[1].to_string().splitlines()), LEGEND]
 
 
 def comparison(measured: Mapping[str, pd.DataFrame], difference: str, threshold: float | None = None) -> pd.DataFrame:
@@ -135,6 +136,6 @@ def _others(rollouts: pd.DataFrame) -> dict[str, str]:
     unjudged, length = rollouts.reward.isna().mean(), rollouts.num_tokens.mean()
     return {
         **({"unscored": f"{unjudged:.0%}"} if unjudged else {}),
-        "truncated": f"{1 - rollouts.finished.mean():.0%}",
-        "mean tokens": "" if pd.isna(length) else f"{length:.1f}",
+        "finished": f"{rollouts.finished.mean():.0%}",
+        "tokens": "" if pd.isna(length) else f"{length:.1f}",
     }

@@ -45,9 +45,9 @@ def show_header(config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_
     ]:
         note(line)
     if example is not None:
-        trainer.monitor.example.show(example)
+        trainer.monitor.example.show(example if given is not None or model.environments is None else None)
     if model.trainer.ckpt_path is not None:
-        note(f"continues  after {step_name(trainer.step, trainer.num_sft_steps)}, from {model.trainer.ckpt_path}")
+        note(f"continues  after {step_name(trainer.step, trainer.num_sft_steps)}")
     loop, num_steps = settings.trainer.rs, trainer.max_steps - trainer.num_sft_steps
     if num_steps < loop.max_steps:
         log.warning(
@@ -117,16 +117,16 @@ def _prompt_lines(trainer: RSTrainer, is_in_order: bool | None) -> Iterator[str]
     there, held_out = (of.batch_sampler.total_samples for of in (trainer.train_dataloader, trainer.val_dataloader))
     per_step = trainer.num_prompts_per_step
     consumed_at_end = trainer.consumed_samples + max(0, trainer.max_steps - trainer.step) * per_step
-    parts = [f"{_part(consumed_at_end, there)} for training"]
+    parts = [_part(consumed_at_end, there, "training")]
     if trainer.cfg.val_check_interval != 0:
-        parts.append(f"{_part(count_validated(trainer.val_dataloader), held_out)} for validation")
+        parts.append(_part(count_validated(trainer.val_dataloader), held_out, "validation"))
     yield f"prompts    {', '.join(parts)}"
     if consumed_at_end > there - per_step and (left_out := there % per_step):
         yield f"{INDENT}each epoch skips {'the last' if is_in_order else 'a random'} {left_out}, too few for a step"
 
 
-def _part(number: int, whole: int) -> str:
-    return f"{number:,} of {whole:,}" if number < whole else f"{whole:,}"
+def _part(num_used: int, whole: int, purpose: str) -> str:
+    return f"{whole:,} for {purpose}" + (f" (this run uses {num_used:,})" if num_used < whole else "")
 
 
 def _count(parameters: Iterable[torch.Tensor]) -> int:

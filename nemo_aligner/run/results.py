@@ -75,7 +75,7 @@ def _files(
         yield f"{INDENT}it was trained with a system prompt; use the same one for inference"
     if kwargs := RecordForm.of(trainer.model.cfg.data).chat_template_kwargs:
         yield f"{INDENT}for inference, give the chat template the same variables: {kwargs}"
-    if output is None:
+    if output is None and trainer.has_updated is not False:
         is_best = best_checkpoint(log_dir) is not None and last_is_best
         yield "next       export the model for transformers or vLLM:"
         yield INDENT + _how_to_export(settings, trainer, log_dir, log_dir if is_best else archive)

@@ -374,5 +374,5 @@ def test_the_report_of_a_run(run):
     lines = run("report", "run").splitlines()
     assert lines[0] == "2 validation prompts, steps 0 and 4; means ± standard errors"
     assert lines[2].split() == ["reward", *["0.250", "±", "0.250", "0.875", "±", "0.125", "+0.625", "±", "0.375"]]
-    assert lines[4].split() == ["mean", "tokens", "2.0", "6.0"] and lines[5].split() == ["report", "run/report.html"]
+    assert lines[4].split() == ["tokens", "2.0", "6.0"] and lines[6].split() == ["report", "run/report.html"]
     assert '"note": "trained on"' in Path("run/report.html").read_text()

@@ -106,7 +106,7 @@ def test_validation_takes_a_tenth_of_the_sampling_up_to_an_error_of_one_point(tm
 
 def test_a_noisy_validation_says_what_it_can_detect():
     assert detectable_change({"global_rewards_stderr": 0.017}, 128).startswith(
-        "128 prompts can detect a reward change of 0.05"
+        "128 prompts can detect a change of 0.05"
     )
     assert not any(detectable_change({"global_rewards_stderr": error}, 128) for error in (0.01, float("nan")))
 
@@ -123,6 +123,7 @@ def validations(solved: dict[int, int]) -> pd.DataFrame:
         ({0: 5, 10: 10, 20: 20}, 9000, ["the reward rose by 0.100 ± 0.030 since step 10"]),
         ({0: 5, 10: 10, 15: 41, 20: 40}, 9000, []),  # it has stopped rising
         ({0: 5, 10: 50, 20: 100}, 1260, []),  # nothing is left to gain
+        ({0: 20, 10: 19}, 1260, []),  # nothing has been gained
         ({0: 5, 10: 20, 20: 21}, 9000, []),
         ({0: 5, 10: 20}, 9000, []),  # all of the gain may be from the first step
         ({0: 5, 10: 20, 20: 21}, 1260, ["only 1,260 of 7,345 prompts were used"]),

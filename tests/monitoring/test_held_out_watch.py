@@ -34,9 +34,9 @@ def test_the_best_step_is_told_with_its_difference_to_the_last(tmp_path):
     measured = {0: (1.0, 1.0, 1.0), 4: (1.0, 0.0, 0.5), 8: (0.5, 0.0, 0.4)}
     heldout = pd.concat(rollouts(*rewards).assign(step=step) for step, rewards in measured.items())
     first, second = best_in_words(tmp_path, heldout)
-    assert first == "best       step 4 with a reward of 0.500; the last step differs by -0.200 ± 0.153"
+    assert first == "best       step 4, reward 0.500; the last step differs by -0.200 ± 0.153"
     assert "step 4 is no better than the start" in second
-    assert best_in_words(tmp_path, heldout, num_sft_steps=4)[0].startswith("best       SFT step 4 with")
+    assert best_in_words(tmp_path, heldout, num_sft_steps=4)[0].startswith("best       SFT step 4,")
     assert "step 4 was selected" in best_in_words(tmp_path, heldout[heldout.step > 0])[1]
     for data in (pd.DataFrame(), heldout[heldout.step < 8]):
         assert best_in_words(tmp_path, data) == []

@@ -156,6 +156,16 @@ def test_a_malformed_call_is_kept_and_not_called_truncated(cli, server):
     assert "{broken" in read("out.jsonl")[0]["messages"][0]["content"]
 
 
+def test_an_episode_whose_tool_crashes_is_not_blamed_on_the_length_alone(cli, server):
+    Path("tools.py").write_text('import os\ndef add(a: int):\n    """Add."""\n    os._exit(1)\n')
+    prompts(3)
+    call, answered = {"id": "x", "function": {"name": "add", "arguments": '{"a": 1}'}}, server.answer
+    crashing = reply(None, "tool_calls", tool_calls=[call])
+    server.answer = lambda request: crashing if number_of(request) == 2 else answered(request)
+    said = cli("generate", server.url, JOB, "--tools tools.py:add")
+    assert "1 truncated (see --max-length, --max-turns and --tools-timeout; or a tool crashed)" in said
+
+
 def test_progress_projects_the_total(cli, server, monkeypatch):
     prompts(100)
     lines = []

@@ -47,7 +47,7 @@ def test_two_ranks(cli, tiny_nemo, launcher, flags):
     cli("generate", common, "--keep 2 -n 12 --output one.jsonl")
     said = on_ranks(launcher, "generate", common, "--keep 2 -n 12 --output two.jsonl", flags)
     assert read("one.jsonl") == read("two.jsonl") and read("one.rollouts.jsonl") == read("two.rollouts.jsonl")
-    assert said.count("SFT examples") == 1
+    assert said.count("SFT example") == 1
     on_ranks(launcher, "evaluate", common, "one.rollouts.jsonl", flags)
     firsts = [line for line in read("one.rollouts.jsonl") if line["number"] == 0]
     assert read("runs/evaluation/tiny.jsonl") == firsts and not Path("runs/evaluation_2").exists()

@@ -146,11 +146,11 @@ def test_truncated_rows_are_no_examples(cli, column):
 def test_null_responses_are_counted_and_skipped(cli, failed):
     write("r.jsonl", [{**failed, "answer": 0}, {"question": "q1", "answer": 1, "response": "2"}])
     assert len(RolloutFile(str(Path("r.jsonl").absolute()), RecordForm())) == 1
-    assert "1 responses: reward 1.000; skipped 1 rows" in cli("score r.jsonl --reward mine.py:even")
+    assert "1 response: reward 1.000; skipped 1 row whose" in cli("score r.jsonl --reward mine.py:even")
     assert [row["reward"] for row in read("r.jsonl")] == [None, 1]
     assert "1 of 2 prompts have rows whose response is null" in cli("generate r.jsonl --output sft.jsonl")
     assert example()["content"] == "2"
-    assert "skipped 1 rows" in cli("evaluate r.jsonl --prompts chats.jsonl --reward mine.py:even")
+    assert "skipped 1 row whose" in cli("evaluate r.jsonl --prompts chats.jsonl --reward mine.py:even")
 
 
 def test_null_responses_in_parquet(cli):

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
-from nemo_aligner.monitoring.example_watch import example_of
+from nemo_aligner.monitoring.example_watch import ExampleWatch, example_of
 from nemo_aligner.report.example import Example
 from nemo_aligner.rollout import Prompt, Rollout
 from tests.support.tiny import END
@@ -29,3 +29,18 @@ def test_a_line_has_both_ends(length, tmp_path):
     assert text.startswith("'<s>\\x08") and "\\n<go>'" in text and "</s>'" in text
     example.save(tmp_path)
     assert Example.read(tmp_path) == example
+
+
+@pytest.mark.parametrize("is_shown_first", [True, False])
+def test_one_prompt_is_shown_and_a_response_to_another_says_so(tiny_hf, monkeypatch, is_shown_first):
+    tokenizer, lines = load_tokenizer(tiny_hf), []
+    monkeypatch.setattr("nemo_aligner.monitoring.example_watch.note", lines.append)
+    monkeypatch.setattr("torch.distributed.get_rank", lambda: 0)
+    one, two = (Prompt(torch.tensor(tokenizer.text_to_ids(text))) for text in ("one", "two"))
+    watch, kept = ExampleWatch(tokenizer, None), [Rollout(two, torch.tensor(tokenizer.text_to_ids("fox")), True)]
+    watch.show(Example([("one", False)], 1, 0) if is_shown_first else None)
+    watch.look([], [Rollout(one, kept[0].response, False)])
+    watch.look(kept, kept)
+    watch.look(kept, kept)
+    assert [line.partition(" (")[0] for line in lines] == ["model sees 'one'", "loss on    'fox'"]
+    assert lines[1].endswith("which answers another prompt")

@@ -66,11 +66,11 @@ def run(tmp_path) -> Path:
 
 
 def test_scores_before_and_after(run):
-    title, _, reward, _, tokens = changes_in_words(read_rollouts(run, "val"))
+    title, _, reward, _, tokens, _ = changes_in_words(read_rollouts(run, "val"))
     assert title == "3 validation prompts, steps 0 and 3; means ± standard errors"
     # of 0, 1/4 and 1/2; all gain the same
     assert reward.split() == ["reward", *["0.250", "±", "0.144", "1.250", "±", "0.144", "+1.000"]]
-    assert tokens.split() == ["mean", "tokens", "1.0", "1.0"]
+    assert tokens.split() == ["tokens", "1.0", "1.0"]
 
 
 def test_what_became_of_a_rollout():

@@ -36,13 +36,11 @@ def responses_in_words(path: str, form: RecordForm, with_example: bool = True) -
     first = file[0]
     given = first["rollouts"][0]
     reward = "no reward" if given["reward"] is None else f"reward {given['reward']:g}"
-    if not has_rewards(RecordFile(path, form.encoding, form.delimiter), form):
-        reward += " for all lines, as there is no reward column"
-    elif not with_example:
-        reward = "with the file's rewards"
+    is_scored = has_rewards(RecordFile(path, form.encoding, form.delimiter), form)
+    reward += "" if is_scored else " for all lines, as there is no reward column"
     kind = "chats" if "messages" in first else "raw texts, without a chat template"
     if not with_example:
-        return f"responses to {kind}; {reward}{_turns(file, form)}"
+        return f"responses to {kind}, {'with' if is_scored else 'without'} rewards{_turns(file, form)}"
     answer = quoted(given["response"], 70)
     if "reasoning_content" in given:
         answer += f" after the reasoning {quoted(given['reasoning_content'], 40)}"
