@@ -48,17 +48,27 @@ Item = TypeVar("Item")
 
 def show(message: str, on: Console = console) -> None:
     """Print above the progress. In a file, a line stays one line; on a terminal, all but commands wrap at words."""
-    lines = [wrapped(line, on.width) if on.is_terminal else line for line in message.split("\n")]
     with _LOCK:
         _display.note_output()
-        on.print(Text("\n".join(lines), "yellow" if message.startswith(WARNING) else ""), soft_wrap=True)
+        on.print(Text(_fitted(message, on), "yellow" if message.startswith(WARNING) else ""), soft_wrap=True)
+
+
+def show_error(message: object) -> None:
+    """Wrapped in the same way, but printed on any rank."""
+    write_lines("stderr", _fitted(f"error: {message}", console) + "\n")
+
+
+def _fitted(message: str, on: Console) -> str:
+    return "\n".join(wrapped(line, on.width) for line in message.split("\n")) if on.is_terminal else message
 
 
 def wrapped(line: str, width: int) -> str:
     """With a hanging indent. Paths stay whole, and figures with their names."""
     if len(line) <= width or _COMMAND.match(line):
         return line
-    indent = INDENT if line[len(INDENT) - 1 : len(INDENT)] == " " and not line.startswith(WARNING) else "  "
+    indent = (
+        INDENT if line[len(INDENT) - 1 : len(INDENT)] == " " and not line.startswith((WARNING, "error: ")) else "  "
+    )
     joined = _WITHIN_FIGURE.sub(lambda spaces: "\0" * len(spaces[0]), line)
     filled = textwrap.fill(joined, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
     return filled.replace("\0", " ")

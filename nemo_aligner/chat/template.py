@@ -283,7 +283,7 @@ class ChatTemplate:
     @cached_property
     def call_format(self) -> CallFormat | None:
         """None if the template writes calls in a format that is not among ours."""
-        if self._placement in _IN_TEXT:
+        if self.has_tools_as_text:
             return HERMES
         if not self._writes_calls:
             if self._placement is _as_system_field or PHI.end in self._source:
@@ -371,9 +371,14 @@ class ChatTemplate:
                 continue
         raise ConfigError("the model's chat template shows neither tools nor user messages, so it cannot use tools")
 
+    @property
+    def has_tools_as_text(self) -> bool:
+        """Whether the template ignores tools, so that `render` describes them in a message."""
+        return self._placement in _IN_TEXT
+
     @cached_property
     def _writes_calls(self) -> bool:
-        return self._placement not in _IN_TEXT and MARK in self.probe([QUESTION, assistant_message("", [_CALL])], True)
+        return not self.has_tools_as_text and MARK in self.probe([QUESTION, assistant_message("", [_CALL])], True)
 
     @cached_property
     def _writes_parallel_calls(self) -> bool:
@@ -391,7 +396,7 @@ class ChatTemplate:
     @cached_property
     def _result_role(self) -> str | None:
         """None if tool results have to be written as user messages."""
-        if self._placement in _IN_TEXT:
+        if self.has_tools_as_text:
             return None
         for role in ("tool", "ipython", "environment", "tool_response"):
             result = {**tool_message(_CALL, _OTHER_MARK), "role": role}

@@ -17,6 +17,7 @@ from nemo_aligner.configuration.interpolations import protect_escapes, register_
 from nemo_aligner.configuration.typed_text import check_overrides, read_escapes
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.settings import leaves
+from nemo_aligner.terminal import show_error
 
 OF_THE_USER = r"model\.rs\.rewards|model\.rs\.reward\.kwargs|reward\.kwargs"
 END_STRINGS = ("model.rs.sampling_params.end_strings", "end_strings")
@@ -29,15 +30,15 @@ def exit_on_config_error():
     try:
         yield
     except ConfigError as error:
-        print(f"error: {error}", file=sys.stderr)
+        show_error(error)
         sys.exit(error.exit_code)
     except yaml.YAMLError as error:  # it names the file, if it was read from one
         place, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None)
         where = f"{place.name}, line {place.line + 1}: {problem}" if place and problem else one_line(str(error))
-        print(f"error: {where}; correct this YAML", file=sys.stderr)
+        show_error(f"{where}; correct this YAML")
         sys.exit(2)
     except (errors.InterpolationResolutionError, errors.MissingMandatoryValue) as error:
-        print(f"error: {error.full_key}: {str(error).splitlines()[0]}", file=sys.stderr)
+        show_error(f"{error.full_key}: {str(error).splitlines()[0]}")
         sys.exit(2)
 
 

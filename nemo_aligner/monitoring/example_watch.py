@@ -57,8 +57,7 @@ class ExampleWatch:
 
     def __init__(self, tokenizer: Any, folder: Path | None):
         self._tokenizer, self._folder = tokenizer, folder
-        self._prompt: str | None = None  # the one that was shown
-        self._lacks_response = False
+        self._has_prompt = self._lacks_response = False
 
     def show(self, example: Example | None) -> None:
         """Before the first step. None waits for the first episode, which begins with more than its prompt."""
@@ -72,14 +71,13 @@ class ExampleWatch:
             return
         if (rollout := next((each for each in kept if each.is_fit), None)) is not None:
             self._lacks_response, example = False, example_of(rollout, self._tokenizer)
-            remark = "" if self._prompt in (None, example.prompt) else ", which answers another prompt"
-            self._publish(example, example.lines(with_prompt=self._prompt is None, remark=remark))
-        elif self._prompt is None and sampled:
+            self._publish(example, example.lines(with_prompt=not self._has_prompt))
+        elif not self._has_prompt and sampled:
             example = example_of(Rollout(Prompt(sampled[0].before), NO_TOKENS, is_end=False), self._tokenizer)
             self._publish(example, example.lines())
 
     def _publish(self, example: Example, lines: list[str]) -> None:
-        self._prompt = example.prompt
+        self._has_prompt = True
         if torch.distributed.get_rank() != 0:
             return
         for line in lines:

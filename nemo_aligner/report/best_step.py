@@ -71,8 +71,17 @@ def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> l
     return [
         f"best       {name}, reward {rewards[best]:.3f}; the last step {last_one}",
         f"{INDENT}{name} {caution}",
-        *([f"{INDENT}as a model, the folder {run} stands for {name}"] if kept else []),
+        *([f"{INDENT}commands that are given {run} as a model load {name}"] if kept else []),
     ]
+
+
+def warm_up_in_words(heldout: pd.DataFrame, num_sft_steps: int) -> list[str]:
+    """A line that tells the gain of an SFT warm-up from that of rejection sampling; none without both validations."""
+    if heldout.empty or not 0 < num_sft_steps < heldout.step.max() or num_sft_steps not in heldout.step.values:
+        return []
+    warm, last = (heldout[heldout.step == step] for step in (num_sft_steps, heldout.step.max()))
+    change = with_error(*difference(warm, last), "+")
+    return [f"warm-up    reached {warm.reward.mean():.3f}; rejection sampling changed that by {change}"]
 
 
 def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int = 0) -> list[str]:

@@ -6,16 +6,18 @@ import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pandas as pd
 
 from nemo_aligner.algorithms.rs import RSTrainer
+from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.log import note
 from nemo_aligner.models.settings import has_adapters
-from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue
+from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue, warm_up_in_words
 from nemo_aligner.report.evaluation import first_examples
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
@@ -27,11 +29,11 @@ from nemo_aligner.terminal import INDENT, waiting
 @waiting("summarizing the run")
 def show_results(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None = None) -> None:
     """`output` is where the caller exports the model, if it does."""
-    heldout = read_rollouts(log_dir, "val")
-    best = best_in_words(log_dir, heldout, trainer.num_sft_steps)
+    heldout, num_sft_steps = read_rollouts(log_dir, "val"), trainer.num_sft_steps
+    best = best_in_words(log_dir, heldout, num_sft_steps)
     for paragraph in (
         [*first_examples(heldout)],
-        [*changes_in_words(heldout, trainer.num_sft_steps), *best],
+        [*changes_in_words(heldout, num_sft_steps), *warm_up_in_words(heldout, num_sft_steps), *best],
         [
             *_advice(settings, log_dir, trainer, output, heldout),
             *_files(settings, log_dir, trainer, output, last_is_best=len(best) <= 1),
@@ -75,10 +77,20 @@ def _files(
         yield f"{INDENT}it was trained with a system prompt; use the same one for inference"
     if kwargs := RecordForm.of(trainer.model.cfg.data).chat_template_kwargs:
         yield f"{INDENT}for inference, give the chat template the same variables: {kwargs}"
+    if _has_tools_as_text(trainer.model):
+        yield (
+            f"{INDENT}its chat template ignores `tools`, so the prompts described them in text; for inference, send "
+            "the same text, which the report's example shows"
+        )
     if output is None and trainer.has_updated is not False:
         is_best = best_checkpoint(log_dir) is not None and last_is_best
         yield "next       export the model for transformers or vLLM:"
         yield INDENT + _how_to_export(settings, trainer, log_dir, log_dir if is_best else archive)
+
+
+def _has_tools_as_text(model: Any) -> bool:
+    has_tools = model.environments is not None and model.environments.tools
+    return bool(has_tools) and has_chat_template(model.tokenizer) and template_of(model.tokenizer).has_tools_as_text
 
 
 def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, model: Path) -> str:

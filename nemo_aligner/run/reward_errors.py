@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from nemo_aligner.errors import BadAnswer, NoAnswer, RewardError
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.terminal import show_error
 
 
 @contextlib.contextmanager
@@ -24,5 +25,5 @@ def exit_on_reward_error() -> Iterator[None]:
         if is_first_process():
             if cause is not None and not isinstance(cause, (NoAnswer, BadAnswer)):
                 traceback.print_exception(cause)
-            print(f"error: {error}", file=sys.stderr)
+            show_error(error)
         sys.exit(1)

@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 from nemo_aligner.monitoring.summaries import detectable_change
-from nemo_aligner.report.best_step import reasons_to_continue
+from nemo_aligner.report.best_step import reasons_to_continue, warm_up_in_words
 from nemo_aligner.resolver import automatic as train_settings
 from tests.support.commands import DATA, dry_run, in_a_process, invoke  # noqa: F401
 from tests.support.files import files
@@ -133,6 +133,14 @@ def validations(solved: dict[int, int]) -> pd.DataFrame:
 )
 def test_reasons_to_continue(solved, num_seen, expected):
     assert reasons_to_continue(validations(solved), num_seen, 7345) == expected
+
+
+def test_the_gain_of_the_warm_up_is_told_apart():
+    heldout = validations({0: 0, 25: 40, 27: 50})
+    assert warm_up_in_words(heldout, 25) == [
+        "warm-up    reached 0.400; rejection sampling changed that by +0.100 ± 0.030"
+    ]
+    assert warm_up_in_words(heldout, 0) == warm_up_in_words(heldout, 27) == warm_up_in_words(heldout, 10) == []
 
 
 def test_gains_of_the_sft_warm_up_are_no_reason_to_continue():

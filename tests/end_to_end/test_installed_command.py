@@ -19,7 +19,8 @@ def test_train_resume_and_export(tiny_hf, tmp_path):
     def train(*flags):
         command = [
             Path(sys.executable).with_name("megatron-rs"), "train", tiny_hf, "--prompts", "prompts.jsonl", "--reward",
-            "rewards.py:length", "--max-length", "8", "--train-on-truncated", "--lr", "1e-3", *flags,
+            "rewards.py:length", "--max-length", "8", "--train-on-truncated", "--lr", "1e-3",
+            "model.optim.weight_decay=0", *flags,
         ]  # fmt: skip
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
         assert done.returncode == 0 and "Warning" not in done.stderr, done.stderr
@@ -32,4 +33,4 @@ def test_train_resume_and_export(tiny_hf, tmp_path):
         AutoModelForCausalLM.from_pretrained(each).state_dict() for each in (tiny_hf, tmp_path / "trained")
     )
     largest = max(float((after[name] - before[name]).abs().max()) for name in before)
-    assert 1e-3 < largest < 2.1e-3  # Adam moves a weight by about the learning rate in each step
+    assert 1.5e-3 < largest < 2.1e-3  # Adam moves a weight by about the learning rate in each step

@@ -32,7 +32,7 @@ def test_a_line_has_both_ends(length, tmp_path):
 
 
 @pytest.mark.parametrize("is_shown_first", [True, False])
-def test_one_prompt_is_shown_and_a_response_to_another_says_so(tiny_hf, monkeypatch, is_shown_first):
+def test_one_prompt_is_shown_and_later_the_first_trained_response(tiny_hf, monkeypatch, is_shown_first):
     tokenizer, lines = load_tokenizer(tiny_hf), []
     monkeypatch.setattr("nemo_aligner.monitoring.example_watch.note", lines.append)
     monkeypatch.setattr("torch.distributed.get_rank", lambda: 0)
@@ -42,5 +42,4 @@ def test_one_prompt_is_shown_and_a_response_to_another_says_so(tiny_hf, monkeypa
     watch.look([], [Rollout(one, kept[0].response, False)])
     watch.look(kept, kept)
     watch.look(kept, kept)
-    assert [line.partition(" (")[0] for line in lines] == ["model sees 'one'", "loss on    'fox'"]
-    assert lines[1].endswith("which answers another prompt")
+    assert [line.partition(" (")[0] for line in lines] == ["model sees 'one'", "loss on    responses such as 'fox'"]
