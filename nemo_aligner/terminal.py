@@ -9,13 +9,13 @@ import logging
 import os
 import re
 import sys
-import textwrap
 import threading
 import time
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import TypeVar
 
+from rich.cells import cell_len
 from rich.console import Console
 from rich.live import Live
 from rich.progress_bar import ProgressBar
@@ -32,12 +32,14 @@ _IS_TERMINAL = False if "JPY_PARENT_PID" in os.environ else None  # None: to be 
 console = Console(stderr=True, highlight=False, markup=False, force_terminal=_IS_TERMINAL)
 
 INDENT = " " * 11  # the column of labels, such as "model" or "step 1/8"
-WARNING = "warning: "
+WARNING, _ERROR = "warning: ", "error: "
 SILENCE_S, _LONGEST_SILENCE_S = 12.0, 600.0
 _REFRESH_S, _IDLE_S = 0.25, 1.0
 _STARTED = time.monotonic()
 _COMMAND = re.compile(r"\s*\S*megatron-rs ")
-_WITHIN_FIGURE = re.compile(r"(?<=\w) {1,2}(?=[-+]?\d+\.\d|±|\d+$)|(?<=±) |(?<=\d) (?=tokens?\b)")
+_WIDE = "\u2e80-\ud7af\uff00-\uff60"  # Chinese, Japanese and Korean, which may break at any character
+_REST_OF_FIGURE = r"(?: {1,2}[-+]?\d+\.\d\S*| ±| \d+$| tokens?\b\S*)*"
+_WORD = re.compile(rf" *(?:[^ ]*/[^ ]*|[{_WIDE}]|[^ {_WIDE}]+){_REST_OF_FIGURE}")
 # Held by whoever writes. While rich starts or stops a live display, it is on screen but the streams are not redirected.
 _LOCK = threading.RLock()  # reentrant, as garbage collection may end a `counting` generator in any thread
 # A child that was forked while the progress is drawn would inherit the console's locks.
@@ -55,7 +57,7 @@ def show(message: str, on: Console = console) -> None:
 
 def show_error(message: object) -> None:
     """Wrapped in the same way, but printed on any rank."""
-    write_lines("stderr", _fitted(f"error: {message}", console) + "\n")
+    write_lines("stderr", _fitted(f"{_ERROR}{message}", console) + "\n")
 
 
 def _fitted(message: str, on: Console) -> str:
@@ -63,15 +65,17 @@ def _fitted(message: str, on: Console) -> str:
 
 
 def wrapped(line: str, width: int) -> str:
-    """With a hanging indent. Paths stay whole, and figures with their names."""
-    if len(line) <= width or _COMMAND.match(line):
+    """With a hanging indent, in `width` columns. Paths stay whole, and figures with their names."""
+    if cell_len(line) <= width or _COMMAND.match(line):
         return line
-    indent = (
-        INDENT if line[len(INDENT) - 1 : len(INDENT)] == " " and not line.startswith((WARNING, "error: ")) else "  "
-    )
-    joined = _WITHIN_FIGURE.sub(lambda spaces: "\0" * len(spaces[0]), line)
-    filled = textwrap.fill(joined, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
-    return filled.replace("\0", " ")
+    has_label = line[len(INDENT) - 1 : len(INDENT)] == " " and not line.startswith((WARNING, _ERROR))
+    lines = [""]
+    for word in _WORD.findall(line):
+        if cell_len(lines[-1] + word) > width and len(lines[-1]) > len(INDENT):
+            lines.append((INDENT if has_label else "  ") + word.lstrip(" "))
+        else:
+            lines[-1] += word
+    return "\n".join(lines)
 
 
 def write_lines(stream: str, lines: str) -> None:

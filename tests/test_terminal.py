@@ -176,5 +176,6 @@ def test_lines_wrap_between_words_but_commands_do_not():
     assert wrapped("step 1/2   reward  0.500 ± 0.100   loss 0.250", 40).split("\n") == [
         "step 1/2   reward  0.500 ± 0.100", f"{'':11}loss 0.250",
     ]  # fmt: skip
+    assert wrapped(f"example    '{'天' * 20}'", 40).split("\n") == [f"example    '{'天' * 14}", f"{'':11}{'天' * 6}'"]
     command = f"{'':11}.venv/bin/megatron-rs convert {path} {path}"
     assert wrapped(command, 40) == command

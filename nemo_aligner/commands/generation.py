@@ -111,7 +111,7 @@ def select(path: str, settings: OfflineSettings, output: Path) -> None:
         say(line)
     if tally.num_unscored == tally.num_responses:
         raise ConfigError(f"{path}: no response has a reward; add them with `megatron-rs score`")
-    say(f"summary    {tally.outcomes_in_words}")
+    say(f"prompts    {tally.outcomes['written']:,} of {tally.num_prompts:,} give an example")
     say(f"rollouts   {path}: {_responses_in_words(tally, settings)}")
     _report_examples(tally, settings.selection, outputs.place_of(output), "sample more responses")
     report_displaced(outputs)

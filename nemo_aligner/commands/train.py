@@ -67,7 +67,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     if not stored.has_work_left and is_current(folder.archive, wants_best):
         folder.accept()
         folder.weights_saved(stored.step)
-        stored.tell_finished(folder.archive)
+        stored.tell_finished(folder.archive, is_exported=folder.output is not None)
         _export(folder, settings, archive)
         return
     start = _Start(folder, stored, resolution, is_legacy, inputs)
@@ -130,7 +130,7 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
     if place is not None:
         kind = "" if place.suffix == ".nemo" else ", as a Hugging Face folder"
-        show(f"written    {place} (that model{kind})")
+        show(f"written    {place} (the trained model{kind})")
         if kind:
             mention_sampling(place, load_checkpoint_model_config(str(folder.archive)))
     elif folder.output is not None and folder.output.resolve() != folder.archive.resolve():

@@ -142,11 +142,11 @@ class StoredRun:
                 f"{changes_in_words(changed, stored, own)}; give another --run; {self._more} continues this one"
             )
 
-    def tell_finished(self, archive: Path) -> None:
+    def tell_finished(self, archive: Path, is_exported: bool) -> None:
         steps = counted(self._num_rs_steps, "step")
         show(f"finished   {'early, after' if self._has_stopped_early else 'after'} {steps}; nothing is left to train")
         show(f"report     {self._folder / PAGE}")
-        show(f"model      {archive}")
+        show(f"{'archive' if is_exported else 'model':11}{archive}")
         show(f"next       {self._more} continues training; another --run starts over")
 
     @property

@@ -71,7 +71,8 @@ def _files(
         return
     remarks = ["LoRA adapters only"] if has_adapters(settings.model) else []
     if not last_is_best:
-        remarks.append("the last step" if step_of_archive(archive) is None else "the best step")
+        how = "" if saved_settings(log_dir) is None else "; repeat with --best for the best"
+        remarks.append(f"the last step{how}" if step_of_archive(archive) is None else "the best step")
     yield f"{'model' if output is None else 'archive':11}{archive}" + (f" ({'; '.join(remarks)})" if remarks else "")
     if settings.model.data.system_prompt:
         yield f"{INDENT}it was trained with a system prompt; use the same one for inference"
