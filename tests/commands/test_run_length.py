@@ -35,7 +35,7 @@ def test_a_run_that_has_stopped_early_refuses_changed_settings_at_once(invoke, t
 @pytest.mark.slow
 def test_a_lora_run_names_what_it_skips_and_how_to_export_it(invoke, tiny_nemo):  # noqa: F811
     printed = in_a_process("train", tiny_nemo, *DATA, "--batch-size", 6, "--max-length", 4, "--run", "my run", "--lora",
-                           "--epochs", 1)  # fmt: skip
+                           "--epochs", 1, "--train-on-truncated")  # fmt: skip
     adapters = "my run/checkpoints/my run.nemo"
     assert "each epoch skips a random 4 of them" in printed and f"{adapters} (LoRA adapters only)" in printed
     assert invoke(*shlex.split(re.search(r"megatron-rs (convert .*)", printed)[1])).exit_code == 0
@@ -49,7 +49,7 @@ def test_a_lora_run_names_what_it_skips_and_how_to_export_it(invoke, tiny_nemo):
 def test_a_run_that_trained_on_nothing_says_so(invoke, tiny_nemo):  # noqa: F811
     printed = in_a_process("train", tiny_nemo, *DATA, "--batch-size", 2, "--max-length", 4, "--max-steps", 1,
                            "--min-reward", 1000)  # fmt: skip
-    assert "did not change the model" in printed and "train --config" not in printed
+    assert "did not change the model" in printed and "megatron-rs " not in printed
 
 
 def test_a_repeated_mapping_gets_a_warning(invoke):  # noqa: F811

@@ -258,7 +258,7 @@ def test_a_run_and_its_log_have_the_same_prompts(seed, chat_model, tokenizer):
             found = tokens_of(f"run/rollouts/{log}_rank0.jsonl", case.data, tokenizer, kind)
             assert {*map(tuple, found)} == {*map(tuple, expected_tokens(case, tokenizer))}, (log, kind)
     said = command("evaluate", "run/rollouts/val_rank0.jsonl", "--prompts", case.path, *case.flags, *reward)
-    assert f"to {NUM_ROWS} of the {NUM_ROWS} prompts" in said and seen_by_reward() == case.for_reward
+    assert f"to {NUM_ROWS} of {NUM_ROWS} prompts" in said and seen_by_reward() == case.for_reward
 
 
 def test_a_base_model_continues_the_column_prompt(tiny_hf):
