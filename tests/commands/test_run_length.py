@@ -37,7 +37,7 @@ def test_a_lora_run_names_what_it_skips_and_how_to_export_it(invoke, tiny_nemo):
     printed = in_a_process("train", tiny_nemo, *DATA, "--batch-size", 6, "--max-length", 4, "--run", "my run", "--lora",
                            "--epochs", 1, "--train-on-truncated")  # fmt: skip
     adapters = "my run/checkpoints/my run.nemo"
-    assert "each epoch skips a random 4 of them" in printed and f"{adapters} (LoRA adapters only)" in printed
+    assert "each epoch skips a random 4, too few" in printed and f"{adapters} (LoRA adapters only)" in printed
     assert invoke(*shlex.split(re.search(r"megatron-rs (convert .*)", printed)[1])).exit_code == 0
     assert Path("my run/hugging_face/config.json").exists()
     for command in ("train", "evaluate"):
