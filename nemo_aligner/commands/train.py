@@ -129,9 +129,9 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
     except CommandFailed as error:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
     if place is not None:
-        kind = "" if place.suffix == ".nemo" else ", as a Hugging Face folder"
-        show(f"written    {place} (the trained model{kind})")
-        if kind:
+        is_folder = place.suffix != ".nemo"
+        show(f"written    {place} (the trained model{', as a Hugging Face folder' if is_folder else ''})")
+        if is_folder:
             mention_sampling(place, load_checkpoint_model_config(str(folder.archive)))
     elif folder.output is not None and folder.output.resolve() != folder.archive.resolve():
         show(f"output     {folder.output} is up to date")

@@ -8,6 +8,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.scorer import RunningRewards
 from nemo_aligner.rollout import PART_PREFIX, Rollout
+from nemo_aligner.terminal import INDENT
 
 _NAME = "environment"
 COLUMN = PART_PREFIX + _NAME
@@ -42,7 +43,7 @@ class SavedEnvironmentReward:
         formula, *others = self._rewards.in_words(True)
         if self._weight:
             return [f"{formula} + {self._weight:g} x {COLUMN}", *others]
-        left_out = f"{'':11}the column {COLUMN} is not added (--environment-weight 1 adds it)"
+        left_out = f"{INDENT}the column {COLUMN} is not added (--environment-weight 1 adds it)"
         return [formula, *others, *([left_out] if self._is_in_file else [])]
 
     def add_to(self, rollouts: Iterable[Rollout]) -> None:
