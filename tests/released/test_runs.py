@@ -85,8 +85,9 @@ def test_a_run_of_the_train_command_resumes_with_the_same_results(stored, zygote
     ours, theirs = stored / case, stored / "went_on" / case
     for found, expected in zip(rollouts(ours, "train"), rollouts(theirs, "train"), strict=True):
         assert {key: found[key] for key in expected} == expected
-    saved, is_before_0_7 = ours.with_suffix(".yaml").read_text(), not stored.name.startswith("7082314")
-    assert "legacy_targets: true" in saved and ("legacy_reading: true" in saved) == is_before_0_7
+    saved, is_0_8 = ours.with_suffix(".yaml").read_text(), stored.name.startswith("4cc7dc1e")
+    assert ("legacy_targets: true" in saved) == (not is_0_8)
+    assert ("legacy_reading: true" in saved) == (not is_0_8 and not stored.name.startswith("7082314"))
     assert losses(ours) == pytest.approx(losses(theirs), rel=1e-4) and len(losses(ours)) == 4
 
 

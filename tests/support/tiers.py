@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-NEWEST_RELEASE = "7082314"  # its folder in tests/released
+NEWEST_RELEASE = "4cc7dc1e"  # its folder in tests/released
 
 
 def slow_except(cases, *quick):
