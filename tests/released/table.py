@@ -93,9 +93,13 @@ def signature(place: str) -> dict[str, list[str]] | None:
     except ValueError:  # of an enumeration, say
         return None
     return {
-        each.name: [each.kind.name, *([] if each.default is each.empty else [repr(each.default)])]
+        each.name: [each.kind.name, *([] if each.default is each.empty else [_without_address(each.default)])]
         for each in parameters
     }
+
+
+def _without_address(value: object) -> str:
+    return re.sub(r" at 0x[0-9a-f]+>", ">", repr(value))
 
 
 def defaults(path: Path) -> dict[str, object]:
