@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 
 import pandas as pd
 import plotly.graph_objects as go
+import plotly.io as pio
 
 from nemo_aligner.report.run_files import reward_names
 from nemo_aligner.report.scores import by_prompt
@@ -28,6 +29,11 @@ def curves(
     for title, explanation, figure in _curves(train, heldout, metrics, num_comparable):
         num_steps = max(max(line.x, default=0) for line in figure.data)
         yield title, explanation, figure.update_xaxes({"dtick": 1} if num_steps <= 10 else {})
+
+
+def shared_template() -> dict:
+    """The Plotly template of all figures. The page applies it, as copying it into a figure is slower than the rest."""
+    return pio.templates["simple_white"].to_plotly_json()
 
 
 def _curves(
@@ -159,4 +165,4 @@ def _figure(**layout) -> go.Figure:
     margin = {"l": 45, "r": 10, "t": 10, "b": 40}
     layout = {"xaxis_title": "step", "showlegend": True, "hovermode": "x unified", **layout}
     layout |= dict.fromkeys(("paper_bgcolor", "plot_bgcolor"), "rgba(0,0,0,0)")  # the page's own, light or dark
-    return go.Figure(layout={"template": "simple_white", "height": 280, "legend": legend, "margin": margin, **layout})
+    return go.Figure(layout={"template": {}, "height": 280, "legend": legend, "margin": margin, **layout})

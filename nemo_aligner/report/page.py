@@ -11,7 +11,7 @@ from plotly.offline import get_plotlyjs
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.report.best_step import best_in_words
-from nemo_aligner.report.curves import curves
+from nemo_aligner.report.curves import curves, shared_template
 from nemo_aligner.report.evaluation import read_evaluation, read_notes, scores
 from nemo_aligner.report.example import Example
 from nemo_aligner.report.run_files import PAGE, read_metrics, read_rollouts, unfinished_page
@@ -62,6 +62,7 @@ def _of_run(run: Path) -> dict:
         "scores": changes(heldout),
         "best": best_in_words(run, heldout),
         "figures": [(*texts, figure.to_json()) for *texts, figure in drawn],
+        "figure_template": shared_template(),
         "prompts": prompts,
         "rule": rule,
         "num_prompts": sum(len({number for of in split for number in of.get("prompt", ())}) for split in splits),

@@ -184,6 +184,7 @@ def test_the_page_in_a_browser(page, run):
         "Generation speed",
     ]  # fmt: skip
     assert page.evaluate("document.documentElement.scrollWidth") <= 390
+    assert page.evaluate("[...document.querySelectorAll('.curve')].every((each) => each._fullLayout.xaxis.showline)")
     articles, count = page.locator("article"), page.locator("#count")
     assert count.inner_text() == "15 of 15 entries; the run has 7 prompts"
     assert articles.first.locator(".response .text").all_inner_texts() == ["none", MARKUP]
