@@ -39,14 +39,19 @@ class TagMentions:
     def of(cls, source: Source, function: Callable, constants: dict) -> "TagMentions":
         is_built_in = inspect.isclass(function) and function.__module__.startswith(GRADERS)
         texts = [ascii(constants).encode(), *(() if is_built_in else _texts_of(source, function))]
-        found = [text for text in texts if _TAG.search(text.read_bytes() if isinstance(text, Path) else text)]
-        in_code = any(isinstance(text, bytes) or _TAG.search(_without_comments(text)) for text in found)
+        found = [text for text in texts if _has_tag(text.read_bytes() if isinstance(text, Path) else text)]
+        in_code = any(isinstance(text, bytes) or _has_tag(_without_comments(text)) for text in found)
         return cls(in_code, bool(found))
 
 
 def identity_suffix(view: str) -> str:
     """Ends the description of a function that sees something else than version 0.5.0 showed it."""
     return f" sees={view}"
+
+
+def _has_tag(text: bytes) -> bool:
+    """The search for the word is much faster than the pattern, and spares it most files of a large package."""
+    return b"think" in text.lower() and _TAG.search(text) is not None
 
 
 def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
