@@ -30,11 +30,12 @@ def prepare_libraries():
 
     from nemo_aligner.compat import cpu
     from tests.support import shortcuts
+    from tests.support.launch import convert_in_forks
 
     if not torch.cuda.is_available():
         os.environ["TORCHDYNAMO_DISABLE"] = "1"  # compiling megatron-core's activations takes longer than running them
         cpu.enable()
-        shortcuts.convert_in_forks()
+    convert_in_forks()
     if importlib.util.find_spec("fla") is not None and "fla" not in sys.modules:
         # If it can import them, transformers calls these GPU kernels on any device, and our references run on the CPU.
         sys.modules["fla"] = None
@@ -55,13 +56,6 @@ def pytest_collection(session):
         if not session.config.pluginmanager.has_plugin("dsession"):
             prepare_libraries()
         return (yield)
-
-
-def pytest_itemcollected(item):
-    from tests.support.tiers import is_exhaustive
-
-    if is_exhaustive(item):
-        item.add_marker(pytest.mark.exhaustive)
 
 
 def pytest_collection_modifyitems(items):

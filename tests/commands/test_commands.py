@@ -19,6 +19,8 @@ from nemo_aligner import load_policy
 from nemo_aligner.commands.main import app
 from nemo_aligner.errors import ConfigError
 from tests.support.commands import in_a_process
+from tests.support.shortcuts import WITH_REPORT
+from tests.support.tiers import exhaustive
 
 ROOT = Path(__file__).parents[2]
 REWARDS = "def length(responses):\n    return [len(response) / 10 for response in responses]\n"
@@ -57,6 +59,7 @@ def test_responses(policy):
         policy.respond(["one"], top_p=2)
 
 
+@pytest.mark.slow
 def test_questions_go_through_the_chat_template(policy, monkeypatch):
     monkeypatch.setattr(policy.tokenizer.tokenizer, "chat_template", "[{{ messages[-1].content }}]")
     chat = [{"role": "user", "content": "one"}]
@@ -95,6 +98,7 @@ def test_learning_is_a_step_of_adamw_towards_the_responses(tiny_nemo, tiny_hf):
         assert policy.learn(texts, responses, lr=1e-2, max_norm=0.5) == pytest.approx(loss.item(), rel=1e-4)
 
 
+@pytest.mark.slow
 def test_a_run_learns_from_responses_in_a_file(run, tiny_nemo):
     prompts, rewards = ["the quick", "one two", "a good"], {" fox": 0.5, " answer": 1.0, " dog": None}
     lines = [{"prompt": prompt, "response": text, "reward": rewards[text]} for prompt in prompts for text in rewards]
@@ -298,6 +302,7 @@ def test_training_chooses_what_is_not_given(tiny_nemo, tmp_path, monkeypatch):
     (tmp_path / "rewards.py").write_text(REWARDS)
     (tmp_path / "prompts.jsonl").write_text("".join(f'{{"text": "the quick fox {n}"}}\n' for n in range(10)))
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(WITH_REPORT, "1")
     in_a_process(
         "train", tiny_nemo, "--prompts", "prompts.jsonl", "--reward", "rewards.py:length", "--run", "run",
         "trainer.rs.max_steps=1", "model.rs.num_rollouts_per_prompt=2", "model.rs.length_params.max_length=8",
@@ -314,7 +319,6 @@ def test_training_chooses_what_is_not_given(tiny_nemo, tmp_path, monkeypatch):
     ("arguments", "code", "output"),
     [
         (["--help"], 0, "evaluate"),
-        (["train", "nothing.nemo"], 2, "'nothing.nemo' does not exist"),
         (["train", __file__, "--prompts", __file__, "--reward", "x", "model.lr=1"], 2, "did you mean model.optim.lr?"),
         (
             ["train", __file__, "--prompts", __file__, "--reward", "x", "lr"],
@@ -322,16 +326,21 @@ def test_training_chooses_what_is_not_given(tiny_nemo, tmp_path, monkeypatch):
             "'lr' is not a setting; write key=value",
         ),
         (
-            ["train", __file__, "--prompts", "cut.jsonl", "--reward", "mine.py:f"],
-            2,
-            "cut.jsonl, line 2: not valid JSON",
-        ),
-        (
             ["train", __file__, "--prompts", "one.jsonl", "--reward", "mine.py:f"],
             2,
             "is not defined (mine.py, line 2);",
         ),
-        (["train", __file__, "--rollouts", "one.jsonl"], 2, 'one.jsonl, line 1: no text under "response"'),
+        *exhaustive(
+            [
+                (["train", "nothing.nemo"], 2, "'nothing.nemo' does not exist"),
+                (
+                    ["train", __file__, "--prompts", "cut.jsonl", "--reward", "mine.py:f"],
+                    2,
+                    "cut.jsonl, line 2: not valid JSON",
+                ),
+                (["train", __file__, "--rollouts", "one.jsonl"], 2, 'one.jsonl, line 1: no text under "response"'),
+            ]
+        ),
     ],
 )
 @pytest.mark.slow

@@ -33,6 +33,8 @@ from nemo_aligner.offline.scored_file import ResponseFile
 from tests.support.commands import in_a_process
 from tests.support.files import read, write
 from tests.support.mock_endpoint import reply, server  # noqa: F401
+from tests.support.shortcuts import WITH_REPORT
+from tests.support.tiers import by_tier, exhaustive
 
 TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
@@ -207,9 +209,7 @@ def test_prompts_responses_and_the_held_out_file_are_read_alike(seed, tokenizer)
     assert tokens_of("held_out/validation.jsonl", {}, tokenizer, "jsonl") == expected_tokens(case, tokenizer)
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n % 13 not in (0, 11))) for n in range(26)]
-)
+@pytest.mark.parametrize("seed", by_tier(range(26), quick=[0], slow=[11, 13, 24]))
 def test_commands_read_a_file_and_their_own_outputs_alike(seed, server, tokenizer):  # noqa: F811
     case, reward = draw(seed), ("--reward", "mine.py:seen")
 
@@ -246,8 +246,9 @@ def test_commands_read_a_file_and_their_own_outputs_alike(seed, server, tokenize
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 6, 10, 12])
-def test_a_run_and_its_log_have_the_same_prompts(seed, chat_model, tokenizer):
+@pytest.mark.parametrize("seed", [0, 10, *exhaustive([6, 12])])
+def test_a_run_and_its_log_have_the_same_prompts(seed, chat_model, tokenizer, monkeypatch):
+    monkeypatch.setenv(WITH_REPORT, "1")
     case, reward = draw(seed), ("--reward", "mine.py:seen")
     data = "--rollouts", case.path, "--validation", case.path, *case.flags
     printed = in_a_process("train", str(chat_model), *data, *reward, "--max-length", "4", "--run", "run")

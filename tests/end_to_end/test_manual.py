@@ -9,11 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.launch import environment
 from tests.support.ports import free_port
+from tests.support.shell import run_with_forks
+from tests.support.stand_ins import save_stand_ins
 
 REPOSITORY = Path(__file__).parents[2]
 BLOCK = re.compile(r"(?:<!-- (?P<mark>[^>]*) -->\n)?```(?P<language>bash|python)\n(?P<code>.*?)```\n", re.DOTALL)
 # Without --slow-docs, a page's commands keep their flags, but take one small step on the first lines of each example.
+# They also run in forks and with tiny models, except for the quickstart.
 TINY = {
     r"(--max-steps |max_steps=|--epochs )\d+": r"\g<1>1",
     r"--batch-size \d+": "--batch-size 2",
@@ -47,7 +51,7 @@ def tiny(commands: str) -> str:
 
 
 def lay_out_clone(folder: Path, is_tiny: bool) -> None:
-    for name in ("configs", "models", ".venv", "requirements.lock", "pyproject.toml"):
+    for name in ("configs", ".venv", "requirements.lock", "pyproject.toml"):
         (folder / name).symlink_to(REPOSITORY / name)
     shutil.copy(REPOSITORY / "Makefile", folder)
     shutil.copytree(REPOSITORY / "examples", folder / "examples")
@@ -60,19 +64,27 @@ def lay_out_clone(folder: Path, is_tiny: bool) -> None:
 PAGES = [path for path in sorted((REPOSITORY / "docs").rglob("*.md")) if script_of(path)] + [REPOSITORY / "README.md"]
 
 
+@pytest.fixture(scope="module")
+def stand_ins(smollm2, tmp_path_factory):
+    return list(save_stand_ins(tmp_path_factory.mktemp("stand_ins")).iterdir())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_the_commands_of_a_page_run(page, tmp_path, request):
+def test_the_commands_of_a_page_run(page, smollm2, tmp_path, request):
     is_tiny = not request.config.option.slow_docs
     script = script_of(page).replace("8000", str(free_port()))
-    if "HuggingFaceTB/" in script or "quickstart" in script:
-        request.getfixturevalue("smollm2")
     lay_out_clone(tmp_path, is_tiny)
+    has_stand_ins = is_tiny and "make quickstart" not in script
+    for folder in request.getfixturevalue("stand_ins") if has_stand_ins else [REPOSITORY / "models"]:
+        (tmp_path / folder.name).symlink_to(folder)
     programs = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = {**os.environ, "PATH": programs, "PYTHONWARNINGS": "ignore"}
+    variables = {"PATH": programs, "PYTHONWARNINGS": "ignore"}
     stop_servers = "trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n"
-    commands = stop_servers + (tiny(script) if is_tiny else script)
-    subprocess.run(["bash", "-ec", commands], cwd=tmp_path, env=environment, check=True)
+    if is_tiny:
+        run_with_forks(stop_servers + tiny(script), tmp_path, {**environment(), **variables})
+    else:
+        subprocess.run(["bash", "-ec", stop_servers + script], cwd=tmp_path, env=os.environ | variables, check=True)
     runs = [folder.parent for folder in tmp_path.glob("runs/*/checkpoints")]
     assert runs or page.parent.name != "recipes"
     assert [run for run in runs if not list(run.glob("checkpoints/*.nemo"))] == []

@@ -1,12 +1,9 @@
 """The folders of the package depend on each other in one direction; `pyproject.toml` says in which."""
 
 import ast
-import re
 import subprocess
 import sys
 from pathlib import Path
-
-from tests.support.tiers import exhaustive_patterns
 
 REPOSITORY = Path(__file__).parents[2]
 
@@ -29,9 +26,3 @@ def test_no_module_imports_a_test_module_or_a_conftest():
         if forbidden & set(f"{getattr(node, 'module', '')}.{alias.name}".split("."))
     ]
     assert found == []
-
-
-def test_the_exhaustive_tests_exist():
-    for pattern in exhaustive_patterns():
-        path, name = re.match(r"(.+)::(\w+)", pattern).groups()
-        assert f"def {name}(" in (REPOSITORY / "tests" / path).read_text(), pattern

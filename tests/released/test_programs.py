@@ -21,7 +21,8 @@ from tests.released.programs import (
 )
 from tests.support.files import read, write
 from tests.support.launch import environment, run_forked
-from tests.support.tiers import NEWEST_RELEASE, slow_except
+from tests.support.shortcuts import WITH_REPORT
+from tests.support.tiers import NEWEST_RELEASE, by_tier, exhaustive, slow_except
 
 
 def observed_of(archive: Path) -> dict[str, list[dict]]:
@@ -32,13 +33,19 @@ def observed_of(archive: Path) -> dict[str, list[dict]]:
 ARCHIVES = {path.parent.name: path for path in sorted(Path(__file__).parent.glob("*/programs.tar.xz"))}
 OBSERVED = {version: observed_of(path) for version, path in ARCHIVES.items()}
 STORED = [f"{version} {name}" for version, of in OBSERVED.items() for name in of if name in UPGRADES]
+# Of the slower kinds of work, CI finishes that of one release on each side of a change in its rules.
+SLOW = [
+    *(each for each in STORED if "job with" in each), "09b351f judged job", f"{NEWEST_RELEASE} judged job",
+    "8518ac0 paused run", f"{NEWEST_RELEASE} paused run", "09b351f extended run", "0a56f50 extended run",
+    "8518ac0 repeated config", "7082314 repeated config",
+]  # fmt: skip
 # Since 0.5.0, `generate` has no such line on the terminal, and an example without tools has no empty list of them.
 ONLY_IN_0_4 = ("--output sft.jsonl: no row tokens", "trained_on_rank0.jsonl lacks ['tools']")
 
 
 def run(arguments: list[str], folder: Path) -> tuple[int, str]:
     words = [sys.executable, Path(sys.executable).with_name("megatron-rs"), *arguments]
-    done = run_forked(words, {**environment(), "COLUMNS": "200"}, folder)
+    done = run_forked(words, {**environment(), "COLUMNS": "200", WITH_REPORT: "1"}, folder)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -71,7 +78,7 @@ def test_a_program_of_any_release_works(inputs, tmp_path, name):
             assert not missed, (version, [each["output"][-600:] for each in found])
 
 
-@pytest.mark.parametrize("stored", slow_except(STORED, "8518ac0 judged job"))
+@pytest.mark.parametrize("stored", by_tier(STORED, quick=["8518ac0 judged job"], slow=SLOW))
 def test_work_ends_after_an_upgrade_as_in_the_release_that_began_it(tmp_path, stored):
     version, name = stored.split(" ", 1)
     found = list(finish_upgrade(name, unpacked(version, name, tmp_path), run))
@@ -90,7 +97,10 @@ def test_the_comparison_finds_what_0_6_broke():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "flags", "code"),
-    [("8518ac0", "trainer.rs.legacy_exit_codes=False", 75), ("0a56f50", "trainer.rs.legacy_exit_codes=True", 0)],
+    [
+        ("8518ac0", "trainer.rs.legacy_exit_codes=False", 75),
+        *exhaustive([("0a56f50", "trainer.rs.legacy_exit_codes=True", 0)]),
+    ],
 )
 def test_a_setting_gives_the_other_exit_code_of_a_pause(tmp_path, version, flags, code):
     found, output = run([*PAUSED.split(), flags], unpacked(version, "paused run", tmp_path))

@@ -13,8 +13,10 @@ import sys
 import tempfile
 import time
 import traceback
+from multiprocessing import forkserver
 from multiprocessing.process import BaseProcess
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import torch
@@ -43,10 +45,18 @@ def group_environment(rank: int, port: int) -> dict[str, str]:
 
 def start_fork(function, *args) -> BaseProcess:
     """Run `function(*args)` in a process; both must be picklable."""
-    process = FORKS.Process(target=function, args=args)
     with mock.patch.dict(os.environ, environment(), clear=True):  # the first call starts the server
-        process.start()
+        forkserver._forkserver.ensure_running()
+    server = {key: value for key, value in vars(forkserver._forkserver).items() if key.endswith(("address", "authkey"))}
+    process = FORKS.Process(target=_fork_main, args=(server, function, args))
+    process.start()
     return process
+
+
+def _fork_main(server: dict, function, args: tuple) -> None:
+    """A fork gets forks of its own from the same server; multiprocessing would start another one."""
+    vars(forkserver._forkserver).update(server, ensure_running=lambda: None)
+    function(*args)
 
 
 def run_ranks(function, world_size: int, *args, timeout_s: float = 300.0) -> list:
@@ -168,12 +178,21 @@ def run_forked(args: list, env: dict[str, str], cwd: Path | None = None, **_: ob
     return subprocess.CompletedProcess(script.args, script.returncode, output, errors)
 
 
+def convert_in_forks() -> None:
+    """Without a GPU, have this process's commands convert their models in a fork, not in a new interpreter."""
+    from nemo_aligner.loading import converting
+
+    if not torch.cuda.is_available():
+        converting.subprocess = SimpleNamespace(run=run_forked)
+
+
 def _script_main(arguments: list[str], cwd: Path, env: dict[str, str], outputs: list[Path]) -> None:
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(env)
     for descriptor, path in enumerate(outputs, start=1):
         os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND), descriptor)
+    convert_in_forks()
     if arguments[0] == "-c":
         sys.argv = ["-c", *arguments[2:]]
         exec(arguments[1], {"__name__": "__main__"})

@@ -20,7 +20,6 @@ for name in (
 ):  # fmt: skip
     importlib.import_module(name)
 shortcuts.apply()
-shortcuts.skip_intermediate_reports()
 # Fills the caches of the YAML file and of the parsers of overrides and interpolations.
 OmegaConf.to_container(configuration("gpt_rs_actor", ["++a={b: [c.d, '1']}", "trainer.rs.max_steps=1"]), resolve=True)
 gc.freeze()  # a fork's garbage collections then don't touch, and so don't copy, the memory that all forks share

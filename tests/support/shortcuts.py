@@ -4,40 +4,55 @@ Tests that start a new interpreter run without these shortcuts.
 """
 
 import contextlib
+import copy
 import functools
 import importlib
 import io
+import os
 import pickle
 import ssl
 from pathlib import Path
-from types import SimpleNamespace
 
 from omegaconf import OmegaConf
+from omegaconf.base import Metadata
+
+WITH_REPORT = "TEST_READS_THE_REPORT"  # a run writes its report.html if this environment variable is set
 
 
 def apply():
     from nemo_aligner.algorithms import recovery
 
     _parse_each_yaml_once()
+    _write_only_reports_that_are_read()
+    Metadata.__deepcopy__ = _copy_metadata
     # Each client of an endpoint loads the system's certificates, although the tests' servers use plain HTTP.
     ssl.create_default_context = functools.cache(ssl.create_default_context)
     recovery.gc_frozen = contextlib.nullcontext  # the heap is frozen already, and the end of a run would unfreeze it
     importlib.import_module("sympy.physics.units")  # or each forked math grader imports it
 
 
-def convert_in_forks():
-    """For pytest's own process. Commands that run in a fork still start an interpreter for their conversion."""
-    from nemo_aligner.loading import converting
-    from tests.support.launch import run_forked
+def _write_only_reports_that_are_read():
+    """A tiny run ends before the process for an intermediate report has started up; see also `WITH_REPORT`."""
+    from nemo_aligner.monitoring import monitor
 
-    converting.subprocess = SimpleNamespace(run=run_forked)
+    class FinalPage(monitor.BackgroundPage):
+        def refresh(self):
+            pass
+
+        def finish(self):
+            if WITH_REPORT in os.environ:
+                super().finish()
+
+    monitor.BackgroundPage = FinalPage
 
 
-def skip_intermediate_reports():
-    """A tiny run ends before the process that writes one has started up. The final report is still written."""
-    from nemo_aligner.report.background import BackgroundPage
-
-    BackgroundPage.refresh = lambda page: None
+def _copy_metadata(metadata, memo):
+    """Each node of a config has one, and `copy.deepcopy` would also visit its immutable fields."""
+    twin = object.__new__(type(metadata))
+    cache = metadata.resolver_cache
+    cache = copy.deepcopy(cache, memo) if cache else cache.copy()
+    vars(twin).update(vars(metadata), flags=dict(metadata.flags), resolver_cache=cache)
+    return twin
 
 
 def _parse_each_yaml_once():
