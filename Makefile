@@ -18,7 +18,7 @@ export TOKENIZERS_PARALLELISM := false
 # Modules are compiled when they are first imported. The tests start many processes, which must not each repeat that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install model quickstart test test-quick test-slow test-exhaustive test-all test-newest-python test-pytriton test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
+.PHONY: install model quickstart test test-slow test-exhaustive test-all test-newest-python test-pytriton test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
 
 # Everything that the examples, the tests and the linters need. The other targets install only their own part.
 install: $(INSTALLED)-dev
@@ -54,39 +54,34 @@ quickstart: $(INSTALLED)
 
 # Three processes suit two cores, as tests often wait for others that they start; more threads would only wait for each
 # other. Files start in the order of collection, in which tests/conftest.py puts the longest, tests/end_to_end, first.
-PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder
-QUICK_FOLDERS := chat workers
-# FOLDER/NAME stands for tests/FOLDER/test_NAME.py.
-QUICK_FILES := $(addprefix algorithms/,out_of_memory rs_trainer time_budget) checkpoint/untrusted_runs \
-	resolver/automatic legacy/reward_identity $(addprefix data/,hub_splits in_words one_reading prompt_forms published_forms) \
-	generation/engine layers/packing models/loss models/rs_actor $(addprefix monitoring/,open_ended_text selection_watch) \
-	project/api_names $(addprefix rewards/,reasoning_view reference_checks) \
-	$(addprefix rewards/,reward_model_conventions stored_environments trl_functions) \
-	$(addprefix rewards/graders/,code_tasks conclusions equations ifeval majority restatements units) \
-	$(addprefix sampling/,advantages budget by_need deferred_rewards selection) servers/connections
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder --durations 20
+# The tests of the Triton kernels run in its interpreter, and so in processes of their own. TRITON is the version.
+TRITON ?= 3.7.1
+PYTEST_KERNELS := PYTHONPATH=.triton/$(TRITON) TRITON_INTERPRET=1 $(PYTEST) -n 2 --dist load --maxschedchunk 1 \
+	tests/interpreter @tests/interpreter/cases.txt
 
-test: $(INSTALLED)-test $(SMOLLM2).Q4_1.gguf
-	$(PYTEST) -m "not slow"
+# A test's marker is its tier; see tests/support/tiers.py.
+test: $(INSTALLED)-test
+	$(PYTEST) -m "not slow and not exhaustive"
 
-test-slow: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4
+test-slow: $(INSTALLED)-test-slow $(SMOLLM2).Q4_1.gguf | browser .megatron .transformers4
 	$(PYTEST) -m "slow and not exhaustive"
 
-# Further seeds and combinations of the slow tests; see tests/exhaustive.txt.
-test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo
+test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4 .triton/$(TRITON)
 	$(PYTEST) -m exhaustive
+	$(PYTEST_KERNELS) -m exhaustive
 
-test-all: test test-slow test-exhaustive test-newest-python test-pytriton
+# Before a release: all tiers, and the first one again on the newest Python.
+test-all: test test-kernels test-newest-python test-slow test-exhaustive test-pytriton
+	$(MAKE) test $(ON_NEWEST)
 
-# The core, in the folders and files that start few processes.
-test-quick: $(INSTALLED)-test
-	$(PYTEST) -n 2 -m "not slow" $(QUICK_FOLDERS:%=tests/%) $(foreach each,$(QUICK_FILES),tests/$(dir $(each))test_$(notdir $(each)).py)
-
-# The core tests, and a run that trains, resumes and exports, on the newest Python that we support.
+# A run that trains, resumes and exports, on the newest Python that we support.
 # numcodecs has no wheel for it, and would take minutes to optimize.
 NEWEST := 3.14
+ON_NEWEST := VENV=.venv$(NEWEST) PYTHON=.python$(NEWEST)/bin/python
 test-newest-python: .python$(NEWEST)/bin/python
-	CFLAGS=-O0 $(MAKE) test-quick VENV=.venv$(NEWEST) PYTHON=$<
-	OMP_NUM_THREADS=1 .venv$(NEWEST)/bin/python -m pytest tests/end_to_end/test_installed_command.py
+	CFLAGS=-O0 $(MAKE) .venv$(NEWEST)/.installed-test $(ON_NEWEST)
+	OMP_NUM_THREADS=1 .venv$(NEWEST)/bin/python -m pytest --durations 20 tests/end_to_end/test_installed_command.py
 
 # The system's if it has that version; otherwise conda-forge's, or the one that uv downloads.
 .python$(NEWEST)/bin/python: | $(INSTALLED)
@@ -117,12 +112,12 @@ browser: | $(INSTALLED)-test-slow
 
 # The newest megatron-core, on which the algorithm and the engine run without NeMo.
 .megatron: | $(INSTALLED)
-	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ megatron-core 2> /dev/null \
+	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $@ megatron-core 2> /dev/null \
 		|| echo "no newer megatron-core could be fetched: a test will be skipped"
 
 # The last transformers 4, in which exports are read beside the locked version.
 .transformers4: | $(INSTALLED)
-	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ \
+	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $@ \
 		transformers==4.57.6 tokenizers==0.22.2 huggingface_hub==0.36.2 peft==0.18.1
 
 # All commands in docs/ as they stand there, with their output; the slow tests run them at a tiny size.
@@ -150,13 +145,13 @@ test-gpu: $(GPU_INSTALLED)
 gpu-sequence: $(GPU_INSTALLED)
 	$(GPU_PYTHON) -m benchmarks.gpu_sequence $(ARGS)
 
-# The Triton kernels without a GPU: a step in the interpreter, then compilation for six GPU models. TRITON is the version.
-TRITON ?= 3.7.1
-test-kernels: $(INSTALLED)-test
-	@[ -d .triton/$(TRITON) ] || $(BIN)/python -m pip install -q --no-deps --target .triton/$(TRITON) triton==$(TRITON)
-	$(if $(ARGS),,PYTHONPATH=.triton/$(TRITON) TRITON_INTERPRET=1 $(PYTEST) -n 2 --dist load \
-		tests/interpreter @tests/interpreter/cases.txt)
-	PYTHONPATH=.triton/$(TRITON) $(BIN)/python -m tests.support.compile_kernels $(ARGS)
+# The Triton kernels without a GPU: in the interpreter, and compiled. With ARGS, only tests/support/compile_kernels.py.
+test-kernels: $(INSTALLED)-test | .triton/$(TRITON)
+	$(if $(ARGS),PYTHONPATH=.triton/$(TRITON) $(BIN)/python -m tests.support.compile_kernels $(ARGS),\
+		$(PYTEST_KERNELS) -m "not exhaustive")
+
+.triton/$(TRITON): | $(INSTALLED)
+	@$(BIN)/python -m pip install -q --no-deps --no-compile --target $@ triton==$(TRITON)
 
 lint: $(INSTALLED)-lint
 	$(BIN)/ruff check .

@@ -14,6 +14,9 @@ from nemo_aligner.errors import RewardError
 from tests.support.allocations import Allocations
 from tests.support.first_step import Step, assert_same
 from tests.support.pacing import pace
+from tests.support.tiers import exhaustive_except, slow
+
+NUM_PARTS = 8  # of the sites of allocations
 
 
 @pytest.fixture(scope="module")
@@ -28,12 +31,12 @@ def like_a_gpu(monkeypatch):
 
 
 def check_sites(step, part, phases, known=()) -> set:
-    """Every fourth site, from number `part` on, fails once in the middle of its allocations. Returns all sites."""
+    """Each site of this part fails once in the middle of its allocations. Returns all sites."""
     step.run(Allocations())  # some tensors are cached
     expected = step.run(counting := Allocations())
     sites = {site for site in counting.counts if site[0] in phases} - set(known)
     assert {phase for phase, _ in sites} == set(phases)
-    for site in sorted(sites)[part::4]:
+    for site in sorted(sites)[part::NUM_PARTS]:
         failing = Allocations(lambda *now, site=site: now == (site, counting.counts[site] // 2), most=1)
         try:
             assert_same(step.run(failing), expected, site)
@@ -44,21 +47,21 @@ def check_sites(step, part, phases, known=()) -> set:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", exhaustive_except(range(NUM_PARTS), 0))
 def test_every_allocation_of_a_step(step, part):
     assert len(check_sites(step, part, ("sampling", "training", "other"))) > 150
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("family", "backend"), [("nemotron_h", "engine"), ("llama", "nemo")])
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", exhaustive_except(range(NUM_PARTS), 0))
 def test_allocations_of_recurrent_layers_experts_and_the_other_backend(step, tmp_path, family, backend, part):
     step.run(of_llama := Allocations())
     other = Step(tmp_path, family, backend)
     check_sites(other, part, ("sampling", "training") if backend == "engine" else ("sampling",), of_llama.counts)
 
 
-@pytest.mark.parametrize("phase", ["sampling", "training"])
+@pytest.mark.parametrize("phase", ["training", *slow(["sampling"])])
 def test_repeated_errors_give_the_same_result_with_one_warning(step, log_lines, phase):
     expected, failing = step.run(Allocations()), None
 
@@ -71,6 +74,7 @@ def test_repeated_errors_give_the_same_result_with_one_warning(step, log_lines, 
     assert num_slots == 2 if phase == "sampling" else step.actor._packed_passes._backoff.num_halvings == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", ["sampling", "training"])
 def test_a_step_that_never_fits_stops_and_can_be_repeated(step, tmp_path, phase):
     expected, trainer = step.run(Allocations()), step.trainer(tmp_path)

@@ -15,7 +15,7 @@ from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.direct_use import tokenized_prompts
 from tests.support.sft import PUBLISHED, assistant, published_tokenizer, sft_rollouts, trained_turns, user
-from tests.support.tiers import slow_except
+from tests.support.tiers import by_tier
 
 pytestmark = pytest.mark.skipif(not PUBLISHED, reason="TRL is not installed")
 
@@ -24,7 +24,10 @@ NEED_PARTS = re.compile(r"idefics|llava_next|smolvlm(_training)?$")
 # Families that we support must get no warning for a chat of texts.
 SUPPORTED = re.compile(r"qwen|llama|gemma3?(_training)?$|phi|olmo|gptoss|smollm|nemotron|deepseek_r1|mistral_medium")
 QUICK = ("qwen3", "qwen3_5_think", "llama3_1", "gptoss", "olmo3_think", "deepseek_r1_distill", "mistral", "glm4moe")
-NAMES = slow_except([name for name in PUBLISHED if not NEED_PARTS.match(name)], *(x for x in QUICK if x in PUBLISHED))
+TESTED = [name for name in PUBLISHED if not NEED_PARTS.match(name)]
+# CI leaves out other families, a template's later revisions, and TRL's variants of it for training.
+SLOW = [name for name in TESTED if SUPPORTED.match(name) and not re.search(r"_training|_v\d", name)]
+NAMES = by_tier(TESTED, quick=[name for name in QUICK if name in PUBLISHED], slow=SLOW)
 
 WORDS = [
     "42",

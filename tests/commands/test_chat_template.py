@@ -9,6 +9,7 @@ from tests.support.commands import in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
 from tests.support.mock_endpoint import server  # noqa: F401
 from tests.support.sft import assistant, user
+from tests.support.tiers import exhaustive, slow
 
 TEMPLATE = (
     "{% for m in messages %}{% if (m.role == 'user') != (loop.index is odd) or 'forbidden' in m.content %}"
@@ -102,6 +103,7 @@ def test_a_value_of_any_type_gets_one_line(invoke, flag, value, advice, command)
     assert result.exit_code == 2 and advice in result.stderr.splitlines()[-1] and flag in result.stderr.splitlines()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -112,7 +114,9 @@ def test_a_value_of_any_type_gets_one_line(invoke, flag, value, advice, command)
     ],
 )
 @pytest.mark.parametrize(
-    ("row", "messages"), [(1500, [user("a"), user("b")]), (57, [user("forbidden")])], ids=["structure", "text"]
+    ("row", "messages"),
+    [*exhaustive([(1500, [user("a"), user("b")])]), (57, [user("forbidden")])],
+    ids=["structure", "text"],
 )
 def test_a_refused_row_is_named_before_the_model_loads(invoke, model, command, row, messages):  # noqa: F811
     rows = questions(2000)
@@ -122,7 +126,7 @@ def test_a_refused_row_is_named_before_the_model_loads(invoke, model, command, r
     assert result.exit_code == 2 and f"chats.jsonl, line {row + 1}: the model's chat template refuses" in result.stderr
 
 
-@pytest.mark.parametrize("data", ["--rollouts", "--sft-epochs 1 --reward mine.py:length --prompts"])
+@pytest.mark.parametrize("data", ["--rollouts", *slow(["--sft-epochs 1 --reward mine.py:length --prompts"])])
 def test_reasoning_is_refused_before_the_model_loads_if_the_template_turns_it_off(invoke, model, data):  # noqa: F811
     rows = [
         {"messages": [user(f"fox {n}"), assistant("<think>Hm.</think>a" if n == 1200 else "a")]} for n in range(1300)

@@ -12,6 +12,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from nemo_aligner.workers.process import environment_outside_the_job
 from tests.support.files import read, write
 from tests.support.launch import run_forked
+from tests.support.tiers import exhaustive_except
 
 pytestmark = pytest.mark.slow
 
@@ -22,8 +23,9 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize(("flags", "later"), CASES.values(), ids=CASES)
-def test_a_resumed_run_ranks_by_the_kl_from_its_starting_model(tiny_hf, tmp_path, monkeypatch, flags, later):
+@pytest.mark.parametrize("case", exhaustive_except(CASES, "LoRA, resumed with DP"))
+def test_a_resumed_run_ranks_by_the_kl_from_its_starting_model(tiny_hf, tmp_path, monkeypatch, case):
+    flags, later = CASES[case]
     monkeypatch.chdir(tmp_path)
     write("p.jsonl", [{"text": f"the quick {number}"} for number in range(20)])
     Path("mine.py").write_text(

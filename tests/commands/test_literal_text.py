@@ -25,6 +25,7 @@ def test_a_text_survives_resolutions_and_yaml(text):
     assert unprotected(with_escapes_protected(OmegaConf.to_container(saved))) == {"key": [text]}
 
 
+@pytest.mark.slow
 def test_only_settings_are_interpolated_also_from_a_saved_file(dry_run, tiny_nemo):  # noqa: F811
     _, text = dry_run(tiny_nemo, *DATA, "--columns", '{text: "${text} ${answer}"}')
     Path("saved.yaml").write_text(text)

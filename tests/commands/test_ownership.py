@@ -22,6 +22,7 @@ from nemo_aligner.storage.run_folder import saved_settings
 from tests.support.files import files, read, write
 from tests.support.mock_endpoint import server  # noqa: F401
 from tests.support.stopped_commands import RECIPE, Command, newest_state, weights_of
+from tests.support.tiers import exhaustive
 
 REWARDS = "def length(responses, unit):\n    return [len(each) / unit for each in responses]\n\nother = length\n"
 NUM_PROMPTS, RUNS = 20, ("a", "b")
@@ -170,7 +171,8 @@ def recipe_of(run):
 
 @pytest.mark.slow
 @pytest.mark.timeout(0 if "OWNERSHIP_EXAMPLES" in os.environ else 900)
-def test_stored_work_survives_any_sequence_of_commands(tiny_nemo, server, monkeypatch, tmp_path):  # noqa: F811
+@pytest.mark.parametrize("count", [4, *exhaustive([int(os.environ.get("OWNERSHIP_EXAMPLES", 8))])])
+def test_stored_work_survives_any_sequence_of_commands(tiny_nemo, server, monkeypatch, tmp_path, count):  # noqa: F811
     if torch.distributed.is_initialized():  # by the model's conversion; a fork would lack the group's threads
         parallel_state.destroy_model_parallel()
         torch.distributed.destroy_process_group()
@@ -178,7 +180,7 @@ def test_stored_work_survives_any_sequence_of_commands(tiny_nemo, server, monkey
     monkeypatch.setenv("COLUMNS", "400")
     machine = type("Machine", (Workplace,), {"names": {"MODEL": str(tiny_nemo), "URL": server.url}})
     search = settings(
-        max_examples=int(os.environ.get("OWNERSHIP_EXAMPLES", 8)), stateful_step_count=8, deadline=None,
+        max_examples=count, stateful_step_count=8, deadline=None,
         database=None, suppress_health_check=list(HealthCheck), phases=[Phase.generate],
     )  # fmt: skip
     run_state_machine_as_test(seed(int(os.environ.get("OWNERSHIP_SEED", 8)))(machine), settings=search)

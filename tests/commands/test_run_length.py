@@ -14,6 +14,7 @@ from nemo_aligner.resolver import automatic as train_settings
 from tests.support.commands import DATA, dry_run, in_a_process, invoke  # noqa: F401
 from tests.support.files import files
 from tests.support.resolving import request_of
+from tests.support.tiers import exhaustive
 
 
 def test_a_budget_lifts_only_the_default_limit_of_steps(dry_run, tiny_nemo):  # noqa: F811
@@ -68,7 +69,7 @@ def test_a_batch_that_the_replicas_cannot_share_is_named_by_its_flag(invoke, tin
     assert result.exit_code == 2 and "--batch-size 4 must be a multiple of data-parallel replicas=3" in result.output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_printed_command_continues_the_run(invoke, tiny_nemo):  # noqa: F811
     def advice(printed):
         return shlex.split(re.search(r"megatron-rs (train --config .*)", printed)[1])
@@ -87,12 +88,16 @@ def test_the_printed_command_continues_the_run(invoke, tiny_nemo):  # noqa: F811
     ("settings", "reward", "expected"),
     [
         (["trainer.accelerator=cpu", "trainer.devices=1"], "math", 128),
-        (["trainer.devices=1"], "math", 512),
-        (["trainer.devices=1"], "majority_vote", 128),
-        (["trainer.devices=1", "model.rs.num_val_rollouts_per_prompt=2"], "math", 256),
-        (["trainer.devices=1", "trainer.rs.val_check_interval=1"], "math", 128),
         (["trainer.devices=4"], "math", 2048),
-        (["trainer.devices=10"], "math", 2500),
+        *exhaustive(
+            [
+                (["trainer.devices=1"], "math", 512),
+                (["trainer.devices=1"], "majority_vote", 128),
+                (["trainer.devices=1", "model.rs.num_val_rollouts_per_prompt=2"], "math", 256),
+                (["trainer.devices=1", "trainer.rs.val_check_interval=1"], "math", 128),
+                (["trainer.devices=10"], "math", 2500),
+            ]
+        ),
     ],
 )
 @pytest.mark.slow
@@ -150,7 +155,7 @@ def test_gains_of_the_sft_warm_up_are_no_reason_to_continue():
 
 @pytest.mark.parametrize(
     ("flags", "budget", "num_prompts"),
-    [([], 4, 32), (["--keep", 2], 8, 16), (["--keep", 1, "-n", 32], 32, 16), (["-n", 8], None, 16)],
+    [([], 4, 32), *exhaustive([(["--keep", 2], 8, 16), (["--keep", 1, "-n", 32], 32, 16), (["-n", 8], None, 16)])],
 )
 @pytest.mark.slow
 def test_a_small_budget_gets_more_prompts_at_the_same_rate(dry_run, tiny_nemo, flags, budget, num_prompts):  # noqa: F811

@@ -7,7 +7,7 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.configuration import combinations
 from tests.support.commands import DATA, dry_run, invoke  # noqa: F401
-from tests.support.tiers import slow_except
+from tests.support.tiers import exhaustive_except
 
 
 @pytest.fixture
@@ -20,9 +20,10 @@ def edited(dry_run):  # noqa: F811
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "edit",
-    slow_except(
+    exhaustive_except(
         [
             ("trainer.rs.max_steps=50", "--max-steps 50"),
             ("trainer.rs.max_epochs=3", "--epochs 3"),
@@ -65,6 +66,7 @@ def test_the_wandb_name_follows_the_folder(dry_run, tiny_nemo, monkeypatch):  # 
     assert dry_run("--config", "saved.yaml", "--run", "second")[0].exp_manager.wandb_logger_kwargs.name == "second"
 
 
+@pytest.mark.slow
 def test_sft_that_validates_on_its_own_file_is_repeated_from_its_yaml(dry_run, tiny_nemo):  # noqa: F811
     data = "--rollouts", "prompts.jsonl", "--validation", "prompts.jsonl", "--reward", "mine.py:length"
     first, text = dry_run(tiny_nemo, *data)

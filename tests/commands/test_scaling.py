@@ -1,6 +1,7 @@
 """Commands read a file a bounded number of times, whatever its size. Bytes are counted, as time is too noisy."""
 
 import json
+from itertools import product
 from pathlib import Path
 
 import pandas as pd
@@ -10,6 +11,7 @@ from typer.testing import CliRunner
 
 from nemo_aligner.commands.main import app
 from nemo_aligner.data.files.records import RecordFile
+from tests.support.tiers import exhaustive, slow
 
 REWARD = "def one(responses):\n    return [1.0] * len(responses)\n"
 COMMANDS = {
@@ -20,10 +22,10 @@ COMMANDS = {
     "sft": ["train {model} --rollouts {file} --dry-run"],
 }
 CASES = [
-    pytest.param(command, kind, marks=() if (command, kind) == ("score", "jsonl") else pytest.mark.slow)
-    for command in COMMANDS
-    for kind in ("jsonl", "csv", "parquet")
-    if (command, kind) != ("score", "csv")
+    ("score", "jsonl"),
+    *slow([("generate", "jsonl"), ("generate", "parquet"), ("train", "jsonl"), ("sft", "jsonl")]),
+    *exhaustive([("score", "parquet"), ("generate", "csv"), ("evaluate", "jsonl")]),
+    *exhaustive(product(["evaluate", "train", "sft"], ["csv", "parquet"])),
 ]
 MAX_PASSES = 30  # a quadratic command needs about a thousand
 

@@ -18,6 +18,7 @@ def test_all_checks_pass_also_in_bf16_and_between_processes(monkeypatch):
     assert result.exit_code == 0 and block.count(" ok: ") == 4 and "all 4 checks passed on the CPU" in block, block
 
 
+@pytest.mark.slow
 def test_an_error_and_a_hang_are_results(monkeypatch):
     checks = {"error": [("communicate", 0, 1, "no such backend")], "hang": [("communicate", 0, 2, "gloo")]}
     monkeypatch.setattr(doctor, "run_checks", lambda _: run_checks(checks, timeout_s=4))

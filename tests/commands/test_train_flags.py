@@ -22,6 +22,7 @@ from nemo_aligner.run.first_checks import check_files_and_rewards
 from nemo_aligner.run.user_code import UserCode
 from tests.support.commands import DATA, dry_run, invoke
 from tests.support.resolving import request_of, values_of
+from tests.support.tiers import exhaustive
 from tests.support.working_config import config
 
 __all__ = ["dry_run", "invoke"]  # fixtures
@@ -48,6 +49,7 @@ def test_a_judge_gets_no_speculative_samples(rewards, is_off):
     assert chosen.get("model.rs.generation.speculative_samples", True) != is_off
 
 
+@pytest.mark.slow
 def test_a_whole_config_file_is_reproduced_and_flags_win(dry_run, tiny_nemo):
     first, text = dry_run(tiny_nemo, *DATA, "--run", "runs/mine", "--lr", 1e-3)
     Path("run.yaml").write_text(text)
@@ -61,7 +63,11 @@ def test_a_whole_config_file_is_reproduced_and_flags_win(dry_run, tiny_nemo):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
-    ["--lora", "--temperature 0", "--reward majority_vote", "--reward mine.py:length", "--prompts few.jsonl"],
+    [
+        "--lora",
+        "--prompts few.jsonl",
+        *exhaustive(["--temperature 0", "--reward majority_vote", "--reward mine.py:length"]),
+    ],
 )
 def test_a_flag_has_the_same_effect_with_a_saved_config(dry_run, tiny_nemo, flags):
     Path("few.jsonl").write_text("".join(Path("prompts.jsonl").read_text().splitlines(keepends=True)[:15]))
@@ -80,6 +86,7 @@ def test_a_partial_config_keeps_its_split_and_threshold(dry_run, invoke, tiny_ne
     assert "--rollouts does not fit" in invoke("train", "--config", "run.yaml", "--rollouts", "prompts.jsonl").output
 
 
+@pytest.mark.slow
 def test_derived_values_follow_flags_when_a_dry_run_is_reused(dry_run, tiny_nemo):
     Path("run.yaml").write_text(dry_run(tiny_nemo, *DATA, "--lr", 1e-3)[1])
     cfg, text = dry_run("--config", "run.yaml", "--lr", 1e-4, "--max-steps", 7, "--batch-size", 4)

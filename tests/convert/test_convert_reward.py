@@ -104,6 +104,7 @@ FAMILIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model_type", FAMILIES)
 def test_families_there_and_back(tmp_path, model_type):
     config_class, config = CONFIG_MAPPING[model_type], FAMILIES[model_type]

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from itertools import islice
 
 import pytest
 import torch
@@ -19,6 +20,7 @@ from nemo_aligner.testing.utils import Utils
 from tests.support import export_reader
 from tests.support.launch import REPOSITORY
 from tests.support.published_folders import TEMPLATE, save_like_gpt2, save_like_llama_2
+from tests.support.tiers import exhaustive
 
 pytestmark = pytest.mark.slow
 TRANSFORMERS_4 = REPOSITORY / ".transformers4"
@@ -36,16 +38,15 @@ def read(version, *folders):
     return results
 
 
-@pytest.fixture(scope="module", params=["SmolLM2", "distilgpt2", "SentencePiece", "template file"])
-def folders(request, tmp_path_factory):
+def folders_of(name, folder, request):
     """The original, its export, the export of untrained adapters, and the archive."""
-    folder = tmp_path_factory.mktemp("readers")
+    folder.mkdir()
     original = {
         "SmolLM2": lambda: local_model(request.getfixturevalue("smollm2")),
         "distilgpt2": lambda: local_model("distilbert/distilgpt2"),
         "SentencePiece": lambda: save_like_llama_2(folder / "original", legacy=True, chat_template=TEMPLATE),
         "template file": lambda: save_like_gpt2(folder / "original", template_file=True),
-    }[request.param]()
+    }[name]()
     convert(original, folder / "model.nemo")
     export(folder / "model.nemo", folder / "export")
     load_policy(folder / "model.nemo", "model.peft.peft_scheme=lora").save_to(str(folder / "adapters.nemo"))
@@ -53,17 +54,21 @@ def folders(request, tmp_path_factory):
     config = json.loads((folder / "adapters/adapter_config.json").read_text())
     config["base_model_name_or_path"] = str(folder / "export")
     (folder / "adapters/adapter_config.json").write_text(json.dumps(config))
-    yield original, folder / "export", folder / "adapters", folder / "model.nemo"
     if torch.distributed.is_initialized():
         Utils.destroy_model_parallel()
         torch.distributed.destroy_process_group()
+    return original, folder / "export", folder / "adapters", folder / "model.nemo"
 
 
-def test_an_export_reads_as_its_original(folders):
+@pytest.mark.parametrize("names", ["SentencePiece, template file", *exhaustive(["SmolLM2, distilgpt2"])])
+def test_an_export_reads_as_its_original(names, tmp_path, request):
     """The ids are those of transformers 4, with which the models were trained; 5 splits some originals differently."""
-    tokenizer = load_tokenizer(folders[3])
-    trained_ids = [prompt_ids(text, tokenizer) for text in export_reader.TEXTS]
+    models = {name: folders_of(name, tmp_path / name, request) for name in names.split(", ")}
     for version in (5, 4):
-        original, exported, adapted = read(version, *folders[:3])
-        assert exported == adapted == {**original, "ids": trained_ids}
-        assert version == 5 or original["ids"] == trained_ids
+        results = iter(read(version, *(folder for folders in models.values() for folder in folders[:3])))
+        for name, folders in models.items():
+            original, exported, adapted = islice(results, 3)
+            tokenizer = load_tokenizer(folders[3])
+            trained_ids = [prompt_ids(text, tokenizer) for text in export_reader.TEXTS]
+            assert exported == adapted == {**original, "ids": trained_ids}, (name, version)
+            assert version == 5 or original["ids"] == trained_ids, name

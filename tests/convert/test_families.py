@@ -41,7 +41,7 @@ from tests.support.families import (
 from tests.support.family_checks import check_loss_and_gradients
 from tests.support.prefixes import ROUTES, check_sampling, mixed_prompts, training_rows
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
-from tests.support.tiers import slow_except
+from tests.support.tiers import by_tier, exhaustive_except, slow_except
 from tests.support.tiny import prompt_batch, save_tokenizer
 
 # Together these have every kind of sublayer.
@@ -104,7 +104,7 @@ def test_loss_and_every_gradient_equal_those_of_transformers(converted):
     check_loss_and_gradients(converted)
 
 
-@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("route", exhaustive_except(ROUTES, "like a GPU"))
 def test_responses_after_common_prefixes_have_the_log_probabilities_of_transformers(converted, route):
     check_sampling(converted[2], converted[1], route)
 
@@ -197,7 +197,7 @@ def test_longer_sequences_than_the_angles_are_for_are_refused():
         check_longest(config, 4097, longest=4096)
 
 
-@pytest.mark.parametrize("length", slow_except([8192, 32768, 131072], 8192))
+@pytest.mark.parametrize("length", by_tier([8192, 32768, 131072], quick=[8192], slow=[32768]))
 @pytest.mark.parametrize(
     ("scaling", "sizes"),
     [

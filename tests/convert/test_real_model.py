@@ -25,7 +25,10 @@ NUM_NEW_TOKENS = 48
 TIMES_ITS_ERROR = 3
 END_ID = 2  # according to the file's metadata; transformers alone would read 1
 
-pytestmark = pytest.mark.skipif(not GGUF.is_file(), reason=f"{GGUF.name} is not in models/: run `make model`")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not GGUF.is_file(), reason=f"{GGUF.name} is not in models/: run `make model`"),
+]
 
 
 @pytest.fixture(scope="module")
@@ -65,12 +68,11 @@ def test_the_archive_carries_the_right_tokenizer(actor):
     assert actor.tokenizer.vocab_size == 49152
 
 
-@pytest.mark.slow
 def test_the_file_says_that_no_begin_token_is_added():
     assert open_source(GGUF).tokenizer()("user").input_ids == [4093]  # transformers alone would add <|im_start|>
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_logits_equal_those_of_transformers(reference, exact, actor, prompts):
     batch = prompt_batch(prompts, END_ID, max_length=0)
     is_content_BS = torch.arange(batch["text"].size(1)) < batch["length"][:, None]
@@ -89,7 +91,7 @@ def test_logits_equal_those_of_transformers(reference, exact, actor, prompts):
     assert our_error <= TIMES_ITS_ERROR * its_error < min(1e-3, planted_error)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_greedy_responses_equal_those_of_transformers(reference, actor, prompts):
     actor.prepare_for_inference()
     rollouts = actor.infer(prompt_batch(prompts, END_ID, NUM_NEW_TOKENS))

@@ -19,7 +19,7 @@ from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from tests.support.adapters import adapted, randomize_
 from tests.support.families import IMAGES, MODELS, QWEN_3_5
-from tests.support.tiers import slow_except
+from tests.support.tiers import by_tier
 from tests.support.tiny import convert_on_cpu, save_tiny_llama, save_tokenizer
 
 TOKENS = torch.arange(3, 27)[None]
@@ -38,6 +38,10 @@ WITH_VISION = {
 ONE_OF_EACH_FAMILY = list({model["config_class"].model_type: name for name, model in reversed(MODELS.items())}.values())
 
 
+# These name or fuse their modules in ways of their own.
+SLOW = [*WITH_VISION, "gpt2", "phi3", "mixtral", "gpt_oss", "nemotron_h"]
+
+
 def loaded(folder, name):
     kind = AutoModelForImageTextToText if name in WITH_VISION else AutoModelForCausalLM
     return kind.from_pretrained(folder, attn_implementation="eager").eval()
@@ -48,7 +52,7 @@ def assert_equal_logits(model, expected):
         torch.testing.assert_close(model(input_ids=TOKENS).logits, expected, rtol=0, atol=1e-4 * expected.abs().max())
 
 
-@pytest.fixture(scope="module", params=slow_except([*WITH_VISION, *ONE_OF_EACH_FAMILY], "ministral3+vision"))
+@pytest.fixture(scope="module", params=by_tier([*WITH_VISION, *ONE_OF_EACH_FAMILY], ["ministral3+vision"], SLOW))
 def trained(request, tmp_path_factory):
     """The model's name, a folder with it and adapters, and the logits of the actor that has these adapters."""
     name, folder = request.param, tmp_path_factory.mktemp("export")

@@ -13,6 +13,7 @@ from nemo_aligner.offline.scored_file import ResponseFile
 from tests.support.commands import invoke  # noqa: F401
 from tests.support.files import write
 from tests.support.sft import assistant, user, write_rows
+from tests.support.tiers import exhaustive, exhaustive_except
 
 CHAT, RESPONSES = [user("2 + 2?")], ["4", "5", "4", "5"]
 PLACES = {
@@ -104,9 +105,14 @@ def test_score_refuses_a_file_without_references(invoke):  # noqa: F811
     assert Path("rows.jsonl").read_text() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "is_void"),
-    [("completion after a chat", True), ("part of answers", True), ("moved from answer", True), ("response", False)],
+    [
+        ("completion after a chat", True),
+        ("response", False),
+        *exhaustive([("part of answers", True), ("moved from answer", True)]),
+    ],
 )
 def test_scores_that_0_7_saved_against_the_response_are_computed_again(name, is_void, invoke, monkeypatch):  # noqa: F811
     row_with, columns = PLACES[name]
@@ -138,7 +144,9 @@ def evaluate(invoke, prompts, reward, columns=None):  # noqa: F811
     return result.output if result.exit_code else rewards(next(Path("out").glob("*.jsonl")))
 
 
-@pytest.mark.parametrize("name", PLACES)
+@pytest.mark.parametrize(
+    "name", exhaustive_except(PLACES, "completion after a chat", "last message", "moved from answer")
+)
 def test_evaluate_with_the_responses_as_its_prompts(name, invoke):  # noqa: F811
     row_with, columns = PLACES[name]
     Path("trl.py").write_text(
@@ -174,8 +182,9 @@ def test_evaluate_takes_a_sample_that_equals_the_prompts_row(invoke):  # noqa: F
     assert evaluate(invoke, "gold.jsonl", "exact_match") == [1, 0, 1, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("column", "columns"), [("response", {}), ("output", {}), ("response", {"answer": "output"})])
-@pytest.mark.parametrize("explanation", [{}, {"solution": "Count them."}])
+@pytest.mark.parametrize("explanation", [{"solution": "Count them."}, *exhaustive([{}])])
 def test_evaluate_grades_predicted_labels_against_the_prompts_labels(explanation, column, columns, invoke):  # noqa: F811
     write("gold.jsonl", [{"instruction": f"{n}?", "output": text, **explanation} for n, text in enumerate(RESPONSES)])
     write("rows.jsonl", [{"instruction": f"{n}?", column: "4"} for n in range(4)])

@@ -64,6 +64,7 @@ def cosine(lr: float, min_lr: float, horizon: int, step: int) -> float:
     return min_lr + (lr - min_lr) * 0.5 * (1 + math.cos(math.pi * step / horizon))
 
 
+@pytest.mark.exhaustive
 def test_an_extended_run_goes_on_at_the_rates_of_a_run_of_that_length(workplace, start, one_step):
     code, output, folder = resume(workplace, start, one_step, "extended", "trainer.rs.max_steps=3")
     assert code == 0, output[-3000:]

@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM
 REWARD = "def length(responses):\n    return [len(response) / 10 for response in responses]\n"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_train_resume_and_export(tiny_hf, tmp_path):
     (tmp_path / "rewards.py").write_text(REWARD)
     (tmp_path / "prompts.jsonl").write_text("".join(json.dumps({"text": f"the fox {n}"}) + "\n" for n in range(10)))

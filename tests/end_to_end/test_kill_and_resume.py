@@ -12,6 +12,7 @@ import torch
 
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from tests.support.launch import SCRIPT, environment
+from tests.support.tiers import exhaustive
 from tests.support.training_runs import G, K, command, rollouts, scalars, trajectory, weights, workplace
 from tests.support.zygote import Zygote
 
@@ -61,7 +62,7 @@ def wait_for_checkpoint(folder: Path, pid: int) -> None:
         time.sleep(0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("half", range(2))
 def test_kills_at_any_moment_change_nothing(workplace, zygote, undisturbed, half):
     expected, seconds = undisturbed
@@ -167,7 +168,7 @@ def start_signalled(zygote: Zygote, workplace: Path, log_dir: str, moment: str, 
     return zygote.start(arguments(log_dir, *overrides), log, script, SIGNAL_AT=f"{moment} 0")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_second_run_in_the_same_folder_is_refused_and_disturbs_nothing(workplace, zygote, undisturbed):
     first = start_signalled(zygote, workplace, "twice", "select 1 SIGSTOP")
     while "State:\tT" not in Path(f"/proc/{first}/status").read_text():
@@ -184,8 +185,9 @@ def test_a_second_run_in_the_same_folder_is_refused_and_disturbs_nothing(workpla
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("phase", "saved"), [("generate", 3), ("select", 4)])  # a step that has its rollouts ends
+@pytest.mark.parametrize(("phase", "saved"), [("generate", 3), *exhaustive([("select", 4)])])
 def test_sigterm_saves_first(workplace, zygote, undisturbed, phase, saved):
+    """A step that has its rollouts ends."""
     log_dir = f"stopped_{phase}"
     start_signalled(zygote, workplace, log_dir, f"{phase} 3 SIGTERM", "trainer.rs.save_interval=6")
     assert zygote.wait() == 143, (workplace / f"{log_dir}.log").read_text()[-3000:]
@@ -211,7 +213,7 @@ def test_by_need_a_run_that_was_stopped_learns_from_the_same_responses(workplace
     assert all(torch.equal(resumed[name], expected[name]) for name in expected)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_time_limit_saves_first(workplace, zygote, undisturbed):
     _, seconds = undisturbed
     limit = f"00:00:00:{max(1, int(seconds / 2)):02d}"
@@ -230,7 +232,9 @@ def test_without_a_step_to_train_a_run_only_validates(workplace, zygote):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("damage", ["a shard cut off", "a shard missing", "no table of contents", "another precision"])
+@pytest.mark.parametrize(
+    "damage", ["a shard cut off", "another precision", *exhaustive(["a shard missing", "no table of contents"])]
+)
 def test_a_checkpoint_that_cannot_be_restored_is_named_in_one_line(workplace, zygote, undisturbed, damage):
     name = damage.replace(" ", "_")
     shutil.copytree(undisturbed[0], workplace / name)

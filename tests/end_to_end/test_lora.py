@@ -18,6 +18,7 @@ from nemo_aligner.models.nlp.gpt.lora import adapters_of, load_adapters_, read_a
 from tests.support.adapters import LORA
 from tests.support.launch import SCRIPT, ForkedScript, environment, run_ranks
 from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
+from tests.support.tiers import exhaustive
 from tests.support.tiny import load_actor, prompt_batch, save_tiny_llama
 from tests.support.training_runs import REWARD, G, K, command, rollouts, trajectory
 from tests.support.training_steps import hf_logprobs, token_loss, training_batch
@@ -188,6 +189,7 @@ LAYOUTS = {
 }  # fmt: skip
 
 
+@pytest.mark.exhaustive
 def test_the_distributed_optimizer_of_one_process_is_adamw(workplace):
     """Bit for bit, without clipping.
 
@@ -217,6 +219,7 @@ def two_steps(workplace):
     return workplace / "two_steps"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_two_processes_that_were_interrupted_are_one_with_adamw(workplace, adamw, two_steps, layout):
     folder = shutil.copytree(two_steps, workplace / f"resumed_{layout}")
@@ -347,7 +350,7 @@ def one_process(tiny_nemo, adapters):
 
 @pytest.mark.parametrize(
     ("tp", "pp", "vpp"),
-    [(2, 1, None), (1, 2, None), (1, 2, 2), (1, 1, None)],
+    [(2, 1, None), (1, 2, None), *exhaustive([(1, 2, 2), (1, 1, None)])],
     ids=["TP=2", "PP=2", "PP=2, VPP=2", "DP=2"],
 )
 def test_two_processes_equal_one(tiny_nemo, adapters, one_process, tp, pp, vpp):

@@ -12,6 +12,7 @@ from transformers import OlmoeConfig, OlmoeForCausalLM
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.convert.hf_to_nemo import convert
 from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
+from tests.support.tiers import exhaustive, exhaustive_except
 from tests.support.tiny import save_tiny_llama
 from tests.support.training_runs import SMOOTH_ADAM, G, K, run_script, scalars, trajectory, weights, workplace
 
@@ -60,7 +61,7 @@ def half_way(workplace):
     return workplace / "half_way"
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", exhaustive_except(LAYOUTS, "dp2_overlap"))
 def test_half_a_run_here_and_half_there_is_a_run_of_adamw(workplace, adamw, half_way, layout):
     folder = workplace / f"resumed_{layout}"
     shutil.copytree(half_way, folder)
@@ -76,6 +77,7 @@ def test_half_a_run_here_and_half_there_is_a_run_of_adamw(workplace, adamw, half
         assert (ours[name] - theirs[name]).norm() <= 1e-5 * theirs[name].norm(), name
 
 
+@pytest.mark.exhaustive
 def test_a_planted_error_in_the_second_moment_exceeds_that_bound(workplace, adamw, half_way):
     folder = shutil.copytree(half_way, workplace / "planted")
     process = run_script(workplace, folder.name, *settings(NUM_STEPS), *MCORE, "model.optim.betas=[0.9,0.97]")
@@ -111,7 +113,7 @@ def olmoe(workplace):
     return train_olmoe(workplace, "olmoe", 3)
 
 
-@pytest.mark.parametrize("name", OF_MIXTURES)
+@pytest.mark.parametrize("name", exhaustive_except(OF_MIXTURES, "mcore"))
 def test_a_mixture_resumes_with_and_without_expert_parallelism_and_is_trained_alike(workplace, olmoe, name):
     for num_steps, layout in enumerate(OF_MIXTURES[name], start=1):
         run = train_olmoe(workplace, f"olmoe_{name}", num_steps, *layout)
@@ -123,7 +125,7 @@ def test_a_mixture_resumes_with_and_without_expert_parallelism_and_is_trained_al
         assert (ours[key] - theirs[key]).norm() <= 1e-5 * theirs[key].norm(), key
 
 
-@pytest.mark.parametrize("optimizer", ["adamw", "mcore_distributed_optim"])
+@pytest.mark.parametrize("optimizer", ["mcore_distributed_optim", *exhaustive(["adamw"])])
 def test_a_restart_keeps_the_master_weights_of_a_model_in_bf16(workplace, optimizer):
     in_bf16 = (f"model.optim.name={optimizer}", "trainer.precision=bf16", "model.megatron_amp_O2=True")
     for folder, num_steps in (("left_alone", NUM_STEPS), ("restarted", NUM_STEPS // 2), ("restarted", NUM_STEPS)):

@@ -26,7 +26,7 @@ from nemo_aligner.rollout import Prompt, Rollout
 from tests.support.families import MODELS
 from tests.support.launch import end_layout, run_ranks
 from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
-from tests.support.tiers import slow_except
+from tests.support.tiers import by_tier, exhaustive_except
 from tests.support.tiny import convert_on_cpu, load_actor, prompt_batch, save_gpt2_like, save_tiny_llama
 from tests.support.training_steps import ROW_LENGTHS, training_batch
 
@@ -123,6 +123,8 @@ OF_TWO = {
     "gpt-oss, EP=2": Layout("gpt_oss", overrides=EP),
     "Ministral 3, TP=2": Layout("ministral3", tp=2),
 }
+QUICK = "TP=2", "PP=2", "DP=2"
+SLOW = "Gemma 3, TP=2 SP", "OLMoE, EP=2", "Qwen3.5, PP=2 VPP=2", "Nemotron-H, TP=2 SP", "gpt-oss, TP=2 SP"
 OF_FOUR = {
     "PP=4": Layout("llama", pp=4),
     "PP=4 VPP=2": Layout("gpt2", pp=4, overrides={**VPP, **BLOCK}),
@@ -390,13 +392,13 @@ def of_four(archives, folder, chosen):
     return run_ranks(run_layouts, 4, archives, str(folder), 4, chosen[4])
 
 
-@pytest.mark.parametrize("name", slow_except(OF_TWO, "TP=2", "PP=2", "DP=2"))
+@pytest.mark.parametrize("name", by_tier(OF_TWO, QUICK, SLOW))
 def test_two_processes_equal_one(of_one, of_two, folder, name):
     check(OF_TWO[name], [outcomes[name] for outcomes in of_two], of_one, folder / f"{name}.nemo")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", OF_FOUR)
+@pytest.mark.parametrize("name", exhaustive_except(OF_FOUR, "TP=2 SP PP=2 VPP=2"))
 def test_four_processes_equal_one(of_one, of_four, folder, name):
     check(OF_FOUR[name], [outcomes[name] for outcomes in of_four], of_one, folder / f"{name}.nemo")
 

@@ -18,6 +18,7 @@ from nemo_aligner.storage.run_lock import hold_log_dir
 from tests.support.launch import ForkedScript, environment
 from tests.support.ports import free_port
 from tests.support.serving import MODEL, client, wait_until_ready
+from tests.support.tiers import exhaustive
 from tests.support.tiny import save_tiny_llama
 from tests.support.training_runs import command, workplace
 
@@ -157,7 +158,7 @@ def start_script(
     [
         ("slurm", "loss", 0, "ValueError: a loss that is none"),
         ("lightning", "infer", 1, "RuntimeError: CUDA error: an illegal access"),
-        ("torchrun", "data", 1, "RuntimeError: the prompts are odd"),
+        *exhaustive([("torchrun", "data", 1, "RuntimeError: the prompts are odd")]),
     ],
 )
 def test_an_error_in_the_training_script(workplace, launcher, place, rank, message):
@@ -201,7 +202,9 @@ def held_folder(workplace):
     hold_log_dir(workplace / "held")
 
 
-@pytest.mark.parametrize(("launcher", "codes"), [("lightning", [2]), ("slurm", [2, 2]), ("torchrun", [1])])
+@pytest.mark.parametrize(
+    ("launcher", "codes"), [("slurm", [2, 2]), *exhaustive([("lightning", [2]), ("torchrun", [1])])]
+)
 def test_a_log_folder_that_another_run_holds(workplace, held_folder, launcher, codes):
     """Only rank 0 detects this, before the model is restored."""
     arguments = command("held", "trainer.devices=2")[2:]

@@ -9,6 +9,7 @@ from safetensors.torch import load_file
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from tests.support.families import MODELS
+from tests.support.tiers import exhaustive_except
 from tests.support.tiny import save_tiny_llama
 from tests.support.training_runs import REWARD, run_script
 
@@ -29,8 +30,9 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize(("name", "settings", "later"), CASES.values(), ids=CASES)
-def test_a_resumed_run_ends_with_the_weights_of_an_uninterrupted_one(tmp_path, name, settings, later):
+@pytest.mark.parametrize("case", exhaustive_except(CASES, "Nemotron-H, resumed with PP"))
+def test_a_resumed_run_ends_with_the_weights_of_an_uninterrupted_one(tmp_path, case):
+    name, settings, later = CASES[case]
     layers = {} if name == "nemotron_h" else {"num_hidden_layers": 2}
     convert(save_tiny_llama(tmp_path / "hf", **layers, **MODELS[name]), tmp_path / "tiny.nemo")
     for split in ("train", "val"):

@@ -55,6 +55,7 @@ def start(workplace, log_dir, *overrides) -> ForkedScript:
     return ForkedScript(command(log_dir, *overrides), workplace, environment())
 
 
+@pytest.mark.exhaustive
 def test_an_outage_changes_nothing(workplace, server, undisturbed):
     process = start(workplace, "outage", *settings(server.port))
     kill_after_first_step(server, process, workplace / "outage")

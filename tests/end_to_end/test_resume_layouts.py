@@ -11,7 +11,7 @@ from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_co
 from tests.support.launch import ForkedScript, environment
 from tests.support.training_runs import SMOOTH_ADAM, G, K, command, run_script, trajectory, weights, workplace
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 __all__ = ["workplace"]  # a fixture
 NUM_STEPS = 4

@@ -196,6 +196,7 @@ def test_ctrl_c_leaves_a_checkpoint_and_waits_for_no_reward(workplace):
     assert len(list((workplace / "interrupted/rollouts").glob("unscored_train_step1_rank[01].journal"))) == 2
 
 
+@pytest.mark.exhaustive
 def test_two_replicas_share_the_prompts(workplace):
     process = run_interpreter(
         workplace, "two", "trainer.devices=2", "trainer.rs.max_steps=1", "trainer.rs.val_check_interval=0",

@@ -208,6 +208,7 @@ server.run()
 '''
 
 
+@pytest.mark.slow
 def test_each_episode_has_its_own_mcp_session(closing):
     pytest.importorskip("mcp")
     Path("server.py").write_text(SERVER)

@@ -13,6 +13,7 @@ from nemo_aligner.rollout import RolloutBatch
 from nemo_aligner.workers.failure import Failure
 from tests.support import conversing
 from tests.support.conversing import END_IDS, NUM_TURNS, TOOL, Echo, check_log_probabilities, needs_of, prompts
+from tests.support.tiers import exhaustive
 from tests.support.tiny import END, load_actor
 
 NUM_NEW_TOKENS = 12
@@ -57,7 +58,10 @@ def test_between_two_answers_stands_what_the_template_writes_there(converse, act
     assert {("", 0), ("", 1)} <= endings <= {(END, 0), ("", 0), ("", 1)}
 
 
-@pytest.mark.parametrize(("patience", "max_rows", "num_at_once"), [(3, 256, 1000), (40, 3, 1000), (5, 256, 2)])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("patience", "max_rows", "num_at_once"), [(5, 256, 2), *exhaustive([(3, 256, 1000), (40, 3, 1000)])]
+)
 def test_an_episode_does_not_depend_on_who_else_is_there(converse, patience, max_rows, num_at_once):
     alone = converse(Echo(), needs_of(prompts()))
     environments = Echo(patience)

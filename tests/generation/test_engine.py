@@ -44,6 +44,7 @@ from tests.support.engine import (
 )
 from tests.support.pacing import LIKE_A_GPU, pace
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
+from tests.support.tiers import exhaustive, slow
 from tests.support.tiny import load_actor, prompts_of
 
 __all__ = ["actor", "generating"]  # fixtures
@@ -88,7 +89,7 @@ def test_greedy_tokens_equal_the_schedules_and_transformers_with_rows_ending_and
         assert rollouts["is_end"].tolist() == [row[-1] in ends for row in expected]
 
 
-@pytest.mark.parametrize("step", [1, 64])
+@pytest.mark.parametrize("step", [64, *exhaustive([1])])
 @pytest.mark.slow
 def test_padding_behind_the_prompts_changes_no_token(actor, hf_responses, monkeypatch, step):
     sizes, forward = [], micro_batch_module.forward
@@ -115,6 +116,7 @@ def until_one_of(row: list[int], ends: set[int]) -> list[int]:
     return next((row[: index + 1] for index, token in enumerate(row) if token in ends), row)
 
 
+@pytest.mark.slow
 def test_sampled_tokens_equal_the_schedules(generating, monkeypatch):
     filters = {"use_greedy": False, "temperature": 1.3, "top_k": 40, "top_p": 0.9, "repetition_penalty": 1.2}
     ids = torch.arange(20)[:, None]
@@ -250,6 +252,7 @@ def test_rows_of_later_batches_take_the_places_of_ended_ones_and_batches_come_wh
     assert len({len(row) for rows in together for row in rows}) > 5
 
 
+@pytest.mark.slow
 def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, monkeypatch):
     """On the CPU, the host is made to look at tokens as late as on a GPU."""
     actor, prompts = generating(max_rows=5), ragged_prompts(13)
@@ -274,9 +277,9 @@ def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_ahead", [False, True], ids=["", "host ahead"])
+@pytest.mark.parametrize("is_ahead", [*exhaustive([False]), True], ids=["", "host ahead"])
 @pytest.mark.parametrize("window", [None, 7])
-@pytest.mark.parametrize("num_pages", [34, 60, 2000])
+@pytest.mark.parametrize("num_pages", [34, *exhaustive([60, 2000])])
 def test_no_token_depends_on_who_shares_the_pages_or_has_to_wait(generating, monkeypatch, num_pages, window, is_ahead):
     """Rows of up to 94 tokens on small pages: up to nine side by side, or hardly more than one."""
     actor, prompts, ids = generating(max_rows=9), ragged_prompts(40), torch.arange(40)[:, None]
@@ -370,8 +373,11 @@ class EndsAtOddLengths(AfterAnyToken):
         return len(generated) == sum(prompt) % 9 + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("page_size", "num_pages"), [(None, 2000), (4, 2000), (4, 55)], ids=["whole rows", "pages", "few pages"]
+    ("page_size", "num_pages"),
+    [(None, 2000), *exhaustive([(4, 2000)]), (4, 55)],
+    ids=["whole rows", "pages", "few pages"],
 )
 def test_a_row_goes_on_behind_an_answer_as_if_it_had_begun_there(generating, monkeypatch, page_size, num_pages):
     """Conversations of up to four turns, four at a time; answers of 1 to 13 tokens come after 0 to 11 steps."""
@@ -431,7 +437,7 @@ def test_a_row_goes_on_behind_an_answer_as_if_it_had_begun_there(generating, mon
 # Logits that are NaN
 
 
-@pytest.mark.parametrize("use_greedy", [True, False])
+@pytest.mark.parametrize("use_greedy", [False, *slow([True])])
 def test_a_row_without_finite_logits_ends_the_run_with_its_prompt_and_token(generating, monkeypatch, use_greedy):
     actor = generating(max_rows=3)
     monkeypatch.setitem(actor._sampling_params, "use_greedy", use_greedy)
@@ -503,6 +509,7 @@ def test_the_next_rollout_uses_the_weights_of_an_optimizer_step(tiny_nemo, gener
     assert rollouts("engine") == rollouts("nemo") != before
 
 
+@pytest.mark.slow
 def test_parameters_that_were_moved_or_replaced_are_found_within_a_phase(generating):
     actor = generating()
     prompts = ragged_prompts(4)

@@ -14,7 +14,7 @@ from tests.support.tiny import load_actor
 __all__ = ["actor", "generating"]  # fixtures
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_too_little_memory_lowers_the_rows_in_flight_and_says_so_once(generating, monkeypatch, caplog):
     prompts = ragged_prompts(9)
     expected = responses_of(generating().infer(batch_of(generating(), prompts)))
@@ -57,7 +57,7 @@ def test_memory_that_captured_graphs_hold_is_not_usable(monkeypatch):
     assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 1240)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_rows_that_memory_limits_stay_as_many_from_one_phase_to_the_next(generating, monkeypatch):
     """Graphs fit a cache of one size; they are dropped before memory is measured only if they have become useless."""
     actor, prompts = generating(), ragged_prompts(40)
@@ -113,6 +113,7 @@ class FakeMemory:
         return self.make(num_pages=num_pages, **more)
 
 
+@pytest.mark.slow
 def test_rows_in_flight_are_halved_until_there_is_memory_for_them_and_one_line_says_so(generating, monkeypatch, caplog):
     prompts = ragged_prompts(9)
     expected = responses_of(generating().infer(batch_of(generating(), prompts)))

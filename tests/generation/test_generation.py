@@ -378,6 +378,7 @@ def test_ids_without_a_token_are_never_drawn(configured):
     assert rollouts["response_tokens"].unique().numel() > vocab_size // 2
 
 
+@pytest.mark.slow
 def test_the_same_key_gives_the_same_rollouts(configured):
     actor = configured(max_length=16, use_greedy=False)
     batch = prompt_batch([[5, 6], [7]] * 4, actor.tokenizer.eos_id, 16)

@@ -23,6 +23,7 @@ from nemo_aligner.generation.speculation import Speculation
 from tests.support import by_need
 from tests.support.engine import NO_STOP_STRINGS, ragged_prompts
 from tests.support.pacing import pace
+from tests.support.tiers import exhaustive
 from tests.support.tiny import load_actor, prompts_of
 
 PAGE_BYTES = 4 * 2 * 4 * 2 * 16 * 4  # tokens, keys and values, layers, groups, channels, bytes
@@ -50,7 +51,10 @@ def sampled(actor, max_rows):
     return [(each.response.tolist(), each.is_end) for each in rollouts], [each.logprob for each in rollouts]
 
 
-@pytest.mark.parametrize(("max_rows", "num_pages", "steps"), [(None, 2000, 4), (7, 2000, 3), (9, 45, 4), (9, 45, 1)])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("max_rows", "num_pages", "steps"), [(None, 2000, 4), (9, 45, 4), *exhaustive([(7, 2000, 3), (9, 45, 1)])]
+)
 def test_tokens_equal_those_of_the_plain_path(actor, monkeypatch, max_rows, num_pages, steps):
     expected, logprobs = sampled(actor, 256)
     assert {is_end for _, is_end in expected} == {False, True}
@@ -65,6 +69,7 @@ def test_tokens_equal_those_of_the_plain_path(actor, monkeypatch, max_rows, num_
     assert found_logprobs == pytest.approx(logprobs, rel=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["cpu", "gpu"])
 def test_surplus_samples_do_not_change_the_accepted_responses(actor, monkeypatch, device):
     def sample(**settings):
@@ -126,7 +131,8 @@ def test_device_operations_per_turn_do_not_grow_with_the_sequences_that_start_or
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("num_prompts", "most", "pass_rate", "bound"), [(64, 32, 0.03, 1.05), (64, 32, 0.5, 0.5), (128, 4, 0.3, 1.05)]
+    ("num_prompts", "most", "pass_rate", "bound"),
+    [(128, 4, 0.3, 1.05), *exhaustive([(64, 32, 0.03, 1.05), (64, 32, 0.5, 0.5)])],
 )
 def test_adaptive_sampling_takes_less_simulated_time_than_sampling_everything(
     tmp_path, num_prompts, most, pass_rate, bound

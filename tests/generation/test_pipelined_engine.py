@@ -330,6 +330,7 @@ def test_two_processes_decode_as_one(of_one, of_two, name):
     check(OF_TWO[name], [outcomes[name] for outcomes in of_two], of_one)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", OF_FOUR)
 def test_four_processes_decode_as_one(of_one, of_four, name):
     check(OF_FOUR[name], [outcomes[name] for outcomes in of_four], of_one)

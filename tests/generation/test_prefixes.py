@@ -28,6 +28,7 @@ from tests.support.prefixes import (
     sampled,
     sampling_by,
 )
+from tests.support.tiers import exhaustive, exhaustive_except
 from tests.support.tiny import load_actor, prompts_of
 
 POSITION_BYTES = 2 * 4 * 2 * 16 * 4  # keys and values, layers, groups, channels, bytes
@@ -89,6 +90,7 @@ def test_each_prefix_is_prefilled_once_and_changes_no_token(actor, reference, mo
     assert responses(rollouts) == unshared(actor, route, prompts, monkeypatch)
 
 
+@pytest.mark.slow
 def test_more_prefixes_than_are_kept_are_each_prefilled_once(actor, reference):
     lengths = range(40, 41 + MOST_PREFIXES + 3)
     prompts = mixed_prompts(lengths, number=3)
@@ -109,9 +111,15 @@ def test_the_cache_holds_a_prefix_once(actor, monkeypatch):
     assert max(most) == 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("route", "num_positions"),
-    [("like a GPU", 140), ("like a GPU", 200), ("like a GPU", 230), ("small pages", 200), ("whole rows", 600)],
+    [
+        ("like a GPU", 140),
+        ("like a GPU", 200),
+        ("small pages", 200),
+        *exhaustive([("like a GPU", 230), ("whole rows", 600)]),
+    ],
 )
 def test_preemption_and_prefills_in_pieces_change_no_token(actor, monkeypatch, route, num_positions):
     prompts = mixed_prompts(number=6)
@@ -124,7 +132,7 @@ def test_preemption_and_prefills_in_pieces_change_no_token(actor, monkeypatch, r
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", exhaustive_except(range(40), 0, 1, 2, 4, 6))
 def test_random_prefixes_in_random_caches(tiny_nemo, monkeypatch, seed):
     dice = random.Random(seed)
     window = dice.choice([None, None, [9, 0]])
@@ -150,6 +158,7 @@ def test_a_prefix_is_computed_again_with_new_weights(tiny_nemo, tiny_hf):
         assert_logprobs_of(reference, sampled(actor, mixed_prompts()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["small pages", "like a GPU"])
 def test_an_out_of_memory_error_in_any_prefill_changes_no_token(actor, monkeypatch, route):
     prompts = mixed_prompts()
@@ -175,6 +184,7 @@ def test_an_out_of_memory_error_while_decoding_changes_no_token(actor, monkeypat
         assert responses(sampled(actor, prompts)) == expected and errors.num_failed == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("route", ["whole rows", "like a GPU"])
 def test_adaptive_sampling_accepts_the_same_responses(actor, monkeypatch, route):
     def accepted():
@@ -187,7 +197,8 @@ def test_adaptive_sampling_accepts_the_same_responses(actor, monkeypatch, route)
     assert shared == accepted() != {}
 
 
-@pytest.mark.parametrize("route", ["whole rows", "like a GPU"])
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["like a GPU", *exhaustive(["whole rows"])])
 def test_episodes_share_their_system_prompt(tiny_nemo, reference, monkeypatch, route):
     actor = load_actor(tiny_nemo)
     system = {"role": "system", "content": "the quick brown fox jumps over the lazy dog " * 4}

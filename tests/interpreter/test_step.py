@@ -75,7 +75,7 @@ def launched(monkeypatch):
 
 
 def test_every_kernel_runs_and_gives_the_results_of_pytorch(step, launched, normal, monkeypatch, log_lines):
-    assert step("dense", PROMPTS) == step("MoE") == set()
+    assert step("dense") == step("MoE") == set()
     assert not any("plain PyTorch" in line for line in log_lines)
     # A step in float32 leaves these to torch.
     options = AttentionOptions(window=70)
@@ -85,6 +85,12 @@ def test_every_kernel_runs_and_gives_the_results_of_pytorch(step, launched, norm
     assert launched == {name for name in all_kernels() if ".hopper." not in name}
 
 
+@pytest.mark.exhaustive
+def test_prompts_and_responses_that_cross_a_page(step):
+    assert step("dense", PROMPTS) == set()
+
+
+@pytest.mark.exhaustive
 def test_a_prefix_that_fills_a_page_is_computed_once(step):
     with counting_prefills() as counts:
         assert step("dense", ["0123456789" * 7 + own for own in ("a", "bcd", "ef")]) == set()
@@ -96,6 +102,7 @@ def test_cached_tokens_only_provide_keys_and_values(normal):
     check_cached_tokens(normal)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kernel", "right", "wrong", "noticed"),
     [

@@ -51,6 +51,7 @@ def with_lora(path, **lora) -> torch.nn.Module:
     return actor.model.decoder.layers[0].train()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "target"), [("gpt2", "all"), ("experts", "all"), ("scaled", "attention_dense")])
 def test_lora_is_fused_and_has_the_gradients_of_the_modules(tiny_hf, tmp_path, calls, kind, target):
     layer = with_lora(save_gpt2_like(tiny_hf, tmp_path / "model.nemo", **MODELS[kind]), target_modules=[target])

@@ -22,13 +22,13 @@ from tests.support.engine import ragged_prompts, responses_of
 from tests.support.families import convert_tiny
 from tests.support.family_checks import check_lora, check_shared_prompts, logprobs_of
 from tests.support.pacing import pace
-from tests.support.tiers import slow_except
+from tests.support.tiers import by_tier
 from tests.support.tiny import load_actor, prompt_batch, prompts_of
 
 NAMES = ["qwen3_5_moe", "nemotron_h", "gpt_oss", "qwen3_5", "nemotron_h_latent", "ministral3"]
 
 
-@pytest.fixture(scope="module", params=slow_except(NAMES, *NAMES[:3]))
+@pytest.fixture(scope="module", params=by_tier(NAMES, quick=NAMES[:1], slow=NAMES[1:3]))
 def converted(request, tmp_path_factory):
     folder, reference, actor = convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
     actor._length_params["max_length"] = 12

@@ -30,7 +30,7 @@ from nemo_aligner.offline.settings import Resources
 from nemo_aligner.resolver.resolve import resolve
 from tests.support.published import PUBLISHED
 from tests.support.resolving import request_of
-from tests.support.tiers import slow_except
+from tests.support.tiers import exhaustive_except
 from tests.support.tiny import save_tokenizer
 
 GPUS = {24: 23.6, 80: 79.2, 141: 139.8}  # GB on the box, and GiB that torch reports
@@ -81,7 +81,8 @@ def test_every_family_is_listed_with_its_published_size(machine):
     assert found == pytest.approx({name: billions for name, (billions, _) in PUBLISHED.items()}, rel=0.01)
 
 
-@pytest.mark.parametrize("name", slow_except(list(PUBLISHED), "Llama-3.1-8B"))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", exhaustive_except(PUBLISHED, "Llama-3.1-8B", "Nemotron-3-Nano-30B-A3B"))
 def test_doctor_and_the_commands_agree(machine, name):
     billions, stored = PUBLISHED[name][0], stored_config(folder_of(name))
     for count, size in ((count, size) for count in (1, 8) for size in GPUS):

@@ -65,6 +65,7 @@ def test_other_settings_and_arguments_without_effect(tiny_nemo, log_lines):
         load_policy(tiny_nemo, "model.rs.loss_normalization=mean")
 
 
+@pytest.mark.slow
 def test_overrides_as_dictionaries(tiny_nemo, log_lines):
     policy = load_policy(tiny_nemo, "model={rs:{length_params:{max_length:5},sampling_params:{use_greedy:true}}}")
     assert max(lengths(policy)) <= 5 and not log_lines

@@ -204,7 +204,7 @@ def test_four_ranks_agree_with_one(one_rank, archive):
         assert_only_rounding(torch.tensor(rewards), rewards_of(one_rank, "standardized"), TINY_FORWARD)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_script_serves_the_archive(one_rank, archive, tmp_path):
     port = free_port()
     command = [

@@ -198,6 +198,7 @@ def judged(server):
     return f"--reward judge --kwargs {kwargs}"
 
 
+@pytest.mark.slow
 def test_a_judge_without_credit_stops_the_job(cli, server, judged):
     prompts(150)
     server.credit = 20
@@ -266,7 +267,7 @@ for start in range(60):
 MALFORMED = [b'{"choices": [{"mess', b"null", b"[]", b"\xff", b"<html>Bad gateway</html>", b'{"choices": [7]}']
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("seed", "how"), [(0, "-n 4 --format sft"), (1, "--keep 2")])
 def test_faults_and_kills_do_not_change_the_dataset(cli, server, seed, how):
     prompts(120)

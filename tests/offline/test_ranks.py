@@ -8,6 +8,7 @@ import pytest
 from tests.support.files import read, write
 from tests.support.launch import ForkedScript, environment, group_environment
 from tests.support.ports import free_port
+from tests.support.tiers import exhaustive
 
 pytestmark = pytest.mark.slow
 
@@ -36,9 +37,8 @@ def on_ranks(launcher: str, *arguments) -> str:
     ("launcher", "flags"),
     [
         ("lightning", "--devices 2"),
-        ("torchrun", "--tensor-parallel 2"),
         ("torchrun", "--pipeline-parallel 2"),
-        ("srun", ""),
+        *exhaustive([("torchrun", "--tensor-parallel 2"), ("srun", "")]),
     ],
 )
 def test_two_ranks(cli, tiny_nemo, launcher, flags):

@@ -134,6 +134,7 @@ def test_truncated_rows_are_no_examples(cli, column):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "failed",
     [
@@ -185,6 +186,7 @@ def test_an_example_has_the_stop_string_that_the_reward_does_not_see(cli, server
     assert read("again.jsonl") == read("sft.jsonl")
 
 
+@pytest.mark.slow
 def test_weights_and_a_threshold_on_a_named_reward(cli, server):
     rewards = "--reward mine.py:even --reward mine.py:length --weight 1 --weight 10"
     cli(
@@ -252,6 +254,7 @@ def test_a_tag_in_the_users_message_to_an_endpoint_opens_no_reasoning(cli, serve
     assert "reward 1.000" in cli("score sft.rollouts.jsonl --reward mine.py:even")
 
 
+@pytest.mark.slow
 def test_a_retried_request_votes_with_the_other_responses(cli, server):
     command = (
         "generate",
@@ -265,6 +268,7 @@ def test_a_retried_request_votes_with_the_other_responses(cli, server):
     assert [row["reward"] for row in read("o.jsonl")] == [1] * 18
 
 
+@pytest.mark.slow
 def test_a_row_that_is_scored_again_votes_with_the_other_rows(cli):
     Path("flaky.py").write_text(
         "import os\n\ndef flaky(responses):\n"

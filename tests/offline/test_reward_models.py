@@ -56,6 +56,7 @@ def check_best_of_n(cli, server, classifier, reward):
     assert [row["messages"][-1]["content"] for row in read("sft.jsonl")] == [lines[row]["response"] for row in best]
 
 
+@pytest.mark.slow
 def test_best_of_n_with_a_classifier(cli, server, classifier):
     check_best_of_n(cli, server, classifier, classifier)
 

@@ -98,6 +98,7 @@ def of_one_and_two(tiny_nemo):
     return [run_ranks(in_all_ways, world_size, str(tiny_nemo), world_size) for world_size in (1, 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("fails", [False, True], ids=["enough memory", "the last pack of each runs out of memory"])
 def test_two_replicas_have_the_gradients_of_one(of_one_and_two, way, fails):
@@ -113,6 +114,7 @@ def test_two_replicas_have_the_gradients_of_one(of_one_and_two, way, fails):
         assert np.linalg.norm(gradient - exact) <= 2**-8 * np.linalg.norm(exact)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_a_backward_pass_that_ran_out_of_memory_is_repeated(of_one_and_two, way):
     (of_one,), _ = of_one_and_two

@@ -8,10 +8,13 @@ import pytest
 from tests.released.behaviour import read_prompt, request, tokenize
 from tests.support.hurtable_server import HurtableServer
 
+# Releases with equal records share one case.
+RECORDS = {path.read_text(): path.parent.name for path in sorted(Path(__file__).parent.glob("*/behaviour.json"))}
 
-@pytest.fixture(params=sorted(Path(__file__).parent.glob("*/behaviour.json")), ids=lambda path: path.parent.name)
+
+@pytest.fixture(params=RECORDS, ids=RECORDS.get)
 def recorded(request):
-    return json.loads(request.param.read_text())
+    return json.loads(request.param)
 
 
 def test_prompts_are_read_the_same(recorded, tmp_path):

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.commands import command
 from tests.support.launch import ForkedScript, environment
-from tests.support.tiers import NEWEST_RELEASE, slow_except
+from tests.support.tiers import NEWEST_RELEASE, by_tier, slow_except
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(path.parent.name for path in HERE.glob("*/jobs.tar.xz"))
@@ -21,12 +21,20 @@ RESULTS = {
     "score": ["responses.jsonl"],
     "train_episodes": ["episodes/rollouts/train_rank0.jsonl"],
 }
+JOBS = [f"{version} {job}" for version in VERSIONS for job in RESULTS]
+QUICK = [f"{NEWEST_RELEASE} generate", f"{NEWEST_RELEASE} score"]
+SLOW = [
+    "09b351f generate", "09b351f evaluate", "09b351f train_episodes", "8518ac0 evaluate", "8518ac0 score",
+    "0a56f50 generate_episodes", "7082314 generate", f"{NEWEST_RELEASE} evaluate", f"{NEWEST_RELEASE} train_episodes",
+]  # fmt: skip
 
 
-@pytest.fixture(scope="module", params=slow_except(VERSIONS, NEWEST_RELEASE))
-def stored(request, tmp_path_factory):
-    folder = tmp_path_factory.mktemp(request.param)
-    with tarfile.open(HERE / request.param / "jobs.tar.xz") as archive:
+@pytest.fixture
+def stored(case, tmp_path_factory):
+    """The jobs of the release with which the test's parameter `case` begins."""
+    version = case.split()[0]
+    folder = tmp_path_factory.mktemp(version)
+    with tarfile.open(HERE / version / "jobs.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     model = (folder / "stopped/tiny.nemo").resolve()
     for path in (folder / "stopped").rglob("job.json"):  # a job identifies its model by path and modification time
@@ -41,8 +49,9 @@ def rows(path):
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-@pytest.mark.parametrize("job", RESULTS)
-def test_a_stopped_job_continues(stored, job):
+@pytest.mark.parametrize("case", by_tier(JOBS, QUICK, SLOW))
+def test_a_stopped_job_continues(stored, case):
+    job = case.split()[1]
     folder, log = stored / "stopped", stored / f"{job}.log"
     arguments = json.loads((folder / "jobs.json").read_text())[job]
     words = [sys.executable, Path(sys.executable).with_name("megatron-rs"), *arguments]
@@ -54,6 +63,7 @@ def test_a_stopped_job_continues(stored, job):
             assert {key: found[key] for key in expected} == expected
 
 
+@pytest.mark.parametrize("case", slow_except(VERSIONS, NEWEST_RELEASE))
 def test_finished_outputs_are_read(stored, monkeypatch):
     monkeypatch.chdir(stored / "finished")
     rewards = [row["reward"] for row in rows(Path("evaluation/tiny.jsonl"))]

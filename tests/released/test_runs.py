@@ -14,24 +14,42 @@ from safetensors.torch import load_file
 from nemo_aligner.convert import nemo_to_hf
 from tests.support.commands import command
 from tests.support.launch import environment
-from tests.support.tiers import NEWEST_RELEASE, slow_except
+from tests.support.tiers import NEWEST_RELEASE, by_tier, slow_except
 from tests.support.training_runs import rollouts, scalars
 from tests.support.zygote import Zygote
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(path.parent.name for path in HERE.glob("*/runs.tar.xz"))
 TRAIN = "examples/nlp/gpt/train_gpt_rs_actor.py"
+OF_THE_SCRIPT = [
+    f"{version} {case}"
+    for version in VERSIONS
+    for case in ("in_the_middle", "adapters", "several_rewards", "validation_pending")
+]
+# The first two releases stored no run of the command.
+OF_THE_COMMAND = [
+    f"{version} {case}"
+    for version in VERSIONS
+    if version not in ("5470783", "a7aec6e")
+    for case in ("command", "command_lora")
+]
+RESUMED_IN_CI = [
+    "5470783 in_the_middle", "a7aec6e several_rewards", "6c3a2ab validation_pending", "09b351f adapters",
+    "8518ac0 in_the_middle", "0a56f50 several_rewards", "7082314 validation_pending", f"{NEWEST_RELEASE} adapters",
+]  # fmt: skip
 
 
-@pytest.fixture(scope="module", params=slow_except(VERSIONS, NEWEST_RELEASE))
-def stored(request, tmp_path_factory):
-    folder = tmp_path_factory.mktemp(request.param)
-    with tarfile.open(HERE / request.param / "runs.tar.xz") as archive:
+@pytest.fixture
+def stored(name, tmp_path_factory):
+    """The runs of the release with which the test's parameter `name` begins."""
+    version = name.split()[0]
+    folder = tmp_path_factory.mktemp(version)
+    with tarfile.open(HERE / version / "runs.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def zygote(stored):
     started = Zygote(stored, environment())
     yield started
@@ -52,11 +70,13 @@ def losses(folder: Path) -> dict[int, float]:
     return {step: loss for part in parts for step, loss in scalars(part).get("train_optim/loss", [])}
 
 
-@pytest.mark.parametrize(
-    "case",
-    slow_except(["in_the_middle", "adapters", "several_rewards", "validation_pending"], "in_the_middle", "adapters"),
-)
-def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, case):
+def test_ci_resumes_a_run_of_every_release():
+    assert sorted(name.split()[0] for name in RESUMED_IN_CI) == VERSIONS
+
+
+@pytest.mark.parametrize("name", by_tier(OF_THE_SCRIPT, quick=[f"{NEWEST_RELEASE} in_the_middle"], slow=RESUMED_IN_CI))
+def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, name):
+    case = name.split()[1]
     shutil.copytree(stored / case, stored / "before" / case)
     log = go_on(zygote, stored, case)
     ours, theirs = stored / case, stored / "went_on" / case
@@ -74,10 +94,16 @@ def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, case):
     assert before <= after, before - after
 
 
-@pytest.mark.parametrize("case", slow_except(["command", "command_lora"], "command"))
-def test_a_run_of_the_train_command_resumes_with_the_same_results(stored, zygote, case):
-    if not (stored / "commands.json").exists():
-        pytest.skip("no run of the command was stored with this release")
+@pytest.mark.parametrize(
+    "name",
+    by_tier(
+        OF_THE_COMMAND,
+        quick=[f"{NEWEST_RELEASE} command"],
+        slow=["6c3a2ab command", "0a56f50 command_lora", "7082314 command"],
+    ),
+)
+def test_a_run_of_the_train_command_resumes_with_the_same_results(stored, zygote, name):
+    version, case = name.split()
     arguments = [*json.loads((stored / "commands.json").read_text())[case], "--run", case, "trainer.rs.max_steps=4"]
     log = stored / f"{case}.log"
     zygote.start(arguments, log, Path(sys.executable).with_name("megatron-rs"))
@@ -85,9 +111,9 @@ def test_a_run_of_the_train_command_resumes_with_the_same_results(stored, zygote
     ours, theirs = stored / case, stored / "went_on" / case
     for found, expected in zip(rollouts(ours, "train"), rollouts(theirs, "train"), strict=True):
         assert {key: found[key] for key in expected} == expected
-    saved, is_0_8 = ours.with_suffix(".yaml").read_text(), stored.name.startswith("4cc7dc1e")
+    saved, is_0_8 = ours.with_suffix(".yaml").read_text(), version == "4cc7dc1e"
     assert ("legacy_targets: true" in saved) == (not is_0_8)
-    assert ("legacy_reading: true" in saved) == (not is_0_8 and not stored.name.startswith("7082314"))
+    assert ("legacy_reading: true" in saved) == (not is_0_8 and version != "7082314")
     assert losses(ours) == pytest.approx(losses(theirs), rel=1e-4) and len(losses(ours)) == 4
 
 
@@ -96,6 +122,7 @@ def tags(folder: Path) -> set[str]:
     return set(scalars(folder))
 
 
+@pytest.mark.parametrize("name", by_tier(VERSIONS, quick=[NEWEST_RELEASE], slow=["5470783", "8518ac0"]))
 def test_a_finished_run_is_loaded_converted_evaluated_and_reported(stored, tmp_path, monkeypatch):
     trained = stored / "finished/checkpoints/megatron_gpt_rs_actor.nemo"
     nemo_to_hf.export(str(trained), str(tmp_path / "exported"), "32", None)
@@ -112,6 +139,7 @@ def test_a_finished_run_is_loaded_converted_evaluated_and_reported(stored, tmp_p
     assert [line["reward"] for line in rollouts(Path("finished"), "train")] == [line["reward"] for line in before]
 
 
+@pytest.mark.parametrize("name", slow_except(VERSIONS, NEWEST_RELEASE))
 def test_the_scripts_find_what_they_import(stored):
     scripts = sorted((stored / "examples/nlp/gpt").glob("*.py"))
     assert len(scripts) == 5 and all(callable(runpy.run_path(str(script))["main"]) for script in scripts)

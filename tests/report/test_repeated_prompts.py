@@ -27,6 +27,7 @@ def test_means_and_differences_have_the_error_of_the_distinct_prompts(repeats):
     assert difference(table([0.0] * 6, repeats), table(REWARDS, repeats)) == pytest.approx((0.5, ERROR))
 
 
+@pytest.mark.slow
 def test_generate_and_evaluate_report_it(cli, server):  # noqa: F811
     write("test.jsonl", [{"question": f"q{n}", "answer": n % 2, "row": row} for row in range(4) for n in range(6)])
     server.answer, task = lambda request: reply("0"), f"{server.url} --prompts test.jsonl --reward exact_match"

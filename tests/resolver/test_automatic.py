@@ -134,6 +134,7 @@ def test_updates_per_step(chosen, monkeypatch, num_prompts, updates, settings, e
     monkeypatch.setattr(
         train_settings, "for_hardware", lambda *_: [Choice(f"trainer.{x}", 1, "") for x in ("devices", "num_nodes")]
     )
+    monkeypatch.setattr(train_settings, "_warn_of_trained_prompts", lambda *_: None)  # it reads every prompt
     Path("train.jsonl").write_text("".join(f'{{"text": "{number}", "answer": 1}}\n' for number in range(num_prompts)))
     cfg = chosen(Data(["train.jsonl"], ["val.jsonl"], updates=updates), "model.rs.reward.target=math", *settings)
     assert (cfg.model.rs.num_rollout_samples, cfg.model.global_batch_size) == expected

@@ -12,7 +12,7 @@ import yaml
 
 from nemo_aligner.settings import leaves
 from tests.support.commands import invoke  # noqa: F401
-from tests.support.tiers import slow_except
+from tests.support.tiers import by_tier
 
 LINES = [json.loads(line) for line in Path(__file__).with_name("recorded.jsonl").read_text().splitlines()]
 RECORDED = {line["flags"]: line for line in LINES}
@@ -28,6 +28,10 @@ FILES = {
 }
 
 
+# Refused command lines are cheap, and each takes a branch of its own.
+SLOW = [flags for number, flags in enumerate(RECORDED) if number % 3 == 0 or "error" in RECORDED[flags]]
+
+
 def settings_in(text: str) -> dict:
     """By dotted key; each automatic one also as "automatic KEY"."""
     content = yaml.safe_load(text)
@@ -36,7 +40,7 @@ def settings_in(text: str) -> dict:
     return {key: value for key, value in found.items() if not key.endswith(OF_THE_MACHINE)}
 
 
-@pytest.mark.parametrize("flags", slow_except(list(RECORDED), *list(RECORDED)[::12]))
+@pytest.mark.parametrize("flags", by_tier(RECORDED, quick=list(RECORDED)[::24], slow=SLOW))
 def test_a_command_line_resolves_as_recorded(invoke, tiny_nemo, flags):  # noqa: F811
     for name, text in FILES.items():
         Path(name).write_text(text)

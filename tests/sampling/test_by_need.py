@@ -16,6 +16,7 @@ from nemo_aligner.generation.scheduler import Scheduler
 from tests.support.by_need import MAX_ROLLOUTS, SlowReward, accepted, all_rollouts, by_need, phase_of, selection
 from tests.support.pacing import pace
 from tests.support.saved_rollouts import saved_rollouts
+from tests.support.tiers import exhaustive
 from tests.support.tiny import load_actor, prompts_of
 
 SAMPLING = {"use_greedy": False, "temperature": 3.0, "end_strings": list(string.ascii_lowercase)}
@@ -48,7 +49,7 @@ def with_rows(actor, max_rows: int):
     return actor
 
 
-@pytest.mark.parametrize("max_rows", [1, 6, 256])
+@pytest.mark.parametrize("max_rows", [6, 256, *exhaustive([1])])
 def test_the_accepted_rollouts_are_those_of_all_token_for_token(actor, prompts, everything, max_rows):
     expected = accepted(everything)
     assert len({prompt for prompt, _ in expected}) > 8 and max(number for _, number in expected) > 4

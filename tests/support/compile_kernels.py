@@ -30,6 +30,7 @@ GPUS = {
     "T4": (75, 64, 40), "A100": (80, 163, 108), "RTX4090": (89, 99, 128), "H100": (90, 227, 132),
     "B200": (100, 227, 148), "RTX5090": (120, 99, 170),
 }  # fmt: skip
+WITH_ALL_KERNELS = ("H100", "RTX4090")  # the one has kernels of its own, and the other little shared memory
 SILU = Activation("silu", torch.nn.functional.silu, True)
 BATCH_SIZES = (37, 43, 53, 59, 61)
 
@@ -190,7 +191,7 @@ def main():
     args = parser.parse_args()
     with multiprocessing.get_context("fork").Pool(2, maxtasksperchild=1) as pool:  # a process pretends one GPU
         results = pool.starmap(check, [(name, args.cases) for name in args.gpus], chunksize=1)
-    is_complete = not args.cases and len(args.gpus) == len(GPUS)
+    is_complete = not args.cases and {*WITH_ALL_KERNELS} <= {*args.gpus}
     missing = all_kernels().difference(*(compiled for _, compiled in results)) if is_complete else set()
     for kernel in sorted(missing):
         print(f"FAILED: no case compiles {kernel}")

@@ -1,25 +1,37 @@
-"""Which cases of a test `make test` runs; the others are marked `slow`, or also `exhaustive`."""
+"""A test's tier is its marker: none for `make test`, `slow` for the rest of CI, `exhaustive` for `make test-all`.
 
-import functools
-import re
-from pathlib import Path
+If a test has both markers, `exhaustive` counts. These functions mark some cases of a parametrized test.
+"""
 
 import pytest
 
 NEWEST_RELEASE = "4cc7dc1e"  # its folder in tests/released
 
 
-def slow_except(cases, *quick):
-    assert set(quick) <= set(cases), quick
-    return [pytest.param(case, marks=() if case in quick else pytest.mark.slow) for case in cases]
+def slow(cases):
+    """All these cases; one with several arguments is a tuple."""
+    return [_marked(case, pytest.mark.slow) for case in cases]
 
 
-@functools.cache
-def exhaustive_patterns() -> list[str]:
-    lines = (Path(__file__).parents[1] / "exhaustive.txt").read_text().splitlines()
-    return [line for line in lines if line and not line.startswith("#")]
+def exhaustive(cases):
+    """All these cases; one with several arguments is a tuple."""
+    return [_marked(case, pytest.mark.exhaustive) for case in cases]
 
 
-def is_exhaustive(item) -> bool:
-    is_slow = item.get_closest_marker("slow") is not None
-    return is_slow and any(re.match(f"tests/{pattern}", item.nodeid) for pattern in exhaustive_patterns())
+def slow_except(values, *unmarked):
+    return by_tier(values, quick=unmarked, slow=values)
+
+
+def exhaustive_except(values, *unmarked):
+    return by_tier(values, quick=unmarked, slow=())
+
+
+def by_tier(values, quick, slow):
+    """For the values of one argument. The `quick` ones get no marker; those in neither list are exhaustive."""
+    assert all(value in values for value in (*quick, *slow)), (quick, slow)
+    marks = [() if x in quick else pytest.mark.slow if x in slow else pytest.mark.exhaustive for x in values]
+    return [pytest.param(value, marks=mark) for value, mark in zip(values, marks, strict=True)]
+
+
+def _marked(case, mark):
+    return pytest.param(*(case if isinstance(case, tuple) else [case]), marks=mark)

@@ -7,6 +7,7 @@ import zipfile
 from pathlib import Path
 
 import pyarrow.parquet
+import pytest
 
 from tests.support.commands import cli  # noqa: F401
 from tests.support.launch import run_python
@@ -89,6 +90,7 @@ def test_a_tools_files_have_each_line_once(cli, server):  # noqa: F811
     assert Path("notes.txt").read_text().split() == ["imported", *["looked"] * 6, "ended"]
 
 
+@pytest.mark.slow
 def test_a_reward_that_is_interrupted(tmp_path):
     (tmp_path / "busy.py").write_text("""
 import os, signal, time
@@ -108,6 +110,7 @@ def slow(responses):
     assert (tmp_path / "notes.txt").read_text() == "begun"
 
 
+@pytest.mark.slow
 def test_a_scripts_files_after_a_pause(tmp_path):
     program = f"""
 import gc, sys

@@ -16,6 +16,7 @@ from nemo_aligner.rewards.function_process import start_reward_function
 from nemo_aligner.workers import process
 from tests.support.launch import GROUP, ForkedScript, environment
 from tests.support.ports import free_port
+from tests.support.tiers import exhaustive
 
 NOTING = '''
 import os
@@ -121,13 +122,17 @@ TRAIN = "train --max-steps 1 --batch-size 2 --train-on-truncated trainer.rs.repo
     ("launcher", "arguments", "expected"),
     [
         ("srun", TRAIN, {"0,1", "1,0"}),
-        ("torchrun", f"{TRAIN} --tensor-parallel 2", {"0,1"}),
         (
             "lightning",
             "generate --devices 2 -n 4 --keep 1 --end e --reward-workers 2 --output out.jsonl",
             {"0,1", "1,0"},
         ),
-        ("torchrun", "evaluate --pipeline-parallel 2", {"0,1"}),
+        *exhaustive(
+            [
+                ("torchrun", f"{TRAIN} --tensor-parallel 2", {"0,1"}),
+                ("torchrun", "evaluate --pipeline-parallel 2", {"0,1"}),
+            ]
+        ),
     ],
 )
 def test_commands_on_two_ranks(tiny_nemo, launcher, arguments, expected):

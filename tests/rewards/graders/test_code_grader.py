@@ -33,6 +33,7 @@ def sections(file: str) -> dict[str, str]:
     return {name: code for name, _, code in (part.partition("\n") for part in parts)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("both", sections("right_solutions.txt").values(), ids=sections("right_solutions.txt"))
 def test_right_code_passes(both):
     solution, _, tests = both.partition("-- tests\n")

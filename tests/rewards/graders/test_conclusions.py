@@ -5,6 +5,8 @@ import pytest
 from nemo_aligner.rewards.graders.maths import MathAnswer
 from nemo_aligner.rewards.graders.texts import ExactMatch, MultipleChoice
 
+pytestmark = pytest.mark.usefixtures("without_limits")
+
 
 def rewards(grader, question, reference, *responses):
     return grader(prompts=[question] * len(responses), responses=responses, answer=[reference] * len(responses))

@@ -4,6 +4,8 @@ import pytest
 
 from nemo_aligner.rewards.graders.maths import MathAnswer
 
+pytestmark = pytest.mark.usefixtures("without_limits")
+
 
 def reward(reference: str, response: str) -> float:
     return MathAnswer()(prompts=["Find the unknown."], responses=[response], answer=[reference])[0]

@@ -238,6 +238,7 @@ class Judge(BaseHTTPRequestHandler):
         pass
 
 
+@pytest.mark.slow
 def test_a_model_as_judge():
     server = ThreadingHTTPServer(("127.0.0.1", 0), Judge)
     threading.Thread(target=server.serve_forever, daemon=True).start()

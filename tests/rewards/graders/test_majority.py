@@ -4,6 +4,8 @@ import pytest
 
 from nemo_aligner.rewards.graders.majority import MajorityVote
 
+pytestmark = pytest.mark.usefixtures("without_limits")
+
 
 @pytest.mark.parametrize(
     ("responses", "expected"),

@@ -7,6 +7,8 @@ import pytest
 from nemo_aligner.rewards.graders.maths import MathAnswer
 from nemo_aligner.rewards.graders.texts import ExactMatch, MultipleChoice
 
+pytestmark = pytest.mark.usefixtures("without_limits")
+
 GRADERS = [(MathAnswer, "56"), (MathAnswer, "B"), (ExactMatch, "56"), (ExactMatch, "B"), (MultipleChoice, "B")]
 LISTED = "What is 7 * 8?\nA. 48\nB. 56\nC. 64"
 INLINE = r"What is 7 * 8? $\textbf{(A)}\ 48 \qquad \textbf{(B)}\ 56 \qquad \textbf{(C)}\ 64$"

@@ -7,6 +7,8 @@ import pytest
 from nemo_aligner.rewards.graders.maths import MathAnswer
 from nemo_aligner.rewards.graders.texts import ExactMatch
 
+pytestmark = pytest.mark.usefixtures("without_limits")
+
 REFERENCES = [
     "5 m", "5 cm^2", "60 km/h", "60 miles per hour", r"12\text{ square feet}", "12 sq. ft.", "90 degrees", r"90^\circ",
     "25%", "$5", "$3/hour", "Rs. 500", "5 eV", "5 J/(kg K)", r"9.8 \text{ m s}^{-2}", r"$4\pi$ cm$^2$", "3 p.m.",
