@@ -60,7 +60,7 @@ def pytest_collection(session):
 
 def pytest_collection_modifyitems(items):
     """Whole runs take longest, so they start first: no worker of xdist is left with one at the end."""
-    items.sort(key=lambda item: item.path.parent.name != "end_to_end")
+    items.sort(key=lambda item: item.path.parent.name not in ("end_to_end", "tests"))
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -16,6 +16,7 @@ import pytest
 
 from nemo_aligner.log import log, warn_from_any_rank
 from nemo_aligner.terminal import ON_TERMINAL, console, wrapped
+from tests.support.tiers import exhaustive
 
 ROOT = Path(__file__).parents[1]
 REWARD = """
@@ -132,7 +133,7 @@ def test_workers_do_not_write_into_each_others_lines(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("width", [80, 120])
+@pytest.mark.parametrize("width", [80, *exhaustive([120])])
 def test_a_run_on_a_terminal(command, width):
     lines = on_terminal(command, width)
     # the check of the first prompts, and two micro-batches in each validation and step

@@ -14,7 +14,7 @@ from nemo_aligner.errors import RewardError
 from tests.support.allocations import Allocations
 from tests.support.first_step import Step, assert_same
 from tests.support.pacing import pace
-from tests.support.tiers import exhaustive_except, slow
+from tests.support.tiers import exhaustive, exhaustive_except, slow
 
 NUM_PARTS = 8  # of the sites of allocations
 
@@ -53,7 +53,7 @@ def test_every_allocation_of_a_step(step, part):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("family", "backend"), [("nemotron_h", "engine"), ("llama", "nemo")])
+@pytest.mark.parametrize(("family", "backend"), [*exhaustive([("nemotron_h", "engine")]), ("llama", "nemo")])
 @pytest.mark.parametrize("part", exhaustive_except(range(NUM_PARTS), 0))
 def test_allocations_of_recurrent_layers_experts_and_the_other_backend(step, tmp_path, family, backend, part):
     step.run(of_llama := Allocations())

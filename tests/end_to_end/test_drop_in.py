@@ -46,7 +46,7 @@ def test_an_unmodified_script_runs_and_resumes(workplace, tmp_path):
     assert len({line["prompt_index"] for line in lines}) == 3 * G  # each prompt once, also across the restart
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_short_example_trains_and_resumes_like_the_training_script(workplace):
     def train(script, folder, max_steps):
         settings = command(folder, f"trainer.rs.max_steps={max_steps}", "+model.optim.sched.max_steps=6")[2:]

@@ -61,7 +61,8 @@ def half_way(workplace):
     return workplace / "half_way"
 
 
-@pytest.mark.parametrize("layout", exhaustive_except(LAYOUTS, "dp2_overlap"))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("layout", LAYOUTS)
 def test_half_a_run_here_and_half_there_is_a_run_of_adamw(workplace, adamw, half_way, layout):
     folder = workplace / f"resumed_{layout}"
     shutil.copytree(half_way, folder)

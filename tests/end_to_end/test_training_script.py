@@ -171,6 +171,7 @@ def reward(responses, step):
 """
 
 
+@pytest.mark.exhaustive
 def test_ctrl_c_leaves_a_checkpoint_and_waits_for_no_reward(workplace):
     """With two replicas, each of which scores one prompt a step. A terminal sends the signal to both."""
     (workplace / "slow.py").write_text(SLOW_IN_THE_SECOND_STEP)

@@ -96,7 +96,7 @@ def test_a_served_function_gets_prompts_and_reasoning(cli, function_server):
     assert read("r.jsonl")[0]["details"] == {"all": repr(("q", "a", "r", 3))}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_labels_and_long_texts(cli, tmp_path):
     folder = save_classifier(tmp_path / "two", num_labels=2, max_position_embeddings=64)
     write("r.jsonl", [{"question": "q", "response": "a"}, {"question": "q", "response": "x y " * 100}])

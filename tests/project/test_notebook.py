@@ -4,11 +4,10 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.exhaustive
 def test_a_model_learns_by_hand(smollm2, tmp_path):  # which is there, as a download would show its progress
     import nbformat  # `make test` collects this file without installing Jupyter
     from nbclient import NotebookClient

@@ -378,7 +378,7 @@ def attack(port, seed):
     return wrong
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_hostile_bodies_get_errors_and_a_good_client_its_scores(sums):
     port, _ = sums
     rng = random.Random(0)

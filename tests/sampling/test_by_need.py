@@ -60,7 +60,7 @@ def test_the_accepted_rollouts_are_those_of_all_token_for_token(actor, prompts, 
     assert {(prompt.index, number) for prompt in prompts for number in (0, 1)} <= scored
 
 
-@pytest.mark.parametrize("num_pages", [10, 24])
+@pytest.mark.parametrize("num_pages", [10, *exhaustive([24])])
 @pytest.mark.slow
 def test_and_with_hardly_any_memory_and_a_host_that_lags_behind(actor, prompts, everything, num_pages, monkeypatch):
     """Pages of four tokens, for rows of up to 29; some have to wait in the middle of their response."""
