@@ -30,6 +30,7 @@ WIDE = ["model.rs.max_rollouts_per_prompt=4", "model.optim.lr=2e-5", "model.glob
 MAXRL = [*OF_0_4, "model.rs.selection.method=maxrl"]
 LORA = ["model.peft.peft_scheme=lora", "model.optim.lr=5e-4"]
 METHODS = {
+    "default": [],
     "budget_32": BUDGET_32,
     "budget_8": [*OF_0_4, "model.rs.max_rollouts_per_prompt=8"],
     "budget_4": [*BUDGET_4, "model.optim.lr=5e-5"],

@@ -106,7 +106,9 @@ model: # keys that are not listed here come from the checkpoint's own config
     held_out: null # size of the validation set, sampled at random, if data_prefix is a list of files
     # alternative to held_out: consecutive train, validation and test shares of each file, as "98,1,1"
     splits_string: null
-    validation_impl: null # jsonl: with data_impl=rollouts, the validation files hold prompts to sample and score
+    # with data_impl=rollouts, what the validation files hold; jsonl: prompts to sample and score; rollouts: responses,
+    # whose loss is measured
+    validation_impl: null
     seq_length: ${model.encoder_seq_length} # maximum tokens of prompt and response together
     in_order: null # train in file order instead of shuffling, as for a curriculum
     columns: null # dataset column mapping, such as {messages: question, answer: solution}
@@ -227,10 +229,19 @@ model: # keys that are not listed here come from the checkpoint's own config
       at_least: null
       reward: null # with several model.rs.rewards: the one that the threshold applies to, or a list with one per task
 
+    retry: # further samples for unsolved prompts with short responses, such as labels
+      rounds: 0 # further rounds of samples for an unsolved prompt, each as large as the first; 0: off
+      # retry only prompts whose responses have at most this many tokens on average, where a response that repeats
+      # another counts as 0
+      max_tokens: 6.0
+
     selection: # how responses are selected for training
       distinct: false # with top_n_rollouts > 1: deduplicate the responses to a prompt
       # with accept: skip prompts whose responses are all correct, as in DAPO; not with max_rollouts_per_prompt
       skip_always_solved: false
+      # without accept: skip prompts whose responses all have the same reward, if another prompt of the step has a
+      # higher one
+      skip_ties: false
       # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false
       # raft: train on the best or the correct responses; maxrl: also penalize wrong responses, which needs

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from benchmarks.proxy.model import Model
 from benchmarks.proxy.task import END, MAX_RESPONSE, is_correct, response_mask
+from nemo_aligner.sampling.settings import RetrySettings
 
 
 @dataclass(frozen=True)
@@ -23,12 +24,22 @@ class Samples:
     num_tokens: int
 
 
-def sample(model: Model, prompts: Tensor, answers: Tensor, rounds: tuple[int, ...], dice: torch.Generator) -> Samples:
-    """Each round samples only the prompts that have no correct response yet."""
+def sample(
+    model: Model, prompts: Tensor, answers: Tensor, rounds: tuple[int, ...], dice: torch.Generator, retry_at: int = -1
+) -> Samples:
+    """Each round samples only the prompts that have no correct response yet.
+
+    Args:
+        retry_at: the samples after which only prompts with short or repeated responses go on.
+    """
+    goes_on = torch.ones(len(prompts), dtype=torch.bool)
     responses = torch.full((len(prompts), sum(rounds), MAX_RESPONSE), END)
     correct, first, num_tokens = torch.zeros(len(prompts), sum(rounds)), 0, 0
     for size in rounds:
-        rows = (correct.sum(1) == 0).nonzero()[:, 0]
+        if first == retry_at:
+            num_distinct = torch.stack([response_mask(each[:first].unique(dim=0)).sum() for each in responses])
+            goes_on = num_distinct <= RetrySettings().max_tokens * first
+        rows = ((correct.sum(1) == 0) & goes_on).nonzero()[:, 0]
         if len(rows) == 0:
             break
         new = model.sample(prompts[rows].repeat_interleave(size, 0), dice)
@@ -76,12 +87,14 @@ class Method:
 
     rounds: tuple[int, ...]
     weigh: Callable[[Tensor], Tensor]
+    retry_at: int = -1
 
 
 METHODS = {
     "first_of_32": Method((2, 4, 8, 18), first_correct),
     "first_of_8": Method((2, 2, 4), first_correct),
     "first_of_4": Method((2, 2), first_correct),
+    "first_of_4_retried": Method((2, 2, 10, 18), first_correct, retry_at=4),
     "all_sampled_of_8": Method((2, 2, 4), all_correct),
     "all_of_4": Method((4,), all_correct),
     "maxrl_8": Method((8,), maxrl),

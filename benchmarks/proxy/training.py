@@ -95,7 +95,7 @@ def fine_tune(model: Model, run: Run, shares: Sequence[float] = QUARTERS) -> lis
     for share in shares:
         while num_tokens < NUM_TOKENS * share:
             phase = phase or [
-                (prompts, sample(model, prompts, answers, method.rounds, dice))
+                (prompts, sample(model, prompts, answers, method.rounds, dice, method.retry_at))
                 for prompts, answers in islice(batches, run.updates)
             ]
             prompts, samples = phase.pop(0)

@@ -38,6 +38,7 @@ from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.algorithms.step_batch import StepBatch
 from nemo_aligner.algorithms.step_state import Shortcuts, StepState, Unlogged
 from nemo_aligner.algorithms.step_store import StepStore
+from nemo_aligner.algorithms.validation_loss import mean_loss, responses_to_validate
 from nemo_aligner.checkpoint.extra_state import encoded
 from nemo_aligner.checkpoint.in_flight import advance_save, saves_in_background
 from nemo_aligner.distributed.collectives import common_width, over_ranks
@@ -45,6 +46,7 @@ from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.distributed.timers import Timer, max_over_ranks
 from nemo_aligner.errors import PromptError
 from nemo_aligner.flag_names import named, run_folder_setting
+from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.log import note
 from nemo_aligner.models.settings import ModelSettings
@@ -60,7 +62,8 @@ from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch, are_equal_column
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.first_estimate import FirstEstimate
 from nemo_aligner.sampling.phase import RolloutPhase
-from nemo_aligner.sampling.selection import Acceptance, Selection
+from nemo_aligner.sampling.retry import Retry, Top
+from nemo_aligner.sampling.selection import Acceptance, Selection, groups_of
 from nemo_aligner.sampling.settings import SelectionSettings
 from nemo_aligner.tensors import round_up
 from nemo_aligner.words import step_name
@@ -134,7 +137,9 @@ class RSTrainer(Position):
         self.acceptance = Acceptance.of(rs.accept, tuple(rs.rewards or ()))
         self.selection = Selection(top_n_rollouts, self.acceptance, rs.selection, of_model.seed)
         self.max_rollouts_per_prompt = rs.max_rollouts_per_prompt
+        self._retry_settings, self._top_reward = rs.retry, -math.inf
         self.has_responses = (model.cfg.get("data") or {}).get("data_impl") == "rollouts"
+        self._validates_by_loss = (model.cfg.get("data") or {}).get("validation_impl") == "rollouts"
         self.num_val_rollouts_per_prompt = rs.num_val_rollouts_per_prompt
         self.rollout_batch_seq_length = self.loop_settings.rollout_batch_seq_length
         if rollout_dir is None and model.log_dir is not None:
@@ -296,6 +301,8 @@ class RSTrainer(Position):
                 batches, self._budget, self._step_store("train", repetition), self._step_for_rewards,
                 self._prefetch_optimizer_states, may_defer=self._shortcuts.defers_metrics,
             )  # fmt: skip
+        skips_ties = self.selection.settings.skip_ties and self.acceptance is None and not self.is_supervised
+        self._top_reward = Top.of(groups_of(rollouts)).reward if skips_ties else -math.inf
         pending = set(phase.pending)  # still being scored; other unscored rollouts are surplus samples
         needed = [rollout for rollout in rollouts if rollout.reward is not None or rollout in pending]
         state.unlogged = Unlogged(self._split, self.step, needed)
@@ -309,7 +316,7 @@ class RSTrainer(Position):
         # a prompt has a single reference answer, so there is nothing to choose from
         selection = replace(self.selection, settings=SelectionSettings()) if self._split == "sft" else self.selection
         scored = [rollout for rollout in rollouts if rollout.reward is not None]
-        return selection.choose(scored, self.step, self._budget.is_adaptive)
+        return selection.choose(scored, self.step, self._budget.is_adaptive, self._top_reward)
 
     @overridable
     def compute_global_rollout_metrics(self, rollout_batches: list[Mapping]) -> dict:
@@ -342,7 +349,8 @@ class RSTrainer(Position):
         kept = _rollouts_in(rollout_batches)
         if self._shortcuts.skips_padding:
             return self._training_rows(kept), {}  # a `RolloutBatch` makes its tensors only when they are read
-        if self.acceptance is not None and not self._step_state.is_in_fit:  # within `fit`, `_split_rows` evens them out
+        may_skip = self.acceptance is not None or self.selection.settings.skip_ties
+        if may_skip and not self._step_state.is_in_fit:  # within `fit`, `_split_rows` evens them out
             rank, num_ranks = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
             kept = gather_rollouts(kept)[rank::num_ranks]
         self._step_state.rows = self._training_rows(kept)
@@ -472,7 +480,8 @@ class RSTrainer(Position):
     def run_validation(self) -> dict:
         """Mean reward and lengths over the validation prompts, to log as `val_rollouts/`; the same on all ranks.
 
-        Every validation draws the same random numbers, so the metrics change only if the model does.
+        Every validation draws the same random numbers, so the metrics change only if the model does. With
+        `model.data.validation_impl=rollouts`, nothing is sampled, and the only metric is `loss`.
         """
         if self.monitor.has_unlogged_validation and self._logs_validation_later:  # an override validates again
             self._log_validation(None)
@@ -494,6 +503,8 @@ class RSTrainer(Position):
             raise
         for prompt in (prompt for prompts in batches for prompt in prompts):
             prompt.is_padding |= prompt.is_stand_in  # the prompt that it repeats has a row of its own
+        if self._validates_by_loss:
+            return self._validation_loss([prompt for prompts in batches for prompt in prompts])
         budget, store = Budget(self.num_val_rollouts_per_prompt), self._step_store("val")
         self.model.seed_sampling(VALIDATION_STREAM)
         with self.model.sampling_by(self.model.val_sampling_params):
@@ -502,6 +513,13 @@ class RSTrainer(Position):
         measurement = measure_validation(rollouts, budget.limit, self.acceptance, self.model.tokenizer)
         self.monitor.add_validation(self.step, measurement, is_plain_sample)
         return [StepBatch(measurement.rollouts, self.model.tokenizer.eos_id)], self._metrics_of(measurement)
+
+    def _validation_loss(self, prompts: list[Prompt]) -> tuple[list[Mapping], dict]:
+        assert isinstance(self.given_responses, GivenRollouts)
+        rollouts = responses_to_validate(prompts, self.given_responses, self.selection)
+        loss = mean_loss(rollouts, self._loss, self.cfg.model_gbs, self.monitor.progress.say)
+        self.monitor.add_validation_loss(self.step, loss)
+        return [StepBatch(rollouts, self.model.tokenizer.eos_id)], {"loss": loss}
 
     @timed("checkpoint")
     def save(self, extra_candidates: dict | None = None, is_train_end: bool = False) -> None:
@@ -612,10 +630,12 @@ class RSTrainer(Position):
     def _budget(self) -> Budget:
         if self.is_supervised:
             return Budget(self.num_rollouts_per_prompt if self.has_responses else 1)
+        settings = self._retry_settings
+        retry = Retry(settings, self.acceptance, self.top_n_rollouts) if settings.rounds else None
         if self.max_rollouts_per_prompt is None:
-            return Budget(self.num_rollouts_per_prompt)
+            return Budget(self.num_rollouts_per_prompt, retry=retry)
         adaptive = self.selection.accept_first, self.top_n_rollouts, self.max_rollouts_per_prompt
-        return Budget(self.num_rollouts_per_prompt, *adaptive)
+        return Budget(self.num_rollouts_per_prompt, *adaptive, retry)
 
     def _max_tokens_left(self) -> int:
         """Tokens that a replica samples in the rest of the run, with one turn per response, if all are truncated."""
@@ -623,7 +643,7 @@ class RSTrainer(Position):
         num_responses = (
             num_steps * self.num_prompts_per_step * (self.max_rollouts_per_prompt or self.num_rollouts_per_prompt)
         )
-        if (interval := self.loop_settings.val_check_interval) > 0:
+        if (interval := self.loop_settings.val_check_interval) > 0 and not self._validates_by_loss:
             num_validations = 1 + (self.max_steps - self.step) // interval
             num_responses += num_validations * count_validated(self.val_dataloader) * self.num_val_rollouts_per_prompt
         return num_responses * self.model.length_params["max_length"] // parallel_state.get_data_parallel_world_size()

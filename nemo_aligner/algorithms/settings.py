@@ -9,7 +9,7 @@ from nemo_aligner.environments.settings import EnvironmentSettings
 from nemo_aligner.generation.settings import GenerationSettings, LengthSettings, SamplingParams, SamplingSettings
 from nemo_aligner.models.settings import LossNormalization, TrainingSettings
 from nemo_aligner.rewards.settings import RewardFunction, WeightedReward
-from nemo_aligner.sampling.settings import AcceptSettings, SelectionSettings
+from nemo_aligner.sampling.settings import AcceptSettings, RetrySettings, SelectionSettings
 from nemo_aligner.settings import NULL_IS_EMPTY, OpenSection, Section, check_multiple, check_needs
 
 
@@ -168,6 +168,9 @@ class RSSettings(OpenSection):
     accept: Annotated[AcceptSettings, NULL_IS_EMPTY] = Field(
         AcceptSettings(), description="train only on accepted responses; prompts without one are skipped"
     )
+    retry: Annotated[RetrySettings, NULL_IS_EMPTY] = Field(
+        RetrySettings(), description="further samples for unsolved prompts with short responses, such as labels"
+    )
     selection: Annotated[SelectionSettings, NULL_IS_EMPTY] = Field(
         SelectionSettings(), description="how responses are selected for training"
     )
@@ -198,6 +201,7 @@ class RSSettings(OpenSection):
         signed = f"selection.method={selection.method}", selection.method != "raft"
         penalty = f"selection.kl_penalty={selection.kl_penalty:g}", selection.kl_penalty > 0
         truncated = "selection.train_on_truncated (--train-on-truncated)", selection.train_on_truncated
+        retries = f"retry.rounds={self.retry.rounds}", self.retry.rounds > 0
         has_choice = self.num_rollouts_per_prompt > self.top_n_rollouts and not is_greedy
         check_needs(
             (*penalty, "a fixed number of samples to rank: -n without --keep (max_rollouts_per_prompt=null)", not most),
@@ -205,6 +209,9 @@ class RSSettings(OpenSection):
             (*penalty, "more samples per prompt (-n) than are trained on, and a temperature above 0", has_choice),
             (*penalty, "a run without SFT steps: run SFT first, and start from its output", self.sft_steps == 0),
             (*truncated, "a run without tools or an environment", not self.environment.is_in_use),
+            (*retries, "a run without tools or an environment", not self.environment.is_in_use),
+            (*retries, "selection.method=raft, as retries bias the pass rate", not signed[1]),
+            ("selection.skip_ties", selection.skip_ties, "loss_normalization=global_batch", by_global_batch),
             (*signed, "accept.at_least: the reward of a correct response", accepts),
             (*signed, "top_n_rollouts of 2 or more, for a correct and a wrong response", self.top_n_rollouts > 1),
             (*signed, "max_rollouts_per_prompt=null, as adaptive sampling biases the pass rate", most is None),

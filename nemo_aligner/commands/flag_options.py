@@ -77,10 +77,12 @@ def _check_sources(sources: list[str] | None) -> list[str] | None:
 
 
 def _take_model_from(context: typer.Context, config: Path | None) -> Path | None:
-    """Make the model of a config file the default of the first argument."""
+    """Make the model of a config file the default of the first argument; in `evaluate`, make --reward optional."""
     from nemo_aligner.configuration.command_line import exit_on_config_error, read_config_file
 
-    if config is not None:
+    if config is not None and context.command.name == "evaluate":
+        context.default_map = {"reward": ["exact_match"]}  # a placeholder, which the file's reward replaces
+    elif config is not None:
         with exit_on_config_error():
             section = read_config_file(config).get("pretrained_checkpoint")
         if isinstance(section, dict) and section.get("restore_from_path"):

@@ -378,17 +378,27 @@ def report(
 ) -> None:
     """Print the results of a run or an evaluation, and write its HTML report."""
     from nemo_aligner.configuration.command_line import exit_on_config_error
+    from nemo_aligner.report import verdict
     from nemo_aligner.report.best_step import best_in_words, sft_steps_of
     from nemo_aligner.report.evaluation import print_evaluation
     from nemo_aligner.report.page import write_page
     from nemo_aligner.report.run_files import read_rollouts
     from nemo_aligner.report.scores import changes_in_words
+    from nemo_aligner.report.validation_loss import losses_in_words, read_losses
 
     with exit_on_config_error():
         page = write_page(run)
     print_evaluation(run)
     heldout, num_sft = read_rollouts(run, "val"), sft_steps_of(run)
-    for line in [*changes_in_words(heldout, num_sft), *best_in_words(run, heldout, num_sft), f"report     {page}"]:
+    for line in [
+        *changes_in_words(heldout, num_sft),
+        *best_in_words(run, heldout, num_sft),
+        *losses_in_words(read_losses(run / "rollouts")),
+        *verdict.labels_in_words(verdict.before_and_after(heldout)),
+        *verdict.no_gain(heldout),
+        *verdict.collapse_of_run(heldout),
+        f"report     {page}",
+    ]:
         typer.echo(line)
 
 

@@ -53,6 +53,13 @@ def _check_majority_vote(run: RunSettings) -> None:
 
 
 def _check_responses(model: DictConfig, run: RunSettings) -> None:
+    by_loss = "model.data.validation_impl=rollouts", run.model.data.validation_impl == "rollouts"
+    is_token_mean, stop_at = run.model.rs.loss_normalization == "global_batch", run.trainer.rs.stop_at_reward
+    check_needs(
+        (*by_loss, "model.data.data_impl=rollouts", model.data.data_impl == "rollouts"),
+        (*by_loss, "model.rs.loss_normalization=global_batch", is_token_mean),
+        (f"trainer.rs.stop_at_reward={stop_at}", stop_at is not None, "a --reward to validate with", not by_loss[1]),
+    )
     if model.data.data_impl != "rollouts":
         return
     if run.model.rs.max_rollouts_per_prompt is not None:
@@ -74,8 +81,8 @@ def _check_responses(model: DictConfig, run: RunSettings) -> None:
     if run.trainer.rs.val_check_interval > 0 and run.model.data.validation_impl is None:
         raise ConfigError(
             f"trainer.rs.val_check_interval={run.trainer.rs.val_check_interval}: a run on responses from a file "
-            "(model.data.data_impl=rollouts) has no reward for new ones; set it to 0, or validate on prompts, with a "
-            "reward and model.data.validation_impl=jsonl"
+            "(model.data.data_impl=rollouts) has no reward for new ones; set it to 0, validate on prompts, with a "
+            "reward and model.data.validation_impl=jsonl, or by the loss, with model.data.validation_impl=rollouts"
         )
 
 

@@ -22,6 +22,8 @@ _ALL = (*_SAMPLING, "score")
 
 MAX_STEPS, MAX_EPOCHS = "trainer.rs.max_steps", "trainer.rs.max_epochs"
 BUDGET, SPLIT = "model.rs.max_rollouts_per_prompt", ("model.data.held_out", "model.data.splits_string")
+RETRY_ROUNDS, SKIP_TIES = "model.rs.retry.rounds", "model.rs.selection.skip_ties"
+SAMPLING_PLAN = (BUDGET, RETRY_ROUNDS, SKIP_TIES)
 _BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
 _FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl")
 
@@ -68,7 +70,11 @@ class Flags:
 
     config: Path | None = flag(
         None, None, "YAML file of settings, such as the runs/NAME.yaml that a run leaves, or a part of it. Flags win",
-        metavar="FILE", exists=True, dir_okay=False, is_eager=True,
+        commands=("train", "evaluate"), metavar="FILE", exists=True, dir_okay=False, is_eager=True,
+        help_in={
+            "evaluate": "A run's runs/NAME.yaml: use its reward, columns, system prompt, template variables, response "
+            "length, stop strings and tools. Flags win",
+        },
     )
     dry_run: bool = flag(False, None, "Print the settings, one prompt and the memory estimate, without training")
 
@@ -82,7 +88,8 @@ class Flags:
         None, "Data", "Instead of --prompts: train on existing responses (SFT)", replaces=_FILES, metavar="PATH"
     )
     validation: list[str] | None = flag(
-        None, "Data", "Validation set (default: up to a fifth of --prompts)",
+        None, "Data",
+        "Validation set (default: up to a fifth of --prompts). With --rollouts and no --reward, its loss is measured",
         replaces=("model.data.data_prefix", "model.data.validation_impl", *SPLIT), metavar="PATH",
     )
     columns: str | None = flag(
@@ -155,15 +162,15 @@ class Flags:
 
     n: int = flag(
         1, "Sampling", "Responses to sample for each prompt",
-        commands=_SAMPLING, names=("-n", "--samples-per-prompt"), replaces=(BUDGET,), min=1,
-        default_in_train="8; with a built-in grader, as with --keep 1",
+        commands=_SAMPLING, names=("-n", "--samples-per-prompt"), replaces=SAMPLING_PLAN, min=1,
+        default_in_train="8, or as with --keep 1 for a built-in grader; up to 32 for short, unsolved ones",
     )
     keep: int | None = flag(
         None, "Sampling",
         "Adaptive sampling: sample until a prompt has K accepted responses, at most -n times. -n then defaults to "
         "4 x K in train, and 32 x K in generate",
         commands=("train", "generate"), key="model.rs.top_n_rollouts", stands_for_key=False,
-        replaces=(*_BATCHES, BUDGET), min=1, metavar="K",
+        replaces=(*_BATCHES, *SAMPLING_PLAN), min=1, metavar="K",
     )
     max_length: int = flag(
         256, "Sampling", "Maximum response length in tokens",

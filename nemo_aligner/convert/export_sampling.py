@@ -25,7 +25,8 @@ def mention_sampling(folder: Path, trained: DictConfig) -> None:
     Args:
         trained: the model config of the archive that the run wrote.
     """
-    is_sft = value_at(trained, "data.data_impl") == "rollouts" and not value_at(trained, "data.validation_impl")
+    has_no_prompts = value_at(trained, "data.validation_impl") in (None, "rollouts")
+    is_sft = value_at(trained, "data.data_impl") == "rollouts" and has_no_prompts
     if value_at(trained, "data.data_prefix") is None or "rs" not in trained or is_sft:
         return
     validated = _as_in_transformers(trained)

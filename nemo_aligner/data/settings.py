@@ -27,8 +27,10 @@ class DataSettings(OpenSection):
         None,
         description='alternative to held_out: consecutive train, validation and test shares of each file, as "98,1,1"',
     )
-    validation_impl: Literal["json", "jsonl", None] = Field(
-        None, description="jsonl: with data_impl=rollouts, the validation files hold prompts to sample and score"
+    validation_impl: Literal["json", "jsonl", "rollouts", None] = Field(
+        None,
+        description="with data_impl=rollouts, what the validation files hold; jsonl: prompts to sample and score; "
+        "rollouts: responses, whose loss is measured",
     )
     seq_length: PositiveInt = Field(
         examples=["${model.encoder_seq_length}"], description="maximum tokens of prompt and response together"

@@ -42,12 +42,12 @@ class Need:
         may_grow: whether there may be more.
     """
 
-    def __init__(self, num_wanted: int, max_rollouts: int, known: Collection[int] = ()):
-        """`known`: numbers of rollouts that exist already, and will be judged like the others."""
+    def __init__(self, num_wanted: int, max_rollouts: int, known: Collection[int] = (), judged: Collection[int] = ()):
+        """`known`: numbers of rollouts that exist already. All but the `judged` ones will be judged like the others."""
         self.num_wanted, self.max_rollouts, self.known = num_wanted, max_rollouts, known
         self.num_accepted = self._least_ahead = 0
         self._begun, self._num_awaited = set(known), 0
-        self._judged: set[int] = set()
+        self._judged = set(judged)
         self._end = max_rollouts  # rollouts from this number on are superfluous
         self.rows: deque[Numbered] = deque()
         self.may_grow = True

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import dataclass
+from pathlib import Path
 
 import pandas as pd
 import torch
@@ -12,6 +13,7 @@ from nemo_aligner.log import log
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.scores import SURE
+from nemo_aligner.report.validation_loss import read_losses
 from nemo_aligner.words import step_name
 
 _COLUMNS = ["prompt", "problem", "reward"]
@@ -38,13 +40,20 @@ class Validation:
         entropy = -table.logprob.sum(min_count=1) / table.response_length.sum()
         return cls(step, table.filter(_COLUMNS), table.finished.mean(), entropy)
 
+    @classmethod
+    def of_loss(cls, step: int, loss: float) -> Self:
+        """Of SFT without a reward: the negated loss ranks the steps."""
+        return cls(step, pd.DataFrame({"prompt": [0], "problem": [0], "reward": [-loss]}), finished=1.0)
+
     @property
     def reward(self) -> float:
         return self.rollouts.reward.mean()
 
 
-def logged_validations(rollouts: pd.DataFrame) -> list[Validation]:
-    """From a run's validation log, as `read_rollouts` has it."""
+def logged_validations(rollouts: pd.DataFrame, folder: Path) -> list[Validation]:
+    """From a run's validation log, as `read_rollouts` has it; or else from the losses in its folder of logs."""
+    if rollouts.empty:
+        return [Validation.of_loss(step, loss) for step, loss in read_losses(folder).items()]
     return [Validation(step, of.filter(_COLUMNS), of.finished.mean()) for step, of in rollouts.groupby("step")]
 
 
@@ -63,7 +72,7 @@ class HeldOutWatch:
             return
         earlier: list[list[Validation]] = [[]]
         if torch.distributed.get_rank() == 0:
-            earlier = [logged_validations(log.read("val"))]
+            earlier = [logged_validations(log.read("val"), log.folder)]
         torch.distributed.broadcast_object_list(earlier, src=0)
         self.replay(earlier[0])
 

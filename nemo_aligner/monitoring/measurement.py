@@ -48,7 +48,7 @@ class SampledStep:
     Attributes:
         chosen: those that were selected.
         num_comparable: the samples that every prompt has. A hard prompt may get more, but weighs no more in metrics.
-        max_samples: the k of pass@k.
+        max_samples: the k of pass@k. Samples beyond it are those of a retry.
         is_supervised: the responses are the data's, not the model's.
     """
 
@@ -86,9 +86,10 @@ def measure_step(step: SampledStep, acceptance: Acceptance | None, tokenizer: An
         "tokens": table.response_length.sum(),
     }
     if acceptance is not None:
-        details |= pass_metrics(table, step.max_samples, step.num_comparable)
+        details |= pass_metrics(table[table.number < step.max_samples], step.max_samples, step.num_comparable)
         details |= acceptance_metrics(table, step.num_prompts)
     if not step.is_supervised:
+        details["retried_prompts"] = table.prompt[table.number >= step.max_samples].nunique()
         share = repetition([each for each in step.scored if each.number < step.num_comparable])
         details |= {} if math.isnan(share) else {"repetition": share}
     summary = {**rollout_metrics(comparable), "table": example((step.kept or step.rollouts)[0], tokenizer)}

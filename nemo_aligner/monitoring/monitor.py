@@ -16,6 +16,7 @@ from nemo_aligner.monitoring.distance import StartingPoint
 from nemo_aligner.monitoring.example_watch import ExampleWatch
 from nemo_aligner.monitoring.health import HealthWatch
 from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, Validation
+from nemo_aligner.monitoring.label_watch import LabelWatch
 from nemo_aligner.monitoring.measurement import Measurement, SampledStep
 from nemo_aligner.monitoring.rollout_log import TRAINED_ON, RolloutLog
 from nemo_aligner.monitoring.run_progress import RunProgress
@@ -24,7 +25,8 @@ from nemo_aligner.monitoring.step_clock import StepClock
 from nemo_aligner.monitoring.step_profile import StepProfile
 from nemo_aligner.monitoring.step_report import StepReport
 from nemo_aligner.monitoring.summaries import detectable_change, held_out, imitated, taught, trained
-from nemo_aligner.monitoring.text_watch import TextWatch, remedy_for_hacking
+from nemo_aligner.monitoring.text_watch import TextWatch, are_answers, remedy_for_hacking
+from nemo_aligner.report import validation_loss
 from nemo_aligner.report.background import BackgroundPage
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.selection import Acceptance
@@ -87,7 +89,10 @@ class Monitor:
         self.page = BackgroundPage(log_dir if is_first and loop.report else None)
         self.progress = RunProgress(num_sft_steps, is_shown=is_first)
         self.health = HealthWatch(has_tools, num_sft_steps)
-        self.selection = SelectionWatch(self._acceptance, has_tools, selection.at_random, num_sft_steps)
+        self.selection = SelectionWatch(
+            self._acceptance, has_tools, selection.at_random, num_sft_steps, selection.skip_ties
+        )
+        self.labels = LabelWatch(self.rollout_log.reference_column, num_sft_steps)
         self.example = ExampleWatch(model.tokenizer, folder)
         self.held_out = HeldOutWatch(loop.stop_at_reward, loop.patience, num_sft_steps)
         remedy = remedy_for_hacking(accept.at_least, bool(reward_names), selection.kl_penalty)
@@ -97,6 +102,7 @@ class Monitor:
         self._has_first_step = False
         self._step_in_words: Callable[[float], str] = _loss_in_words
         self._validation: tuple[Measurement, bool] | None = None
+        self._validation_loss: float | None = None
         self._validation_metrics: dict = {}
 
     @contextlib.contextmanager
@@ -115,7 +121,8 @@ class Monitor:
         """Set aside what an earlier start logged of steps that are repeated, and take up its validations."""
         for split in ("sft", "train", TRAINED_ON):
             self.rollout_log.set_aside(split, step)
-        self.rollout_log.set_aside("val", step if repeats_validation else step + 1)
+        for split in ("val", validation_loss.SPLIT):
+            self.rollout_log.set_aside(split, step if repeats_validation else step + 1)
         self.held_out.restore(self.rollout_log)
 
     # Training steps
@@ -164,7 +171,8 @@ class Monitor:
             self.health.has_lost_to_truncation |= self.selection.kind == TRUNCATED  # which is said already
             self.health.look_at_truncation(table[table.number < sampled.num_comparable])
             self.health.look(step, measurement.metrics, table.reward)
-            self.text.look(step, measurement.metrics)
+            self.text.look(step, measurement.metrics, are_answers(sampled.scored, self.rollout_log.reference_column))
+            self.labels.look(step, table, sampled.rollouts)
 
     def show_step(self, step: int, last_step: int, loss: float) -> None:
         """Print the line of the step that was logged last."""
@@ -194,9 +202,14 @@ class Monitor:
         self.rollout_log.write("val", step, measurement.rollouts)
         self._validation = measurement, is_plain_sample
 
+    def add_validation_loss(self, step: int, loss: float) -> None:
+        """Log the loss of the validation set's own responses, in place of rollouts."""
+        self.rollout_log.write_loss(step, loss)
+        self._validation_loss = loss
+
     @property
     def has_unlogged_validation(self) -> bool:
-        return self._validation is not None
+        return self._validation is not None or self._validation_loss is not None
 
     def complete_validation(self, metrics: dict) -> dict:
         """The metrics with the drift, which is measured once the KV cache is free."""
@@ -214,6 +227,12 @@ class Monitor:
         """
         metrics = self._validation_metrics if metrics is None else metrics
         validation, self._validation, self._validation_metrics = self._validation, None, {}
+        loss, self._validation_loss = self._validation_loss, None
+        if loss is not None:
+            note(f"validation loss {loss:.4f}")
+            self.report.log_rollouts("val", step, metrics, {"loss": loss})
+            self.held_out.look(Validation.of_loss(step, loss), num_passes, lr)
+            return
         if validation is None:  # an override has its own way to validate
             self.report.log_rollouts("val", step, metrics, {})
             return

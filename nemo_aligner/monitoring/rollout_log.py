@@ -2,6 +2,7 @@
 
 import errno
 import json
+import math
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, TASK_INDEX
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.log import log
+from nemo_aligner.report import validation_loss
+from nemo_aligner.report.references import reference_column, save_reference_column
 from nemo_aligner.report.run_files import rollout_table
 from nemo_aligner.rollout import Prompt, Rollout
 
@@ -58,6 +61,7 @@ class RolloutLog:
         self.end_strings = end_strings
         self.rank = rank
         self._record_keys = {*record_keys, ORIGINAL, TASK_INDEX}
+        self.reference_column = reference_column(record_keys)
 
     def write(self, split: str, step: int, rollouts: Sequence[Rollout], kept: Collection[Rollout] = ()) -> None:
         """Append rollouts and flush them to disk. A failure, such as a full disk, is only a warning.
@@ -71,6 +75,8 @@ class RolloutLog:
             rollouts = [each for each in rollouts if not each.prompt.is_padding]
             lines = self._lines(step, rollouts, set(kept))
             self._append(split, lines)
+            if split == "val" and self.rank == 0:
+                save_reference_column(self.folder, self.reference_column)
             learned = [each for each, line in zip(rollouts, lines, strict=True) if line["trained_on"] and each.is_end]
             if learned:
                 self._append(
@@ -78,6 +84,15 @@ class RolloutLog:
                 )
         except OSError as error:  # training does not depend on the log
             log.warning(f"rollouts of step {step} are missing in {self._path(split)}: {error}")
+
+    def write_loss(self, step: int, loss: float) -> None:
+        """Append a validation loss, on global rank 0. A failure is only a warning."""
+        if self.folder is None or torch.distributed.get_rank() != 0:
+            return
+        try:
+            self._append(validation_loss.SPLIT, [{"step": step, "loss": loss if math.isfinite(loss) else None}])
+        except OSError as error:
+            log.warning(f"the validation loss of step {step} is missing in {self.folder}: {error}")
 
     def read(self, split: str) -> pd.DataFrame:
         """The logged rollouts of a split: `step`, `prompt` (its index), `problem`, `reward`, `finished`."""

@@ -1,5 +1,6 @@
 """Warns when a step trains on nothing, with the cause, and when it trains on wrong answers."""
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -13,6 +14,7 @@ from nemo_aligner.words import step_name
 
 NOTHING_TRAINED = "trained on nothing"
 TRUNCATED = "truncated"
+_STEPS_ON_LOWEST = 4  # in a row
 
 
 class SelectionWatch:
@@ -21,6 +23,7 @@ class SelectionWatch:
     Args:
         has_tools: whether rollouts are episodes.
         selects_at_random: the run is a control experiment, which is meant to train on wrong answers.
+        skips_ties: a step then trains on wrong answers only if it has no better ones, which starts a run from 0.
 
     Attributes:
         cause: why the last step trained on nothing, with the remedy; None if it trained.
@@ -33,9 +36,12 @@ class SelectionWatch:
         has_tools: bool = False,
         selects_at_random: bool = False,
         num_sft_steps: int = 0,
+        skips_ties: bool = False,
     ):
         self._acceptance, self._has_tools, self._num_sft_steps = acceptance, has_tools, num_sft_steps
-        self._may_warn_of_wrong = acceptance is None and not selects_at_random
+        self._may_warn_of_lowest = acceptance is None and not selects_at_random
+        self._may_warn_of_wrong = self._may_warn_of_lowest and not skips_ties
+        self._lowest, self._highest, self._num_steps_on_lowest = math.inf, -math.inf, 0
         self._said: set[str] = set()
         self.cause: str | None = None
         self.kind: str | None = None
@@ -53,6 +59,8 @@ class SelectionWatch:
         if len(trained):
             if self._may_warn_of_wrong and source != "answers":
                 self._look_for_wrong_answers(name, table, trained)
+            if self._may_warn_of_lowest and source == "model":
+                self._look_for_lowest_reward(name, table, trained)
         elif len(table):
             self.kind, self.cause = self._cause(table, rollouts, source)
             if self.kind not in self._said:
@@ -64,13 +72,29 @@ class SelectionWatch:
         for column in parts or ["reward"]:
             count = int((trained[column] == 0).sum())
             if count and table[column].dropna().isin((0, 1)).all():
-                self._may_warn_of_wrong, name = False, column.removeprefix(PART_PREFIX)
+                self._may_warn_of_wrong = self._may_warn_of_lowest = False
+                name = column.removeprefix(PART_PREFIX)
                 of_which, flag = (f" for {name}", f"{name}=1") if parts else ("", "1")
                 log.warning(
                     f"{count} of the {len(trained)} responses that {step} trained on have a reward of 0"
                     f"{of_which}, as there is no threshold; if that means wrong, pass --min-reward {flag} (shown once)"
                 )
                 return
+
+    def _look_for_lowest_reward(self, step: str, table: pd.DataFrame, trained: pd.DataFrame) -> None:
+        self._lowest, self._highest = min(self._lowest, table.reward.min()), max(self._highest, table.reward.max())
+        count = int((trained.reward == self._lowest).sum())
+        # If all rewards are equal and above 0, the model may have solved every prompt.
+        is_poor = self._lowest < self._highest or self._lowest == 0
+        self._num_steps_on_lowest = self._num_steps_on_lowest + 1 if count and is_poor else 0
+        if self._num_steps_on_lowest == _STEPS_ON_LOWEST:
+            self._may_warn_of_lowest = False
+            log.warning(
+                f"the last {_STEPS_ON_LOWEST} steps trained on responses with the lowest reward so far, "
+                f"{self._lowest:g} ({count} of {len(trained)} in {step}); if these are wrong, the model learns wrong "
+                "answers. Start another run with --min-reward, or with --sft-epochs 1 if right ones are rare (shown "
+                "once)"
+            )
 
     def _cause(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
         """The most common obstacle of the responses that reach the threshold, or of all if none does."""

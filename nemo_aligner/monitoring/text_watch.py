@@ -1,17 +1,21 @@
 """How a run's responses change in length and variety, and a warning when they degenerate while the reward rises."""
 
 import math
+import re
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import chain, pairwise
 from pathlib import Path
+from statistics import fmean
 
 import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.log import log
+from nemo_aligner.report.references import reference_text
 from nemo_aligner.report.scores import SURE
-from nemo_aligner.rollout import Rollout
+from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.words import step_name
 
@@ -63,6 +67,26 @@ class StepText:
         return None
 
 
+def are_answers(rollouts: Sequence[Rollout], column: str) -> bool:
+    """Whether these logged responses are answers of the kind that their references have, and so may well be alike.
+
+    They are if most prompts have a response with the words of the reference, or if responses and references are short.
+    """
+    texts: dict[Prompt, list[list[str]]] = defaultdict(list)
+    for each in (each for each in rollouts if each.completion is not None):
+        texts[each.prompt].append(_words(each.parsed.answer.text))
+    references = {prompt: _words(reference_text(prompt.record, column) or "") for prompt in texts}
+    if not any(references.values()):
+        return False
+    is_short = fmean(each.num_sampled for each in rollouts) < _SHORTEST_TEXT
+    is_short &= fmean(map(len, references.values())) < _SHORTEST_TEXT
+    return is_short or fmean(references[prompt] in of for prompt, of in texts.items()) >= 0.5
+
+
+def _words(text: str) -> list[str]:
+    return re.findall(r"\w+", text.lower())
+
+
 def remedy_for_hacking(threshold: float | None, is_sum: bool, kl_penalty: float) -> str | None:
     """What to advise a run with these settings; None if it trains on correct responses, which may well be alike."""
     if threshold == 1 and not is_sum:
@@ -89,13 +113,17 @@ class TextWatch:
         self._last: StepText | None = None
         self._has_warned = self.suspects_hacking = False
 
-    def look(self, step: int, metrics: Mapping[str, float]) -> None:
-        """Take the metrics of the responses that were sampled after `step` steps. Only global rank 0 keeps a file."""
+    def look(self, step: int, metrics: Mapping[str, float], may_be_alike: bool = False) -> None:
+        """Take the metrics of the responses that were sampled after `step` steps. Only global rank 0 keeps a file.
+
+        Args:
+            may_be_alike: from `are_answers`.
+        """
         names = ("global_rewards", "global_rewards_stderr", "global_response_lengths_mean", "repetition")
         now = self._last = StepText(step, *(float(metrics.get(name, math.nan)) for name in names))
         first = self._first = self._first or self._first_of_run(now)
         has_risen = now.reward - first.reward > SURE * math.hypot(now.error, first.error)
-        change = now.degeneration_since(first) if has_risen and self._remedy else None
+        change = now.degeneration_since(first) if has_risen and self._remedy and not may_be_alike else None
         self.suspects_hacking = change is not None
         if self.suspects_hacking and not self._has_warned:
             self._has_warned = True

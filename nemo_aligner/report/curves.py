@@ -18,7 +18,11 @@ LEAST_SHARE = 0.01
 
 
 def curves(
-    train: pd.DataFrame, heldout: pd.DataFrame, metrics: Mapping[str, pd.Series], num_comparable: int | None = None
+    train: pd.DataFrame,
+    heldout: pd.DataFrame,
+    metrics: Mapping[str, pd.Series],
+    num_comparable: int | None = None,
+    validation_losses: pd.Series | None = None,
 ) -> Iterator[tuple[str, str, go.Figure]]:
     """Title, explanation and figure of each curve for which the run has numbers.
 
@@ -26,7 +30,11 @@ def curves(
         train: rollouts that the run has sampled; those that it was given say nothing about it.
         num_comparable: sampled by need, hard prompts have more responses than easy ones; so many of each then count.
     """
-    for title, explanation, figure in _curves(train, heldout, metrics, num_comparable):
+    drawn = [*_curves(train, heldout, metrics, num_comparable)]
+    if validation_losses is not None and len(validation_losses):
+        explanation = "Negative log-likelihood per token of the validation set's responses"
+        drawn.insert(0, ("Validation loss", explanation, _lines({"validation": validation_losses})))
+    for title, explanation, figure in drawn:
         num_steps = max(max(line.x, default=0) for line in figure.data)
         yield title, explanation, figure.update_xaxes({"dtick": 1} if num_steps <= 10 else {})
 

@@ -13,14 +13,17 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from nemo_aligner.report.chats import question_of
+from nemo_aligner.report.references import ANSWER
 from nemo_aligner.report.run_files import rollout_table, texts_of
 from nemo_aligner.report.scores import LEGEND, PASSES, comparison, count_in_words, first_and_last
+from nemo_aligner.report.verdict import collapses_of_models, labels_in_words
 from nemo_aligner.stored_files import FORMAT_KEY, check_format
 from nemo_aligner.terminal import show
 from nemo_aligner.words import counted, shortened
 
 NOTES = "evaluation.yaml"
 THRESHOLD = "min_reward"  # its key in the notes, unless it is `PASSES`
+REFERENCE_COLUMN = "reference_column"  # the same, unless it is `ANSWER`
 _NUM_EXAMPLES, _WIDTH = 3, 100
 
 
@@ -49,8 +52,10 @@ def responses_file(folder: Path, model: str) -> Path:
 
 def read_evaluation(folder: Path) -> dict[str, pd.DataFrame]:
     """Of each model that has responses, by its name, those as `read_rollouts` has them."""
-    files = {name: responses_file(folder, name) for name in read_notes(folder).get("models", ())}
-    tables = {name: rollout_table([path]) for name, path in files.items() if path.exists()}
+    notes = read_notes(folder)
+    files = {name: responses_file(folder, name) for name in notes.get("models", ())}
+    column = notes.get(REFERENCE_COLUMN, ANSWER)
+    tables = {name: rollout_table([path], column) for name, path in files.items() if path.exists()}
     return {name: table for name, table in tables.items() if len(table)}
 
 
@@ -82,6 +87,9 @@ def print_evaluation(folder: Path) -> None:
     show(f"\n{title}", console)
     console.print(table)
     show(LEGEND, console)
+    for paragraph in filter(None, [labels_in_words(models), [*collapses_of_models(models)]]):
+        for line in ["", *paragraph]:
+            show(line, console)
     first, *others = models
     for name in others:
         for line in _changed(first, models[first], name, models[name]):

@@ -17,6 +17,8 @@ from nemo_aligner.report.example import Example
 from nemo_aligner.report.run_files import PAGE, read_metrics, read_rollouts, unfinished_page
 from nemo_aligner.report.scores import changes
 from nemo_aligner.report.shown import shown_prompts, validations
+from nemo_aligner.report.validation_loss import losses_in_words, read_losses
+from nemo_aligner.report.verdict import before_and_after, collapse_of_run, collapses_of_models, label_scores, no_gain
 
 
 def write_page(folder: Path, into: Path | None = None) -> Path:
@@ -55,12 +57,15 @@ def _of_run(run: Path) -> dict:
         raise ConfigError(f"{run}/rollouts has no rollouts; give the folder of a run")
     prompts, rule = shown_prompts(sampled, validations(heldout), given)
     splits = (given, sampled), (heldout,)  # each with numbers of its own for its prompts
-    drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg))
+    losses = read_losses(run / "rollouts")
+    drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg), losses)
     return {
         "settings": _settings(cfg),
         "example": Example.read(run / "rollouts"),
         "scores": changes(heldout),
         "best": best_in_words(run, heldout),
+        "labels": label_scores(before_and_after(heldout)),
+        "verdict": [*collapse_of_run(heldout), *no_gain(heldout), *losses_in_words(losses)],
         "figures": [(*texts, figure.to_json()) for *texts, figure in drawn],
         "figure_template": shared_template(),
         "prompts": prompts,
@@ -81,6 +86,8 @@ def _of_evaluation(folder: Path) -> dict:
         "is_evaluation": True,
         "settings": {name: value for name, value in settings.items() if name != "models" and value not in ("", None)},
         "scores": scores(models, notes),
+        "labels": label_scores(models),
+        "verdict": [*collapses_of_models(models)],
         "prompts": prompts,
         "rule": rule,
         "num_prompts": len(set().union(*(of.prompt for of in models.values()))),
@@ -100,9 +107,11 @@ def _has_given_responses(cfg: dict) -> bool:
 
 
 def _num_comparable(cfg: dict) -> int | None:
-    """How many responses to each prompt count, if sampled by need; None for all."""
+    """How many responses to each prompt count, if hard prompts get more; None for all."""
     rs = cfg["model"]["rs"] if cfg else {}
-    return rs.get("top_n_rollouts", 1) if rs.get("max_rollouts_per_prompt") else None
+    if rs.get("max_rollouts_per_prompt"):
+        return rs.get("top_n_rollouts", 1)
+    return rs["num_rollouts_per_prompt"] if (rs.get("retry") or {}).get("rounds") else None
 
 
 def _lora(peft: dict) -> dict[str, str]:
@@ -126,6 +135,8 @@ def _settings(cfg: dict) -> dict[str, object]:
     reward, most = (rs.get("reward") or {}).get("target"), rs.get("max_rollouts_per_prompt")
     num_responses = f"up to {most}" if most else rs["num_rollouts_per_prompt"]
     responses = f"{num_responses} responses per prompt, up to {rs['length_params']['max_length']} tokens"
+    if rounds := (rs.get("retry") or {}).get("rounds"):
+        responses += f"; up to {(most or rs['num_rollouts_per_prompt']) * (1 + rounds)} responses if it is retried"
     return {
         **model,
         "prompts": files,

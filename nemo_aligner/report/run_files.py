@@ -8,6 +8,7 @@ from pathlib import Path
 import pandas as pd
 
 from nemo_aligner.report.legacy_logs import add_missing_columns
+from nemo_aligner.report.references import ANSWER, read_reference_column, reference_of, short_form
 from nemo_aligner.terminal import counting
 
 PAGE = "report.html"
@@ -54,15 +55,20 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     Columns are the names in a line of the log; `prompt` is the prompt's index. Texts are left out, as they may be
     large; `texts_of` fetches them.
     """
-    rollouts = rollout_table(sorted((run / "rollouts").glob(f"{split}_rank*.jsonl")))
+    folder = run / "rollouts"
+    rollouts = rollout_table(sorted(folder.glob(f"{split}_rank*.jsonl")), read_reference_column(folder))
     if rollouts.empty:
         return rollouts
     add_missing_columns(rollouts)
     return rollouts.sort_values(["step", "prompt", "number"], ignore_index=True)
 
 
-def rollout_table(paths: Iterable[Path]) -> pd.DataFrame:
-    """The lines of files, without their texts, and with the `problem_id` of each under `problem`."""
+def rollout_table(paths: Iterable[Path], reference_column: str = ANSWER) -> pd.DataFrame:
+    """The lines of files, without their texts.
+
+    Each also has its `problem_id` under `problem`, and the `short_form` of its prompt's reference answer and of its
+    response under `reference` and `said`.
+    """
     rows, problems = [], {}
     for path in paths:
         offset = 0
@@ -74,8 +80,10 @@ def rollout_table(paths: Iterable[Path]) -> pd.DataFrame:
                     of_reward = values.get("details") or {}
                     rows[-1] |= {f"{_DETAIL}{name}": x for name, x in of_reward.items() if isinstance(x, (int, float))}
                     if (index := values.get("prompt_index")) not in problems:
-                        problems[index] = problem_of_line(values)
-                    rows[-1] |= {"problem": problems[index], "path": path, "offset": offset}
+                        reference = reference_of(values.get("record") or {}, reference_column)
+                        problems[index] = {"problem": problem_of_line(values), "reference": reference}
+                    said = short_form(str(values.get("response") or ""))
+                    rows[-1] |= {**problems[index], "said": said, "path": path, "offset": offset}
                 offset += len(line)
     rollouts = pd.DataFrame(rows).rename(columns={"prompt_index": "prompt"})
     numbers = [name for name in rollouts if name == "num_tokens" or name.startswith("reward")]

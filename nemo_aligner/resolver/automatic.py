@@ -15,7 +15,7 @@ from omegaconf import DictConfig
 from nemo_aligner.algorithms.progress import data_position
 from nemo_aligner.configuration.combinations import APEX, has_package
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
-from nemo_aligner.configuration.flags import BUDGET, MAX_EPOCHS, MAX_STEPS, Flags
+from nemo_aligner.configuration.flags import BUDGET, MAX_EPOCHS, MAX_STEPS, RETRY_ROUNDS, SKIP_TIES, Flags
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -35,13 +35,14 @@ from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.report.scores import TARGET_ERROR
 from nemo_aligner.resolver.train_request import SAMPLES_PER_KEPT, Data
 from nemo_aligner.rewards.function_workers import default_num_workers
-from nemo_aligner.rewards.names import built_in_threshold, is_judge, is_majority_vote
+from nemo_aligner.rewards.names import built_in_threshold, calls_a_model, is_judge, is_majority_vote
 from nemo_aligner.rewards.sources import function_sections, reward_sources
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 from nemo_aligner.settings import check_multiple
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
 _PER_PROMPT = 8  # responses
+_WITH_RETRIES = 32  # responses per prompt; with adaptive sampling, per kept response
 _STEPS = 20
 _MOST_UPDATES = 4  # per step; a wider sampling phase keeps a GPU full for longer
 _FEWEST_STEPS_PER_EPOCH = 10  # with several updates, so that the default steps do not repeat a small dataset more
@@ -49,6 +50,11 @@ _STEPS_OF_A_BUDGET = 1_000_000  # more than fit in any time budget
 _USUAL_HELD_OUT = 128
 _VALIDATION_SHARE = 0.1  # of the sampled responses
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
+_BY_LOSS = {
+    "monitor": "val_loss",
+    "mode": "min",
+    "filename": "megatron_gpt-{step}-{consumed_samples}-{rs_optimization_step}-{epoch}-{val_loss:.6f}",
+}
 _LR, _PROMPTS, _ROWS = "model.optim.lr", "model.rs.num_rollout_samples", "model.global_batch_size"
 _SAMPLES, _FILES = "model.rs.num_rollouts_per_prompt", "model.data.data_prefix"
 
@@ -64,6 +70,7 @@ def choices(stored: DictConfig, data: Data, draft: Draft) -> Iterator[Choice]:
     else:
         yield from for_reward(draft)
         yield from _for_prompts(data, draft)
+        yield from _for_unsolved_prompts(draft)
 
 
 def _each(settings: Mapping[str, object], reason: str) -> Iterator[Choice]:
@@ -211,6 +218,24 @@ def for_reward(draft: Draft) -> Iterator[Choice]:
             yield Choice(BUDGET, SAMPLES_PER_KEPT * rs.top_n_rollouts, reason)
 
 
+def _for_unsolved_prompts(draft: Draft) -> Iterator[Choice]:
+    """Retries and skipped ties, unless the user has chosen the number of samples or another way to select them."""
+    rs = draft.settings.model.rs
+    selection, targets = rs.selection, [each.target for each in reward_sources(draft.values).values()]
+    has_count = draft.is_given(_SAMPLES) or draft.origin(BUDGET) > Origin.IMPLIED
+    is_plain = selection.method == "raft" and not (selection.at_random or selection.kl_penalty)
+    if has_count or not is_plain or rs.sampling_params.use_greedy or any(map(is_majority_vote, targets)):
+        return
+    if rs.accept.at_least is None and rs.loss_normalization == "global_batch":
+        yield Choice(SKIP_TIES, True, "without a threshold, a tie below the step's best reward may be all wrong")
+    if not (rs.environment.target or rs.environment.tools or any(map(calls_a_model, targets))):
+        first = rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt
+        most = _WITH_RETRIES * rs.top_n_rollouts if rs.max_rollouts_per_prompt else _WITH_RETRIES
+        # A saved config keeps the budget that --keep has implied, and so has to keep the retries that go with it.
+        origin = Origin.DERIVED if draft.is_given(BUDGET) else Origin.AUTOMATIC
+        yield Choice(RETRY_ROUNDS, max(0, most // first - 1), f"up to {most} samples, so that no label is lost", origin)
+
+
 def _for_prompts(data: Data, draft: Draft) -> Iterator[Choice]:
     model, rs = draft.settings.model, draft.settings.model.rs
     is_split = model.data.held_out is not None or model.data.splits_string is not None
@@ -243,7 +268,9 @@ def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:
     model = draft.settings.model
     yield Choice(_FILES, _by_split(data.trained, data.validation or data.trained), "--rollouts", Origin.DERIVED)
     if data.validation:
-        yield Choice("model.data.validation_impl", "jsonl", "--validation", Origin.DERIVED)
+        if model.data.validation_impl == "rollouts":
+            ranking = {f"exp_manager.checkpoint_callback_params.{key}": value for key, value in _BY_LOSS.items()}
+            yield from _each(ranking, "the validation loss ranks the checkpoints")
         yield from _for_validation(count_split_prompts(draft.values.model.data, model.seed)[1], draft)
     else:
         unused = {"trainer.rs.val_check_interval": 0, "exp_manager.checkpoint_callback_params.save_top_k": 0}
@@ -269,7 +296,8 @@ def _warn_of_trained_prompts(data: Data, draft: Draft) -> None:
     """A score on prompts that are trained on says little of others."""
     form = replace(_form(draft), chat_template_kwargs="")  # as `digests_of` reads a file of prompts
     kind = RolloutFile if _has_responses(draft) else PromptFile
-    files = [kind(path, form) for path in data.trained], [PromptFile(path, form) for path in data.validation]
+    held_out = RolloutFile if draft.settings.model.data.validation_impl == "rollouts" else PromptFile
+    files = [kind(path, form) for path in data.trained], [held_out(path, form) for path in data.validation]
     trained, measured = (np.concatenate([digests_of(file, 0, form.system_prompt) for file in of]) for of in files)
     count = int(np.isin(measured, trained).sum())
     if count:

@@ -8,7 +8,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.configuration.command_line import configuration, read_config_file
 from nemo_aligner.configuration.draft import Draft, Origin
-from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_STEPS, SPLIT, Flags
+from nemo_aligner.configuration.flags import DECLARED, MAX_EPOCHS, MAX_STEPS, SAMPLING_PLAN, SPLIT, Flags
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.literal_text import escaped
 from nemo_aligner.resolver.legacy_config_file import spell_out_rules
@@ -33,7 +33,10 @@ _REQUIRED = (
 )  # fmt: skip
 _OPTIONAL = (
     "model.peft",
-    *(f"model.rs.{name}" for name in ("reward", "environment", "accept", "selection", "generation", "training")),
+    *(
+        f"model.rs.{name}"
+        for name in ("reward", "environment", "accept", "retry", "selection", "generation", "training")
+    ),
 )
 _VALIDATION_SIZES = ("model.rs.num_val_samples", "model.rs.val_rollout_micro_batch_size")
 _IN_WORDS = {
@@ -76,12 +79,12 @@ def _outdated_keys(content: dict, flags: Flags) -> Iterator[str]:
     if value_at(content, "model.data.data_prefix") and flags.given & {"prompts", "rollouts", "validation"}:
         yield from (*SPLIT, *_VALIDATION_SIZES)
     if flags.reward and _targets(content) not in (set(), set(map(stored_target, flags.reward))):
-        yield from ("model.rs.accept", BUDGET, "model.rs.reward.num_workers", "model.rs.num_val_rollouts_per_prompt")
-        yield from ("model.rs.reward.sees", "model.rs.reward.weight")
+        yield from ("model.rs.accept", *SAMPLING_PLAN, "model.rs.num_val_rollouts_per_prompt")
+        yield from ("model.rs.reward.num_workers", "model.rs.reward.sees", "model.rs.reward.weight")
     if flags.given & {"lora", "lora_rank"} and value_at(content, "model.peft.peft_scheme") not in (None, "lora"):
         yield from ("model.peft.lora_tuning.target_modules", "model.optim.lr", "model.optim.name")
     if flags.temperature == 0 or flags.kl_penalty:
-        yield BUDGET
+        yield from SAMPLING_PLAN
 
 
 def _targets(content: dict) -> set[str]:
@@ -128,11 +131,13 @@ def _remove_automatic(content: dict, path: Path) -> None:
         content["trainer"]["rs"]["max_steps"] = -1  # as with --epochs
 
 
-def read_file(path: Path, defaults: DictConfig) -> dict:
-    """The settings that the user has chosen. Raises ConfigError if the sections are not those of `defaults`."""
+def read_file(path: Path, defaults: DictConfig, keeps_automatic: bool = False) -> dict:
+    """The settings that the user has chosen, or all. Raises ConfigError if the sections are not those of `defaults`."""
     content = read_config_file(path)
     check_format(content.pop(FORMAT_KEY, 0), _FORMAT, path)
     spell_out_rules(content)
+    if keeps_automatic:
+        content.pop(_AUTOMATIC, None)
     _remove_automatic(content, path)
     for key, meant in misspelt(content, map(str, defaults)):
         if key == "defaults":

@@ -9,6 +9,7 @@ from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.settings import DatasetSettings, Format, OfflineSettings, Resources, Rewards, Sampling, Tools
+from nemo_aligner.resolver.evaluation_config import with_run_settings
 from nemo_aligner.resolver.reward_flags import (
     check_environment_weight,
     declared_rewards,
@@ -61,9 +62,15 @@ def generate_settings(flags: Flags, is_file: bool) -> OfflineSettings:
 
 def evaluate_settings(flags: Flags, samples: bool) -> OfflineSettings:
     """As `generate_settings`; `samples` is False if all models are files of responses."""
-    rewards = rewards_of(flags)
-    check_needs((_VOTE, rewards.is_vote and samples, _FIXED_NUMBER, flags.n > 1))
-    return _settings(flags, rewards, DatasetSettings(flags.n))
+    if flags.config is None:
+        settings = _settings(flags, rewards_of(flags), DatasetSettings(flags.n))
+    else:
+        is_given = "reward" in flags.given
+        check_needs(("--kwargs or --weight", flags.kwargs or flags.weight, "--reward", is_given))
+        own = _settings(flags, Rewards(), DatasetSettings(flags.n))
+        settings = with_run_settings(own, flags, flags.config, rewards_of(flags) if is_given else None)
+    check_needs((_VOTE, settings.rewards.is_vote and samples, _FIXED_NUMBER, flags.n > 1))
+    return settings
 
 
 def passing_reward(rewards: Rewards, given: float | None) -> float | None:

@@ -126,7 +126,7 @@ class StoredRun:
         if loop.stop_at_reward is None and loop.patience is None:
             return False
         watch, logged = HeldOutWatch(loop.stop_at_reward, loop.patience), read_rollouts(self._folder, "val")
-        watch.replay([] if logged.empty else logged_validations(logged[logged.step <= self.step]))
+        watch.replay([each for each in logged_validations(logged, self._folder / "rollouts") if each.step <= self.step])
         return watch.reason_to_stop() is not None
 
     def _check_unchanged(self) -> None:

@@ -56,7 +56,7 @@ class Data:
 
     Attributes:
         trained: of prompts, or with `model.data.data_impl=rollouts` of responses.
-        validation: of prompts that are all held out; without any, that is a part of `trained`.
+        validation: of prompts or responses that are all held out; without any, that is a part of `trained`.
         sft_epochs: passes over the prompts in which their own answers are learned first.
         updates: optimizer steps per sampling phase; None is automatic.
     """
@@ -130,6 +130,8 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
     except UnsupportedValueType as error:
         raise ConfigError(f"--kwargs: a run cannot store the value of {error.key}, such as a date; quote it") from None
     model_settings = draft.settings.model
+    if request.data.validation and model_settings.data.data_impl == "rollouts":
+        _choose_kind_of_validation(request)
     if model_settings.rs.environment.target and model_settings.data.data_impl != "rollouts":
         request = _completed_by_environment(request)
     _check_inputs(request)
@@ -232,14 +234,25 @@ def _implied_settings(flags: Flags, request: TrainRequest) -> Iterator[Choice]:
     model = request.draft.settings.model
     if flags.rollouts:
         yield Choice("model.data.data_impl", "rollouts", "--rollouts", Origin.IMPLIED)
-    if flags.validation and model.data.data_impl == "rollouts":
-        yield Choice("model.data.validation_impl", "jsonl", "--validation", Origin.IMPLIED)
     if flags.epochs is not None:
         yield Choice(MAX_STEPS, -1, "--epochs", Origin.IMPLIED)
     if flags.keep is not None and model.data.data_impl != "rollouts":
         yield Choice("model.rs.accept.at_least", 1.0, "--keep", Origin.IMPLIED)
         if not any(map(is_majority_vote, flags.reward or [model.rs.reward.target or ""])):
             yield Choice(BUDGET, _budget(flags.keep, request.earlier), "--keep", Origin.IMPLIED)
+
+
+def _choose_kind_of_validation(request: TrainRequest) -> None:
+    """Of a run on given responses: with a reward it samples, and without one it measures the loss."""
+    draft, key = request.draft, "model.data.validation_impl"
+    rs, is_typed = draft.settings.model.rs, draft.origin(key) is Origin.COMMAND_LINE
+    has_function = bool(rs.reward.target or rs.rewards)
+    # A saved config always has a section for a server.
+    has_server = any(x.startswith("remote_rm") and draft.origin(x) is Origin.COMMAND_LINE for x in draft.given_keys)
+    if draft[key] is None or (draft[key] == "rollouts" and (has_function or has_server) and not is_typed):
+        is_saved = draft.is_given("model.data.data_prefix") and not has_server
+        samples = has_function or (request.has_reward and not is_saved)
+        draft.overwrite(key, "jsonl" if samples else "rollouts", Origin.IMPLIED, "--validation")
 
 
 def _budget(keep: int, earlier: DictConfig | None) -> int:
@@ -326,7 +339,13 @@ def _check_inputs(request: TrainRequest) -> None:
     if not data.trained or not (has_responses or request.has_reward):
         raise ConfigError("give either --prompts and --reward, or --rollouts")
     has_function = model.rs.reward.target or model.rs.rewards  # a saved config always has a section for a server
-    if has_responses and (not request.has_reward if data.validation else has_function):
-        raise ConfigError("with --rollouts, --validation and --reward must be given together")
+    if has_responses and has_function and not data.validation:
+        raise ConfigError("with --rollouts, --reward only scores the validation set; give --validation, too")
+    by_loss = model.data.validation_impl == "rollouts"
+    if has_responses and data.validation and (has_function if by_loss else not request.has_reward):
+        raise ConfigError(
+            f"model.data.validation_impl={model.data.validation_impl} {'takes no' if by_loss else 'needs a'} --reward; "
+            "leave out the setting"
+        )
     if has_responses and data.sft_epochs:
         raise ConfigError("--sft-epochs needs --prompts; with --rollouts, every step is SFT, so use --epochs")

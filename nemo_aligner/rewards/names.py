@@ -92,6 +92,11 @@ def is_judge(target: str | None) -> bool:
     return target in ("judge", GRADERS["judge"])
 
 
+def calls_a_model(target: str | None) -> bool:
+    """Whether the reward is the LLM judge, a reward model, or a server, which has no `target` in a config."""
+    return not target or is_judge(target) or full_target(target) in [path for path, _ in _LOCATED.values()]
+
+
 def is_majority_vote(target: str | None) -> bool:
     """Whether the reward compares all responses to a prompt, and so needs a fixed number of them."""
     return target in ("majority_vote", GRADERS["majority_vote"])

@@ -56,7 +56,7 @@ class RewardSource:
 def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
     """Every configured reward by name; a single one has the name "". None if all data has responses with rewards."""
     rs, data = cfg.model.rs, cfg.model.data
-    if data.data_impl == "rollouts" and data.get("validation_impl") is None:
+    if data.data_impl == "rollouts" and data.get("validation_impl") in (None, "rollouts"):
         return {}
     if rs.get("rewards") is None:
         entry = {**(rs.get("reward") or {}), "remote_rm": cfg.get("remote_rm")}

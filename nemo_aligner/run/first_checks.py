@@ -29,6 +29,8 @@ def check_files_and_rewards(
     if place_on_node() > 0:
         return
     prompts, rollouts = ([], trained) if draft.settings.model.data.data_impl == "rollouts" else (trained, [])
+    if draft.settings.model.data.validation_impl == "rollouts":
+        rollouts, validation = [*rollouts, *validation], []
     form, scored = RecordForm.of(draft.values.model.data), [*prompts, *validation]
     for path in rollouts:
         RolloutFile(path, form)

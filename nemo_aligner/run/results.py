@@ -13,6 +13,7 @@ import pandas as pd
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.checkpoint.to_archive import step_of_archive
+from nemo_aligner.configuration.command_line import read_config_file
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.log import note
@@ -21,6 +22,9 @@ from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reason
 from nemo_aligner.report.evaluation import first_examples
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
+from nemo_aligner.report.validation_loss import losses_in_words, read_losses, reasons_to_continue_sft
+from nemo_aligner.report.verdict import before_and_after, collapse_of_run, labels_in_words, no_gain
+from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.run_folder import saved_settings
 from nemo_aligner.terminal import INDENT, waiting
@@ -31,12 +35,17 @@ def show_results(settings: RunSettings, log_dir: Path, trainer: RSTrainer, outpu
     """`output` is where the caller exports the model, if it does."""
     heldout, num_sft_steps = read_rollouts(log_dir, "val"), trainer.num_sft_steps
     best = best_in_words(log_dir, heldout, num_sft_steps)
+    losses = read_losses(log_dir / "rollouts")
+    last_is_best = len(best) <= 1 and (losses.empty or losses.idxmin() in (0, losses.index[-1]))
     for paragraph in (
         [*first_examples(heldout)],
         [*changes_in_words(heldout, num_sft_steps), *warm_up_in_words(heldout, num_sft_steps), *best],
+        labels_in_words(before_and_after(heldout)),
+        losses_in_words(losses),
         [
-            *_advice(settings, log_dir, trainer, output, heldout),
-            *_files(settings, log_dir, trainer, output, last_is_best=len(best) <= 1),
+            *(no_gain(heldout) if trainer.has_updated is not False else ()),
+            *_advice(settings, log_dir, trainer, output, heldout, losses),
+            *_files(settings, log_dir, trainer, output, last_is_best),
         ],
     ):
         for line in ["", *paragraph] if paragraph else ():
@@ -44,18 +53,26 @@ def show_results(settings: RunSettings, log_dir: Path, trainer: RSTrainer, outpu
 
 
 def _advice(
-    settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None, heldout: pd.DataFrame
+    settings: RunSettings,
+    log_dir: Path,
+    trainer: RSTrainer,
+    output: Path | None,
+    heldout: pd.DataFrame,
+    losses: pd.Series,
 ) -> Iterator[str]:
     if trainer.has_updated is False:
         cause = trainer.monitor.selection.cause or "an override left no token in the loss"
         yield f"caution    these steps did not change the model: {cause}"
+    elif collapse := collapse_of_run(heldout):
+        yield from collapse
     elif trainer.monitor.text.suspects_hacking:
         yield "caution    the responses degenerated while the reward rose; read some before you use this model"
     elif trainer.monitor.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:
             yield f"budget     {settings.trainer.rs.max_minutes:g} min are used up; the same command trains further"
         num_prompts = trainer.train_dataloader.batch_sampler.total_samples if trainer.epoch == 0 else 0
-        if reasons := reasons_to_continue(heldout, trainer.consumed_samples, num_prompts, trainer.num_sft_steps):
+        reasons = reasons_to_continue(heldout, trainer.consumed_samples, num_prompts, trainer.num_sft_steps)
+        if reasons := reasons if len(losses) < 2 else reasons_to_continue_sft(losses):
             yield f"continue   more steps may help: {'; '.join(reasons)}"
             yield INDENT + _how_to_continue(settings, trainer, log_dir, output)
 
@@ -83,6 +100,9 @@ def _files(
             f"{INDENT}its chat template ignores `tools`, so the prompts described them in text; for inference, send "
             "the same text, which the report's example shows"
         )
+    if command := _how_to_evaluate(settings, log_dir):
+        yield "evaluate   compare it with the original model on a test set:"
+        yield INDENT + command
     if output is None and trainer.has_updated is not False:
         is_best = best_checkpoint(log_dir) is not None and last_is_best
         yield "next       export the model for transformers or vLLM:"
@@ -103,6 +123,18 @@ def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, mod
     if value_at(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
         arguments += ["--original", value_at(trainer.model.cfg, "hf_base_model.name") or "MODEL"]
     return shlex.join([_command(), "convert", *map(str, arguments)])
+
+
+def _how_to_evaluate(settings: RunSettings, log_dir: Path) -> str | None:
+    """None unless `megatron-rs train` has saved the run's settings, and they name its reward functions."""
+    file, rs = saved_settings(log_dir), settings.model.rs
+    targets = [each.target for each in rs.rewards.values()] if rs.rewards else [rs.reward.target]
+    if file is None or not all(targets):
+        return None
+    model = value_at(read_config_file(file), "pretrained_checkpoint.restore_from_path")
+    arguments = [model, log_dir, "--config", file, "--prompts", "TEST_FILE"]
+    arguments += ["-n", rs.num_rollouts_per_prompt] if any(map(is_majority_vote, targets)) else []
+    return shlex.join([_command(), "evaluate", *map(str, arguments)])
 
 
 def _how_to_continue(settings: RunSettings, trainer: RSTrainer, log_dir: Path, output: Path | None) -> str:

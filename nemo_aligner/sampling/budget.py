@@ -7,6 +7,7 @@ from operator import attrgetter
 
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.sampling.retry import Retry
 
 
 @dataclass(frozen=True)
@@ -18,12 +19,14 @@ class Budget:
         accept: is given a prompt's scored rollouts in the order of their numbers, and returns the first
             `num_accepted` that can be trained on.
         max_samples: of a prompt, with `accept`.
+        retry: gives some prompts further samples, once all have had theirs.
     """
 
     num_samples: int
     accept: Callable[[list[Rollout]], list[Rollout]] | None = None
     num_accepted: int = 0
     max_samples: int = 0
+    retry: Retry | None = None
 
     @property
     def is_adaptive(self) -> bool:
@@ -32,8 +35,12 @@ class Budget:
 
     @property
     def limit(self) -> int:
-        """The most samples that a prompt gets."""
+        """The most samples that a prompt gets, unless it is retried."""
         return self.max_samples if self.is_adaptive else self.num_samples
+
+    @property
+    def limit_with_retry(self) -> int:
+        return self.limit * (1 + (0 if self.retry is None else self.retry.settings.rounds))
 
 
 class PromptGroup:
@@ -45,21 +52,24 @@ class PromptGroup:
     Attributes:
         rollouts: those that have ended, in the order in which they did.
         accepted: so far, by number. Empty unless the budget is adaptive.
+        limit: the most samples that it gets.
     """
 
     def __init__(self, prompt: Prompt, budget: Budget):
-        self.prompt, self._budget = prompt, budget
+        self.prompt, self._budget, self.limit = prompt, budget, budget.limit
         self.rollouts: list[Rollout] = []
         self.accepted: list[Rollout] = []
         self._scored: list[Rollout] = []
+        self._decided: list[int] = []  # the numbers of those that are accepted or rejected
 
     def need(self) -> Need:
         """A queue of the missing samples, for a source to start them from."""
         budget, known = self._budget, [each.number for each in self.rollouts]
         if not budget.is_adaptive:
-            return Need(budget.limit, budget.limit, known)
+            return Need(self.limit, self.limit, known)
         # A stand-in is never trained on, so more samples would not help.
-        return Need(budget.num_accepted, budget.num_accepted if self.prompt.is_stand_in else budget.limit, known)
+        limit = budget.num_accepted if self.prompt.is_stand_in else self.limit
+        return Need(budget.num_accepted, limit, known, self._decided)
 
     def decide(self, rollouts: Collection[Rollout]) -> Judgement:
         """Update the acceptance of an adaptive budget. A rollout without a reward is rejected."""
@@ -67,6 +77,7 @@ class PromptGroup:
         for rollout in rollouts:
             if rollout.reward is not None:
                 insort(self._scored, rollout, key=attrgetter("number"))
+        self._decided += [each.number for each in rollouts]
         self.accepted = self._budget.accept(self._scored)
         return Judgement([each.number for each in rollouts], len(self.accepted), self._first_surplus)
 

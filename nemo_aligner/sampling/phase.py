@@ -22,6 +22,7 @@ from nemo_aligner.rewards.scorer import Adapter, Scorer
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.first_estimate import FirstEstimate
+from nemo_aligner.sampling.retry import Retry
 from nemo_aligner.sampling.scoring_queue import MOST_LOST, ScoringQueue, reward_failed
 from nemo_aligner.sampling.store import RolloutStore
 
@@ -101,25 +102,18 @@ class RolloutPhase:
         scorer = None if self.rm is None else Adapter(self.rm)
         defers = may_defer and budget.is_adaptive and self._has_judged
         queue = ScoringQueue(scorer, budget, batches, pad_id, step, store.add_rewards, self._scores_each_once, defers)
-        stored = store.load(list(queue.groups), budget.limit)
-        with store.guarding(queue.needed), explaining_out_of_memory("sampling"):
-            failure: Exception | None = None
-            try:
-                queue.add(stored)
-                late_failure, self._late_failure = self._late_failure, None
-                _raise(late_failure)
-                if batches:
-                    with self.timer("rollout"), explaining_out_of_memory("sampling"):
-                        self._generate(batches, queue, store, prefetch)
-            except RewardError as error:  # the other replicas go on
-                failure = error
-            except OutOfMemory as error:
-                if num_ranks_of_replica() > 1:
-                    raise
-                failure = OutOfMemoryOnAllRanks(str(error))
-            prefetch(False)
-            self._wait_for_rewards(queue, lambda: queue.is_open, failure)
-            self._check_rewards(queue)
+        stored = store.load(list(queue.groups), budget.limit_with_retry)
+        of_retries = [each for each in stored if each.number >= budget.limit]
+        with store.guarding(lambda: [*of_retries, *queue.needed()]), explaining_out_of_memory("sampling"):
+            first = [each for each in stored if each.number < budget.limit]
+            self._sample(batches, first, queue, store, prefetch, budget.retry)
+            if budget.retry is not None:
+                unsolved = budget.retry.choose([group.rollouts for group in queue.groups.values()])
+                retried = {rollouts[0].prompt for rollouts in unsolved}
+                queue.retry(retried)
+                known, of_retries = [each for each in of_retries if each.prompt in retried], []
+                again = [[prompt for prompt in prompts if prompt in retried] for prompts in batches]
+                self._sample([prompts for prompts in again if prompts], known, queue, store, prefetch)
         queue.request_deferred()
         self.pending, self._unfinished = queue.pending, queue if defers else None
         return _with_logprobs(queue.rollouts())
@@ -150,6 +144,35 @@ class RolloutPhase:
             rollout.details["unjudged"] = reason
         self.pending = []
 
+    def _sample(
+        self,
+        batches: Sequence[list[Prompt]],
+        stored: list[Rollout],
+        queue: ScoringQueue,
+        store: RolloutStore,
+        prefetch: Callable[[bool], object],
+        retry: Retry | None = None,
+    ) -> None:
+        """Until the groups of these prompts are decided on all replicas; a `retry` may follow."""
+        failure: Exception | None = None
+        try:
+            queue.add(stored)
+            late_failure, self._late_failure = self._late_failure, None
+            _raise(late_failure)
+            if batches:
+                with self.timer("rollout"), explaining_out_of_memory("sampling"):
+                    self._generate(batches, queue, store, prefetch)
+        except RewardError as error:  # the other replicas go on
+            failure = error
+        except OutOfMemory as error:
+            if num_ranks_of_replica() > 1:
+                raise
+            failure = OutOfMemoryOnAllRanks(str(error))
+        if retry is None or failure or not any(retry.is_cheap(group.rollouts) for group in queue.groups.values()):
+            prefetch(False)
+        self._wait_for_rewards(queue, lambda: queue.is_open, failure)
+        self._check_rewards(queue)
+
     def _generate(
         self,
         batches: Sequence[list[Prompt]],
@@ -158,7 +181,7 @@ class RolloutPhase:
         prefetch: Callable[[bool], object],
     ) -> None:
         """Sample what the groups lack; rollouts are scored as they end."""
-        needs = {prompt: group.need() for prompt, group in queue.groups.items()}
+        needs = {prompt: queue.groups[prompt].need() for prompts in batches for prompt in prompts}
         stream = self.model.begin_rollouts(batches, needs, lambda: self.sync(False))
         steps_between_judgements = 1 if num_ranks_of_replica() == 1 else STEPS_BETWEEN_JUDGEMENTS
         has_prefetched = False

@@ -1,7 +1,7 @@
 """Sends rollouts to the reward while others are sampled, and gives the results to their groups."""
 
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
 
@@ -59,11 +59,12 @@ class ScoringQueue:
         self._place_of = {
             prompt: (number, place) for number, prompts in enumerate(batches) for place, prompt in enumerate(prompts)
         }
-        self._batch_sizes = [len(prompts) * budget.num_samples for prompts in batches]
+        # by the micro-batch's number and the round
+        self._batch_sizes = {(number, 0): len(prompts) * budget.num_samples for number, prompts in enumerate(batches)}
         self._most_lost = max(1, MOST_LOST * budget.limit * len(self.groups))
         self._num_ended = 0
         self._waiting: list[Rollout] = []
-        self._of_batch: dict[int, list[Rollout]] = defaultdict(list)
+        self._of_batch: dict[tuple[int, int], list[Rollout]] = defaultdict(list)
         self._requested: set[Rollout] = set()
         self._requests: list[tuple[list[Rollout], ScoresFuture]] = []
         self._defers_unfit = defers_unfit
@@ -81,11 +82,23 @@ class ScoringQueue:
             self._waiting += ended
             return
         for rollout in ended:
-            number, _ = self._place_of[rollout.prompt]
-            batch = self._of_batch[number]
+            # The responses of a file may have any numbers.
+            of_round = 0 if self._budget.retry is None else rollout.number // self._budget.num_samples
+            key = self._place_of[rollout.prompt][0], of_round
+            batch = self._of_batch[key]
             batch.append(rollout)
-            if len(batch) == self._batch_sizes[number]:
+            if len(batch) == self._batch_sizes[key]:
                 self._request_batch(batch)
+
+    def retry(self, prompts: Collection[Prompt]) -> None:
+        """Expect the further rounds of these prompts. With a fixed budget, each round is scored in its own requests."""
+        budget = self._budget
+        for prompt in prompts:
+            self.groups[prompt].limit = budget.limit_with_retry
+        self._most_lost += MOST_LOST * (budget.limit_with_retry - budget.limit) * len(prompts)
+        for number, count in Counter(self._place_of[prompt][0] for prompt in prompts).items():
+            rounds = range(1, budget.limit_with_retry // budget.limit)
+            self._batch_sizes |= {(number, each): count * budget.num_samples for each in rounds}
 
     def rollouts(self) -> list[Rollout]:
         """All that have ended, by prompt and number."""
@@ -104,7 +117,7 @@ class ScoringQueue:
     def progress(self) -> str:
         """For the progress line."""
         if not self._budget.is_adaptive:
-            return f"sampled {self._num_ended:,} of {counted(sum(self._batch_sizes), 'response')}"
+            return f"sampled {self._num_ended:,} of {counted(sum(self._batch_sizes.values()), 'response')}"
         num_solved = sum(group.is_solved for group in self.groups.values())
         return f"solved {num_solved:,} of {counted(len(self.groups), 'prompt')}, sampled {self._num_ended:,}"
 
@@ -193,7 +206,7 @@ class ScoringQueue:
         """Several workers get small requests, and only when they are idle, so a slow response holds up few others."""
         if self._scorer is None or not (self._waiting or self._unrequested):
             return
-        size, num_idle = self._batch_sizes[0], self._scorer.num_workers - len(self._requests)
+        size, num_idle = self._batch_sizes[0, 0], self._scorer.num_workers - len(self._requests)
         if not self._waiting:
             if num_idle >= min(2, self._scorer.num_workers):  # one of several stays free for a reward that decides
                 self._request_some_deferred()
@@ -211,7 +224,7 @@ class ScoringQueue:
     def _request_some_deferred(self) -> None:
         assert self._scorer is not None
         needed = list(filter(self._is_needed, self._unrequested))
-        size = min(self._batch_sizes[0], _MOST_PER_WORKER, -(-len(needed) // self._scorer.num_workers))
+        size = min(self._batch_sizes[0, 0], _MOST_PER_WORKER, -(-len(needed) // self._scorer.num_workers))
         self._unrequested = needed[size:]
         if needed:
             self._request(needed[:size])

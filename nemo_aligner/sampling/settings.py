@@ -1,4 +1,4 @@
-"""The sections `model.rs.accept` and `model.rs.selection`."""
+"""The sections `model.rs.accept`, `model.rs.retry` and `model.rs.selection`."""
 
 from typing import Literal
 
@@ -24,6 +24,23 @@ class AcceptSettings(Section):
 
 
 @dataclass(frozen=True)
+class RetrySettings(Section):
+    """`retry`."""
+
+    rounds: int = Field(
+        0,
+        ge=0,
+        description="further rounds of samples for an unsolved prompt, each as large as the first; 0: off",
+    )
+    max_tokens: float = Field(
+        6.0,
+        gt=0,
+        description="retry only prompts whose responses have at most this many tokens on average, where a response "
+        "that repeats another counts as 0",
+    )
+
+
+@dataclass(frozen=True)
 class SelectionSettings(Section):
     """`selection`."""
 
@@ -32,6 +49,11 @@ class SelectionSettings(Section):
         False,
         description="with accept: skip prompts whose responses are all correct, as in DAPO; not with "
         "max_rollouts_per_prompt",
+    )
+    skip_ties: bool = Field(
+        False,
+        description="without accept: skip prompts whose responses all have the same reward, if another prompt of the "
+        "step has a higher one",
     )
     at_random: bool = Field(
         False,

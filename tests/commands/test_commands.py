@@ -383,5 +383,6 @@ def test_the_report_of_a_run(run):
     lines = run("report", "run").splitlines()
     assert lines[0] == "2 validation prompts, steps 0 and 4; means ± standard errors"
     assert lines[2].split() == ["reward", *["0.250", "±", "0.250", "0.875", "±", "0.125", "+0.625", "±", "0.375"]]
-    assert lines[4].split() == ["tokens", "2.0", "6.0"] and lines[6].split() == ["report", "run/report.html"]
+    assert lines[4].split() == ["tokens", "2.0", "6.0"] and lines[-1].split() == ["report", "run/report.html"]
+    assert "not measurably better than the start" in lines[-2]
     assert '"note": "trained on"' in Path("run/report.html").read_text()

@@ -177,7 +177,7 @@ def test_first_guesses_get_a_pointer(invoke, arguments, message):
 def test_a_run_of_release_a7aec6e_keeps_its_system_column_as_data():
     old, newer = {"model.seed": 1}, {"model.seed": 1, "trainer.precision": 32}
     assert with_implicit_settings(old)["model.data.system_column"] is False
-    assert with_implicit_settings(newer) == newer
+    assert "model.data.system_column" not in with_implicit_settings(newer)
 
 
 def test_an_environment_can_give_the_task_and_the_reward(invoke):

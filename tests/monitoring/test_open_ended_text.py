@@ -6,9 +6,10 @@ import math
 import pytest
 import torch
 
+from nemo_aligner.chat.completion import Completion
 from nemo_aligner.monitoring.summaries import trained
-from nemo_aligner.monitoring.text_watch import TextWatch, repetition
-from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.monitoring.text_watch import TextWatch, are_answers, repetition
+from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from tests.support.fake_trainer import EOS, FakeModel, make_trainer, trained_rows
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -129,3 +130,21 @@ def test_a_run_without_validation_measures_drift_on_responses_that_it_did_not_tr
     assert trainer.logger.of("drift/") == [(2, {"distance_from_start": pytest.approx(trainer.model.weight.item())})]
     rows = torch.load(tmp_path / "first_step.pt", weights_only=True)["rows"]
     assert [response.tolist() for _, response, _ in rows] == [[20, EOS]] * 2
+
+
+@pytest.mark.parametrize(
+    "reference, response, num_tokens, expected",
+    [
+        ("Piano Chill", '"piano chill playlist"', 6, True),
+        ({"item": "tea", "count": 2}, '{"item":"tea","count":2}', 12, True),
+        ("All Bar One|coffee shop", "near: All Bar One; type: coffee shop", 12, False),
+        ("A long and thoughtful review of the film and of its cast.", "Great!", 3, False),
+        (None, "Great!", 3, False),
+    ],
+)
+def test_answers_like_their_references_may_be_alike(reference, response, num_tokens, expected):
+    rollout = Rollout.of_text(
+        Prompt(NO_TOKENS, record={"answer": reference}), Completion.from_fields({"prompt": "", "response": response})
+    )
+    rollout.response = torch.zeros(num_tokens, dtype=torch.int64)
+    assert are_answers([rollout], "answer") is expected

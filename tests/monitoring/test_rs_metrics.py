@@ -47,6 +47,7 @@ def test_metrics_by_hand():
         "global_rewards_stderr": pytest.approx(7.5),  # prompts have 25 and 40 on average
         "global_response_lengths_mean": 2.25,
         "tokens": 9,
+        "retried_prompts": 0,
         "global_prompt_lengths": 1.5,
         "fraction_finished": 0.75,
         "fraction_fit": 0.5,

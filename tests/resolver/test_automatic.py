@@ -146,3 +146,27 @@ def test_updates_must_divide_a_step_and_apply_to_a_resumed_run(chosen):
     assert values_of(refitted_batches(draft_of(chosen(Data(["train.jsonl"]))), updates=2)) == {
         "model.global_batch_size": 8
     }
+
+
+FUNCTION, GRADER = "model.rs.reward.target=mine.py:score", "model.rs.reward.target=exact_match"
+
+
+@pytest.mark.parametrize(
+    "settings, rounds, skips_ties",
+    [
+        ([FUNCTION], 3, True),
+        ([FUNCTION, "model.rs.accept.at_least=1"], 3, False),
+        ([GRADER], 7, False),
+        ([FUNCTION, "model.rs.num_rollouts_per_prompt=8"], 0, False),
+        ([GRADER, "model.rs.max_rollouts_per_prompt=4"], 0, False),
+        ([FUNCTION, "model.rs.selection.kl_penalty=0.1"], 0, False),
+        (["model.rs.reward.target=majority_vote"], 0, False),
+        (["model.rs.reward.target=judge"], 0, True),
+        (["model.rs.reward.target=some/reward-model"], 0, True),
+        (["model.rs.reward.target=http://localhost:5555"], 0, True),
+        ([], 0, True),  # remote_rm
+    ],
+)
+def test_retries_need_an_automatic_number_of_samples_and_a_cheap_reward(chosen, settings, rounds, skips_ties):
+    rs = chosen(Data(["train.jsonl"]), *settings).model.rs
+    assert (rs.retry.rounds, rs.selection.skip_ties) == (rounds, skips_ties)

@@ -60,3 +60,13 @@ def test_a_dry_run_says_where_the_learning_rate_comes_from(invoke, tiny_nemo):  
     printed = invoke(*command, "--lora", "--batch-size", "4").stdout
     assert yaml.safe_load(printed)["model"]["optim"]["lr"] == 1e-4
     assert "(2e-05 for a model below 0.5 billion" in printed and "x 10 for new LoRA adapters, x sqrt(4 / 16)" in printed
+
+
+def test_a_saved_config_keeps_the_retries_of_keep_unless_a_flag_outdates_them(invoke, tiny_nemo):  # noqa: F811
+    def rounds(*flags) -> int:
+        printed = invoke("train", "--config", "saved.yaml", *flags, "--dry-run").stdout
+        return settings_in(printed)["model.rs.retry.rounds"]
+
+    command = "train", tiny_nemo, "--prompts", "prompts.jsonl", "--reward", "mine.py:length", "--keep", 1, "--dry-run"
+    Path("saved.yaml").write_text(invoke(*command).stdout)
+    assert (rounds(), rounds("-n", 4)) == (7, 0)

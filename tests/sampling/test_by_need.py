@@ -13,7 +13,19 @@ from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.generation.scheduler import Scheduler
-from tests.support.by_need import MAX_ROLLOUTS, SlowReward, accepted, all_rollouts, by_need, phase_of, selection
+from nemo_aligner.sampling.budget import Budget
+from nemo_aligner.sampling.retry import Retry
+from nemo_aligner.sampling.settings import RetrySettings
+from tests.support.by_need import (
+    MAX_ROLLOUTS,
+    NUM_WANTED,
+    SlowReward,
+    accepted,
+    all_rollouts,
+    by_need,
+    phase_of,
+    selection,
+)
 from tests.support.pacing import pace
 from tests.support.saved_rollouts import saved_rollouts
 from tests.support.tiers import exhaustive
@@ -58,6 +70,13 @@ def test_the_accepted_rollouts_are_those_of_all_token_for_token(actor, prompts, 
     assert reward.num_scored < 0.8 * len(everything)
     scored = {(rollout.prompt.index, rollout.number) for rollout in rollouts if rollout.reward is not None}
     assert {(prompt.index, number) for prompt in prompts for number in (0, 1)} <= scored
+
+
+def test_a_retry_accepts_what_the_larger_budget_would(actor, prompts, everything):
+    retry = Retry(RetrySettings(rounds=3, max_tokens=12), selection().acceptance, NUM_WANTED)
+    budget = Budget(5, selection().accept_first, NUM_WANTED, MAX_ROLLOUTS // 4, retry)
+    phase, store = phase_of(with_rows(actor, 256), SlowReward())
+    assert accepted(phase.run([[prompt] for prompt in prompts], budget, store, step=0)) == accepted(everything)
 
 
 @pytest.mark.parametrize("num_pages", [10, *exhaustive([24])])

@@ -7,6 +7,9 @@ from megatron.core import parallel_state
 from nemo_aligner.algorithms.optimizer_batches import mean_logprob
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.sampling.budget import Budget
+from nemo_aligner.sampling.retry import Retry
+from nemo_aligner.sampling.settings import RetrySettings
 from tests.support.by_need import SlowReward, accepted, all_rollouts, by_need, load, phase_of, prompts
 from tests.support.launch import end_layout, run_ranks
 
@@ -28,6 +31,14 @@ class BrokenReward(SlowReward):
         raise RewardError("no rewards today")
 
 
+def retried(actor, own: list[Prompt]) -> dict:
+    """The responses that retries add to two per prompt, without a threshold."""
+    phase, store = phase_of(actor, SlowReward())
+    budget = Budget(2, retry=Retry(RetrySettings(rounds=1, max_tokens=12), None, 1))
+    rollouts = phase.run([own], budget, store, step=0)
+    return {("retry", each.prompt.index, each.number): each.response.tolist() for each in rollouts if each.number > 1}
+
+
 def accepted_in_layouts(rank: int, archive: str) -> dict[str, dict]:
     found = {}
     for name, layout in LAYOUTS.items():
@@ -35,7 +46,7 @@ def accepted_in_layouts(rank: int, archive: str) -> dict[str, dict]:
         actor = load(archive, 4, *layout)
         replica, num_replicas = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
         own = prompts()[replica::num_replicas]
-        found[name] = replica, accepted(by_need(phase_of(actor, SlowReward()), own))
+        found[name] = replica, accepted(by_need(phase_of(actor, SlowReward()), own)) | retried(actor, own)
         if num_replicas == 4:
             rollout = Rollout(Prompt(torch.tensor([1])), torch.tensor([2, 3]), True, logprob=-3.0)
             assert mean_logprob(RolloutBatch([rollout] * (replica == 2), pad_id=0)) == -1.5  # others have nothing
@@ -47,8 +58,10 @@ def accepted_in_layouts(rank: int, archive: str) -> dict[str, dict]:
 
 
 def test_the_accepted_rollouts_are_those_of_one_process(tiny_nemo):
-    expected = accepted(all_rollouts(load(tiny_nemo, 1), prompts()))
-    assert len(expected) > 12
+    actor = load(tiny_nemo, 1)
+    expected, of_retries = accepted(all_rollouts(actor, prompts())), retried(actor, prompts())
+    assert len(expected) > 12 and 0 < len(of_retries) < 2 * len(prompts())
+    expected |= of_retries
     of_ranks = run_ranks(accepted_in_layouts, 4, str(tiny_nemo))
     for name in LAYOUTS:
         by_replica = {}

@@ -1,0 +1,69 @@
+"""Warns during a run when the model has stopped sampling one of a few labels."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+import pandas as pd
+import torch
+from megatron.core import parallel_state
+
+from nemo_aligner.log import log
+from nemo_aligner.report.references import MOST_LABELS, reference_of
+from nemo_aligner.report.verdict import REMEDY
+from nemo_aligner.rollout import Rollout
+from nemo_aligner.words import step_name
+
+_MOST_MISSED = 8  # prompts of a label in a row
+_MASTERED = 0.75  # of the responses for another label
+
+
+class LabelWatch:
+    """A label is lost if several of its prompts in a row get no good response, while another label is mastered.
+
+    A response is good if its reward is nearer to the highest of its step than to the lowest.
+
+    Args:
+        column: of the reference answers.
+    """
+
+    def __init__(self, column: str, num_sft_steps: int):
+        self._column, self._num_sft_steps = column, num_sft_steps
+        self._num_missed: Counter[str] = Counter()  # has every label so far
+        self._is_over = False
+
+    def look(self, step: int, table: pd.DataFrame, rollouts: Sequence[Rollout]) -> None:
+        """Arguments as of `SelectionWatch.look`. Collective over the data-parallel group."""
+        if self._is_over:
+            return
+        references = self._references(rollouts)
+        self._num_missed.update(dict.fromkeys(references.values(), 0))
+        self._is_over = len(self._num_missed) > MOST_LABELS
+        rows = table[table.reward.notna()]
+        if self._is_over or not rows.reward.min() < rows.reward.max():
+            return
+        rows = rows.assign(
+            label=rows.prompt.map(references), is_good=rows.reward > (rows.reward.min() + rows.reward.max()) / 2
+        )
+        for label, of in rows.groupby("label"):
+            self._num_missed[label] = 0 if of.is_good.any() else self._num_missed[label] + of.prompt.nunique()
+        if (rows[rows.number == 0].groupby("label").is_good.mean() >= _MASTERED).any():
+            self._warn(step)
+
+    def _references(self, rollouts: Sequence[Rollout]) -> dict[int, str]:
+        """By the prompt's index, of all replicas."""
+        prompts = {each.prompt for each in rollouts}
+        own = {each.index: reference_of(each.record, self._column) for each in prompts}
+        group = parallel_state.get_data_parallel_group()
+        everywhere: list[dict[int, str | None]] = [{} for _ in range(group.size())]
+        torch.distributed.all_gather_object(everywhere, own, group)
+        return {index: label for of in everywhere for index, label in of.items() if label is not None}
+
+    def _warn(self, step: int) -> None:
+        for label, count in self._num_missed.most_common(1):
+            if count >= _MOST_MISSED:
+                self._is_over = True
+                log.warning(
+                    f"{step_name(step + 1, self._num_sft_steps)}: the model no longer samples the answer {label!r}: "
+                    f"the last {count} prompts with that reference got no good response, so it cannot be reinforced. "
+                    f"If the run does not recover, {REMEDY} (shown once)"
+                )

@@ -1,0 +1,123 @@
+"""What a mean reward hides: the score of each label, and a model that gives one answer to everything.
+
+The tables are those of `read_rollouts`, with the columns `reference` and `said`.
+"""
+
+from collections.abc import Iterator, Mapping
+
+import pandas as pd
+
+from nemo_aligner.report.best_step import difference
+from nemo_aligner.report.references import MOST_LABELS
+from nemo_aligner.report.scores import SURE, by_prompt, first_and_last, with_error
+from nemo_aligner.terminal import INDENT
+from nemo_aligner.words import counted
+
+REMEDY = (
+    "start another run with --sft-epochs 1, which first teaches the reference answers, or with more prompts of the "
+    "rare answers"
+)
+_NEARLY_ALL = 0.9
+_FEWEST_PROMPTS = 3  # of other references, before a model is said to have one answer
+_FEWEST_OF_A_LABEL = 5  # before a model is said to fail on it
+_LOW, _HIGH = 0.1, 0.75  # a label's mean, on a scale from the lowest to the highest reward
+
+
+def label_scores(measured: Mapping[str, pd.DataFrame]) -> tuple[str, pd.DataFrame] | None:
+    """A line on the most common label, and each label's mean reward in each measurement; None without a few labels."""
+    if not measured:
+        return None
+    everything = pd.concat(measured.values())
+    counts = _label_counts(everything)
+    if counts is None or everything.reward.isna().all():
+        return None
+    columns = {name: {label: _mean(rows) for label, rows in of.groupby("reference")} for name, of in measured.items()}
+    table = pd.concat([counts.astype(str).rename("prompts"), pd.DataFrame(columns).reindex(counts.index)], axis=1)
+    share, lowest, highest = counts.iloc[0] / counts.sum(), everything.reward.min(), everything.reward.max()
+    line = f"always answering {counts.index[0]!r} is right for {share:.0%} of the prompts"
+    if lowest < highest:
+        line += f": reward {lowest + share * (highest - lowest):.3f}, if right is {highest:.3g} and wrong {lowest:.3g}"
+    return line, table.rename(index=repr).rename_axis(None).fillna("")
+
+
+def labels_in_words(measured: Mapping[str, pd.DataFrame]) -> list[str]:
+    """`label_scores` as lines for the terminal."""
+    if (found := label_scores(measured)) is None:
+        return []
+    return ["reward by reference answer", *map(str.rstrip, found[1].to_string().splitlines()), found[0]]
+
+
+def before_and_after(heldout: pd.DataFrame) -> dict[str, pd.DataFrame]:
+    """A run's first and last validation, or its only one."""
+    if (both := first_and_last(heldout)) is not None:
+        return dict(zip(("before", "after"), both, strict=True))
+    return {} if heldout.empty else {"after" if heldout.step.max() else "before": heldout}
+
+
+def collapse(rollouts: pd.DataFrame) -> str | None:
+    """How a model ignores differences between the references, in words that follow its name; None if it does not."""
+    known = rollouts[rollouts.reference.notna() & rollouts.reward.notna()]
+    return None if known.empty else _one_answer(known) or _failed_labels(known)
+
+
+def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
+    """Lines with the remedy if the last validation shows a `collapse`."""
+    last = before_and_after(heldout).get("after")
+    found = None if last is None else collapse(last)
+    return [] if found is None else [f"caution    the last step's model {found}", f"{INDENT}{REMEDY}"]
+
+
+def no_gain(heldout: pd.DataFrame) -> list[str]:
+    """A line if a run's last validation is not surely better than the one before training."""
+    if (both := first_and_last(heldout)) is None or heldout.step.min() > 0:
+        return []
+    change, error = difference(*both)
+    if pd.isna(change) or change > SURE * error:
+        return []
+    finding = "is worse than" if change < -SURE * error else "is not measurably better than"
+    return [f"result     the last step's model {finding} the start: reward {with_error(change, error, '+')}"]
+
+
+def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:
+    """A line for each model of an evaluation that shows a `collapse`, and then the remedy."""
+    found = {name: words for name, rollouts in models.items() if (words := collapse(rollouts))}
+    yield from (f"caution    {name} {words}" for name, words in found.items())
+    if found:
+        yield f"{INDENT}if training has caused that, {REMEDY}"
+
+
+def _label_counts(rollouts: pd.DataFrame) -> pd.Series | None:
+    """Prompts by label, the most common first; None unless the references are a few labels that repeat."""
+    counts = rollouts.drop_duplicates("prompt").reference.value_counts()
+    return counts if 2 <= len(counts) <= min(MOST_LABELS, counts.sum() // 2) else None
+
+
+def _mean(rollouts: pd.DataFrame) -> str:
+    return "" if rollouts.reward.isna().all() else with_error(*by_prompt(rollouts, "reward"))
+
+
+def _one_answer(rollouts: pd.DataFrame) -> str | None:
+    """A good model also gives one answer to most prompts if their labels are imbalanced, but not to the others."""
+    answer = rollouts.said.mode()[0]
+    gives_it = rollouts.said == answer
+    others = rollouts.reference != rollouts.reference[gives_it].mode()[0]
+    num_others = rollouts.prompt[others].nunique()
+    if num_others < _FEWEST_PROMPTS or min(gives_it.mean(), gives_it[others].mean()) < _NEARLY_ALL:
+        return None
+    return (
+        f"gives one answer where the references differ: {answer!r} in {gives_it.sum():,} of "
+        f"{counted(len(rollouts), 'response')}"
+    )
+
+
+def _failed_labels(rollouts: pd.DataFrame) -> str | None:
+    """By the rewards, as responses that differ in their wording or their reasoning may all end in one label."""
+    counts, lowest, highest = _label_counts(rollouts), rollouts.reward.min(), rollouts.reward.max()
+    if counts is None or lowest == highest:
+        return None
+    scores = ((rollouts.groupby("reference").reward.mean() - lowest) / (highest - lowest)).reindex(counts.index)
+    failed = counts[(scores <= _LOW) & (counts >= _FEWEST_OF_A_LABEL)]
+    if failed.empty or not (scores[counts >= _FEWEST_OF_A_LABEL] >= _HIGH).any():
+        return None
+    labels = " or ".join(map(repr, failed.index))
+    return f"is almost never right where the reference is {labels} ({counted(failed.sum(), 'prompt')})"

@@ -1,0 +1,94 @@
+"""What a run and an evaluation say of a model that ignores its labels, and that good models get no such caution."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from nemo_aligner.report import verdict
+from nemo_aligner.report.run_files import read_rollouts
+from tests.support.commands import cli  # noqa: F401
+from tests.support.files import write
+
+SPAM = ["no"] * 85 + ["yes"] * 15
+
+
+def heldout(folder: Path, references, *responses_of_steps, reward=None):
+    reward = reward or (lambda response, right: float(response.lower().rstrip(".").split()[-1] == str(right).lower()))
+    lines = [
+        {
+            "step": 20 * step, "prompt_index": index, "number": 0, "prompt": f"message {index}", "response": response,
+            "finished": True, "num_tokens": 2, "reward": reward(response, right), "kept": False, "trained_on": False,
+            "record": {"answer": right},
+        }
+        for step, responses in enumerate(responses_of_steps)
+        for index, (response, right) in enumerate(zip(responses, references, strict=True))
+    ]  # fmt: skip
+    (folder / "rollouts").mkdir(parents=True)
+    (folder / "rollouts/val_rank0.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    return read_rollouts(folder, "val")
+
+
+def test_one_answer_to_everything_is_called_that_in_the_terminal_and_the_report(cli):  # noqa: F811
+    heldout(Path("run"), SPAM, ["maybe"] * 100, ["No", "no."] * 50)
+    printed = cli("report run")
+    finding = "gives one answer where the references differ: 'no' in 100 of 100 responses"
+    assert finding in printed and "--sft-epochs 1" in printed
+    assert [line.split() for line in printed.splitlines() if line.startswith("'")] == [
+        ["'no'", "85", "0.000", "1.000"],
+        ["'yes'", "15", "0.000", "0.000"],
+    ]
+    assert "always answering 'no' is right for 85% of the prompts: reward 0.850" in printed
+    page = Path("run/report.html").read_text()
+    assert finding.replace("'", "&#39;") in page and "Reward by reference answer" in page
+
+
+def test_varied_wording_and_partial_credit_do_not_hide_a_collapse(tmp_path):
+    responses = [f"Message {index} looks fine, so no" for index in range(100)]
+    table = heldout(tmp_path, SPAM, responses, reward=lambda _, right: 0.2 + (right == "no"))
+    assert verdict.collapse(table) == "is almost never right where the reference is 'yes' (15 prompts)"
+    assert "reward 1.050, if right is 1.2 and wrong 0.2" in verdict.label_scores({"after": table})[0]
+
+
+def test_one_answer_is_found_without_labels(tmp_path):
+    table = heldout(tmp_path, [f"name{index}" for index in range(20)], ["Playlist"] * 20)
+    assert "'playlist' in 20 of 20" in verdict.collapse(table) and verdict.label_scores({"after": table}) is None
+
+
+@pytest.mark.parametrize(
+    "references, responses",
+    [
+        (SPAM, SPAM),
+        (SPAM, ["yes"] * 20 + ["no"] * 66 + ["yes"] * 14),
+        (SPAM, ["no"] * 94 + ["yes"] * 6),
+        (["no"] * 96 + ["yes"] * 4, ["no"] * 97 + ["yes"] * 3),
+        (["no"] * 98 + ["yes"] * 2, ["no"] * 100),  # two prompts prove nothing
+        (["ok"] * 20, ["ok"] * 20),
+        ([True, False] * 10, ["True", "false"] * 10),
+        ([None] * 20, ["the same"] * 20),
+        ([f"{'long ' * 30}{index}" for index in range(9)], [f"{'long ' * 30}{index}" for index in range(9)]),
+    ],
+)
+def test_no_false_alarm(tmp_path, references, responses):
+    assert verdict.collapse(heldout(tmp_path, references, responses)) is None
+
+
+@pytest.mark.parametrize(
+    "num_right, finding", [(90, None), (51, "is not measurably better than the start"), (20, "is worse than the start")]
+)
+def test_a_run_says_if_its_model_is_not_better(tmp_path, num_right, finding):
+    before, after = (["a"] * count + ["b"] * (100 - count) for count in (50, num_right))
+    lines = verdict.no_gain(heldout(tmp_path, ["a"] * 100, before, after))
+    assert [finding in line for line in lines] == ([] if finding is None else [True])
+
+
+def test_an_evaluation_finds_the_references_in_the_column_that_the_reward_reads(cli):  # noqa: F811
+    Path("kinds.py").write_text("def same(responses, kind):\n    return [a == b for a, b in zip(responses, kind)]\n")
+    rows = [{"question": f"q{index}", "kind": kind} for index, kind in enumerate(["cat", "dog"] * 6)]
+    write("p.jsonl", rows)
+    write("good.jsonl", [{**row, "response": row["kind"]} for row in rows])
+    write("lazy.jsonl", [{**row, "response": "cat"} for row in rows])
+    printed = cli("evaluate good.jsonl lazy.jsonl --prompts p.jsonl --reward kinds.py:same")
+    assert "caution    lazy gives one answer" in printed and "caution    good" not in printed
+    assert ["'dog'", "6", "1.000", "0.000"] in [line.split() for line in printed.splitlines()]
+    assert "lazy gives one answer" in Path("runs/evaluation/report.html").read_text()

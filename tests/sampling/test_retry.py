@@ -1,0 +1,91 @@
+"""Which prompts get further samples, and which are trained on."""
+
+import pytest
+
+from nemo_aligner.errors import RewardError
+from tests.support.fake_trainer import EOS, FlakyReward, make_trainer, trained_rows
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+RETRY = {"retry": {"rounds": 2}, "selection": {"skip_ties": True}}
+THRESHOLD = {"retry": {"rounds": 2}, "accept": {"at_least": 1.0}}
+ADAPTIVE = {**THRESHOLD, "max_rollouts_per_prompt": 2}
+WRONG, RIGHT = [0, EOS], [1, EOS]
+LATE = (WRONG,) * 4 + (RIGHT, WRONG)  # only a retry finds the right one
+
+
+def one_step(*answers, rs=RETRY, **options):
+    """Prompt number i is the token i + 1, and gets two samples first. The first token of a response is its reward."""
+    trainer = make_trainer(answers=dict(enumerate(answers)), g=4, gbs=4, mbs=2, rs=rs, **options)
+    trainer.fit()
+    return trainer
+
+
+def num_samples(trainer) -> list[int]:
+    return [trainer.model.asked[index] + 1 for index in range(4)]
+
+
+def rewards_trained_on(trainer) -> dict[int, int]:
+    return {tokens[0] - 1: tokens[1] for tokens, positions in trained_rows(trainer) if positions}
+
+
+@pytest.mark.parametrize("rs", [RETRY, THRESHOLD, ADAPTIVE], ids=["no threshold", "threshold", "adaptive"])
+def test_a_retry_finds_a_rare_answer_and_a_wrong_one_is_not_trained_on(rs):
+    trainer = one_step([RIGHT], LATE, [WRONG], [WRONG, RIGHT], rs=rs)
+    assert rewards_trained_on(trainer) == {0: 1, 1: 1, 3: 1}
+    assert num_samples(trainer) == [2, 6, 6, 2]
+    ((_, metrics),) = trainer.logger.of("train_rollouts/")
+    assert metrics["retried_prompts"] == 2
+    assert metrics["global_rewards"] == (1 / 4 if rs is ADAPTIVE else 3 / 8)  # of the samples that every prompt has
+    assert metrics.get("pass@2", 0.5) == 0.5
+
+
+def test_a_reward_gets_whole_groups_in_every_round():
+    trainer = one_step([RIGHT], LATE, [WRONG], [WRONG])
+    for batch in trainer.rollout_phase.rm.batches:
+        prompts = batch["prompt_index"].tolist()
+        assert prompts[::2] == prompts[1::2] and len(set(prompts)) == len(prompts) / 2
+    assert sum(len(batch.rollouts) for batch in trainer.rollout_phase.rm.batches) == 2 + 3 * 6
+
+
+def test_partial_credit_is_retried_if_several_prompts_reach_the_top():
+    partial = ([0, EOS], [3, EOS], [3, EOS], [5, EOS])
+    trainer = one_step([[5, EOS]], [[5, EOS]], partial, partial[:2])
+    assert num_samples(trainer) == [2, 2, 6, 6] and rewards_trained_on(trainer) == {0: 5, 1: 5, 2: 5, 3: 3}
+
+
+def test_a_continuous_reward_costs_no_further_samples():
+    trainer = one_step(*([[10 * index, EOS], [10 * index + 1, EOS]] for index in range(4)))
+    assert num_samples(trainer) == [2] * 4 and len(rewards_trained_on(trainer)) == 4
+
+
+def test_a_step_without_any_reward_still_teaches_finished_responses():
+    trainer = one_step(*[[[0, 7], WRONG]] * 4)
+    assert num_samples(trainer) == [2] * 4 and rewards_trained_on(trainer) == dict.fromkeys(range(4), 0)
+
+
+def test_a_better_truncated_response_does_not_make_a_wrong_one_worth_training_on():
+    assert rewards_trained_on(one_step([RIGHT], [RIGHT], [RIGHT], [[1, 7], WRONG])).keys() == {0, 1, 2}
+
+
+def test_long_responses_are_retried_only_if_they_repeat():
+    long, other = [0, 5, 5, EOS], [0, 6, 6, EOS]
+    rs = {**RETRY, "retry": {"rounds": 2, "max_tokens": 2}}
+    assert num_samples(one_step([RIGHT], [long], [long, other], [RIGHT], rs=rs)) == [2, 6, 2, 2]
+
+
+def test_a_prompt_that_the_reward_does_not_score_is_not_retried():
+    assert num_samples(one_step([RIGHT], [[99, EOS]], [RIGHT], [RIGHT])) == [2] * 4
+
+
+def test_without_the_settings_every_prompt_gets_its_samples_and_is_trained_on():
+    trainer = one_step([RIGHT], LATE, [WRONG], [WRONG, RIGHT], rs={})
+    assert num_samples(trainer) == [2] * 4 and rewards_trained_on(trainer) == {0: 1, 1: 0, 2: 0, 3: 1}
+
+
+def test_the_responses_of_an_interrupted_retry_are_not_sampled_again(tmp_path):
+    answers = [RIGHT], LATE, [WRONG], [WRONG, RIGHT]
+    with pytest.raises(RewardError):
+        one_step(*answers, rollout_dir=tmp_path, rm=FlakyReward({3}))
+    resumed = one_step(*answers, rollout_dir=tmp_path)
+    assert resumed.model.asked == {} and rewards_trained_on(resumed) == {0: 1, 1: 1, 3: 1}
