@@ -239,9 +239,9 @@ model: # keys that are not listed here come from the checkpoint's own config
       distinct: false # with top_n_rollouts > 1: deduplicate the responses to a prompt
       # with accept: skip prompts whose responses are all correct, as in DAPO; not with max_rollouts_per_prompt
       skip_always_solved: false
-      # without accept: skip prompts whose responses all have the same reward, if another prompt of the step has a
-      # higher one
-      skip_ties: false
+      # without accept: skip prompts whose responses tie below the step's highest reward, and those with partial credit
+      # as far as they outnumber better ones
+      skip_unsolved: false
       # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false
       # raft: train on the best or the correct responses; maxrl: also penalize wrong responses, which needs

@@ -62,9 +62,10 @@ from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch, are_equal_column
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.first_estimate import FirstEstimate
 from nemo_aligner.sampling.phase import RolloutPhase
-from nemo_aligner.sampling.retry import Retry, Top
+from nemo_aligner.sampling.retry import Retry
 from nemo_aligner.sampling.selection import Acceptance, Selection, groups_of
 from nemo_aligner.sampling.settings import SelectionSettings
+from nemo_aligner.sampling.step_rewards import StepRewards
 from nemo_aligner.tensors import round_up
 from nemo_aligner.words import step_name
 
@@ -137,7 +138,7 @@ class RSTrainer(Position):
         self.acceptance = Acceptance.of(rs.accept, tuple(rs.rewards or ()))
         self.selection = Selection(top_n_rollouts, self.acceptance, rs.selection, of_model.seed)
         self.max_rollouts_per_prompt = rs.max_rollouts_per_prompt
-        self._retry_settings, self._top_reward = rs.retry, -math.inf
+        self._retry_settings, self._skipped = rs.retry, set[int]()
         self.has_responses = (model.cfg.get("data") or {}).get("data_impl") == "rollouts"
         self._validates_by_loss = (model.cfg.get("data") or {}).get("validation_impl") == "rollouts"
         self.num_val_rollouts_per_prompt = rs.num_val_rollouts_per_prompt
@@ -301,8 +302,8 @@ class RSTrainer(Position):
                 batches, self._budget, self._step_store("train", repetition), self._step_for_rewards,
                 self._prefetch_optimizer_states, may_defer=self._shortcuts.defers_metrics,
             )  # fmt: skip
-        skips_ties = self.selection.settings.skip_ties and self.acceptance is None and not self.is_supervised
-        self._top_reward = Top.of(groups_of(rollouts)).reward if skips_ties else -math.inf
+        skips = self.selection.settings.skip_unsolved and self.acceptance is None and not self.is_supervised
+        self._skipped = StepRewards.of(groups_of(rollouts)).skipped() if skips else set()
         pending = set(phase.pending)  # still being scored; other unscored rollouts are surplus samples
         needed = [rollout for rollout in rollouts if rollout.reward is not None or rollout in pending]
         state.unlogged = Unlogged(self._split, self.step, needed)
@@ -315,8 +316,8 @@ class RSTrainer(Position):
         """The K best rollouts of each prompt, or with `model.rs.accept` those of them that are accepted."""
         # a prompt has a single reference answer, so there is nothing to choose from
         selection = replace(self.selection, settings=SelectionSettings()) if self._split == "sft" else self.selection
-        scored = [rollout for rollout in rollouts if rollout.reward is not None]
-        return selection.choose(scored, self.step, self._budget.is_adaptive, self._top_reward)
+        scored = [each for each in rollouts if each.reward is not None and each.prompt.index not in self._skipped]
+        return selection.choose(scored, self.step, self._budget.is_adaptive)
 
     @overridable
     def compute_global_rollout_metrics(self, rollout_batches: list[Mapping]) -> dict:
@@ -349,7 +350,7 @@ class RSTrainer(Position):
         kept = _rollouts_in(rollout_batches)
         if self._shortcuts.skips_padding:
             return self._training_rows(kept), {}  # a `RolloutBatch` makes its tensors only when they are read
-        may_skip = self.acceptance is not None or self.selection.settings.skip_ties
+        may_skip = self.acceptance is not None or self.selection.settings.skip_unsolved
         if may_skip and not self._step_state.is_in_fit:  # within `fit`, `_split_rows` evens them out
             rank, num_ranks = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
             kept = gather_rollouts(kept)[rank::num_ranks]

@@ -211,7 +211,7 @@ class RSSettings(OpenSection):
             (*truncated, "a run without tools or an environment", not self.environment.is_in_use),
             (*retries, "a run without tools or an environment", not self.environment.is_in_use),
             (*retries, "selection.method=raft, as retries bias the pass rate", not signed[1]),
-            ("selection.skip_ties", selection.skip_ties, "loss_normalization=global_batch", by_global_batch),
+            ("selection.skip_unsolved", selection.skip_unsolved, "loss_normalization=global_batch", by_global_batch),
             (*signed, "accept.at_least: the reward of a correct response", accepts),
             (*signed, "top_n_rollouts of 2 or more, for a correct and a wrong response", self.top_n_rollouts > 1),
             (*signed, "max_rollouts_per_prompt=null, as adaptive sampling biases the pass rate", most is None),

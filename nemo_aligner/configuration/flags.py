@@ -22,8 +22,8 @@ _ALL = (*_SAMPLING, "score")
 
 MAX_STEPS, MAX_EPOCHS = "trainer.rs.max_steps", "trainer.rs.max_epochs"
 BUDGET, SPLIT = "model.rs.max_rollouts_per_prompt", ("model.data.held_out", "model.data.splits_string")
-RETRY_ROUNDS, SKIP_TIES = "model.rs.retry.rounds", "model.rs.selection.skip_ties"
-SAMPLING_PLAN = (BUDGET, RETRY_ROUNDS, SKIP_TIES)
+RETRY_ROUNDS, SKIP_UNSOLVED = "model.rs.retry.rounds", "model.rs.selection.skip_unsolved"
+SAMPLING_PLAN = (BUDGET, RETRY_ROUNDS, SKIP_UNSOLVED)
 _BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
 _FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl")
 

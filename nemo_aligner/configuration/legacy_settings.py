@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from nemo_aligner.configuration.flags import RETRY_ROUNDS, SKIP_TIES
+from nemo_aligner.configuration.flags import RETRY_ROUNDS, SKIP_UNSOLVED
 from nemo_aligner.settings import value_at
 
 SYSTEM_COLUMN, LEGACY_READING = "model.data.system_column", "model.data.legacy_reading"
@@ -27,7 +27,7 @@ def with_implicit_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
     whose environment section has no weight, did not add `get_reward` to the reward. Before 0.9.0, no run retried
     prompts or skipped ties.
     """
-    implicit: dict[str, object] = {RETRY_ROUNDS: 0, SKIP_TIES: False} if stored else {}
+    implicit: dict[str, object] = {RETRY_ROUNDS: 0, SKIP_UNSOLVED: False} if stored else {}
     if stored and "trainer.precision" not in stored:
         implicit[SYSTEM_COLUMN] = False
     if stored.get(f"{_ENVIRONMENT}.target") and f"{_ENVIRONMENT}.num_at_once" in stored:

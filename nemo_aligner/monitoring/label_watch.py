@@ -8,7 +8,7 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.log import log
-from nemo_aligner.report.references import MOST_LABELS, reference_of
+from nemo_aligner.report.references import MOST_LABELS, reference_of, short_form
 from nemo_aligner.report.verdict import REMEDY
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.words import step_name
@@ -20,7 +20,8 @@ _MASTERED = 0.75  # of the responses for another label
 class LabelWatch:
     """A label is lost if several of its prompts in a row get no good response, while another label is mastered.
 
-    A response is good if its reward is nearer to the highest of its step than to the lowest.
+    A response is good if its reward is nearer to the highest of its step than to the lowest, or if it is the
+    label itself: a reward may give less for one label than for another.
 
     Args:
         column: of the reference answers.
@@ -35,7 +36,7 @@ class LabelWatch:
         """Arguments as of `SelectionWatch.look`. Collective over the data-parallel group."""
         if self._is_over:
             return
-        references = self._references(rollouts)
+        references, said = self._labels(rollouts)
         self._num_missed.update(dict.fromkeys(references.values(), 0))
         self._is_over = len(self._num_missed) > MOST_LABELS
         rows = table[table.reward.notna()]
@@ -45,18 +46,21 @@ class LabelWatch:
             label=rows.prompt.map(references), is_good=rows.reward > (rows.reward.min() + rows.reward.max()) / 2
         )
         for label, of in rows.groupby("label"):
-            self._num_missed[label] = 0 if of.is_good.any() else self._num_missed[label] + of.prompt.nunique()
+            is_found = of.is_good.any() or label in said
+            self._num_missed[label] = 0 if is_found else self._num_missed[label] + of.prompt.nunique()
         if (rows[rows.number == 0].groupby("label").is_good.mean() >= _MASTERED).any():
             self._warn(step)
 
-    def _references(self, rollouts: Sequence[Rollout]) -> dict[int, str]:
-        """By the prompt's index, of all replicas."""
-        prompts = {each.prompt for each in rollouts}
-        own = {each.index: reference_of(each.record, self._column) for each in prompts}
+    def _labels(self, rollouts: Sequence[Rollout]) -> tuple[dict[int, str], set[str]]:
+        """Of all replicas: the references by the prompt's index, and those that a logged response to theirs equals."""
+        own = {each.index: reference_of(each.record, self._column) for each in {x.prompt for x in rollouts}}
+        texts = {(each.prompt.index, each.parsed.answer.text) for each in rollouts if each.completion is not None}
+        said = {short_form(text) for index, text in texts if short_form(text) == own[index]}
         group = parallel_state.get_data_parallel_group()
-        everywhere: list[dict[int, str | None]] = [{} for _ in range(group.size())]
-        torch.distributed.all_gather_object(everywhere, own, group)
-        return {index: label for of in everywhere for index, label in of.items() if label is not None}
+        everywhere: list[tuple[dict[int, str | None], set[str]]] = [({}, set()) for _ in range(group.size())]
+        torch.distributed.all_gather_object(everywhere, (own, said), group)
+        references = {index: label for of, _ in everywhere for index, label in of.items() if label is not None}
+        return references, {label for _, of in everywhere for label in of}
 
     def _warn(self, step: int) -> None:
         for label, count in self._num_missed.most_common(1):

@@ -90,7 +90,7 @@ class Monitor:
         self.progress = RunProgress(num_sft_steps, is_shown=is_first)
         self.health = HealthWatch(has_tools, num_sft_steps)
         self.selection = SelectionWatch(
-            self._acceptance, has_tools, selection.at_random, num_sft_steps, selection.skip_ties
+            self._acceptance, has_tools, selection.at_random, num_sft_steps, selection.skip_unsolved
         )
         self.labels = LabelWatch(self.rollout_log.reference_column, num_sft_steps)
         self.example = ExampleWatch(model.tokenizer, folder)

@@ -23,7 +23,7 @@ class SelectionWatch:
     Args:
         has_tools: whether rollouts are episodes.
         selects_at_random: the run is a control experiment, which is meant to train on wrong answers.
-        skips_ties: a step then trains on wrong answers only if it has no better ones, which starts a run from 0.
+        skips_unsolved: a step then trains on wrong answers only if it has no better ones, which starts a run from 0.
 
     Attributes:
         cause: why the last step trained on nothing, with the remedy; None if it trained.
@@ -36,11 +36,11 @@ class SelectionWatch:
         has_tools: bool = False,
         selects_at_random: bool = False,
         num_sft_steps: int = 0,
-        skips_ties: bool = False,
+        skips_unsolved: bool = False,
     ):
         self._acceptance, self._has_tools, self._num_sft_steps = acceptance, has_tools, num_sft_steps
         self._may_warn_of_lowest = acceptance is None and not selects_at_random
-        self._may_warn_of_wrong = self._may_warn_of_lowest and not skips_ties
+        self._may_warn_of_wrong = self._may_warn_of_lowest and not skips_unsolved
         self._lowest, self._highest, self._num_steps_on_lowest = math.inf, -math.inf, 0
         self._said: set[str] = set()
         self.cause: str | None = None

@@ -116,7 +116,9 @@ def _failed_labels(rollouts: pd.DataFrame) -> str | None:
     if counts is None or lowest == highest:
         return None
     scores = ((rollouts.groupby("reference").reward.mean() - lowest) / (highest - lowest)).reindex(counts.index)
-    failed = counts[(scores <= _LOW) & (counts >= _FEWEST_OF_A_LABEL)]
+    # A reward may give less for one label than for another.
+    is_said = (rollouts.said == rollouts.reference).groupby(rollouts.reference).mean().reindex(counts.index) > _LOW
+    failed = counts[(scores <= _LOW) & ~is_said & (counts >= _FEWEST_OF_A_LABEL)]
     if failed.empty or not (scores[counts >= _FEWEST_OF_A_LABEL] >= _HIGH).any():
         return None
     labels = " or ".join(map(repr, failed.index))

@@ -15,7 +15,7 @@ from omegaconf import DictConfig
 from nemo_aligner.algorithms.progress import data_position
 from nemo_aligner.configuration.combinations import APEX, has_package
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
-from nemo_aligner.configuration.flags import BUDGET, MAX_EPOCHS, MAX_STEPS, RETRY_ROUNDS, SKIP_TIES, Flags
+from nemo_aligner.configuration.flags import BUDGET, MAX_EPOCHS, MAX_STEPS, RETRY_ROUNDS, SKIP_UNSOLVED, Flags
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -227,7 +227,7 @@ def _for_unsolved_prompts(draft: Draft) -> Iterator[Choice]:
     if has_count or not is_plain or rs.sampling_params.use_greedy or any(map(is_majority_vote, targets)):
         return
     if rs.accept.at_least is None and rs.loss_normalization == "global_batch":
-        yield Choice(SKIP_TIES, True, "without a threshold, a tie below the step's best reward may be all wrong")
+        yield Choice(SKIP_UNSOLVED, True, "without a threshold, a tie below the step's best reward may be all wrong")
     if not (rs.environment.target or rs.environment.tools or any(map(calls_a_model, targets))):
         first = rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt
         most = _WITH_RETRIES * rs.top_n_rollouts if rs.max_rollouts_per_prompt else _WITH_RETRIES

@@ -104,8 +104,8 @@ def _selection_in_words(settings: RunSettings, has_responses: bool) -> str:
     if rs.accept.at_least is not None:
         kept += f" with a reward of {rs.accept.at_least:g} or more"
         kept += f" for {rs.accept.reward}" if isinstance(rs.accept.reward, str) else ""
-    elif selection.skip_ties and not has_responses:
-        kept += ", unless all are equally poor"
+    elif selection.skip_unsolved and not has_responses:
+        kept += ", unless it is poor for its step"
     if selection.kl_penalty:
         kept += f", ranked by reward - {selection.kl_penalty:g} x KL"
     if selection.at_random:

@@ -60,14 +60,8 @@ class Selection:
     settings: SelectionSettings
     seed: int
 
-    def choose(
-        self, rollouts: Sequence[Rollout], step: int, is_by_need: bool = False, top_reward: float = -math.inf
-    ) -> list[Rollout]:
-        """From the scored rollouts of all prompts; those of a prompt are neighbours.
-
-        Args:
-            top_reward: prompts whose responses tie below it are skipped.
-        """
+    def choose(self, rollouts: Sequence[Rollout], step: int, is_by_need: bool = False) -> list[Rollout]:
+        """From the scored rollouts of all prompts; those of a prompt are neighbours."""
         if is_by_need:
             groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
             return [rollout for _, same in groups for rollout in self.accept_first(list(same))]
@@ -76,9 +70,9 @@ class Selection:
             groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
             weighed = (weigh_group(list(same), self.acceptance.passes, self.num_select) for _, same in groups)
             return [rollout for group in weighed for rollout in group]
-        candidates = [each for of in groups_of(rollouts) if not _ties_below(of, top_reward) for each in of]
+        candidates = rollouts
         if self.settings.skip_always_solved and self.acceptance is not None:
-            candidates = without_solved_prompts(candidates, self.acceptance)
+            candidates = without_solved_prompts(rollouts, self.acceptance)
         best = partial(select_rollouts, candidates, acceptance=self.acceptance, kl_penalty=self.settings.kl_penalty)
         if self.settings.distinct:  # of equal responses, the one that ranks best stands for all
             ranked = without_repetitions(best(max(1, len(candidates))))
@@ -102,21 +96,6 @@ class Selection:
 def groups_of(rollouts: Sequence[Rollout]) -> list[list[Rollout]]:
     """The rollouts of each prompt, which have to be neighbours."""
     return [list(same) for _, same in groupby(rollouts, key=lambda rollout: rollout.prompt.index)]
-
-
-def best_reward(group: Sequence[Rollout]) -> float:
-    """The highest reward of a trainable response; -inf if there is none."""
-    return max((each.reward for each in group if each.is_fit and each.reward is not None), default=-math.inf)
-
-
-def is_tied(group: Sequence[Rollout]) -> bool:
-    """Whether no trainable response to a prompt is better than its worst response, so the reward prefers none."""
-    best = best_reward(group)
-    return not any(each.reward is not None and each.reward < best for each in group)
-
-
-def _ties_below(group: Sequence[Rollout], reward: float) -> bool:
-    return best_reward(group) < reward and is_tied(group)
 
 
 def first_matching(

@@ -50,10 +50,10 @@ class SelectionSettings(Section):
         description="with accept: skip prompts whose responses are all correct, as in DAPO; not with "
         "max_rollouts_per_prompt",
     )
-    skip_ties: bool = Field(
+    skip_unsolved: bool = Field(
         False,
-        description="without accept: skip prompts whose responses all have the same reward, if another prompt of the "
-        "step has a higher one",
+        description="without accept: skip prompts whose responses tie below the step's highest reward, and those with "
+        "partial credit as far as they outnumber better ones",
     )
     at_random: bool = Field(
         False,

@@ -38,5 +38,5 @@ def test_training_on_the_lowest_reward_is_reported_when_it_goes_on(fit):
 
 
 def test_a_start_from_zero_gets_no_advice_to_set_a_threshold(fit):
-    lines = fit([0] * 4 + [1] * 20, [0] * 4 + [1] * 20, {"selection": {"skip_ties": True}})
+    lines = fit([0] * 4 + [1] * 20, [0] * 4 + [1] * 20, {"selection": {"skip_unsolved": True}})
     assert not any("--min-reward" in line for line in lines)

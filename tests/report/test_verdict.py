@@ -92,3 +92,8 @@ def test_an_evaluation_finds_the_references_in_the_column_that_the_reward_reads(
     assert "caution    lazy gives one answer" in printed and "caution    good" not in printed
     assert ["'dog'", "6", "1.000", "0.000"] in [line.split() for line in printed.splitlines()]
     assert "lazy gives one answer" in Path("runs/evaluation/report.html").read_text()
+
+
+def test_a_label_may_earn_less_than_another(tmp_path):
+    table = heldout(tmp_path, SPAM, SPAM, reward=lambda _, right: 5.0 if right == "yes" else 1.0)
+    assert verdict.collapse(table) is None

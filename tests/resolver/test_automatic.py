@@ -152,7 +152,7 @@ FUNCTION, GRADER = "model.rs.reward.target=mine.py:score", "model.rs.reward.targ
 
 
 @pytest.mark.parametrize(
-    "settings, rounds, skips_ties",
+    "settings, rounds, skips_unsolved",
     [
         ([FUNCTION], 3, True),
         ([FUNCTION, "model.rs.accept.at_least=1"], 3, False),
@@ -167,6 +167,6 @@ FUNCTION, GRADER = "model.rs.reward.target=mine.py:score", "model.rs.reward.targ
         ([], 0, True),  # remote_rm
     ],
 )
-def test_retries_need_an_automatic_number_of_samples_and_a_cheap_reward(chosen, settings, rounds, skips_ties):
+def test_retries_need_an_automatic_number_of_samples_and_a_cheap_reward(chosen, settings, rounds, skips_unsolved):
     rs = chosen(Data(["train.jsonl"]), *settings).model.rs
-    assert (rs.retry.rounds, rs.selection.skip_ties) == (rounds, skips_ties)
+    assert (rs.retry.rounds, rs.selection.skip_unsolved) == (rounds, skips_unsolved)

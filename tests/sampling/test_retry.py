@@ -7,7 +7,7 @@ from tests.support.fake_trainer import EOS, FlakyReward, make_trainer, trained_r
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
-RETRY = {"retry": {"rounds": 2}, "selection": {"skip_ties": True}}
+RETRY = {"retry": {"rounds": 2}, "selection": {"skip_unsolved": True}}
 THRESHOLD = {"retry": {"rounds": 2}, "accept": {"at_least": 1.0}}
 ADAPTIVE = {**THRESHOLD, "max_rollouts_per_prompt": 2}
 WRONG, RIGHT = [0, EOS], [1, EOS]
@@ -52,6 +52,17 @@ def test_partial_credit_is_retried_if_several_prompts_reach_the_top():
     partial = ([0, EOS], [3, EOS], [3, EOS], [5, EOS])
     trainer = one_step([[5, EOS]], [[5, EOS]], partial, partial[:2])
     assert num_samples(trainer) == [2, 2, 6, 6] and rewards_trained_on(trainer) == {0: 5, 1: 5, 2: 5, 3: 3}
+
+
+def test_partial_credit_does_not_outnumber_a_rare_full_credit():
+    partial = [[0, EOS], [5, EOS]]
+    trainer = one_step([[0, EOS], [10, EOS]], partial, partial, partial)
+    assert num_samples(trainer) == [2, 6, 6, 6] and rewards_trained_on(trainer) == {0: 10, 1: 5}
+
+
+def test_prompts_whose_right_answer_earns_less_are_still_trained_on():
+    rare, common = [[0, EOS], [5, EOS]], [WRONG, RIGHT]
+    assert rewards_trained_on(one_step(rare, rare, common, common)) == {0: 5, 1: 5, 2: 1, 3: 1}
 
 
 def test_a_continuous_reward_costs_no_further_samples():
