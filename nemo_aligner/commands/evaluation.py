@@ -34,9 +34,9 @@ from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.writing import writing
-from nemo_aligner.report.evaluation import REFERENCE_COLUMN, THRESHOLD, print_evaluation, read_notes, responses_file
+from nemo_aligner.report.evaluation import REWARD_COLUMNS, THRESHOLD, print_evaluation, read_notes, responses_file
 from nemo_aligner.report.page import write_page
-from nemo_aligner.report.references import ANSWER, reference_column
+from nemo_aligner.report.references import candidate_columns
 from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.report.scores import PASSES
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
@@ -81,8 +81,8 @@ def evaluate(
             if threshold != PASSES:
                 results.notes = {**results.notes, THRESHOLD: threshold}
             read = {key for each in job.rewards.functions.values() for key in each.signature.record_keys}
-            if (column := reference_column(read)) != ANSWER:
-                results.notes = {**results.notes, REFERENCE_COLUMN: column}
+            if columns := candidate_columns(read):
+                results.notes = {**results.notes, REWARD_COLUMNS: columns}
             files = {name: Path(given) for name, given in named.items() if name not in sampled}
             kept = {name: _KeptResponses(path, job, bool(sampled), len(named) == 1) for name, path in files.items()}
             with job.all_ranks():

@@ -24,11 +24,11 @@ class LabelWatch:
     label itself: a reward may give less for one label than for another.
 
     Args:
-        column: of the reference answers.
+        columns: from `candidate_columns`.
     """
 
-    def __init__(self, column: str, num_sft_steps: int):
-        self._column, self._num_sft_steps = column, num_sft_steps
+    def __init__(self, columns: Sequence[str], num_sft_steps: int):
+        self._columns, self._num_sft_steps = columns, num_sft_steps
         self._num_missed: Counter[str] = Counter()  # has every label so far
         self._is_over = False
 
@@ -53,7 +53,7 @@ class LabelWatch:
 
     def _labels(self, rollouts: Sequence[Rollout]) -> tuple[dict[int, str], set[str]]:
         """Of all replicas: the references by the prompt's index, and those that a logged response to theirs equals."""
-        own = {each.index: reference_of(each.record, self._column) for each in {x.prompt for x in rollouts}}
+        own = {each.index: reference_of(each.record, self._columns) for each in {x.prompt for x in rollouts}}
         texts = {(each.prompt.index, each.parsed.answer.text) for each in rollouts if each.completion is not None}
         said = {short_form(text) for index, text in texts if short_form(text) == own[index]}
         group = parallel_state.get_data_parallel_group()

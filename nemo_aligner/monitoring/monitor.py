@@ -92,7 +92,7 @@ class Monitor:
         self.selection = SelectionWatch(
             self._acceptance, has_tools, selection.at_random, num_sft_steps, selection.skip_unsolved
         )
-        self.labels = LabelWatch(self.rollout_log.reference_column, num_sft_steps)
+        self.labels = LabelWatch(self.rollout_log.reward_columns, num_sft_steps)
         self.example = ExampleWatch(model.tokenizer, folder)
         self.held_out = HeldOutWatch(loop.stop_at_reward, loop.patience, num_sft_steps)
         remedy = remedy_for_hacking(accept.at_least, bool(reward_names), selection.kl_penalty)
@@ -171,7 +171,7 @@ class Monitor:
             self.health.has_lost_to_truncation |= self.selection.kind == TRUNCATED  # which is said already
             self.health.look_at_truncation(table[table.number < sampled.num_comparable])
             self.health.look(step, measurement.metrics, table.reward)
-            self.text.look(step, measurement.metrics, are_answers(sampled.scored, self.rollout_log.reference_column))
+            self.text.look(step, measurement.metrics, are_answers(sampled.scored, self.rollout_log.reward_columns))
             self.labels.look(step, table, sampled.rollouts)
 
     def show_step(self, step: int, last_step: int, loss: float) -> None:

@@ -15,7 +15,7 @@ from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.log import log
 from nemo_aligner.report import validation_loss
-from nemo_aligner.report.references import reference_column, save_reference_column
+from nemo_aligner.report.references import candidate_columns, save_candidate_columns
 from nemo_aligner.report.run_files import rollout_table
 from nemo_aligner.rollout import Prompt, Rollout
 
@@ -61,7 +61,7 @@ class RolloutLog:
         self.end_strings = end_strings
         self.rank = rank
         self._record_keys = {*record_keys, ORIGINAL, TASK_INDEX}
-        self.reference_column = reference_column(record_keys)
+        self.reward_columns = candidate_columns(record_keys)
 
     def write(self, split: str, step: int, rollouts: Sequence[Rollout], kept: Collection[Rollout] = ()) -> None:
         """Append rollouts and flush them to disk. A failure, such as a full disk, is only a warning.
@@ -76,7 +76,7 @@ class RolloutLog:
             lines = self._lines(step, rollouts, set(kept))
             self._append(split, lines)
             if split == "val" and self.rank == 0:
-                save_reference_column(self.folder, self.reference_column)
+                save_candidate_columns(self.folder, self.reward_columns)
             learned = [each for each, line in zip(rollouts, lines, strict=True) if line["trained_on"] and each.is_end]
             if learned:
                 self._append(

@@ -39,7 +39,7 @@ class SelectionWatch:
         skips_unsolved: bool = False,
     ):
         self._acceptance, self._has_tools, self._num_sft_steps = acceptance, has_tools, num_sft_steps
-        self._may_warn_of_lowest = acceptance is None and not selects_at_random
+        self._watches_lowest = self._may_warn_of_lowest = acceptance is None and not selects_at_random
         self._may_warn_of_wrong = self._may_warn_of_lowest and not skips_unsolved
         self._lowest, self._highest, self._num_steps_on_lowest = math.inf, -math.inf, 0
         self._said: set[str] = set()
@@ -59,7 +59,7 @@ class SelectionWatch:
         if len(trained):
             if self._may_warn_of_wrong and source != "answers":
                 self._look_for_wrong_answers(name, table, trained)
-            if self._may_warn_of_lowest and source == "model":
+            if self._watches_lowest and source == "model":
                 self._look_for_lowest_reward(name, table, trained)
         elif len(table):
             self.kind, self.cause = self._cause(table, rollouts, source)
@@ -81,13 +81,18 @@ class SelectionWatch:
                 )
                 return
 
+    @property
+    def is_stuck_on_lowest(self) -> bool:
+        """Whether each of the last steps has trained on a response with the lowest reward of this start."""
+        return self._num_steps_on_lowest >= _STEPS_ON_LOWEST
+
     def _look_for_lowest_reward(self, step: str, table: pd.DataFrame, trained: pd.DataFrame) -> None:
         self._lowest, self._highest = min(self._lowest, table.reward.min()), max(self._highest, table.reward.max())
         count = int((trained.reward == self._lowest).sum())
         # If all rewards are equal and above 0, the model may have solved every prompt.
         is_poor = self._lowest < self._highest or self._lowest == 0
         self._num_steps_on_lowest = self._num_steps_on_lowest + 1 if count and is_poor else 0
-        if self._num_steps_on_lowest == _STEPS_ON_LOWEST:
+        if self.is_stuck_on_lowest and self._may_warn_of_lowest:
             self._may_warn_of_lowest = False
             log.warning(
                 f"the last {_STEPS_ON_LOWEST} steps trained on responses with the lowest reward so far, "

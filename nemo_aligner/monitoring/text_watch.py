@@ -67,7 +67,7 @@ class StepText:
         return None
 
 
-def are_answers(rollouts: Sequence[Rollout], column: str) -> bool:
+def are_answers(rollouts: Sequence[Rollout], columns: Sequence[str]) -> bool:
     """Whether these logged responses are answers of the kind that their references have, and so may well be alike.
 
     They are if most prompts have a response with the words of the reference, or if responses and references are short.
@@ -75,7 +75,7 @@ def are_answers(rollouts: Sequence[Rollout], column: str) -> bool:
     texts: dict[Prompt, list[list[str]]] = defaultdict(list)
     for each in (each for each in rollouts if each.completion is not None):
         texts[each.prompt].append(_words(each.parsed.answer.text))
-    references = {prompt: _words(reference_text(prompt.record, column) or "") for prompt in texts}
+    references = {prompt: _words(reference_text(prompt.record, columns) or "") for prompt in texts}
     if not any(references.values()):
         return False
     is_short = fmean(each.num_sampled for each in rollouts) < _SHORTEST_TEXT

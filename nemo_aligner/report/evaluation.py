@@ -13,7 +13,6 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from nemo_aligner.report.chats import question_of
-from nemo_aligner.report.references import ANSWER
 from nemo_aligner.report.run_files import rollout_table, texts_of
 from nemo_aligner.report.scores import LEGEND, PASSES, comparison, count_in_words, first_and_last
 from nemo_aligner.report.verdict import collapses_of_models, labels_in_words
@@ -23,7 +22,7 @@ from nemo_aligner.words import counted, shortened
 
 NOTES = "evaluation.yaml"
 THRESHOLD = "min_reward"  # its key in the notes, unless it is `PASSES`
-REFERENCE_COLUMN = "reference_column"  # the same, unless it is `ANSWER`
+REWARD_COLUMNS = "reward_columns"  # the key of the `candidate_columns`, if there are any
 _NUM_EXAMPLES, _WIDTH = 3, 100
 
 
@@ -54,8 +53,8 @@ def read_evaluation(folder: Path) -> dict[str, pd.DataFrame]:
     """Of each model that has responses, by its name, those as `read_rollouts` has them."""
     notes = read_notes(folder)
     files = {name: responses_file(folder, name) for name in notes.get("models", ())}
-    column = notes.get(REFERENCE_COLUMN, ANSWER)
-    tables = {name: rollout_table([path], column) for name, path in files.items() if path.exists()}
+    columns = notes.get(REWARD_COLUMNS, ())
+    tables = {name: rollout_table([path], columns) for name, path in files.items() if path.exists()}
     return {name: table for name, table in tables.items() if len(table)}
 
 

@@ -7,29 +7,34 @@ from pathlib import Path
 
 from nemo_aligner.stored_files import read_record, write_record
 
-ANSWER, _LABEL = "answer", "label"
+_USUAL = ("answer", "label")
 MOST_LABELS = 12  # references with more distinct values are not labels
 _NO_REFERENCES = {"prompt", "question", "text", "messages", "reward_model"}
-_FILE = "reference_column.json"
+_FILE = "reward_columns.json"
 _LONGEST = 60  # characters
 _AROUND = " \"'`*"
 
 
-def reference_column(reward_columns: Collection[str]) -> str:
-    """The only dataset column that the reward reads beside the prompt, or else `answer`."""
-    named = {*reward_columns} - _NO_REFERENCES
-    return named.pop() if len(named) == 1 else ANSWER
+def candidate_columns(read: Collection[str]) -> list[str]:
+    """Of the names that a reward reads, those that may hold the references. Empty if `answer` is among them."""
+    return [] if _USUAL[0] in read else sorted({*read} - _NO_REFERENCES)
 
 
-def reference_text(record: Mapping[str, object], column: str) -> str | None:
-    """The record's value in that column, or else in `label`, with data as JSON; None if it has neither."""
-    value = next((record[key] for key in (column, _LABEL) if record.get(key) is not None), None)
+def reference_text(record: Mapping[str, object], columns: Collection[str]) -> str | None:
+    """The record's value in the only one of the `candidate_columns` that it has, or else in `answer` or `label`.
+
+    Data is written as JSON. None if there is no value.
+    """
+    present = [name for name in columns if name in record]
+    values = (record.get(name) for name in (present if len(present) == 1 else _USUAL))
+    value = next((each for each in values if each is not None and each == each), None)  # NaN differs from itself
+    value = int(value) if isinstance(value, float) and value.is_integer() else value
     return value if isinstance(value, str | None) else json.dumps(value, ensure_ascii=False, default=str)
 
 
-def reference_of(record: Mapping[str, object], column: str) -> str | None:
+def reference_of(record: Mapping[str, object], columns: Collection[str]) -> str | None:
     """The `short_form` of the `reference_text`."""
-    text = reference_text(record, column)
+    text = reference_text(record, columns)
     return None if text is None else short_form(text)
 
 
@@ -40,12 +45,11 @@ def short_form(text: str) -> str:
     return plain if len(plain) <= _LONGEST else f"{plain[:_LONGEST]}… #{zlib.crc32(plain.encode()):08x}"
 
 
-def save_reference_column(rollouts: Path, column: str) -> None:
+def save_candidate_columns(rollouts: Path, columns: list[str]) -> None:
     """Tell the readers of a run's folder `rollouts`, which do not load the reward. Raises OSError."""
-    if column != read_reference_column(rollouts):
-        rollouts.mkdir(parents=True, exist_ok=True)
-        write_record(rollouts / _FILE, {"column": column})
+    if columns != read_candidate_columns(rollouts):
+        write_record(rollouts / _FILE, {"columns": columns})
 
 
-def read_reference_column(rollouts: Path) -> str:
-    return (read_record(rollouts / _FILE) or {}).get("column", ANSWER)
+def read_candidate_columns(rollouts: Path) -> list[str]:
+    return read_record(rollouts / _FILE).get("columns", [])

@@ -2,13 +2,13 @@
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import pandas as pd
 
 from nemo_aligner.report.legacy_logs import add_missing_columns
-from nemo_aligner.report.references import ANSWER, read_reference_column, reference_of, short_form
+from nemo_aligner.report.references import read_candidate_columns, reference_of, short_form
 from nemo_aligner.terminal import counting
 
 PAGE = "report.html"
@@ -56,14 +56,14 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     large; `texts_of` fetches them.
     """
     folder = run / "rollouts"
-    rollouts = rollout_table(sorted(folder.glob(f"{split}_rank*.jsonl")), read_reference_column(folder))
+    rollouts = rollout_table(sorted(folder.glob(f"{split}_rank*.jsonl")), read_candidate_columns(folder))
     if rollouts.empty:
         return rollouts
     add_missing_columns(rollouts)
     return rollouts.sort_values(["step", "prompt", "number"], ignore_index=True)
 
 
-def rollout_table(paths: Iterable[Path], reference_column: str = ANSWER) -> pd.DataFrame:
+def rollout_table(paths: Iterable[Path], reward_columns: Collection[str] = ()) -> pd.DataFrame:
     """The lines of files, without their texts.
 
     Each also has its `problem_id` under `problem`, and the `short_form` of its prompt's reference answer and of its
@@ -80,7 +80,7 @@ def rollout_table(paths: Iterable[Path], reference_column: str = ANSWER) -> pd.D
                     of_reward = values.get("details") or {}
                     rows[-1] |= {f"{_DETAIL}{name}": x for name, x in of_reward.items() if isinstance(x, (int, float))}
                     if (index := values.get("prompt_index")) not in problems:
-                        reference = reference_of(values.get("record") or {}, reference_column)
+                        reference = reference_of(values.get("record") or {}, reward_columns)
                         problems[index] = {"problem": problem_of_line(values), "reference": reference}
                     said = short_form(str(values.get("response") or ""))
                     rows[-1] |= {**problems[index], "said": said, "path": path, "offset": offset}

@@ -18,18 +18,23 @@ def read_losses(rollouts: Path) -> pd.Series:
 
 
 def losses_in_words(losses: pd.Series) -> list[str]:
-    """The first and the last loss; and the best step or a verdict, unless the last step is the best."""
+    """The first and the last loss, the best step unless it is the last, and whether the start was better."""
     if losses.empty:
         return []
     ends = losses.iloc[[0, -1]] if len(losses) > 1 else losses
     changes = " -> ".join(f"{loss:.4f} (step {step})" for step, loss in ends.items())
-    lines, best = [f"validation loss {changes}"], losses.idxmin()
-    if best == 0 and len(losses) > 1:
-        lines.append("result     no step has a lower validation loss than the start; lower --lr, or add data")
-    elif best != losses.index[-1]:
+    lines, best = [f"validation loss {changes}"], best_step(losses)
+    if best != losses.index[-1]:
         lines.append(f"best       step {best}, loss {losses[best]:.4f}")
         lines.append(f"{INDENT}the loss has risen since, which may be overfitting")
+    if losses.idxmin() == 0 and len(losses) > 1:
+        lines.append("result     no step has a lower validation loss than the start; lower --lr, or add data")
     return lines
+
+
+def best_step(losses: pd.Series) -> int:
+    """That of the best checkpoint; the start has none."""
+    return losses[losses.index > 0].idxmin() if losses.index[-1] > 0 else 0
 
 
 def reasons_to_continue_sft(losses: pd.Series) -> list[str]:

@@ -3,24 +3,26 @@
 The tables are those of `read_rollouts`, with the columns `reference` and `said`.
 """
 
+import math
+import re
 from collections.abc import Iterator, Mapping
 
 import pandas as pd
 
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.references import MOST_LABELS
-from nemo_aligner.report.scores import SURE, by_prompt, first_and_last, with_error
+from nemo_aligner.report.scores import PASSES, SURE, by_prompt, first_and_last, with_error
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted
 
 REMEDY = (
-    "start another run with --sft-epochs 1, which first teaches the reference answers, or with more prompts of the "
-    "rare answers"
+    "start another run with more prompts of the rare answers, or with --sft-epochs 1, which first teaches the column "
+    "`answer` (--columns '{answer: NAME}' names another)"
 )
 _NEARLY_ALL = 0.9
 _FEWEST_PROMPTS = 3  # of other references, before a model is said to have one answer
 _FEWEST_OF_A_LABEL = 5  # before a model is said to fail on it
-_LOW, _HIGH = 0.1, 0.75  # a label's mean, on a scale from the lowest to the highest reward
+_LEAST_GAP = 0.25  # between the median rewards of two labels, relative to their size; a length penalty makes less
 
 
 def label_scores(measured: Mapping[str, pd.DataFrame]) -> tuple[str, pd.DataFrame] | None:
@@ -33,11 +35,7 @@ def label_scores(measured: Mapping[str, pd.DataFrame]) -> tuple[str, pd.DataFram
         return None
     columns = {name: {label: _mean(rows) for label, rows in of.groupby("reference")} for name, of in measured.items()}
     table = pd.concat([counts.astype(str).rename("prompts"), pd.DataFrame(columns).reindex(counts.index)], axis=1)
-    share, lowest, highest = counts.iloc[0] / counts.sum(), everything.reward.min(), everything.reward.max()
-    line = f"always answering {counts.index[0]!r} is right for {share:.0%} of the prompts"
-    if lowest < highest:
-        line += f": reward {lowest + share * (highest - lowest):.3f}, if right is {highest:.3g} and wrong {lowest:.3g}"
-    return line, table.rename(index=repr).rename_axis(None).fillna("")
+    return _baseline(everything, counts), table.rename(index=repr).rename_axis(None).fillna("")
 
 
 def labels_in_words(measured: Mapping[str, pd.DataFrame]) -> list[str]:
@@ -57,7 +55,8 @@ def before_and_after(heldout: pd.DataFrame) -> dict[str, pd.DataFrame]:
 def collapse(rollouts: pd.DataFrame) -> str | None:
     """How a model ignores differences between the references, in words that follow its name; None if it does not."""
     known = rollouts[rollouts.reference.notna() & rollouts.reward.notna()]
-    return None if known.empty else _one_answer(known) or _failed_labels(known)
+    is_always_right = (known.reward >= PASSES).all() and known.reward.nunique() <= 1
+    return None if is_always_right else _one_answer(known) or _failed_labels(known)
 
 
 def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
@@ -92,6 +91,27 @@ def _label_counts(rollouts: pd.DataFrame) -> pd.Series | None:
     return counts if 2 <= len(counts) <= min(MOST_LABELS, counts.sum() // 2) else None
 
 
+def _baseline(rollouts: pd.DataFrame, counts: pd.Series) -> str:
+    """The score of always giving the most common label, from the rewards that right and wrong labels have got."""
+    label, share = counts.index[0], counts.iloc[0] / counts.sum()
+    is_mentioned = rollouts.said.str.contains("|".join(rf"(?<!\w){re.escape(each)}(?!\w)" for each in counts.index))
+    if label.startswith("[") or not is_mentioned.any():  # such references are not what a model has to say
+        return f"the most common reference, {label!r}, is that of {share:.0%} of the prompts"
+    rewards, is_right = rollouts.reward, rollouts.said == rollouts.reference
+    right = _median(rewards[is_right & (rollouts.reference == label)], otherwise=rewards.max())
+    of_other_labels = rewards[~is_right & rollouts.said.isin(counts.index)]
+    wrong = _median(of_other_labels, otherwise=_median(rewards[rewards < right], otherwise=math.nan))
+    line = f"always answering {label!r} is right for {share:.0%} of the prompts"
+    if not wrong < right:
+        return line
+    return f"{line}: reward {wrong + share * (right - wrong):.3f}, if right is {right:.3g} and wrong {wrong:.3g}"
+
+
+def _median(rewards: pd.Series, otherwise: float) -> float:
+    """One of the values, so that it is a reward that occurs."""
+    return rewards.quantile(interpolation="lower") if rewards.notna().any() else otherwise
+
+
 def _mean(rollouts: pd.DataFrame) -> str:
     return "" if rollouts.reward.isna().all() else with_error(*by_prompt(rollouts, "reward"))
 
@@ -112,14 +132,17 @@ def _one_answer(rollouts: pd.DataFrame) -> str | None:
 
 def _failed_labels(rollouts: pd.DataFrame) -> str | None:
     """By the rewards, as responses that differ in their wording or their reasoning may all end in one label."""
-    counts, lowest, highest = _label_counts(rollouts), rollouts.reward.min(), rollouts.reward.max()
-    if counts is None or lowest == highest:
+    if (counts := _label_counts(rollouts)) is None:
         return None
-    scores = ((rollouts.groupby("reference").reward.mean() - lowest) / (highest - lowest)).reindex(counts.index)
+    counts, labels = counts[counts >= _FEWEST_OF_A_LABEL], rollouts.reference
+    medians = rollouts.reward.groupby(labels).median().reindex(counts.index)
+    low, high = medians.min(), medians.max()
+    if not high - low > _LEAST_GAP * max(abs(low), abs(high)):
+        return None
     # A reward may give less for one label than for another.
-    is_said = (rollouts.said == rollouts.reference).groupby(rollouts.reference).mean().reindex(counts.index) > _LOW
-    failed = counts[(scores <= _LOW) & ~is_said & (counts >= _FEWEST_OF_A_LABEL)]
-    if failed.empty or not (scores[counts >= _FEWEST_OF_A_LABEL] >= _HIGH).any():
+    is_right = (rollouts.reward > (low + high) / 2) | (rollouts.said == labels)
+    failed = counts[(~is_right).groupby(labels).mean().reindex(counts.index) >= _NEARLY_ALL]
+    if failed.empty:
         return None
-    labels = " or ".join(map(repr, failed.index))
-    return f"is almost never right where the reference is {labels} ({counted(failed.sum(), 'prompt')})"
+    names = " or ".join(map(repr, failed.index))
+    return f"is almost never right where the reference is {names} ({counted(failed.sum(), 'prompt')})"

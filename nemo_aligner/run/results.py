@@ -22,7 +22,7 @@ from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reason
 from nemo_aligner.report.evaluation import first_examples
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
-from nemo_aligner.report.validation_loss import losses_in_words, read_losses, reasons_to_continue_sft
+from nemo_aligner.report.validation_loss import best_step, losses_in_words, read_losses, reasons_to_continue_sft
 from nemo_aligner.report.verdict import before_and_after, collapse_of_run, labels_in_words, no_gain
 from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.settings import value_at
@@ -36,7 +36,7 @@ def show_results(settings: RunSettings, log_dir: Path, trainer: RSTrainer, outpu
     heldout, num_sft_steps = read_rollouts(log_dir, "val"), trainer.num_sft_steps
     best = best_in_words(log_dir, heldout, num_sft_steps)
     losses = read_losses(log_dir / "rollouts")
-    last_is_best = len(best) <= 1 and (losses.empty or losses.idxmin() in (0, losses.index[-1]))
+    last_is_best = len(best) <= 1 and (losses.empty or best_step(losses) == losses.index[-1])
     for paragraph in (
         [*first_examples(heldout)],
         [*changes_in_words(heldout, num_sft_steps), *warm_up_in_words(heldout, num_sft_steps), *best],
@@ -67,6 +67,8 @@ def _advice(
         yield from collapse
     elif trainer.monitor.text.suspects_hacking:
         yield "caution    the responses degenerated while the reward rose; read some before you use this model"
+    elif trainer.monitor.selection.is_stuck_on_lowest:
+        yield "caution    the last steps trained on responses with the lowest reward; see the warning above"
     elif trainer.monitor.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:
             yield f"budget     {settings.trainer.rs.max_minutes:g} min are used up; the same command trains further"

@@ -85,4 +85,5 @@ def test_settings_that_need_a_reward_or_exclude_it(invoke, tiny_nemo, more, prob
     ],
 )
 def test_the_last_lines(losses, last_line):
-    assert last_line in losses_in_words(pd.Series(losses, dtype=float))[-1]
+    lines = losses_in_words(pd.Series(losses, dtype=float))
+    assert last_line in lines[-1] and (losses[1] < losses[2]) == any("best       step 1" in line for line in lines)

@@ -147,4 +147,4 @@ def test_answers_like_their_references_may_be_alike(reference, response, num_tok
         Prompt(NO_TOKENS, record={"answer": reference}), Completion.from_fields({"prompt": "", "response": response})
     )
     rollout.response = torch.zeros(num_tokens, dtype=torch.int64)
-    assert are_answers([rollout], "answer") is expected
+    assert are_answers([rollout], []) is expected

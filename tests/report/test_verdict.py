@@ -83,7 +83,9 @@ def test_a_run_says_if_its_model_is_not_better(tmp_path, num_right, finding):
 
 
 def test_an_evaluation_finds_the_references_in_the_column_that_the_reward_reads(cli):  # noqa: F811
-    Path("kinds.py").write_text("def same(responses, kind):\n    return [a == b for a, b in zip(responses, kind)]\n")
+    Path("kinds.py").write_text(
+        "def same(responses, kind, x=0):\n    return [a == b for a, b in zip(responses, kind)]\n"
+    )
     rows = [{"question": f"q{index}", "kind": kind} for index, kind in enumerate(["cat", "dog"] * 6)]
     write("p.jsonl", rows)
     write("good.jsonl", [{**row, "response": row["kind"]} for row in rows])
@@ -97,3 +99,31 @@ def test_an_evaluation_finds_the_references_in_the_column_that_the_reward_reads(
 def test_a_label_may_earn_less_than_another(tmp_path):
     table = heldout(tmp_path, SPAM, SPAM, reward=lambda _, right: 5.0 if right == "yes" else 1.0)
     assert verdict.collapse(table) is None
+
+
+def test_a_penalty_does_not_move_the_baseline_or_hide_a_collapse(tmp_path):
+    responses = ["penalty"] + [f"case {index}: no" for index in range(99)]
+    table = heldout(tmp_path, SPAM, responses, reward=lambda said, right: -5 if said == "penalty" else right == "no")
+    assert "reward 0.850, if right is 1 and wrong 0" in verdict.label_scores({"after": table})[0]
+    assert "never right where the reference is 'yes'" in verdict.collapse(table)
+
+
+def test_a_lost_label_is_named_even_if_the_other_is_not_mastered(tmp_path):
+    table = heldout(tmp_path, SPAM, ["no", "I say no", "unsure"] * 33 + ["no"])
+    assert "never right where the reference is 'yes'" in verdict.collapse(table)
+
+
+def test_a_length_penalty_is_no_failure(tmp_path):
+    table = heldout(tmp_path, SPAM, [f"It is {x}" for x in SPAM], reward=lambda said, _: 1 - len(said) / 100)
+    assert verdict.collapse(table) is None
+
+
+@pytest.mark.parametrize("references", [[["red", "blue"], ["red", "green"]] * 6, [3, 5] * 6])
+def test_one_answer_that_is_always_right_is_no_collapse(tmp_path, references):
+    table = heldout(tmp_path, references, ["red"] * 12, reward=lambda *_: 1.0)
+    assert verdict.collapse(table) is None and "always answering" not in verdict.label_scores({"after": table})[0]
+
+
+def test_equal_numbers_are_one_label_and_nan_is_none(tmp_path):
+    table = heldout(tmp_path, [1, 1.0, 0, 0.0, float("nan")] * 3, ["1"] * 15)
+    assert sorted(verdict.label_scores({"after": table})[1].index) == ["'0'", "'1'"]
