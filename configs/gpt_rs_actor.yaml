@@ -234,6 +234,9 @@ model: # keys that are not listed here come from the checkpoint's own config
       # retry only prompts whose responses have at most this many tokens on average, where a response that repeats
       # another counts as 0
       max_tokens: 6.0
+      # multiplies the temperature, with top_k at most 16, for prompts of whose responses at least half are repeats; 1:
+      # off
+      temperature_factor: 3.0
 
     selection: # how responses are selected for training
       distinct: false # with top_n_rollouts > 1: deduplicate the responses to a prompt

@@ -32,17 +32,21 @@ def sample(
     Args:
         retry_at: the samples after which only prompts with short or repeated responses go on.
     """
-    goes_on = torch.ones(len(prompts), dtype=torch.bool)
+    goes_on, is_stuck = torch.ones(len(prompts), dtype=torch.bool), None
     responses = torch.full((len(prompts), sum(rounds), MAX_RESPONSE), END)
     correct, first, num_tokens = torch.zeros(len(prompts), sum(rounds)), 0, 0
     for size in rounds:
         if first == retry_at:
-            num_distinct = torch.stack([response_mask(each[:first].unique(dim=0)).sum() for each in responses])
-            goes_on = num_distinct <= RetrySettings().max_tokens * first
+            distinct = [each[:first].unique(dim=0) for each in responses]
+            goes_on = (
+                torch.stack([response_mask(each).sum() for each in distinct]) <= RetrySettings().max_tokens * first
+            )
+            is_stuck = torch.tensor([2 * len(each) <= first for each in distinct])
         rows = ((correct.sum(1) == 0) & goes_on).nonzero()[:, 0]
         if len(rows) == 0:
             break
-        new = model.sample(prompts[rows].repeat_interleave(size, 0), dice)
+        explores = None if is_stuck is None else is_stuck[rows].repeat_interleave(size)
+        new = model.sample(prompts[rows].repeat_interleave(size, 0), dice, explores)
         responses[rows, first : first + size] = new.view(len(rows), size, -1)
         correct[rows, first : first + size] = (
             is_correct(new, answers[rows].repeat_interleave(size)).view(-1, size).float()

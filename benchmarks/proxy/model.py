@@ -7,6 +7,7 @@ from torch import Tensor, nn
 from benchmarks.proxy.task import END, MAX_RESPONSE, PROMPT_LENGTH, VOCABULARY
 
 WIDTH, NUM_HEADS, NUM_LAYERS, CONTEXT = 64, 2, 2, PROMPT_LENGTH + MAX_RESPONSE
+_TEMPERATURE, _TOP_K = 3.0, 16  # of a retry
 
 
 class Layer(nn.Module):
@@ -49,12 +50,20 @@ class Model(nn.Module):
         return -F.cross_entropy(logits.flatten(0, 1), responses.flatten(), reduction="none").view_as(responses)
 
     @torch.no_grad()
-    def sample(self, prompts: Tensor, generator: torch.Generator | None) -> Tensor:
-        """Responses [rows, MAX_RESPONSE], padded with END: at temperature 1, or greedy without a generator."""
+    def sample(self, prompts: Tensor, generator: torch.Generator | None, explores: Tensor | None = None) -> Tensor:
+        """Responses [rows, MAX_RESPONSE], padded with END: at temperature 1, or greedy without a generator.
+
+        Args:
+            explores: bool [rows]; these sample as the library's retry of a prompt that repeats itself.
+        """
         caches = torch.empty(NUM_LAYERS, 2, len(prompts), NUM_HEADS, CONTEXT, WIDTH // NUM_HEADS)
         tokens, start, has_ended, columns = prompts, 0, torch.zeros(len(prompts), 1, dtype=torch.bool), []
         for _ in range(MAX_RESPONSE):
             logits, start = self(tokens, caches, start)[:, -1], start + tokens.shape[1]
+            if explores is not None:
+                is_unlikely = logits < logits.topk(_TOP_K).values[:, -1:]
+                hot = logits.masked_fill(is_unlikely, -torch.inf) / _TEMPERATURE
+                logits = torch.where(explores[:, None], hot, logits)
             if generator is None:
                 tokens = logits.argmax(1, keepdim=True)
             else:

@@ -62,7 +62,7 @@ from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch, are_equal_column
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.first_estimate import FirstEstimate
 from nemo_aligner.sampling.phase import RolloutPhase
-from nemo_aligner.sampling.retry import Retry
+from nemo_aligner.sampling.retry import Retry, exploring_params
 from nemo_aligner.sampling.selection import Acceptance, Selection, groups_of
 from nemo_aligner.sampling.settings import SelectionSettings
 from nemo_aligner.sampling.step_rewards import StepRewards
@@ -632,11 +632,15 @@ class RSTrainer(Position):
         if self.is_supervised:
             return Budget(self.num_rollouts_per_prompt if self.has_responses else 1)
         settings = self._retry_settings
-        retry = Retry(settings, self.acceptance, self.top_n_rollouts) if settings.rounds else None
+        retry = Retry(settings, self.acceptance, self.top_n_rollouts, self._exploring) if settings.rounds else None
         if self.max_rollouts_per_prompt is None:
             return Budget(self.num_rollouts_per_prompt, retry=retry)
         adaptive = self.selection.accept_first, self.top_n_rollouts, self.max_rollouts_per_prompt
         return Budget(self.num_rollouts_per_prompt, *adaptive, retry)
+
+    def _exploring(self) -> contextlib.AbstractContextManager[object]:
+        own = SamplingParams.of(self.model.sampling_params)
+        return self.model.sampling_by(exploring_params(own, self._retry_settings))
 
     def _max_tokens_left(self) -> int:
         """Tokens that a replica samples in the rest of the run, with one turn per response, if all are truncated."""

@@ -22,7 +22,7 @@ from nemo_aligner.rewards.scorer import Adapter, Scorer
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.first_estimate import FirstEstimate
-from nemo_aligner.sampling.retry import Retry
+from nemo_aligner.sampling.retry import Retry, is_stuck
 from nemo_aligner.sampling.scoring_queue import MOST_LOST, ScoringQueue, reward_failed
 from nemo_aligner.sampling.store import RolloutStore
 
@@ -108,12 +108,7 @@ class RolloutPhase:
             first = [each for each in stored if each.number < budget.limit]
             self._sample(batches, first, queue, store, prefetch, budget.retry)
             if budget.retry is not None:
-                unsolved = budget.retry.choose([group.rollouts for group in queue.groups.values()])
-                retried = {rollouts[0].prompt for rollouts in unsolved}
-                queue.retry(retried)
-                known, of_retries = [each for each in of_retries if each.prompt in retried], []
-                again = [[prompt for prompt in prompts if prompt in retried] for prompts in batches]
-                self._sample([prompts for prompts in again if prompts], known, queue, store, prefetch)
+                self._retry(budget.retry, batches, of_retries, queue, store, prefetch)
         queue.request_deferred()
         self.pending, self._unfinished = queue.pending, queue if defers else None
         return _with_logprobs(queue.rollouts())
@@ -143,6 +138,27 @@ class RolloutPhase:
         for rollout in queue.pending:
             rollout.details["unjudged"] = reason
         self.pending = []
+
+    def _retry(
+        self,
+        retry: Retry,
+        batches: Sequence[list[Prompt]],
+        stored: list[Rollout],
+        queue: ScoringQueue,
+        store: RolloutStore,
+        prefetch: Callable[[bool], object],
+    ) -> None:
+        """Sample the further rounds of unsolved prompts. `stored` rollouts are removed as the queue takes them."""
+        unsolved = retry.choose([group.rollouts for group in queue.groups.values()])
+        stuck = {rollouts[0].prompt: is_stuck(rollouts) for rollouts in unsolved}
+        for explores in (False, True):
+            retried = {prompt for prompt in stuck if stuck[prompt] == explores}
+            queue.retry(retried)
+            known = [each for each in stored if each.prompt in retried]
+            stored[:] = [each for each in stored if each.prompt not in retried]
+            again = [own for prompts in batches if (own := [each for each in prompts if each in retried])]
+            with retry.exploring() if explores else contextlib.nullcontext():
+                self._sample(again, known, queue, store, prefetch, None if explores else retry)
 
     def _sample(
         self,

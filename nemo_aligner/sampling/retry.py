@@ -5,13 +5,17 @@ samples, and would never recover the others. Long, varied responses are not retr
 ones mostly add lucky guesses.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
+from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.selection import Acceptance, without_repetitions
 from nemo_aligner.sampling.settings import RetrySettings
 from nemo_aligner.sampling.step_rewards import StepRewards
+
+_TOP_K = 16  # at a high temperature, the rest of a large vocabulary would take most of the probability
 
 
 @dataclass(frozen=True)
@@ -20,11 +24,15 @@ class Retry:
 
     With a threshold, it is unsolved if fewer than `num_wanted` responses are accepted. Without one, see
     `StepRewards.unsolved`.
+
+    Attributes:
+        exploring: context manager in which the source samples with `exploring_params`.
     """
 
     settings: RetrySettings
     acceptance: Acceptance | None
     num_wanted: int
+    exploring: Callable[[], AbstractContextManager[object]] = nullcontext
 
     def is_cheap(self, group: Sequence[Rollout]) -> bool:
         """Whether these responses to one prompt are short enough for a retry."""
@@ -41,6 +49,18 @@ class Retry:
             unsolved = [of for of in groups if of[0].prompt.index in indices]
         # A reward of None says that the reward does not apply to the prompt, or has failed on it.
         return [of for of in unsolved if self.is_cheap(of) and not all(map(_has_no_score, of))]
+
+
+def is_stuck(group: Sequence[Rollout]) -> bool:
+    """Whether the model is so sure of its responses to a prompt that more at the same temperature would repeat them."""
+    return 2 * len(without_repetitions(group)) <= len(group)
+
+
+def exploring_params(own: SamplingParams, settings: RetrySettings) -> dict[str, object]:
+    """The changes to the sampling parameters for a prompt that `is_stuck`."""
+    if settings.temperature_factor == 1:
+        return {}
+    return {"temperature": own.temperature * settings.temperature_factor, "top_k": min(own.top_k or _TOP_K, _TOP_K)}
 
 
 def _has_no_score(rollout: Rollout) -> bool:

@@ -97,8 +97,8 @@ class ScoringQueue:
             self.groups[prompt].limit = budget.limit_with_retry
         self._most_lost += MOST_LOST * (budget.limit_with_retry - budget.limit) * len(prompts)
         for number, count in Counter(self._place_of[prompt][0] for prompt in prompts).items():
-            rounds = range(1, budget.limit_with_retry // budget.limit)
-            self._batch_sizes |= {(number, each): count * budget.num_samples for each in rounds}
+            for key in ((number, each) for each in range(1, budget.limit_with_retry // budget.limit)):
+                self._batch_sizes[key] = self._batch_sizes.get(key, 0) + count * budget.num_samples
 
     def rollouts(self) -> list[Rollout]:
         """All that have ended, by prompt and number."""

@@ -38,6 +38,12 @@ class RetrySettings(Section):
         description="retry only prompts whose responses have at most this many tokens on average, where a response "
         "that repeats another counts as 0",
     )
+    temperature_factor: float = Field(
+        3.0,
+        ge=1,
+        description="multiplies the temperature, with top_k at most 16, for prompts of whose responses at least half "
+        "are repeats; 1: off",
+    )
 
 
 @dataclass(frozen=True)

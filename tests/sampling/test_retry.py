@@ -3,7 +3,7 @@
 import pytest
 
 from nemo_aligner.errors import RewardError
-from tests.support.fake_trainer import EOS, FlakyReward, make_trainer, trained_rows
+from tests.support.fake_trainer import EOS, FakeModel, FlakyReward, make_trainer, trained_rows
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
@@ -83,6 +83,19 @@ def test_long_responses_are_retried_only_if_they_repeat():
     long, other = [0, 5, 5, EOS], [0, 6, 6, EOS]
     rs = {**RETRY, "retry": {"rounds": 2, "max_tokens": 2}}
     assert num_samples(one_step([RIGHT], [long], [long, other], [RIGHT], rs=rs)) == [2, 6, 2, 2]
+
+
+def test_only_a_prompt_that_repeats_itself_is_retried_at_a_higher_temperature(monkeypatch):
+    found, infer = {}, FakeModel.infer
+
+    def noting(self, batch):
+        found.update({index: {**self.sampling_params} for index in batch["prompt_index"].tolist()})
+        return infer(self, batch)
+
+    monkeypatch.setattr(FakeModel, "infer", noting)
+    trainer = one_step([RIGHT], [WRONG], [WRONG, [0, 5, EOS]], [RIGHT])
+    assert num_samples(trainer) == [2, 6, 6, 2] and "top_k" not in trainer.model.sampling_params
+    assert [(found[index].get("temperature"), found[index].get("top_k")) for index in (1, 2)] == [(3, 16), (None, None)]
 
 
 def test_a_prompt_that_the_reward_does_not_score_is_not_retried():
