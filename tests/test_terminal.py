@@ -83,7 +83,9 @@ def check(lines: list[str], num_printed: int) -> None:
     assert re.fullmatch(r"validation reward  \d\.\d+ ± \d\.\d+", shown[first + 2])
     scores = shown.index("2 validation prompts, steps 0 and 2; means ± standard errors")
     assert names[first + 3] == "example" and names[first:scores].count("example") == 2  # long responses wrap
-    assert "model      run/checkpoints/run.nemo" in shown[first:] and names[-3:] == ["report", "model", "next"]
+    assert "model      run/checkpoints/run.nemo" in shown[first:]
+    last = names[names.index("report") :]  # a terminal breaks the long command after "evaluate"
+    assert last[:3] == ["report", "model", "evaluate"] and last[-1] == "next"
 
 
 def test_nothing_is_drawn_anew_in_a_notebook(monkeypatch):

@@ -222,7 +222,8 @@ def _for_unsolved_prompts(draft: Draft) -> Iterator[Choice]:
     """Retries and skipped ties, unless the user has chosen the number of samples or another way to select them."""
     rs = draft.settings.model.rs
     selection, targets = rs.selection, [each.target for each in reward_sources(draft.values).values()]
-    has_count = draft.is_given(_SAMPLES) or draft.origin(BUDGET) > Origin.IMPLIED
+    of_budget = draft.origin(BUDGET) if rs.max_rollouts_per_prompt else Origin.DEFAULT  # a saved config has a null
+    has_count = draft.is_given(_SAMPLES) or of_budget > Origin.IMPLIED
     is_plain = selection.method == "raft" and not (selection.at_random or selection.kl_penalty)
     if has_count or not is_plain or rs.sampling_params.use_greedy or any(map(is_majority_vote, targets)):
         return
@@ -232,7 +233,7 @@ def _for_unsolved_prompts(draft: Draft) -> Iterator[Choice]:
         first = rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt
         most = _WITH_RETRIES * rs.top_n_rollouts if rs.max_rollouts_per_prompt else _WITH_RETRIES
         # A saved config keeps the budget that --keep has implied, and so has to keep the retries that go with it.
-        origin = Origin.DERIVED if draft.is_given(BUDGET) else Origin.AUTOMATIC
+        origin = Origin.DERIVED if of_budget is Origin.IMPLIED else Origin.AUTOMATIC
         yield Choice(RETRY_ROUNDS, max(0, most // first - 1), f"up to {most} samples, so that no label is lost", origin)
 
 

@@ -102,7 +102,7 @@ def _files(
             f"{INDENT}its chat template ignores `tools`, so the prompts described them in text; for inference, send "
             "the same text, which the report's example shows"
         )
-    if command := _how_to_evaluate(settings, log_dir):
+    if trainer.has_updated is not False and (command := _how_to_evaluate(settings, log_dir)):
         yield "evaluate   compare it with the original model on a test set:"
         yield INDENT + command
     if output is None and trainer.has_updated is not False:

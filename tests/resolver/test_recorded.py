@@ -62,11 +62,12 @@ def test_a_dry_run_says_where_the_learning_rate_comes_from(invoke, tiny_nemo):  
     assert "(2e-05 for a model below 0.5 billion" in printed and "x 10 for new LoRA adapters, x sqrt(4 / 16)" in printed
 
 
-def test_a_saved_config_keeps_the_retries_of_keep_unless_a_flag_outdates_them(invoke, tiny_nemo):  # noqa: F811
+def test_a_saved_config_keeps_its_retries_unless_a_flag_outdates_them(invoke, tiny_nemo):  # noqa: F811
     def rounds(*flags) -> int:
         printed = invoke("train", "--config", "saved.yaml", *flags, "--dry-run").stdout
         return settings_in(printed)["model.rs.retry.rounds"]
 
-    command = "train", tiny_nemo, "--prompts", "prompts.jsonl", "--reward", "mine.py:length", "--keep", 1, "--dry-run"
-    Path("saved.yaml").write_text(invoke(*command).stdout)
-    assert (rounds(), rounds("-n", 4)) == (7, 0)
+    command = "train", tiny_nemo, "--prompts", "prompts.jsonl", "--reward", "mine.py:length", "--dry-run"
+    for flags, expected in ((["--keep", 1], 7), ([], 3)):
+        Path("saved.yaml").write_text(invoke(*command, *flags).stdout)
+        assert (rounds(), rounds("-n", 4)) == (expected, 0)
