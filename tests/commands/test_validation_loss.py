@@ -19,9 +19,9 @@ COMMAND = (
     "--rollouts", "train.jsonl", "--validation", "val.jsonl", "--batch-size", 4, "trainer.rs.val_check_interval=1",
 )  # fmt: skip
 LAYOUTS = {
-    "DP": ["--devices", 2],
-    "TP": ["--devices", 2, "--tensor-parallel", 2],
-    "PP": ["--devices", 2, "model.pipeline_model_parallel_size=2"],
+    "DP": ["trainer.devices=2"],
+    "TP": ["trainer.devices=2", "--tensor-parallel", 2],
+    "PP": ["trainer.devices=2", "model.pipeline_model_parallel_size=2"],
     "LoRA, padded": ["--lora", "model.rs.training.max_tokens_per_pack=null"],
 }
 
@@ -43,7 +43,7 @@ def loss_in_transformers(folder) -> float:
     return model(tokens, labels=labels).loss.item()
 
 
-def test_the_loss_chooses_the_best_model_and_stops_the_run(invoke, tiny_hf, monkeypatch):  # noqa: F811
+def test_the_loss_chooses_the_best_model_and_stops_the_run(invoke, tiny_hf):  # noqa: F811
     command = "train", tiny_hf, *COMMAND, "--lr", 0.02, "--best", "--output", "best", "trainer.rs.patience=2"
     printed = in_a_process(*command)
     losses = read_losses(Path("runs/rs/rollouts"))

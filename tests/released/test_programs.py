@@ -41,6 +41,8 @@ SLOW = [
 ]  # fmt: skip
 # Since 0.5.0, `generate` has no such line on the terminal, and an example without tools has no empty list of them.
 ONLY_IN_0_4 = ("--output sft.jsonl: no row tokens", "trained_on_rank0.jsonl lacks ['tools']")
+# Only a response that ends in a stop string has that key, and which ones do depends on the defaults of training.
+BY_CHANCE = ("run/rollouts/val_rank0.jsonl lacks ['stop_string']",)
 
 
 def run(arguments: list[str], folder: Path) -> tuple[int, str]:
@@ -51,7 +53,7 @@ def run(arguments: list[str], folder: Path) -> tuple[int, str]:
 
 def all_breaks(expected: list[dict], found: list[dict], any_code: bool) -> list[str]:
     missed = [each for pair in zip(expected, found, strict=True) for each in breaks(*pair, any_code)]
-    return [each for each in missed if not each.endswith(ONLY_IN_0_4)]
+    return [each for each in missed if not each.endswith(ONLY_IN_0_4 + BY_CHANCE)]
 
 
 def unpacked(version: str, name: str, folder: Path) -> Path:
