@@ -32,7 +32,9 @@ def length(responses):
 def in_a_process(*arguments) -> str:
     """Run a command in the working directory; returns what it printed."""
     command = [sys.executable, Path(sys.executable).with_name("megatron-rs"), *arguments]
-    process = ForkedScript(command, Path.cwd(), {**os.environ, "PYTHONPATH": str(REPOSITORY)})
+    # The fork has imported NeMo, and so does not set the first variable again; this process may not have imported it.
+    variables = {"NVIDIA_PYTORCH_VERSION": "", **os.environ, "PYTHONPATH": str(REPOSITORY)}
+    process = ForkedScript(command, Path.cwd(), variables)
     printed = "".join(process.communicate())
     assert process.returncode == 0, printed
     return printed
