@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from itertools import groupby, islice
+from itertools import groupby
 
 import numpy as np
 
@@ -63,12 +63,10 @@ class Selection:
     def choose(self, rollouts: Sequence[Rollout], step: int, is_by_need: bool = False) -> list[Rollout]:
         """From the scored rollouts of all prompts; those of a prompt are neighbours."""
         if is_by_need:
-            groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
-            return [rollout for _, same in groups for rollout in self.accept_first(list(same))]
+            return [rollout for same in groups_of(rollouts) for rollout in self.accept_first(same)]
         if self.settings.method == "maxrl":
             assert self.acceptance is not None
-            groups = groupby(rollouts, key=lambda rollout: rollout.prompt.index)
-            weighed = (weigh_group(list(same), self.acceptance.passes, self.num_select) for _, same in groups)
+            weighed = (weigh_group(same, self.acceptance.passes, self.num_select) for same in groups_of(rollouts))
             return [rollout for group in weighed for rollout in group]
         candidates = rollouts
         if self.settings.skip_always_solved and self.acceptance is not None:
@@ -76,8 +74,7 @@ class Selection:
         best = partial(select_rollouts, candidates, acceptance=self.acceptance, kl_penalty=self.settings.kl_penalty)
         if self.settings.distinct:  # of equal responses, the one that ranks best stands for all
             ranked = without_repetitions(best(max(1, len(candidates))))
-            groups = groupby(ranked, key=lambda rollout: rollout.prompt.index)
-            kept = [rollout for _, same in groups for rollout in islice(same, self.num_select)]
+            kept = [rollout for same in groups_of(ranked) for rollout in same[: self.num_select]]
         else:
             kept = best(self.num_select)
         return as_many_at_random(candidates, kept, (self.seed, step)) if self.settings.at_random else kept
