@@ -143,7 +143,7 @@ def test_a_run_on_a_terminal(command, width):
     assert max(map(len, lines)) <= 80 and not any("━" in line for line in lines)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_in_a_file(command):
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     process = subprocess.run(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)

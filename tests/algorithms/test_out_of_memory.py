@@ -46,8 +46,8 @@ def check_sites(step, part, phases, known=()) -> set:
     return sites
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("part", exhaustive_except(range(NUM_PARTS), 0))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("part", range(NUM_PARTS))
 def test_every_allocation_of_a_step(step, part):
     assert len(check_sites(step, part, ("sampling", "training", "other"))) > 150
 

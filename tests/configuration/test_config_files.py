@@ -184,7 +184,7 @@ def test_settings_of_the_reward_server(files, override, message):
     assert message in refusal("model.rs.reward.target=null", override)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_neither_runs_nor_servers_need_pytriton():
     code = "import sys, nemo_aligner.run.serving; print({'pytriton', 'tritonclient'} & sys.modules.keys())"
     finished = subprocess.run([sys.executable, "-W", "ignore", "-c", code], capture_output=True, text=True, check=True)

@@ -190,7 +190,7 @@ def test_a_trained_export_ends_at_the_tokenizers_eos_token_too(original, tmp_pat
     assert json.loads((tmp_path / "trained/generation_config.json").read_text())["eos_token_id"] == [5, 0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_files_last_through_lora_a_resume_the_best_checkpoint_and_a_second_run(original, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.py").write_text(REWARDS)

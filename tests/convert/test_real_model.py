@@ -26,7 +26,7 @@ TIMES_ITS_ERROR = 3
 END_ID = 2  # according to the file's metadata; transformers alone would read 1
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.exhaustive,
     pytest.mark.skipif(not GGUF.is_file(), reason=f"{GGUF.name} is not in models/: run `make model`"),
 ]
 
@@ -72,7 +72,6 @@ def test_the_file_says_that_no_begin_token_is_added():
     assert open_source(GGUF).tokenizer()("user").input_ids == [4093]  # transformers alone would add <|im_start|>
 
 
-@pytest.mark.exhaustive
 def test_logits_equal_those_of_transformers(reference, exact, actor, prompts):
     batch = prompt_batch(prompts, END_ID, max_length=0)
     is_content_BS = torch.arange(batch["text"].size(1)) < batch["length"][:, None]
@@ -91,7 +90,6 @@ def test_logits_equal_those_of_transformers(reference, exact, actor, prompts):
     assert our_error <= TIMES_ITS_ERROR * its_error < min(1e-3, planted_error)
 
 
-@pytest.mark.exhaustive
 def test_greedy_responses_equal_those_of_transformers(reference, actor, prompts):
     actor.prepare_for_inference()
     rollouts = actor.infer(prompt_batch(prompts, END_ID, NUM_NEW_TOKENS))

@@ -196,7 +196,7 @@ def test_sigterm_saves_first(workplace, zygote, undisturbed, phase, saved):
     assert_equal_runs(workplace / log_dir, undisturbed[0])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_by_need_a_run_that_was_stopped_learns_from_the_same_responses(workplace, zygote):
     """Which others were sampled besides depends on the moment."""
     by_need = "model.rs.max_rollouts_per_prompt=8", "model.rs.accept.at_least=6", "trainer.rs.save_interval=6"

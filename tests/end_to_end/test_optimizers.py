@@ -114,7 +114,7 @@ def olmoe(workplace):
     return train_olmoe(workplace, "olmoe", 3)
 
 
-@pytest.mark.parametrize("name", exhaustive_except(OF_MIXTURES, "mcore"))
+@pytest.mark.parametrize("name", exhaustive_except(OF_MIXTURES, "adamw"))
 def test_a_mixture_resumes_with_and_without_expert_parallelism_and_is_trained_alike(workplace, olmoe, name):
     for num_steps, layout in enumerate(OF_MIXTURES[name], start=1):
         run = train_olmoe(workplace, f"olmoe_{name}", num_steps, *layout)

@@ -157,7 +157,7 @@ def start_script(
     ("launcher", "place", "rank", "message"),
     [
         ("slurm", "loss", 0, "ValueError: a loss that is none"),
-        ("lightning", "infer", 1, "RuntimeError: CUDA error: an illegal access"),
+        *exhaustive([("lightning", "infer", 1, "RuntimeError: CUDA error: an illegal access")]),
         *exhaustive([("torchrun", "data", 1, "RuntimeError: the prompts are odd")]),
     ],
 )

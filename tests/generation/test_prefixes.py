@@ -235,7 +235,7 @@ def sample_in_layouts(rank, archive):
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_tensor_and_pipeline_parallel_ranks_share_alike(tiny_nemo, reference):
     once = num_computed(mixed_prompts(number=8), number=8)
     first, last = run_ranks(sample_in_layouts, 2, str(tiny_nemo))

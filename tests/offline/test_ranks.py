@@ -36,9 +36,8 @@ def on_ranks(launcher: str, *arguments) -> str:
 @pytest.mark.parametrize(
     ("launcher", "flags"),
     [
-        ("lightning", "--devices 2"),
         ("torchrun", "--pipeline-parallel 2"),
-        *exhaustive([("torchrun", "--tensor-parallel 2"), ("srun", "")]),
+        *exhaustive([("lightning", "--devices 2"), ("torchrun", "--tensor-parallel 2"), ("srun", "")]),
     ],
 )
 def test_two_ranks(cli, tiny_nemo, launcher, flags):

@@ -79,8 +79,8 @@ def test_a_retry_accepts_what_the_larger_budget_would(actor, prompts, everything
     assert accepted(phase.run([[prompt] for prompt in prompts], budget, store, step=0)) == accepted(everything)
 
 
-@pytest.mark.parametrize("num_pages", [10, *exhaustive([24])])
-@pytest.mark.slow
+@pytest.mark.parametrize("num_pages", [10, 24])
+@pytest.mark.exhaustive
 def test_and_with_hardly_any_memory_and_a_host_that_lags_behind(actor, prompts, everything, num_pages, monkeypatch):
     """Pages of four tokens, for rows of up to 29; some have to wait in the middle of their response."""
     waited, preempt = [], Scheduler.preempt

@@ -2,6 +2,7 @@
 
 import json
 import math
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -20,17 +21,18 @@ ROWS = [json.loads(line) for line in Path(__file__).with_name("answers.jsonl").r
 @pytest.mark.slow
 @pytest.mark.parametrize("grader", MODULES)
 def test_answers_in_sentences(grader):
+    by_options = defaultdict(list)  # each call of a grader forks, so all rows with equal options share one
     for row in (row for row in ROWS if row["grader"] == grader):
-        verdicts = dict.fromkeys(row["right"], 1.0) | dict.fromkeys(row["wrong"], 0.0)
-        verdicts = {
-            text: float(bool(right) != is_known_error(row["question"], row, text)) for text, right in verdicts.items()
-        }
-        function = load_function(
-            Source("reward", f"nemo_aligner.rewards.graders.{MODULES[grader]}.{grader}"), row.get("kwargs", {})
-        )
-        rows = len(verdicts)
-        rewards = function([row["question"]] * rows, [*verdicts], records=[row] * rows, finished=[True] * rows)
-        assert dict(zip(verdicts, rewards, strict=True)) == verdicts
+        verdicts = dict.fromkeys(row["right"], True) | dict.fromkeys(row["wrong"], False)
+        by_options[json.dumps(row.get("kwargs", {}))] += [
+            (row, text, float(right != is_known_error(row["question"], row, text))) for text, right in verdicts.items()
+        ]
+    for options, cases in by_options.items():
+        source = Source("reward", f"nemo_aligner.rewards.graders.{MODULES[grader]}.{grader}")
+        records, texts, expected = map(list, zip(*cases, strict=True))
+        questions, function = [row["question"] for row in records], load_function(source, json.loads(options))
+        rewards = function(questions, texts, records=records, finished=[True] * len(cases))
+        assert [*zip(questions, texts, rewards, strict=True)] == [*zip(questions, texts, expected, strict=True)]
 
 
 @pytest.mark.parametrize("grader", MODULES)
