@@ -10,7 +10,7 @@ import torch
 from megatron.core import parallel_state
 from torch.nn.functional import pad
 
-from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.distributed.collectives import of_all_replicas, over_ranks
 from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.layers.packing import deal_to_packs, rows_of
 from nemo_aligner.log import log
@@ -62,9 +62,8 @@ def split_columns(
         ValueError: on all replicas, if the columns are not tensors with the same number of rows.
     """
     group = parallel_state.get_data_parallel_group()
-    parts: list[dict] = [{} for _ in range(group.size())]
     on_cpu = {name: value.cpu() if isinstance(value, torch.Tensor) else value for name, value in own.items()}
-    torch.distributed.all_gather_object(parts, on_cpu, group)
+    parts = of_all_replicas(on_cpu)
     names = list(dict.fromkeys(["response_tokens", "mask", *chain(*parts)]))
     for part in parts:
         if "weights" in names and "response_tokens" in part:  # a replica leaves out weights that are all 1
@@ -122,11 +121,8 @@ def trained_among(rollouts: Sequence[Rollout], batches: Sequence[Mapping], pad_i
         length = int(others[-1]) + 1 if len(others := (tokens != pad_id).nonzero()) else 0
         return hashlib.sha256(tokens[:length].long().numpy().tobytes()).digest()
 
-    group = parallel_state.get_data_parallel_group()
-    found: list[set[bytes]] = [set() for _ in range(group.size())]
     own = {digest(tokens) for batch in batches for tokens, mask in rows_of(batch) if mask.any()}
-    torch.distributed.all_gather_object(found, own, group)
-    trained = set(chain(*found))
+    trained = set(chain(*of_all_replicas(own)))
     return [each for each in rollouts if not each.is_in_loss or digest(each.tokens) in trained]
 
 

@@ -6,13 +6,13 @@ from itertools import zip_longest
 import torch
 from megatron.core import parallel_state
 
+from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.rollout import Prompt, Rollout
 
 
 def gather_rollouts(rollouts: Sequence[Rollout]) -> list[Rollout]:
     """Those of all replicas: the first of each, then the second, and so on. Collective over the data-parallel group."""
-    group = parallel_state.get_data_parallel_group()
-    if group.size() == 1:
+    if parallel_state.get_data_parallel_group().size() == 1:
         return list(rollouts)
     own = [
         (
@@ -22,11 +22,9 @@ def gather_rollouts(rollouts: Sequence[Rollout]) -> list[Rollout]:
         )
         for each in rollouts
     ]
-    of_replicas: list[list] = [[] for _ in range(group.size())]
-    torch.distributed.all_gather_object(of_replicas, own, group=group)
     return [
         Rollout(Prompt(torch.from_numpy(row[0])), torch.from_numpy(row[1]), **row[2])
-        for rows in zip_longest(*of_replicas)
+        for rows in zip_longest(*of_all_replicas(own))
         for row in rows
         if row is not None
     ]

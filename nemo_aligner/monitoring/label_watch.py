@@ -4,9 +4,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 import pandas as pd
-import torch
-from megatron.core import parallel_state
 
+from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.log import log
 from nemo_aligner.report.references import MOST_LABELS, reference_of, short_form
 from nemo_aligner.report.verdict import REMEDY
@@ -56,9 +55,7 @@ class LabelWatch:
         own = {each.index: reference_of(each.record, self._columns) for each in {x.prompt for x in rollouts}}
         texts = {(each.prompt.index, each.parsed.answer.text) for each in rollouts if each.completion is not None}
         said = {short_form(text) for index, text in texts if short_form(text) == own[index]}
-        group = parallel_state.get_data_parallel_group()
-        everywhere: list[tuple[dict[int, str | None], set[str]]] = [({}, set()) for _ in range(group.size())]
-        torch.distributed.all_gather_object(everywhere, (own, said), group)
+        everywhere = of_all_replicas((own, said))
         references = {index: label for of, _ in everywhere for index, label in of.items() if label is not None}
         return references, {label for _, of in everywhere for label in of}
 

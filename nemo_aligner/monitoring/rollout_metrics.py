@@ -9,7 +9,7 @@ import pandas as pd
 import torch
 from megatron.core import parallel_state
 
-from nemo_aligner.distributed.collectives import over_ranks, rebalance_nd_tensor
+from nemo_aligner.distributed.collectives import of_all_replicas, over_ranks, rebalance_nd_tensor
 from nemo_aligner.report.run_files import problem_id
 from nemo_aligner.report.scores import by_prompt
 from nemo_aligner.rollout import DETAIL_PREFIX, PART_PREFIX, Rollout
@@ -73,10 +73,7 @@ def _names_of_parts_and_details(rollouts: Sequence[Rollout]) -> tuple[list[str],
     """Over all replicas; of the details, only numbers count."""
     parts = next((list(each.parts) for each in rollouts if each.parts), [])
     details = {name for each in rollouts for name, value in each.details.items() if _is_number(value)}
-    group = parallel_state.get_data_parallel_group()
-    everywhere = [(parts, details)] * group.size()
-    torch.distributed.all_gather_object(everywhere, (parts, details), group)
-    all_parts, all_details = zip(*everywhere, strict=True)
+    all_parts, all_details = zip(*of_all_replicas((parts, details)), strict=True)
     return max(all_parts, key=len), sorted(set(chain(*all_details)))
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from statistics import fmean
 
 import torch
-from megatron.core import parallel_state
 
+from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.log import log
 from nemo_aligner.report.references import reference_text
 from nemo_aligner.report.scores import SURE
@@ -33,10 +33,7 @@ def repetition(rollouts: Sequence[Rollout]) -> float:
     its size.
     """
     own = sorted(rollouts, key=lambda each: (each.number, each.prompt.index))[:_MOST_RESPONSES]
-    group = parallel_state.get_data_parallel_group()
-    of_replicas: list[list[tuple[int, int, list[int]]]] = [[] for _ in range(group.size())]
-    tails = [(each.number, each.prompt.index, _last_tokens(each)) for each in own]
-    torch.distributed.all_gather_object(of_replicas, tails, group)
+    of_replicas = of_all_replicas([(each.number, each.prompt.index, _last_tokens(each)) for each in own])
     pairs = [pair for _, _, tokens in sorted(chain(*of_replicas))[:_MOST_RESPONSES] for pair in pairwise(tokens)]
     return 1 - len(set(pairs)) / len(pairs) if pairs else math.nan
 

@@ -6,9 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-import torch
-from megatron.core import parallel_state
-
+from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.rollout import Rollout
 
 
@@ -25,11 +23,8 @@ class StepRewards:
     @classmethod
     def of(cls, groups: Iterable[Sequence[Rollout]]) -> "StepRewards":
         """From this replica's rollouts, by prompt. Collective over the data-parallel group."""
-        replicas = parallel_state.get_data_parallel_group()
         own = {group[0].prompt.index: _range(group) for group in groups if not group[0].prompt.is_stand_in}
-        everywhere: list[dict[int, tuple[float, float]]] = [{} for _ in range(replicas.size())]
-        torch.distributed.all_gather_object(everywhere, own, replicas)
-        return cls({index: each for of_replica in everywhere for index, each in of_replica.items()})
+        return cls({index: each for of_replica in of_all_replicas(own) for index, each in of_replica.items()})
 
     def unsolved(self) -> set[int]:
         """The prompts for which further samples may find a better response. A continuous reward has none."""
