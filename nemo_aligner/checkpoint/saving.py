@@ -67,9 +67,11 @@ def custom_save_ckpt_func(
             self._save_topk_checkpoint(trainer, monitor_candidates)
         elif self.save_top_k != 0:
             is_unvalidated = not any(name.startswith("val_") for name in monitor_candidates)
+            names = ", ".join(sorted(monitor_candidates))
+            hint = "" if self.monitor in monitor_candidates else f"; the available metrics are {names}"
             (log.info if is_unvalidated else log.warning)(
                 f"exp_manager.checkpoint_callback_params.monitor={self.monitor} {why_not_ranked} in this step, so this "
-                f"checkpoint is not ranked by it; the available metrics are {', '.join(sorted(monitor_candidates))}"
+                f"checkpoint is not ranked by it{hint}"
             )
         if not save_top_only:
             # Lightning would put a zero in the name for a missing metric.

@@ -170,10 +170,9 @@ class StoredRun:
 
 def _another_run(folder: Path, key: str, earlier: DictConfig) -> ConfigError:
     value = OmegaConf.select(earlier, key, default=_identity(earlier, key))
-    return ConfigError(
-        f"{folder} holds a run with another {_IN_WORDS.get(key, key)}, {value}, which this one would continue; give "
-        "another --run"
-    )
+    name = _IN_WORDS.get(key, key)
+    difference = f"no {name}" if value is None else f"another {name}, {value}"
+    return ConfigError(f"{folder} holds a run with {difference}, which this one would continue; give another --run")
 
 
 def _identity(cfg: DictConfig, key: str) -> object:
