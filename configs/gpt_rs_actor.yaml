@@ -231,10 +231,10 @@ model: # keys that are not listed here come from the checkpoint's own config
 
     retry: # further samples for unsolved prompts with short responses, such as labels
       rounds: 0 # further rounds of samples for an unsolved prompt, each as large as the first; 0: off
-      # retry only prompts whose responses have at most this many tokens on average, where a response that repeats
-      # another counts as 0
-      max_tokens: 6.0
-      # multiplies the temperature, with top_k at most 16, for prompts of whose responses at least half are repeats; 1:
+      # retry only prompts whose responses have at most this many tokens on average. If another prompt of the step has
+      # one of the same responses, duplicates count as 0; null: 8, or 6 with accept
+      max_tokens: null
+      # multiplies the temperature, with top_k at most 16, if at least half of the prompt's responses are duplicates; 1:
       # off
       temperature_factor: 3.0
 
@@ -242,8 +242,8 @@ model: # keys that are not listed here come from the checkpoint's own config
       distinct: false # with top_n_rollouts > 1: deduplicate the responses to a prompt
       # with accept: skip prompts whose responses are all correct, as in DAPO; not with max_rollouts_per_prompt
       skip_always_solved: false
-      # without accept: skip prompts whose responses tie below the step's highest reward, and those with partial credit
-      # as far as they outnumber better ones
+      # without accept: skip prompts whose responses all tie below the step's highest reward, and train on no more
+      # prompts with a low partial credit than on better ones
       skip_unsolved: false
       # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false

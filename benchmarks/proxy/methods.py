@@ -8,7 +8,7 @@ from torch import Tensor
 
 from benchmarks.proxy.model import Model
 from benchmarks.proxy.task import END, MAX_RESPONSE, is_correct, response_mask
-from nemo_aligner.sampling.settings import RetrySettings
+from nemo_aligner.sampling.retry import MAX_TOKENS_WITH_THRESHOLD
 
 
 @dataclass(frozen=True)
@@ -30,18 +30,16 @@ def sample(
     """Each round samples only the prompts that have no correct response yet.
 
     Args:
-        retry_at: the samples after which only prompts with short or repeated responses go on.
+        retry_at: the samples after which only prompts with short responses go on. No two problems share a response.
     """
     goes_on, is_stuck = torch.ones(len(prompts), dtype=torch.bool), None
     responses = torch.full((len(prompts), sum(rounds), MAX_RESPONSE), END)
     correct, first, num_tokens = torch.zeros(len(prompts), sum(rounds)), 0, 0
     for size in rounds:
         if first == retry_at:
-            distinct = [each[:first].unique(dim=0) for each in responses]
-            goes_on = (
-                torch.stack([response_mask(each).sum() for each in distinct]) <= RetrySettings().max_tokens * first
-            )
-            is_stuck = torch.tensor([2 * len(each) <= first for each in distinct])
+            lengths = torch.stack([response_mask(each[:first]).sum() for each in responses]) / first
+            goes_on = lengths <= MAX_TOKENS_WITH_THRESHOLD
+            is_stuck = torch.tensor([2 * len(each[:first].unique(dim=0)) <= first for each in responses])
         rows = ((correct.sum(1) == 0) & goes_on).nonzero()[:, 0]
         if len(rows) == 0:
             break

@@ -138,7 +138,7 @@ class RSTrainer(Position):
         self.acceptance = Acceptance.of(rs.accept, tuple(rs.rewards or ()))
         self.selection = Selection(top_n_rollouts, self.acceptance, rs.selection, of_model.seed)
         self.max_rollouts_per_prompt = rs.max_rollouts_per_prompt
-        self._retry_settings, self._skipped = rs.retry, set[int]()
+        self._retry_settings = rs.retry
         self.has_responses = (model.cfg.get("data") or {}).get("data_impl") == "rollouts"
         self._validates_by_loss = (model.cfg.get("data") or {}).get("validation_impl") == "rollouts"
         self.num_val_rollouts_per_prompt = rs.num_val_rollouts_per_prompt
@@ -302,8 +302,9 @@ class RSTrainer(Position):
                 batches, self._budget, self._step_store("train", repetition), self._step_for_rewards,
                 self._prefetch_optimizer_states, may_defer=self._shortcuts.defers_metrics,
             )  # fmt: skip
-        skips = self.selection.settings.skip_unsolved and self.acceptance is None and not self.is_supervised
-        self._skipped = StepRewards.of(groups_of(rollouts)).skipped() if skips else set()
+        state.skipped -= {each.prompt.index for each in rollouts}
+        if self.selection.settings.skip_unsolved and self.acceptance is None and not self.is_supervised:
+            state.skipped |= StepRewards.of(groups_of(rollouts)).skipped()
         pending = set(phase.pending)  # still being scored; other unscored rollouts are surplus samples
         needed = [rollout for rollout in rollouts if rollout.reward is not None or rollout in pending]
         state.unlogged = Unlogged(self._split, self.step, needed)
@@ -316,7 +317,8 @@ class RSTrainer(Position):
         """The K best rollouts of each prompt, or with `model.rs.accept` those of them that are accepted."""
         # a prompt has a single reference answer, so there is nothing to choose from
         selection = replace(self.selection, settings=SelectionSettings()) if self._split == "sft" else self.selection
-        scored = [each for each in rollouts if each.reward is not None and each.prompt.index not in self._skipped]
+        skipped = self._step_state.skipped
+        scored = [each for each in rollouts if each.reward is not None and each.prompt.index not in skipped]
         return selection.choose(scored, self.step, self._budget.is_adaptive)
 
     @overridable

@@ -46,6 +46,7 @@ class StepState:
         num_samplings: the calls of `generate` within `fit`; each has its own random numbers.
         first_rollouts: those of the first call, which are saved for the next start if training runs out of memory.
         unlogged: those of the latest call, which are logged even if the step fails.
+        skipped: the indices of the prompts that `selection.skip_unsolved` leaves out, by their latest sampling.
         samples: each sampling's rollouts and selection, until the step is logged.
         rows: the rollouts of which `generate_rs_data` has made padded tensors.
         trained_batches: the batches of the optimizer steps within `fit`.
@@ -55,6 +56,7 @@ class StepState:
     num_samplings: int = 0
     first_rollouts: list[Rollout] | None = None
     unlogged: Unlogged | None = None
+    skipped: set[int] = field(default_factory=set)
     samples: list[SampledStep] = field(default_factory=list)
     rows: RolloutBatch | None = None
     trained_batches: list[Mapping] = field(default_factory=list)

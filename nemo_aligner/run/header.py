@@ -89,7 +89,7 @@ def method_lines(settings: RunSettings, selector: str | None = None) -> Iterator
     )
     if rs.retry.rounds and not has_responses:
         most = (rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt) * (1 + rs.retry.rounds)
-        yield f"retries    up to {most} responses to an unsolved prompt, if they are short"
+        yield f"retries    up to {most} responses to an unsolved prompt, if its responses are short"
     yield f"trains on  {selector or _selection_in_words(settings, has_responses)}"
     yield f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}"
 
@@ -105,7 +105,7 @@ def _selection_in_words(settings: RunSettings, has_responses: bool) -> str:
         kept += f" with a reward of {rs.accept.at_least:g} or more"
         kept += f" for {rs.accept.reward}" if isinstance(rs.accept.reward, str) else ""
     elif selection.skip_unsolved and not has_responses:
-        kept += ", unless it is poor for its step"
+        kept += "; unsolved prompts may be skipped"
     if selection.kl_penalty:
         kept += f", ranked by reward - {selection.kl_penalty:g} x KL"
     if selection.at_random:

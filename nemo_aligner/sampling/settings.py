@@ -32,17 +32,17 @@ class RetrySettings(Section):
         ge=0,
         description="further rounds of samples for an unsolved prompt, each as large as the first; 0: off",
     )
-    max_tokens: float = Field(
-        6.0,
+    max_tokens: float | None = Field(
+        None,
         gt=0,
-        description="retry only prompts whose responses have at most this many tokens on average, where a response "
-        "that repeats another counts as 0",
+        description="retry only prompts whose responses have at most this many tokens on average. If another prompt "
+        "of the step has one of the same responses, duplicates count as 0; null: 8, or 6 with accept",
     )
     temperature_factor: float = Field(
         3.0,
         ge=1,
-        description="multiplies the temperature, with top_k at most 16, for prompts of whose responses at least half "
-        "are repeats; 1: off",
+        description="multiplies the temperature, with top_k at most 16, if at least half of the prompt's responses "
+        "are duplicates; 1: off",
     )
 
 
@@ -58,8 +58,8 @@ class SelectionSettings(Section):
     )
     skip_unsolved: bool = Field(
         False,
-        description="without accept: skip prompts whose responses tie below the step's highest reward, and those with "
-        "partial credit as far as they outnumber better ones",
+        description="without accept: skip prompts whose responses all tie below the step's highest reward, and train "
+        "on no more prompts with a low partial credit than on better ones",
     )
     at_random: bool = Field(
         False,

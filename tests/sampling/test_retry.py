@@ -3,7 +3,9 @@
 import pytest
 
 from nemo_aligner.errors import RewardError
+from nemo_aligner.testing.utils import Utils
 from tests.support.fake_trainer import EOS, FakeModel, FlakyReward, make_trainer, trained_rows
+from tests.support.launch import run_ranks
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
@@ -79,10 +81,38 @@ def test_a_better_truncated_response_does_not_make_a_wrong_one_worth_training_on
     assert rewards_trained_on(one_step([RIGHT], [RIGHT], [RIGHT], [[1, 7], WRONG])).keys() == {0, 1, 2}
 
 
-def test_long_responses_are_retried_only_if_they_repeat():
-    long, other = [0, 5, 5, EOS], [0, 6, 6, EOS]
+@pytest.mark.parametrize(
+    "second, third, expected",
+    [
+        ([[0, 5, 5, EOS]], [[0, 5, 5, EOS]], [6, 6]),
+        ([[0, 5, 5, EOS]], [[0, 6, 6, EOS]], [2, 2]),
+        ([[0, 5, 5, EOS], [0, 6, 6, EOS]], [[0, 5, 5, EOS], [0, 6, 6, EOS]], [2, 2]),
+    ],
+    ids=["a wordy label", "reasoning that repeats itself", "varied text"],
+)
+def test_long_responses_are_retried_only_if_they_repeat_across_prompts(second, third, expected):
     rs = {**RETRY, "retry": {"rounds": 2, "max_tokens": 2}}
-    assert num_samples(one_step([RIGHT], [long], [long, other], [RIGHT], rs=rs)) == [2, 6, 2, 2]
+    assert num_samples(one_step([RIGHT], second, third, [RIGHT], rs=rs)) == [2, *expected, 2]
+
+
+@pytest.mark.parametrize("rs, expected", [(RETRY, [6, 6, 2]), (THRESHOLD, [6, 2, 2])])
+def test_the_default_length_is_lower_with_a_threshold(rs, expected):
+    responses = ([[0, *[5] * (length - 2), EOS]] for length in (6, 8, 9))
+    assert num_samples(one_step([RIGHT], *responses, rs=rs)) == [2, *expected]
+
+
+def retried_on_a_replica(rank: int) -> set[int]:
+    Utils.initialize_model_parallel()
+    answers = dict(enumerate([[RIGHT], [[0, 5, 5, EOS]], [[0, 6, 6, EOS]], [[0, 5, 5, EOS]]]))
+    rs = {**RETRY, "retry": {"rounds": 2, "max_tokens": 2}}
+    trainer = make_trainer(answers=answers, g=4, gbs=4, num_val=2, rs=rs)
+    trainer.fit()
+    return {index for index, last in trainer.model.asked.items() if last > 1}
+
+
+@pytest.mark.slow
+def test_a_response_counts_as_shared_across_replicas():
+    assert sorted(map(sorted, run_ranks(retried_on_a_replica, 2))) == [[1], [3]]
 
 
 def test_only_a_prompt_that_repeats_itself_is_retried_at_a_higher_temperature(monkeypatch):
