@@ -1,10 +1,12 @@
 """How each prompt's rewards compare with those of the whole step, for runs without a threshold."""
 
+import hashlib
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain
 
 from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.rollout import Rollout
@@ -16,15 +18,18 @@ class StepRewards:
     Attributes:
         ranges: by a prompt's index, the lowest reward of its responses and the highest of its trainable ones. They are
             inf and -inf where there is none.
+        responses: by a prompt's index, the reward of each of its trainable responses, by a digest of the tokens.
     """
 
     ranges: Mapping[int, tuple[float, float]]
+    responses: Mapping[int, Mapping[bytes, float]]
 
     @classmethod
     def of(cls, groups: Iterable[Sequence[Rollout]]) -> "StepRewards":
         """From this replica's rollouts, by prompt. Collective over the data-parallel group."""
-        own = {group[0].prompt.index: _range(group) for group in groups if not group[0].prompt.is_stand_in}
-        return cls({index: each for of_replica in of_all_replicas(own) for index, each in of_replica.items()})
+        own = [(of[0].prompt.index, _range(of), _responses(of)) for of in groups if not of[0].prompt.is_stand_in]
+        found = list(chain(*of_all_replicas(own)))
+        return cls({index: each for index, each, _ in found}, {index: each for index, _, each in found})
 
     def unsolved(self) -> set[int]:
         """The prompts for which further samples may find a better response. A continuous reward has none."""
@@ -33,14 +38,15 @@ class StepRewards:
         return below if has_maximum else self._tied | self._partial
 
     def skipped(self) -> set[int]:
-        """The prompts that tie below the top, and those with partial credit as far as they outnumber better ones.
+        """The prompts whose best response is probably wrong, and those with partial credit that outnumber better ones.
 
         Many responses with partial credit would crowd out a rare way to full credit. Some stay, since a low reward may
         also be the highest that their prompts allow.
         """
-        partial = sorted(self._partial - self._tied, key=lambda index: (-self.ranges[index][1], index))
+        wrong = self._tied | self._with_another_answer
+        partial = sorted(self._partial - wrong, key=lambda index: (-self.ranges[index][1], index))
         num_better = sum(best > self._middle for _, best in self.ranges.values())
-        return self._tied | set(partial[num_better:])
+        return wrong | set(partial[num_better:])
 
     @cached_property
     def _num_with_best(self) -> Counter[float]:
@@ -60,6 +66,17 @@ class StepRewards:
         return {index for index, (lowest, best) in self.ranges.items() if best < self._top and best <= lowest}
 
     @property
+    def _with_another_answer(self) -> set[int]:
+        """A best response is in the lower half of the step's range here, and in the upper half for another prompt."""
+        good = {key for of in self.responses.values() for key, reward in of.items() if reward > self._middle}
+        low = {index: best for index, (_, best) in self.ranges.items() if best <= self._middle}
+        return {
+            index
+            for index, best in low.items()
+            if any(reward == best and key in good for key, reward in self.responses[index].items())
+        }
+
+    @property
     def _partial(self) -> set[int]:
         """At a level of reward that several prompts share, in the lower half of the step's range."""
         low = {best for best, count in self._num_with_best.items() if count > 1 and self._middle >= best < self._top}
@@ -70,3 +87,11 @@ def _range(group: Sequence[Rollout]) -> tuple[float, float]:
     scored = [(each.reward, each.is_fit) for each in group if each.reward is not None and each.is_judged]
     lowest = min((reward for reward, _ in scored), default=math.inf)
     return lowest, max((reward for reward, is_fit in scored if is_fit), default=-math.inf)
+
+
+def _responses(group: Sequence[Rollout]) -> dict[bytes, float]:
+    return {
+        hashlib.sha256(each.response.numpy().tobytes()).digest(): each.reward
+        for each in group
+        if each.reward is not None and each.is_judged and each.is_fit
+    }

@@ -1,6 +1,9 @@
 """Which prompts get further samples, and which are trained on."""
 
+from types import SimpleNamespace
+
 import pytest
+import torch
 
 from nemo_aligner.errors import RewardError
 from nemo_aligner.testing.utils import Utils
@@ -65,6 +68,17 @@ def test_partial_credit_does_not_outnumber_a_rare_full_credit():
 def test_prompts_whose_right_answer_earns_less_are_still_trained_on():
     rare, common = [[0, EOS], [5, EOS]], [WRONG, RIGHT]
     assert rewards_trained_on(one_step(rare, rare, common, common)) == {0: 5, 1: 5, 2: 1, 3: 1}
+
+
+def test_partial_credit_for_the_answer_of_other_prompts_is_not_trained_on():
+    class ByPrompt(FlakyReward):
+        def infer_rm(self, batch):
+            pairs = zip(batch["prompt_index"].tolist(), batch.rollouts, strict=True)
+            rewards = [0.0 if each.response[0] == 0 else 0.2 if index == 3 else 1.0 for index, each in pairs]
+            return SimpleNamespace(result=lambda: torch.tensor(rewards)[:, None])
+
+    assert rewards_trained_on(one_step(*[[RIGHT, WRONG]] * 4, rm=ByPrompt(set()))).keys() == {0, 1, 2}
+    assert 3 in rewards_trained_on(one_step(*[[RIGHT, WRONG]] * 3, [[2, EOS], WRONG], rm=ByPrompt(set())))
 
 
 def test_a_continuous_reward_costs_no_further_samples():
