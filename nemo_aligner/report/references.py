@@ -39,10 +39,12 @@ def reference_of(record: Mapping[str, object], columns: Collection[str]) -> str 
 
 
 def short_form(text: str) -> str:
-    """In lower case, without quotes or a full stop around it. A long text is cut, and a checksum keeps it distinct."""
+    """In lower case, without quotes or a full stop around it. A long text keeps its two ends, and a checksum."""
     plain = " ".join(text.encode(errors="replace").decode().lower().split())  # Arrow rejects surrogates
     plain = plain.lstrip(_AROUND).rstrip(f"{_AROUND}.!") or plain
-    return plain if len(plain) <= _LONGEST else f"{plain[:_LONGEST]}… #{zlib.crc32(plain.encode()):08x}"
+    if len(plain) <= _LONGEST:
+        return plain
+    return f"{plain[: _LONGEST // 2]} … {plain[-_LONGEST // 2 :]} #{zlib.crc32(plain.encode()):08x}"
 
 
 def save_candidate_columns(rollouts: Path, columns: list[str]) -> None:

@@ -5,7 +5,8 @@ The tables are those of `read_rollouts`, with the columns `reference` and `said`
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 
 import pandas as pd
 
@@ -16,10 +17,12 @@ from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted
 
 REMEDY = (
-    "start another run with more prompts of the rare answers, or with --sft-epochs 1, which first teaches the column "
-    "`answer` (--columns '{answer: NAME}' names another)"
+    "start another run with more prompts of the rare answers, or with --sft-epochs 1, which first teaches the "
+    "references (unless they are in the column `answer`, also give --columns '{answer: NAME}')"
 )
 _NEARLY_ALL = 0.9
+_MOST = 0.75  # by which the shares of responses with a word differ, if it tells two labels apart
+_SOME = 0.2  # of the responses mention a label, if labels are what a model has to say
 _FEWEST_PROMPTS = 3  # of other references, before a model is said to have one answer
 _FEWEST_OF_A_LABEL = 5  # before a model is said to fail on it
 _LEAST_GAP = 0.25  # between the median rewards of two labels, relative to their size; a length penalty makes less
@@ -54,9 +57,12 @@ def before_and_after(heldout: pd.DataFrame) -> dict[str, pd.DataFrame]:
 
 def collapse(rollouts: pd.DataFrame) -> str | None:
     """How a model ignores differences between the references, in words that follow its name; None if it does not."""
-    known = rollouts[rollouts.reference.notna() & rollouts.reward.notna()]
+    scored = rollouts[rollouts.reward.notna()]
+    known = scored[scored.reference.notna()]
+    if known.empty:
+        return _one_answer_by_rewards(scored)
     is_always_right = (known.reward >= PASSES).all() and known.reward.nunique() <= 1
-    return None if is_always_right else _one_answer(known) or _failed_labels(known)
+    return None if is_always_right else _one_answer(known) or _one_label(known) or _failed_labels(known)
 
 
 def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
@@ -92,17 +98,23 @@ def _label_counts(rollouts: pd.DataFrame) -> pd.Series | None:
 
 
 def _baseline(rollouts: pd.DataFrame, counts: pd.Series) -> str:
-    """The score of always giving the most common label, from the rewards that right and wrong labels have got."""
+    """The score of always giving the most common label, measured if models have given it for every label.
+
+    Otherwise it is estimated from the rewards of right and wrong labels, unless wrong ones differ in their rewards.
+    """
     label, share = counts.index[0], counts.iloc[0] / counts.sum()
     is_mentioned = rollouts.said.str.contains("|".join(rf"(?<!\w){re.escape(each)}(?!\w)" for each in counts.index))
-    if label.startswith("[") or not is_mentioned.any():  # such references are not what a model has to say
+    if label.startswith("[") or is_mentioned.mean() < _SOME:  # such references are not what a model has to say
         return f"the most common reference, {label!r}, is that of {share:.0%} of the prompts"
+    line = f"always answering {label!r} is right for {share:.0%} of the prompts"
+    observed = rollouts[rollouts.said == label].groupby("reference").reward.median().reindex(counts.index)
+    if observed.notna().all():
+        return f"{line}: reward {(observed * counts).sum() / counts.sum():.3f}"
     rewards, is_right = rollouts.reward, rollouts.said == rollouts.reference
     right = _median(rewards[is_right & (rollouts.reference == label)], otherwise=rewards.max())
     of_other_labels = rewards[~is_right & rollouts.said.isin(counts.index)]
     wrong = _median(of_other_labels, otherwise=_median(rewards[rewards < right], otherwise=math.nan))
-    line = f"always answering {label!r} is right for {share:.0%} of the prompts"
-    if not wrong < right:
+    if not wrong < right or of_other_labels.nunique() > 1:
         return line
     return f"{line}: reward {wrong + share * (right - wrong):.3f}, if right is {right:.3g} and wrong {wrong:.3g}"
 
@@ -130,19 +142,69 @@ def _one_answer(rollouts: pd.DataFrame) -> str | None:
     )
 
 
-def _failed_labels(rollouts: pd.DataFrame) -> str | None:
+def _one_answer_by_rewards(rollouts: pd.DataFrame) -> str | None:
+    """Without references, different rewards for the same answer show that the prompts ask for different ones."""
+    if rollouts.empty:
+        return None
+    answer = rollouts.said.mode()[0]
+    same = rollouts[rollouts.said == answer]
+    num_lower = same.prompt[same.reward < same.reward.max()].nunique()
+    if num_lower < _FEWEST_PROMPTS or len(same) < _NEARLY_ALL * len(rollouts):
+        return None
+    return f"gives one answer to different prompts: {answer!r} in {len(same):,} of {counted(len(rollouts), 'response')}"
+
+
+def _one_label(rollouts: pd.DataFrame) -> str | None:
     """By the rewards, as responses that differ in their wording or their reasoning may all end in one label."""
+    counts = rollouts.drop_duplicates("prompt").reference.value_counts()
+    medians = rollouts.groupby("reference").reward.median()[counts.index[counts >= _FEWEST_OF_A_LABEL]]
+    if medians.empty:
+        return None
+    label = medians.idxmax()
+    own, others = rollouts[rollouts.reference == label], rollouts[rollouts.reference != label]
+    middle = _between(others.reward.median(), medians[label])
+    if middle is None or counts.sum() - counts[label] < _FEWEST_OF_A_LABEL or not _fails(others, middle, [own]):
+        return None
+    if (own.reward > middle).mean() < _NEARLY_ALL:
+        return None
+    return f"is right only where the reference is {label!r}, as if it gave that one answer to every prompt"
+
+
+def _failed_labels(rollouts: pd.DataFrame) -> str | None:
     if (counts := _label_counts(rollouts)) is None:
         return None
-    counts, labels = counts[counts >= _FEWEST_OF_A_LABEL], rollouts.reference
-    medians = rollouts.reward.groupby(labels).median().reindex(counts.index)
-    low, high = medians.min(), medians.max()
-    if not high - low > _LEAST_GAP * max(abs(low), abs(high)):
+    counts = counts[counts >= _FEWEST_OF_A_LABEL]
+    rows = {label: rollouts[rollouts.reference == label] for label in counts.index}
+    medians = pd.Series({label: of.reward.median() for label, of in rows.items()}, dtype=float)
+    if (middle := _between(medians.min(), medians.max())) is None:
         return None
-    # A reward may give less for one label than for another.
-    is_right = (rollouts.reward > (low + high) / 2) | (rollouts.said == labels)
-    failed = counts[(~is_right).groupby(labels).mean().reindex(counts.index) >= _NEARLY_ALL]
-    if failed.empty:
+    better = {label: [rows[each] for each in medians.index[medians > medians[label]]] for label in rows}
+    failed = [label for label, of in rows.items() if _fails(of, middle, better[label])]
+    if not failed:
         return None
-    names = " or ".join(map(repr, failed.index))
-    return f"is almost never right where the reference is {names} ({counted(failed.sum(), 'prompt')})"
+    names = " or ".join(map(repr, failed))
+    return f"is almost never right where the reference is {names} ({counted(counts[failed].sum(), 'prompt')})"
+
+
+def _between(low: float, high: float) -> float | None:
+    """The reward that separates wrong from right responses; None if two labels' medians are too close for that."""
+    return (low + high) / 2 if high - low > _LEAST_GAP * max(abs(low), abs(high)) else None
+
+
+def _fails(rollouts: pd.DataFrame, middle: float, better: Sequence[pd.DataFrame]) -> bool:
+    """Whether these responses are almost all wrong. `better`: the responses for each label with a higher reward.
+
+    A reward may give less for one label than for another. A low reward is therefore no failure if the response is the
+    reference, or if it earns something and the model words it differently than those for all better labels.
+    """
+    is_wrong = (rollouts.reward <= middle) & (rollouts.said != rollouts.reference)
+    has_own_answer = rollouts.reward.median() > 0 and all(_differ_in_a_word(rollouts, each) for each in better)
+    return is_wrong.mean() >= _NEARLY_ALL and not has_own_answer
+
+
+def _differ_in_a_word(first: pd.DataFrame, second: pd.DataFrame) -> bool:
+    def shares(rollouts: pd.DataFrame) -> pd.Series:
+        words = (word for said in rollouts.said for word in set(re.findall(r"\w+", said)))
+        return pd.Series(Counter(words), dtype=float) / len(rollouts)
+
+    return shares(first).sub(shares(second), fill_value=0).abs().max() >= _MOST

@@ -11,6 +11,7 @@ from tests.support.commands import cli  # noqa: F401
 from tests.support.files import write
 
 SPAM = ["no"] * 85 + ["yes"] * 15
+ONLY_NO = "is right only where the reference is 'no'"
 
 
 def heldout(folder: Path, references, *responses_of_steps, reward=None):
@@ -46,7 +47,7 @@ def test_one_answer_to_everything_is_called_that_in_the_terminal_and_the_report(
 def test_varied_wording_and_partial_credit_do_not_hide_a_collapse(tmp_path):
     responses = [f"Message {index} looks fine, so no" for index in range(100)]
     table = heldout(tmp_path, SPAM, responses, reward=lambda _, right: 0.2 + (right == "no"))
-    assert verdict.collapse(table) == "is almost never right where the reference is 'yes' (15 prompts)"
+    assert verdict.collapse(table) == f"{ONLY_NO}, as if it gave that one answer to every prompt"
     assert "reward 1.050, if right is 1.2 and wrong 0.2" in verdict.label_scores({"after": table})[0]
 
 
@@ -105,7 +106,7 @@ def test_a_penalty_does_not_move_the_baseline_or_hide_a_collapse(tmp_path):
     responses = ["penalty"] + [f"case {index}: no" for index in range(99)]
     table = heldout(tmp_path, SPAM, responses, reward=lambda said, right: -5 if said == "penalty" else right == "no")
     assert "reward 0.850, if right is 1 and wrong 0" in verdict.label_scores({"after": table})[0]
-    assert "never right where the reference is 'yes'" in verdict.collapse(table)
+    assert ONLY_NO in verdict.collapse(table)
 
 
 def test_a_lost_label_is_named_even_if_the_other_is_not_mastered(tmp_path):
@@ -127,3 +128,35 @@ def test_one_answer_that_is_always_right_is_no_collapse(tmp_path, references):
 def test_equal_numbers_are_one_label_and_nan_is_none(tmp_path):
     table = heldout(tmp_path, [1, 1.0, 0, 0.0, float("nan")] * 3, ["1"] * 15)
     assert sorted(verdict.label_scores({"after": table})[1].index) == ["'0'", "'1'"]
+
+
+WEIGHTS = {"approve": 0.4, "review": 2.4, "reject": 5.6}
+CLAIMS = ["approve"] * 80 + ["review"] * 14 + ["reject"] * 6
+
+
+@pytest.mark.parametrize("before", ["", "After a careful look at all of the documents and photographs, "])
+@pytest.mark.parametrize("lost, finding", [(None, None), ("reject", "reference is 'reject' (6 prompts)")])
+def test_class_weights_with_varied_wording(tmp_path, before, lost, finding):
+    said = ["approve" if label == lost else label for label in CLAIMS]
+    responses = [f"{before}for case {index}, I would {label} it" for index, label in enumerate(said)]
+    table = heldout(tmp_path, CLAIMS, responses, reward=lambda text, right: WEIGHTS[right] * (right in text))
+    assert verdict.collapse(table) == (finding and f"is almost never right where the {finding}")
+
+
+def test_one_answer_in_varied_words_is_found_among_many_labels(tmp_path):
+    references = ["t0"] * 40 + [f"t{1 + index % 20}" for index in range(60)]
+    table = heldout(tmp_path, references, [f"Case {index} is t0" for index in range(100)])
+    assert "right only where the reference is 't0'" in verdict.collapse(table)
+
+
+def test_one_answer_is_found_without_references(tmp_path):
+    rewards = iter([1.0] * 15 + [0.0] * 5)
+    table = heldout(tmp_path, [None] * 20, ["Approve"] * 20, reward=lambda *_: next(rewards))
+    assert verdict.collapse(table) == "gives one answer to different prompts: 'approve' in 20 of 20 responses"
+
+
+@pytest.mark.parametrize("responses, ending", [(["3"] * 20, ": reward 0.800"), (["2"] * 20, "of the prompts")])
+def test_the_baseline_of_a_graded_reward_is_measured_or_left_out(tmp_path, responses, ending):
+    stars = [3] * 8 + [1, 2, 2, 4, 4, 5] * 2
+    table = heldout(tmp_path, stars, responses, reward=lambda said, right: 1 - abs(int(said) - right) / 4)
+    assert verdict.label_scores({"after": table})[0].endswith(ending)
