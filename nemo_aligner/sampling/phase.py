@@ -222,7 +222,9 @@ class RolloutPhase:
             is_due = stream.is_waiting or step % steps_between_judgements == 0
             if stream.awaits_rewards or (queue.is_eager and is_due):
                 try:
-                    stream.judge(queue.collect(may_wait=stream.is_waiting))
+                    judgements = queue.collect(may_wait=stream.is_waiting)
+                    # During a retry, rewards may still arrive for surplus samples of prompts that are solved.
+                    stream.judge({prompt: each for prompt, each in judgements.items() if prompt in needs})
                 except RewardError:
                     for ended in stream.drain():
                         store.add_responses(ended)

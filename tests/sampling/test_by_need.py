@@ -148,6 +148,26 @@ def test_a_phase_does_not_wait_for_the_rewards_of_surplus_responses(actor, promp
     assert set(accepted(rollouts, selection(1).accept_first)) == {(prompt.index, 0) for prompt in prompts[:4]}
 
 
+def test_the_rewards_of_surplus_responses_may_arrive_during_a_retry(actor, prompts):
+    asked, late = [], []
+
+    def infer_rm(batch):
+        (rollout,) = batch.rollouts
+        asked.append(rollout.number)
+        is_solved = rollout.prompt is not prompts[0]
+        is_late = is_solved and rollout.number > 0
+        late.append(is_late)
+        reward = torch.tensor([[float(is_solved)]])
+        return SimpleNamespace(wait=lambda _: not is_late or max(asked) >= 4, result=lambda: reward)
+
+    chosen = selection(1)
+    retry = Retry(RetrySettings(rounds=1, max_tokens=12), chosen.acceptance, 1)
+    phase, store = phase_of(with_rows(actor, 256), SimpleNamespace(num_workers=64, infer_rm=infer_rm))
+    rollouts = phase.run([[each] for each in prompts[:4]], Budget(4, chosen.accept_first, 1, 4, retry), store, step=0)
+    assert any(late) and max(asked) == 7
+    assert set(accepted(rollouts, chosen.accept_first)) == {(prompt.index, 0) for prompt in prompts[1:4]}
+
+
 def test_a_run_that_was_stopped_goes_on_with_what_it_has(actor, prompts, everything, tmp_path):
     stops = iter([False] * 2 + [True])
 
