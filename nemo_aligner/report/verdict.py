@@ -111,9 +111,10 @@ def _baseline(rollouts: pd.DataFrame, counts: pd.Series) -> str:
     if observed.notna().all():
         return f"{line}: reward {(observed * counts).sum() / counts.sum():.3f}"
     rewards, is_right = rollouts.reward, rollouts.said == rollouts.reference
-    right = _median(rewards[is_right & (rollouts.reference == label)], otherwise=rewards.max())
+    is_own = rollouts.reference == label
+    right = _median(rewards[is_right & is_own], otherwise=rewards[is_own].max())
     of_other_labels = rewards[~is_right & rollouts.said.isin(counts.index)]
-    wrong = _median(of_other_labels, otherwise=_median(rewards[rewards < right], otherwise=math.nan))
+    wrong = _median(of_other_labels, otherwise=_median(rewards[~is_own & (rewards < right)], otherwise=math.nan))
     if not wrong < right or of_other_labels.nunique() > 1:
         return line
     return f"{line}: reward {wrong + share * (right - wrong):.3f}, if right is {right:.3g} and wrong {wrong:.3g}"
@@ -144,14 +145,10 @@ def _one_answer(rollouts: pd.DataFrame) -> str | None:
 
 def _one_answer_by_rewards(rollouts: pd.DataFrame) -> str | None:
     """Without references, different rewards for the same answer show that the prompts ask for different ones."""
-    if rollouts.empty:
+    num_lower = rollouts.prompt[rollouts.reward < rollouts.reward.max()].nunique()
+    if num_lower < _FEWEST_PROMPTS or rollouts.said.nunique() > 1:  # another answer may be that of a rare label
         return None
-    answer = rollouts.said.mode()[0]
-    same = rollouts[rollouts.said == answer]
-    num_lower = same.prompt[same.reward < same.reward.max()].nunique()
-    if num_lower < _FEWEST_PROMPTS or len(same) < _NEARLY_ALL * len(rollouts):
-        return None
-    return f"gives one answer to different prompts: {answer!r} in {len(same):,} of {counted(len(rollouts), 'response')}"
+    return f"gives one answer to different prompts: {rollouts.said.iloc[0]!r} in all {len(rollouts):,} responses"
 
 
 def _one_label(rollouts: pd.DataFrame) -> str | None:

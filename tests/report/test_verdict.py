@@ -152,7 +152,18 @@ def test_one_answer_in_varied_words_is_found_among_many_labels(tmp_path):
 def test_one_answer_is_found_without_references(tmp_path):
     rewards = iter([1.0] * 15 + [0.0] * 5)
     table = heldout(tmp_path, [None] * 20, ["Approve"] * 20, reward=lambda *_: next(rewards))
-    assert verdict.collapse(table) == "gives one answer to different prompts: 'approve' in 20 of 20 responses"
+    assert verdict.collapse(table) == "gives one answer to different prompts: 'approve' in all 20 responses"
+    weights = iter([1.0, 2.0] * 50)
+    good = heldout(tmp_path / "good", [None] * 100, ["no"] * 95 + ["yes"] * 5, reward=lambda *_: next(weights))
+    assert verdict.collapse(good) is None
+
+
+def test_the_baseline_uses_the_weight_of_the_most_common_label(tmp_path):
+    responses = [f"Case {index} is a {label}" for index, label in enumerate(["no"] * 90 + ["yes"] * 10)]
+    table = heldout(
+        tmp_path, SPAM, responses, reward=lambda said, right: said.endswith(right) * (1 + 3 * (right == "yes"))
+    )
+    assert verdict.label_scores({"after": table})[0].endswith("reward 0.850, if right is 1 and wrong 0")
 
 
 @pytest.mark.parametrize("responses, ending", [(["3"] * 20, ": reward 0.800"), (["2"] * 20, "of the prompts")])
