@@ -16,8 +16,8 @@ from nemo_aligner.layers.kernels.softmax import LOWEST
 def advance_(sampled_B: torch.Tensor, rows: DeviceBatch) -> None:
     _advance_kernel[(1,)](
         rows.tokens_RT, rows.position_R, rows.prompt_length_R, rows.is_done_R, rows.is_invalid_R, sampled_B,
-        rows.is_end_V, len(sampled_B), rows.tokens_RT.size(1), rows.decoding.max_length, INVALID_TOKEN=INVALID_TOKEN,
-        BLOCK=triton.next_power_of_2(len(rows.tokens_RT)),
+        rows.is_end_V, len(sampled_B), rows.tokens_RT.size(1), int(rows.decoding.max_length),
+        INVALID_TOKEN=INVALID_TOKEN, BLOCK=triton.next_power_of_2(len(rows.tokens_RT)),
     )  # fmt: skip
 
 

@@ -29,7 +29,15 @@ def test_tool_episodes_have_the_log_probabilities_of_transformers(tiny_nemo, tin
 @pytest.mark.parametrize("removal", ["sys.modules['triton'] = None", "os.environ['CC'] = 'no-such-compiler'"])
 def test_the_actor_works_without_triton_kernels(removal, tmp_path):
     code = f"import os, sys, pytest; {removal}; sys.exit(pytest.main(sys.argv[1:]))"
-    command = [sys.executable, "-c", code, "--tb=short", Path(__file__).with_name("test_actor.py")]
+    command = [
+        sys.executable,
+        "-c",
+        code,
+        "--tb=short",
+        "-m",
+        "not slow",
+        Path(__file__).parents[1] / "models/test_rs_actor.py",
+    ]
     environment = {key: value for key, value in os.environ.items() if not key.startswith(("MASTER_", "PYTEST_"))}
     result = subprocess.run(command, env={**environment, "TRITON_CACHE_DIR": tmp_path}, capture_output=True, text=True)
     assert result.returncode == 0 and "skipped" not in result.stdout, result.stdout[-3000:]

@@ -131,6 +131,7 @@ def test_forward_only_leaves_no_gradients(tiny_nemo, reference):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(torch.cuda.is_available(), reason="its processes run on the CPU")
 def test_both_pipeline_stages_return_the_loss_of_transformers(tiny_nemo, reference):
     """On the CPU; tests/end_to_end/test_parallel_layouts.py compares the gradients in every parallel layout."""
     expected = reference_loss(reference, make_batch(ROWS)).item()
