@@ -42,6 +42,7 @@ SLOW = [
 # Since 0.5.0, `generate` has no such line on the terminal, and an example without tools has no empty list of them.
 ONLY_IN_0_4 = ("--output sft.jsonl: no row tokens", "trained_on_rank0.jsonl lacks ['tools']")
 # Only a response that ends in a stop string has that key, and which ones do depends on the defaults of training.
+# `test_the_validation_log_has_stop_strings` checks it instead.
 BY_CHANCE = ("run/rollouts/val_rank0.jsonl lacks ['stop_string']",)
 
 
@@ -126,6 +127,14 @@ def test_an_edited_output_of_0_5_is_kept(tmp_path, name, edit):
     write(folder / name, edited := edit(read(folder / name)))
     (found,) = finish_upgrade("job with a fixed reward", folder, run)
     assert read(folder / name) == edited and found["code"] == (0 if "failed" in name else 3), found["output"]
+
+
+@pytest.mark.slow
+def test_the_validation_log_has_stop_strings(inputs, tmp_path):
+    folder = shutil.copytree(inputs, tmp_path / "work")
+    code, output = run(f"{TRAIN} --run run model.rs.sampling_params.end_strings=[a,e,i,o,t]".split(), folder)
+    assert code == 0, output
+    assert any(line.get("stop_string") for line in read(folder / "run/rollouts/val_rank0.jsonl"))
 
 
 @pytest.mark.slow
