@@ -84,9 +84,16 @@ def write_lines(stream: str, lines: str) -> None:
         getattr(sys, stream).write(lines)
 
 
+def can_redraw() -> bool:
+    """Whether the progress can be a line that is redrawn. To rich, FORCE_COLOR makes a terminal of a file."""
+    is_declared = "1" in (os.environ.get("TTY_COMPATIBLE"), os.environ.get("TTY_INTERACTIVE"))
+    is_colored_file = bool(os.environ.get("FORCE_COLOR")) and not (is_declared or console.file.isatty())
+    return console.is_terminal and console.is_interactive and not is_colored_file
+
+
 def show_from_signal_handler(line: str) -> None:
     """In place of the progress line, and without the locks of a `print` that the signal may have interrupted."""
-    os.write(2, ("\r\x1b[K" if console.is_terminal else "\n").encode() + f"{line}\n".encode())
+    os.write(2, ("\r\x1b[K" if can_redraw() else "\n").encode() + f"{line}\n".encode())
 
 
 class _OnTerminal(logging.Handler):
@@ -190,7 +197,7 @@ class _Display:
         if time.monotonic() - self._idle_since > _IDLE_S:  # the user's own code has run meanwhile
             self.note_output()
         live, is_over = None, threading.Event()
-        if console.is_terminal:
+        if can_redraw():
             shares_terminal = sys.stdout is not None and sys.stdout.isatty()
             live = Live(console=console, transient=True, auto_refresh=False, redirect_stdout=shares_terminal)
             self._stack.enter_context(live)

@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+from rich.console import Console
 
 from nemo_aligner import terminal
 from nemo_aligner.monitoring import run_progress
@@ -72,3 +73,22 @@ def test_a_long_text_is_cut_between_words_if_it_has_any():
         shortened("alpha beta gamma delta " * 9 + "omega", 25, 25) == "alpha beta gamma delta … beta gamma delta omega"
     )
     assert shortened("東" * 100, 25, 30) == f"{'東' * 25} … {'東' * 30}"
+
+
+@pytest.mark.parametrize(
+    ("variables", "is_tty", "redraws"),
+    [
+        ({}, True, True),
+        ({"FORCE_COLOR": "1"}, True, True),
+        ({"FORCE_COLOR": "1"}, False, False),
+        ({"TERM": "dumb"}, True, False),
+        ({"TTY_COMPATIBLE": "1", "TTY_INTERACTIVE": "0"}, False, False),
+    ],
+)
+def test_only_an_interactive_terminal_is_redrawn(monkeypatch, variables, is_tty, redraws):
+    for name in ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE"):
+        monkeypatch.delenv(name, raising=False)
+    for name, value in {"TERM": "xterm", **variables}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(terminal, "console", Console(file=SimpleNamespace(isatty=lambda: is_tty)))
+    assert terminal.can_redraw() == redraws

@@ -3,7 +3,7 @@
 import contextlib
 import time
 
-from nemo_aligner.terminal import Progress, console
+from nemo_aligner.terminal import Progress, can_redraw
 from nemo_aligner.words import duration_in_words, step_name
 
 
@@ -47,4 +47,4 @@ class RunProgress:
             return ""
         self._progress.total = last_step - self._num_sft_steps
         left = self._progress.seconds_left
-        return "" if console.is_terminal or left < 90 else f"   about {duration_in_words(left)} left"
+        return "" if can_redraw() or left < 90 else f"   about {duration_in_words(left)} left"

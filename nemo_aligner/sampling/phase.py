@@ -1,6 +1,7 @@
 """The loop of `train`, `generate` and `evaluate`: samples and scores until every prompt's group is decided."""
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
@@ -28,6 +29,7 @@ from nemo_aligner.sampling.store import RolloutStore
 
 # With several ranks, collecting rewards is a collective for which the host waits.
 STEPS_BETWEEN_JUDGEMENTS = 8
+_PROGRESS_S = 0.1  # between two counts for the progress line, each of which looks at all prompts
 _GRACE_S = 5.0  # for deferred rewards, after a request to stop
 
 
@@ -200,7 +202,7 @@ class RolloutPhase:
         needs = {prompt: queue.groups[prompt].need() for prompts in batches for prompt in prompts}
         stream = self.model.begin_rollouts(batches, needs, lambda: self.sync(False))
         steps_between_judgements = 1 if num_ranks_of_replica() == 1 else STEPS_BETWEEN_JUDGEMENTS
-        has_prefetched = False
+        has_prefetched, said_at = False, -math.inf
         self.say(queue.progress)
         for step in count(1):
             if stream.is_done:
@@ -212,6 +214,9 @@ class RolloutPhase:
                 store.add_responses(ended)
                 with self.timer("score"):
                     queue.add(ended)
+                if time.monotonic() - said_at > _PROGRESS_S:
+                    self.say(queue.progress)
+                    said_at = time.monotonic()
             if self.estimate is not None:
                 self.estimate.observe(stream.tokens_per_step, is_first_step=step == 1)
             if stream.is_waiting or step % stream.steps_between_syncs == 0:
