@@ -259,7 +259,7 @@ class RSTrainer(Position):
             if not self._shortcuts.keeps_kv_cache:
                 self._leave_inference()
             with self.timer("select"):
-                kept = self.select(rollouts)
+                kept = self.select([each for each in rollouts if each.reward is not None])
             count(0)  # undoes the count of `generate`: our caller counts these prompts
         num_comparable = self.top_n_rollouts if self._budget.is_adaptive else self.num_rollouts_per_prompt
         max_samples = self.max_rollouts_per_prompt or num_comparable
@@ -314,7 +314,7 @@ class RSTrainer(Position):
 
     @overridable
     def select(self, rollouts: list[Rollout]) -> list[Rollout]:
-        """The K best rollouts of each prompt, or with `model.rs.accept` those of them that are accepted."""
+        """The K best of each prompt's scored rollouts, or with `model.rs.accept` those of them that are accepted."""
         # a prompt has a single reference answer, so there is nothing to choose from
         selection = replace(self.selection, settings=SelectionSettings()) if self._split == "sft" else self.selection
         skipped = self._step_state.skipped

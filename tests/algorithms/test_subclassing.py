@@ -4,6 +4,7 @@ The fake model's only weight falls by the number of tokens that it is trained on
 """
 
 import json
+from dataclasses import replace
 
 import pytest
 import torch
@@ -324,3 +325,16 @@ def test_a_filter_that_is_installed_within_a_step_applies():
         return RSTrainer.generate(self, batches)
 
     assert fitted(generate).model.weight.item() == -2
+
+
+@in_one_process
+def test_an_override_of_select_gets_no_unscored_surplus():
+    def generate(self, batches):
+        rollouts = RSTrainer.generate(self, batches)
+        return [*rollouts, replace(rollouts[-1], reward=None, number=99)]
+
+    def select(self, rollouts):
+        self.model.events.append(f"unscored: {sum(each.reward is None for each in rollouts)}")
+        return RSTrainer.select(self, rollouts)
+
+    assert "unscored: 0" in fitted(generate, select).model.events
