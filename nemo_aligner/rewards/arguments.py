@@ -36,6 +36,7 @@ NO_KEYS = (*OF_A_RUN, *OF_TOOLS)
 SINGULAR = {"prompt": "prompts", "response": "responses", "completion": "responses"}
 PROMPT_KEYS = ("text", "prompt")
 REASONING = "reasoning"  # of the response, where the prompt has no key of that name
+_OTHER_VIEWS = frozenset(("raw_responses", "response_tokens", REASONING))
 _NO_MENTIONS = TagMentions()
 
 
@@ -162,6 +163,9 @@ class RewardFunction:
         free = [p for p in named if p.name not in constants]
         self._rollout_columns = {p.name: known[p.name] for p in free if p.name in known}
         self._guessed = _guess(named, self._rollout_columns, constants)
+        # Beside another view of the responses, a parameter's place counts only if no column has its name.
+        has_view = not _OTHER_VIEWS.isdisjoint(p.name for p in free)
+        self._keys_if_present = [name for name in self._guessed if has_view and name not in SINGULAR]
         self._rollout_columns |= self._guessed
         self._logs = [p.name for p in free if p.name in TRL_LOGS]
         keys = [p for p in free if p.name not in {*self._rollout_columns, *self._logs}]
@@ -185,7 +189,7 @@ class RewardFunction:
         self.environment_attributes = attributes_used(function) if self.reads_environments else frozenset()
         self.columns = {
             *self._rollout_columns.values(),
-            *(["records"] if {*self._needed_keys} - {*NO_KEYS} else []),
+            *(["records"] if {*self._needed_keys, *self._keys_if_present} - {*NO_KEYS} else []),
         }
 
     @property
@@ -280,6 +284,8 @@ class RewardFunction:
             shown = with_reasoning if view == "full" else as_sent
             rollouts = {**rollouts, "responses": list(map(shown, rollouts["responses"]))}
         arguments |= {name: rollouts[column] for name, column in self._rollout_columns.items()}
+        present = (name for name in self._keys_if_present if any(name in record for record in records))
+        arguments |= {name: [record.get(name) for record in records] for name in present if name not in PROMPT_KEYS}
         if "completions" in arguments:
             arguments["completions"] = list(map(trl.completion, arguments["completions"]))
             if "prompts" in arguments:
@@ -316,7 +322,8 @@ class RewardFunction:
     def record_keys(self) -> frozenset[str]:
         """Those of the prompts' records that its parameters name, or that it may read from `**kwargs`."""
         unnamed = (*self.optional_keys, "prompt") if self._reads_all_keys and not self.is_grader else ()
-        return frozenset([*self._keys, *unnamed, *(["reward_model"] if self._takes_one else [])])
+        nested = ["reward_model"] if self._takes_one else []
+        return frozenset([*self._keys, *self._keys_if_present, *unnamed, *nested])
 
     def __getstate__(self) -> dict:
         return {**vars(self), "_function": None, "on_error": _raise}
@@ -334,7 +341,7 @@ class RewardFunction:
         """
         keys = self._flat(record).keys()
         for name, column in self._guessed.items():
-            if name in keys and name not in PROMPT_KEYS:
+            if name in keys and name not in (*PROMPT_KEYS, *self._keys_if_present):
                 return (
                     f"the reward function's {name!r} may stand for the {column} or for the prompt's key of that name; "
                     f"call the {column} {column!r}, or put {name!r} last to get the key"
@@ -380,7 +387,7 @@ class RewardFunction:
 
     def hidden_keys(self, record: dict) -> list[str]:
         """The keys of `record` that the function does not see, because another argument has their name."""
-        others = {*self._rollout_columns, *self._constants}
+        others = {*self._rollout_columns, *self._constants} - {*self._keys_if_present}
         return [key for key in record if key in others and key not in PROMPT_KEYS]
 
     def _check(self, source: Source, names: list[str]) -> None:

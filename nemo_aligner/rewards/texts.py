@@ -13,13 +13,35 @@ class Answer(ChatText):
 
     Attributes:
         reasoning: that of all turns.
-        inline: the response with its reasoning in tags.
+        inline: the response with its reasoning in both tags, also if the prompt has opened the block.
         sent: the response with its reasoning only where the source had that within the text.
     """
 
     reasoning: str
     inline: str
     sent: str
+
+
+class _Reopened(ChatText):
+    """A response that begins with the opening tag of its prompt's reasoning block.
+
+    Functions for TRL, which leaves that tag out, often compute `"<think>" + completion`. That must not double it.
+    """
+
+    prefill: str
+
+    def __radd__(self, before: str) -> str:
+        adds_tag = before.rstrip().endswith(self.prefill.strip())
+        return before + (self.removeprefix(self.prefill) if adds_tag else str(self))
+
+
+def _with_tags(message: Message) -> str:
+    """The message after its reasoning, with both tags even if the prompt has written the first."""
+    if not message.prefill:
+        return message.inline
+    text = _Reopened(message.prefill + message.inline)
+    text.prefill = message.prefill
+    return text
 
 
 def response_text(answer: Message, turns: Sequence[Message] | None = None) -> str:
@@ -29,8 +51,12 @@ def response_text(answer: Message, turns: Sequence[Message] | None = None) -> st
         return answer.content if turns is None else ChatText(answer.content, [each.as_given() for each in turns])
     text = Answer(answer.content, [each.as_dict("reasoning_content") for each in messages])
     text.reasoning = "\n\n".join(each.reasoning for each in messages if each.reasoning)
-    inline = [each.as_dict(None) | {"content": each.inline} for each in messages]
-    text.inline = answer.inline if turns is None else ChatText(answer.inline, inline)
+    inline = [each.as_dict(None) | {"content": _with_tags(each)} for each in messages]
+    text.inline = _with_tags(answer)
+    if isinstance(text.inline, _Reopened):
+        text.inline.messages = inline
+    elif turns is not None:
+        text.inline = ChatText(text.inline, inline)
     text.sent = answer.text if turns is None else ChatText(answer.text, [each.as_given() for each in turns])
     return text
 
