@@ -9,7 +9,7 @@ from nemo_aligner.endpoints.client import ChatPrompt
 from nemo_aligner.errors import one_line
 from nemo_aligner.log import warn_once
 
-SYSTEM = "the system role"
+SYSTEM, TEMPLATE_KWARGS = "the system role", "chat_template_kwargs"
 _LIMITS = ("max_tokens", "max_completion_tokens")  # OpenAI's reasoning models take only the second
 _SMALL_LIMIT = 16
 _RESERVED = ("model", "messages", "prompt", "tools", "stream", "n")
@@ -128,7 +128,17 @@ class RequestForm:
         for feature in _features(prompt, fields):
             if feature not in self._accepts:
                 await self._try_feature(attempt, feature)
+        if TEMPLATE_KWARGS in fields and TEMPLATE_KWARGS not in (*self._accepts, *self._fields):
+            await self._try_template_kwargs(attempt, suits_job, fields[TEMPLATE_KWARGS])
         return None
+
+    async def _try_template_kwargs(self, attempt: Try, suits_job: _SuitsJob, kwargs: object) -> None:
+        """They change the prompt, so they cannot be left out."""
+        error = await attempt(self._probe, {**self._fields, TEMPLATE_KWARGS: kwargs})
+        if error is None or await suits_job(self._fields):
+            self._accepts[TEMPLATE_KWARGS] = True
+        elif await attempt(self._probe, self._fields) is None:  # otherwise the service has failed in the meantime
+            raise _unsupported(Option(kwargs, f"--chat-template-kwargs (or the column {TEMPLATE_KWARGS})"), error)
 
     @property
     def _probe(self) -> ChatPrompt:

@@ -13,7 +13,7 @@ from typing import Any
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.endpoints.client import ChatClient, ChatPrompt
-from nemo_aligner.endpoints.options import Option, extra_options
+from nemo_aligner.endpoints.options import TEMPLATE_KWARGS, Option, extra_options
 from nemo_aligner.endpoints.service import Attempts, ChatService
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.errors import ConfigError, SamplingStopped
@@ -75,7 +75,8 @@ class Endpoint:
             names = ToolNames(tools_of(first_record) if tools is None else tools.tools)
             example = first_record.get("messages") or first_record.get("text") or ""
             sent = example if isinstance(example, str) else as_sent(example, (), names)
-            self._service.check(sent, {"tools": names.schemas} if names.schemas else {})
+            fields = {"tools": names.schemas, TEMPLATE_KWARGS: first_record.get(TEMPLATE_KWARGS)}
+            self._service.check(sent, {name: value for name, value in fields.items() if value})
         except ValueError as error:
             raise ConfigError(str(error)) from None
         self._loop, self._stopped, self._reason_to_stop = asyncio.new_event_loop(), asyncio.Event(), ""

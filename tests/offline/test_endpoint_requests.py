@@ -149,3 +149,9 @@ def test_an_option_that_suits_only_the_real_requests(cli, server, field):
     server.answer = lambda request: error(400, "no") if "q2" in json.dumps(request) else answer(request)
     assert "2 written" in cli("generate", server.url, JOB, f'--extra-body {{"{field}":"x"}}', code=1)
     assert all(field in request for request in server.requests)
+
+
+def test_a_server_that_rejects_template_variables_stops_the_job_at_once(cli, server):
+    served = rejecting(server, lambda request: "chat_template_kwargs" in request)
+    said = cli("generate", server.url, JOB, '--chat-template-kwargs {"enable_thinking":false}', code=2)
+    assert "--chat-template-kwargs" in said and "the server rejects it" in said and not served
