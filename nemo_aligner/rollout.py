@@ -117,6 +117,11 @@ class Rollout:
         assert self.completion is not None
         return self.completion
 
+    @property
+    def has_reasoning(self) -> bool:
+        """False if it has no `completion` yet."""
+        return self.completion is not None and self.completion.answer.has_reasoning
+
     def score_fields(self) -> dict[str, Any]:
         """The reward, its parts and its details as keys of a line in a log or a rollouts file; null for NaN."""
         rewards = {"reward": self.reward, **{f"{PART_PREFIX}{name}": part for name, part in self.parts.items()}}

@@ -93,10 +93,27 @@ class Conversation:
             [replace(call, name=self._escaped(call.name), arguments=self._escaped(call.arguments)) for call in calls],
         )
         turn = self._first_that_parses_back(parsed, parts)
+        if not parts.reasoning:
+            self._warn_if_reasoning_is_expected(turn.text)
         last_words = (parts.content or parts.reasoning).strip()
         if is_finished or calls or last_words not in turn.text:
             return turn
         return replace(turn, text=turn.text[: turn.text.rindex(last_words) + len(last_words)])
+
+    def _warn_if_reasoning_is_expected(self, turn: str) -> None:
+        """For the text of a turn without reasoning. Qwen3 documents an empty block as its answer to /no_think."""
+        template = self.template
+        if self._closes_reasoning(self.context) or "/no_think" in self.context:
+            return
+        switch = template.thinking_switch(self._options)
+        has_empty_block = (template.think.prefill(self.context) + turn).lstrip().startswith(template.think.open.strip())
+        if switch or has_empty_block or template.is_harmony:
+            turn_off = f"turn thinking off with --chat-template-kwargs '{{{switch}: false}}', or " if switch else ""
+            warn_once(
+                "the model is prompted to think, but some answers have no reasoning; training on them teaches it to "
+                f"skip its reasoning. To keep it, {turn_off}train on answers with reasoning, such as those from "
+                "`megatron-rs generate`"
+            )
 
     def _without_reasoning(self, parsed: Message, needs_content: bool) -> Message:
         """Only someone who has turned reasoning off has chosen to lose it."""

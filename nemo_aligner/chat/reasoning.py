@@ -16,6 +16,11 @@ ReasoningField = Literal["content", "reasoning_content", "thinking", "parts", "o
 THINK, MISTRAL_THINK = ThinkTags(), ThinkTags("[THINK]", "[/THINK]")
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "reasoning_details")
 REASONING_PARTS = ("reasoning", "thinking", "redacted_thinking")
+# Follows any advice to run SFT on reference answers, for a model that reasons.
+SFT_ENDS_REASONING = (
+    ". This model reasons, and SFT on answers without reasoning teaches it to stop: give answers with reasoning, or "
+    "turn thinking off, for example with --chat-template-kwargs '{enable_thinking: false}'"
+)
 _TEXT_KEYS = ("text", "value", "thinking", "reasoning", "content", "summary")
 # Tags that prompts ask for. They stay in a message's content, where a reward may check the format.
 _PROMPTED_TAGS = [ThinkTags(f"<{name}>", f"</{name}>") for name in ("thinking", "thought", "reasoning", "reflection")]

@@ -28,7 +28,7 @@ from nemo_aligner.chat.messages import (
 )
 from nemo_aligner.chat.reasoning import MISTRAL_THINK, Message, ReasoningField, mentions_reasoning
 from nemo_aligner.chat.tokens import as_plain_text, control_tokens, end_tokens
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.log import warn_once
 
 MARK, _OTHER_MARK = "mark7315", "mark2946"
@@ -86,6 +86,8 @@ class ChatTemplate:
     def __init__(self, tokenizer: Any):
         self._wrapper, self._tokenizer = tokenizer, tokenizer.tokenizer
         self._reasoning_fields: dict[str, ReasoningField | None] = {}
+        self._thinking_switches: dict[str, str | None] = {}
+        self._shown_roles: set[tuple] = set()  # see `_check_shows_all`
 
     @cached_property
     def ends(self) -> dict[str, int]:
@@ -105,13 +107,46 @@ class ChatTemplate:
             options: a prompt's `chat_template_kwargs`.
 
         Raises:
-            ConfigError: if the template refuses the chat, or a tool call is malformed.
+            ConfigError: if the template refuses the chat or drops one of its messages, or a tool call is malformed.
         """
         uses_tools = bool(tools) or any(each.get("tool_calls") or each["role"] == "tool" for each in messages)
         messages = self._without_refused_system(messages)
         chat = self._adapted(messages) if uses_tools else list(messages)
-        arguments = self._placement(chat, tools) if tools else {"conversation": chat}
-        return self._apply({**(options or {}), "tools": None, **arguments}, uses_tools, add_generation_prompt)
+
+        def apply(chat: list[dict]) -> str:
+            arguments = self._placement(chat, tools) if tools else {"conversation": chat}
+            return self._apply({**(options or {}), "tools": None, **arguments}, uses_tools, add_generation_prompt)
+
+        text = apply(chat)
+        self._check_shows_all(chat, apply, bool(tools))
+        return text
+
+    def _check_shows_all(self, chat: list[dict], apply: Callable[[list[dict]], str], has_tools: bool) -> None:
+        """Raise ConfigError if the template drops a message.
+
+        That depends on the roles of a message and its neighbours, so only a chat with a new sequence is tried. The
+        assistant's messages are checked where they are trained on, in `Conversation`.
+        """
+        roles = [None, *(message["role"] for message in chat), None]
+        places = {
+            place: (*roles[place : place + 3], has_tools)
+            for place, message in enumerate(chat)
+            if message["role"] != "assistant" and message.get("content")
+        }
+        if self._shown_roles.issuperset(places.values()):
+            return
+        marks = {place: f"{MARK}at{place}n" for place in places}
+        try:
+            text = apply([{**x, "content": marks[place]} if place in marks else x for place, x in enumerate(chat)])
+        except ConfigError:  # it needs more of a message than its role
+            return
+        for place in (place for place, mark in marks.items() if mark not in text):
+            role = chat[place]["role"]
+            fix = "merge it into a user message" if role in ("user", "system") else "call it user, assistant or tool"
+            raise ConfigError(
+                f"the model's chat template drops the {role!r} message {quoted(str(chat[place]['content']), 40)}; {fix}"
+            )
+        self._shown_roles.update(places.values())
 
     def writes(self, token: str) -> bool:
         """Whether the template, or the tokenizer as one of its control tokens, has this text."""
@@ -225,7 +260,8 @@ class ChatTemplate:
         """The problem of `check_end_token` and its fix."""
         return (
             f"the model's chat template ends assistant turns with none of its end tokens {[*self.ends]}; "
-            "add the template's token to eos_token_id in the model's generation_config.json"
+            "add the template's token to eos_token_id in the model's generation_config.json or, if the model has no "
+            "such token, give --chat-template a template that ends turns with {{ eos_token }}"
         )
 
     def _end_at_start(self, text: str) -> int | None:
@@ -267,6 +303,21 @@ class ChatTemplate:
             fields.insert(len(fields) if self.think == MISTRAL_THINK else 0, "content")
             self._reasoning_fields[key] = next((each for each in fields if self._renders(each, options)), None)
         return self._reasoning_fields[key]
+
+    def thinking_switch(self, options: Mapping | None = None) -> str | None:
+        """The variable that would turn thinking off; None if there is none, or it is off with these `options`."""
+        key = json.dumps(options, sort_keys=True, default=str)
+        if key not in self._thinking_switches:
+            names = (name for name in ("enable_thinking", "thinking") if self._turns_thinking_off(name, options))
+            self._thinking_switches[key] = next(names, None)
+        return self._thinking_switches[key]
+
+    def _turns_thinking_off(self, name: str, options: Mapping | None) -> bool:
+        try:
+            prompts = {self.render([QUESTION], options=each) for each in (options, {**(options or {}), name: False})}
+        except ConfigError:
+            return False
+        return len(prompts) > 1
 
     def _renders(self, field: ReasoningField, options: Mapping | None) -> bool:
         think = self.think
@@ -387,7 +438,8 @@ class ChatTemplate:
 
     @cached_property
     def _accepts_system(self) -> bool:
-        return bool(self.probe([{"role": "system", "content": MARK}, QUESTION])) or not self.probe([QUESTION])
+        system = {"role": "system", "content": MARK}
+        return MARK in self.probe([system, QUESTION], add_generation_prompt=True) or not self.probe([QUESTION])
 
     @cached_property
     def _accepts_any_id(self) -> bool:

@@ -8,7 +8,7 @@ import pandas as pd
 from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.log import log
 from nemo_aligner.report.references import MOST_LABELS, reference_of, short_form
-from nemo_aligner.report.verdict import REMEDY
+from nemo_aligner.report.verdict import remedy
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.words import step_name
 
@@ -48,7 +48,7 @@ class LabelWatch:
             is_found = of.is_good.any() or label in said
             self._num_missed[label] = 0 if is_found else self._num_missed[label] + of.prompt.nunique()
         if (rows[rows.number == 0].groupby("label").is_good.mean() >= _MASTERED).any():
-            self._warn(step)
+            self._warn(step, any(each.has_reasoning for each in rollouts))
 
     def _labels(self, rollouts: Sequence[Rollout]) -> tuple[dict[int, str], set[str]]:
         """Of all replicas: the references by the prompt's index, and those that a logged response to theirs equals."""
@@ -59,12 +59,12 @@ class LabelWatch:
         references = {index: label for of, _ in everywhere for index, label in of.items() if label is not None}
         return references, {label for _, of in everywhere for label in of}
 
-    def _warn(self, step: int) -> None:
+    def _warn(self, step: int, model_reasons: bool) -> None:
         for label, count in self._num_missed.most_common(1):
             if count >= _MOST_MISSED:
                 self._is_over = True
                 log.warning(
                     f"{step_name(step + 1, self._num_sft_steps)}: the model no longer samples the answer {label!r}: "
                     f"the last {count} prompts with that reference got no good response, so it cannot be reinforced. "
-                    f"If the run does not recover, {REMEDY} (shown once)"
+                    f"If the run does not recover, {remedy(model_reasons)} (shown once)"
                 )

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 import numpy as np
 import pandas as pd
 
+from nemo_aligner.chat.reasoning import SFT_ENDS_REASONING
 from nemo_aligner.log import log
 from nemo_aligner.monitoring.health import truncation_remedy
 from nemo_aligner.rollout import PART_PREFIX, Rollout
@@ -60,7 +61,7 @@ class SelectionWatch:
             if self._may_warn_of_wrong and source != "answers":
                 self._look_for_wrong_answers(name, table, trained)
             if self._watches_lowest and source == "model":
-                self._look_for_lowest_reward(name, table, trained)
+                self._look_for_lowest_reward(name, table, trained, _caveat(rollouts))
         elif len(table):
             self.kind, self.cause = self._cause(table, rollouts, source)
             if self.kind not in self._said:
@@ -86,7 +87,7 @@ class SelectionWatch:
         """Whether each of the last steps has trained on a response with the lowest reward of this start."""
         return self._num_steps_on_lowest >= _STEPS_ON_LOWEST
 
-    def _look_for_lowest_reward(self, step: str, table: pd.DataFrame, trained: pd.DataFrame) -> None:
+    def _look_for_lowest_reward(self, step: str, table: pd.DataFrame, trained: pd.DataFrame, caveat: str) -> None:
         self._lowest, self._highest = min(self._lowest, table.reward.min()), max(self._highest, table.reward.max())
         count = int((trained.reward == self._lowest).sum())
         # If all rewards are equal and above 0, the model may have solved every prompt.
@@ -97,8 +98,8 @@ class SelectionWatch:
             log.warning(
                 f"the last {_STEPS_ON_LOWEST} steps trained on responses with the lowest reward so far, "
                 f"{self._lowest:g} ({count} of {len(trained)} in {step}); if these are wrong, the model learns wrong "
-                "answers. Start another run with --min-reward, or with --sft-epochs 1 if right ones are rare (shown "
-                "once)"
+                "answers. Start another run with --min-reward, or with --sft-epochs 1 if right ones are rare"
+                f"{caveat} (shown once)"
             )
 
     def _cause(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
@@ -147,9 +148,15 @@ class SelectionWatch:
             return "threshold", f"{highest}, below the threshold of {threshold:g}; lower --min-reward"
         if any("answer" in each.prompt.record for each in rollouts):
             remedy = "run SFT on the reference answers first, or for longer: --sft-epochs 3 and another --run"
+            remedy += _caveat(rollouts)
         else:
             remedy = "raise -n, or begin with easier prompts"
         return "wrong", f"no response was correct; {remedy}"
+
+
+def _caveat(rollouts: Sequence[Rollout]) -> str:
+    """Follows the advice to use --sft-epochs."""
+    return SFT_ENDS_REASONING * any(each.has_reasoning for each in rollouts)
 
 
 _ALL_SOLVED = (

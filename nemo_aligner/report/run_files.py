@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pandas as pd
 
+from nemo_aligner.chat.reasoning import mentions_reasoning
 from nemo_aligner.report.legacy_logs import add_missing_columns
 from nemo_aligner.report.references import read_candidate_columns, reference_of, short_form
 from nemo_aligner.terminal import counting
@@ -67,7 +68,7 @@ def rollout_table(paths: Iterable[Path], reward_columns: Collection[str] = ()) -
     """The lines of files, without their texts.
 
     Each also has its `problem_id` under `problem`, and the `short_form` of its prompt's reference answer and of its
-    response under `reference` and `said`.
+    response under `reference` and `said`, and under `reasons` whether the response has reasoning.
     """
     rows, problems = [], {}
     for path in paths:
@@ -83,6 +84,8 @@ def rollout_table(paths: Iterable[Path], reward_columns: Collection[str] = ()) -
                         reference = reference_of(values.get("record") or {}, reward_columns)
                         problems[index] = {"problem": problem_of_line(values), "reference": reference}
                     said = short_form(str(values.get("response") or ""))
+                    text = str(values.get("raw_response") or values.get("response"))
+                    rows[-1]["reasons"] = bool(values.get("reasoning_content")) or mentions_reasoning(text)
                     rows[-1] |= {**problems[index], "said": said, "path": path, "offset": offset}
                 offset += len(line)
     rollouts = pd.DataFrame(rows).rename(columns={"prompt_index": "prompt"})

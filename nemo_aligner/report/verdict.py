@@ -10,13 +10,14 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import pandas as pd
 
+from nemo_aligner.chat.reasoning import SFT_ENDS_REASONING
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.references import MOST_LABELS
 from nemo_aligner.report.scores import PASSES, SURE, by_prompt, first_and_last, with_error
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted
 
-REMEDY = (
+_REMEDY = (
     "start another run with more prompts of the rare answers, or with --sft-epochs 1, which first teaches the "
     "references (unless they are in the column `answer`, also give --columns '{answer: NAME}')"
 )
@@ -65,11 +66,22 @@ def collapse(rollouts: pd.DataFrame) -> str | None:
     return None if is_always_right else _one_answer(known) or _one_label(known) or _failed_labels(known)
 
 
+def remedy(model_reasons: bool) -> str:
+    """What to do about a `collapse`."""
+    return _REMEDY + SFT_ENDS_REASONING * model_reasons
+
+
+def has_reasoning(rollouts: pd.DataFrame) -> bool:
+    return "reasons" in rollouts and bool(rollouts.reasons.any())
+
+
 def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
     """Lines with the remedy if the last validation shows a `collapse`."""
     last = before_and_after(heldout).get("after")
     found = None if last is None else collapse(last)
-    return [] if found is None else [f"caution    the last step's model {found}", f"{INDENT}{REMEDY}"]
+    if last is None or found is None:
+        return []
+    return [f"caution    the last step's model {found}", f"{INDENT}{remedy(has_reasoning(last))}"]
 
 
 def no_gain(heldout: pd.DataFrame) -> list[str]:
@@ -88,7 +100,7 @@ def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:
     found = {name: words for name, rollouts in models.items() if (words := collapse(rollouts))}
     yield from (f"caution    {name} {words}" for name, words in found.items())
     if found:
-        yield f"{INDENT}if training has caused that, {REMEDY}"
+        yield f"{INDENT}if training has caused that, {remedy(any(map(has_reasoning, models.values())))}"
 
 
 def _label_counts(rollouts: pd.DataFrame) -> pd.Series | None:

@@ -8,7 +8,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.targets import Targets
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rollout import Prompt
-from tests.support.sft import assistant, sft_rollouts, targets, trained_turns, user
+from tests.support.sft import assistant, of_rendering, sft_rollouts, targets, trained_turns, user
 from tests.support.templates import END, HARMONY, TEMPLATES, WITHOUT_THINKING, ByteTokenizer
 from tests.support.tokenizers_like import llama_2
 
@@ -63,7 +63,7 @@ def test_an_earlier_turn_ends_as_in_the_longer_conversation(source, ends, first_
     tokenizer = ByteTokenizer(source, ends)
     (rollout,) = sft_rollouts(tokenizer, tmp_path, [{"messages": CHAT}], assistant_turns="all")
     first, last = trained_turns(rollout, tokenizer)
-    assert first == (context(tokenizer, CHAT[:1]), first_turn) and not log_lines
+    assert first == (context(tokenizer, CHAT[:1]), first_turn) and not of_rendering(log_lines)
     assert last[0] == context(tokenizer, CHAT[:3]) and last[1].endswith("It is 13." + LAST)
 
 

@@ -14,7 +14,7 @@ from nemo_aligner.generation.targets import Targets
 from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.direct_use import tokenized_prompts
-from tests.support.sft import PUBLISHED, assistant, published_tokenizer, sft_rollouts, trained_turns, user
+from tests.support.sft import PUBLISHED, assistant, of_rendering, published_tokenizer, sft_rollouts, trained_turns, user
 from tests.support.tiers import by_tier
 
 pytestmark = pytest.mark.skipif(not PUBLISHED, reason="TRL is not installed")
@@ -111,8 +111,8 @@ def test_every_way_in_gives_the_templates_tokens(name, reasoning, tmp_path, log_
     (prompt,) = tokenized_prompts([question], tokenizer)
     found.append(Targets(tokenizer).of_answer(prompt, chat[1]))
     assert len({tuple(each.tokens.tolist()) for each in found}) == 1
-    assert len(log_lines) <= (0 if SUPPORTED.match(name) else 1)
-    if not log_lines:
+    assert len(of_rendering(log_lines)) <= (0 if SUPPORTED.match(name) else 1)
+    if not of_rendering(log_lines):
         check_invariant(tokenizer, found[0], chat, [1])
     if reasoning:  # as `policy.learn` takes it
         inline = assistant_message(f"<think>\n{reasoning}\n</think>\n\n{text.strip()}")
@@ -162,10 +162,8 @@ def test_random_conversations(name, tmp_path, log_lines):
         except ConfigError as error:
             assert is_refused_for_a_reason(error) and "line 1" in str(error)
             continue
-        if log_lines:
-            assert not SUPPORTED.match(name) or re.search("no system role|reasoning is left out", log_lines[0]), (
-                messages
-            )
+        if warnings := of_rendering(log_lines):
+            assert not SUPPORTED.match(name) or re.search("no system role|reasoning is left out", warnings[0]), messages
             continue
         indices = [index for index, message in enumerate(messages) if message.get("weight")]
         check_invariant(tokenizer, rollout, messages, indices, **more)

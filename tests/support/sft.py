@@ -83,3 +83,8 @@ def targets(tokenizer, folder, rows, data_impl="rollouts", **data):
     """The trained texts of all rows."""
     rollouts = sft_rollouts(tokenizer, folder, rows, data_impl, **data)
     return [text for rollout in rollouts for _, text in trained_turns(rollout, tokenizer)]
+
+
+def of_rendering(log_lines):
+    """The warnings of how answers are rendered, without the one that a thinking model gets for any plain answer."""
+    return [line for line in log_lines if "skip its reasoning" not in line]

@@ -20,6 +20,7 @@ _ROLES = {
     "function": ("function",), "ipython": ("ipython",), "environment": ("environment",),
 }  # fmt: skip
 _OURS = {name: role for role, names in _ROLES.items() for name in names}
+CALL_ROLES = ("function_call", "tool_call")  # of ShareGPT and ms-swift
 _TEXT_PARTS = {"text", "input_text", "output_text", None}
 _CALL_KEYS = ("tool_calls", "function_call")
 # Texts of whole chats: what stands before each message, with its role.
@@ -79,7 +80,14 @@ def as_chat(value: list | dict | str) -> list[dict]:
     parts = [part for message in messages for part in _turn(message)]
     # A table fills missing keys with null, also among the arguments of calls; elsewhere a null argument is meant.
     is_filled = any(isinstance(part, dict) and part.get("tool_calls", ()) is None for part in parts)
-    chat = [_message(part, is_filled) for part in parts]
+    chat: list[dict] = []
+    for part in parts:
+        message = _message(part, is_filled)
+        # ms-swift has a message for each call of a turn, after the text of that turn.
+        if part.get("role", part.get("from")) == "tool_call" and chat and chat[-1]["role"] == "assistant":
+            chat[-1]["tool_calls"] = [*chat[-1].get("tool_calls", ()), *message.get("tool_calls", ())]
+        else:
+            chat.append(message)
     if any("tool_calls" in message for message in chat):
         return [{**message, "role": "tool"} if message["role"] == "function" else message for message in chat]
     return chat
@@ -147,8 +155,8 @@ def _message(message, is_filled: bool) -> dict:
     calls = [call for key in _CALL_KEYS for call in _listed(message.get(key))]
     name = found.pop("from", None) if "role" not in found else found["role"]
     content = found.pop("value", found.pop("text", None)) if "content" not in found else found["content"]
-    if name == "function_call":  # ShareGPT
-        name, content, calls = "assistant", "", _listed(content)
+    if name in CALL_ROLES:
+        name, content, calls = "assistant", "", _listed(content) or calls
     role = role_of(str(name))
     if isinstance(content, list) and all(isinstance(part, dict) for part in content) and _are_parts(content, role):
         calls += [call for part in content if part.get("type") == "tool_call" for call in _listed(_text_of(part))]

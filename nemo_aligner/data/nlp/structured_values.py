@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping
 
 from nemo_aligner.chat.reasoning import REASONING_KEYS, REASONING_PARTS
-from nemo_aligner.data.nlp.chats import role_of
+from nemo_aligner.data.nlp.chats import CALL_ROLES, role_of
 
 _SAID = {"content", "value", "text", "tool_calls", "function_call", *REASONING_KEYS}
 _OF_MESSAGES = {*_SAID, "finish_reason", "stop_reason", "refusal", "weight"} - {"value", "text"}
@@ -64,7 +64,7 @@ def _is_message(value: object) -> bool:
     if name is None:
         is_of_langchain = value.get("type") == "ai"
         return "content" in value and (is_of_langchain or _keys(value) <= _OF_MESSAGES)
-    is_known = name == "function_call" or role_of(str(name)) is not None
+    is_known = name in CALL_ROLES or role_of(str(name)) is not None
     says = any(key in value and not isinstance(value[key], (int, float)) for key in _SAID)
     return says and (is_known or "content" in value)
 
