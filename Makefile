@@ -64,10 +64,10 @@ PYTEST_KERNELS := PYTHONPATH=.triton/$(TRITON) TRITON_INTERPRET=1 $(PYTEST) -n 2
 test: $(INSTALLED)-test
 	$(PYTEST) -m "not slow and not exhaustive"
 
-test-slow: $(INSTALLED)-test-slow | browser .megatron .transformers4
+test-slow: $(INSTALLED)-test-slow | browser .megatron .transformers4 .mistral
 	$(PYTEST) -m "slow and not exhaustive"
 
-test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4 .triton/$(TRITON)
+test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4 .mistral .triton/$(TRITON)
 	$(PYTEST) -m exhaustive
 	$(PYTEST_KERNELS) -m exhaustive
 
@@ -119,6 +119,11 @@ browser: | $(INSTALLED)-test-slow
 .transformers4: | $(INSTALLED)
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $@ \
 		transformers==4.57.6 tokenizers==0.22.2 huggingface_hub==0.36.2 peft==0.18.1
+
+# Where mistral-common is installed, as beside vLLM, transformers reads some tokenizers differently.
+.mistral: | $(INSTALLED)
+	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $@ \
+		mistral-common==1.13.1 tiktoken==0.14.0 pydantic-extra-types==2.11.1 pycountry==26.2.16
 
 # All commands in docs/ as they stand there, with their output; the slow tests run them at a tiny size.
 test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
@@ -176,4 +181,4 @@ lock: | $(INSTALLED)
 	sed -E "/^(nvidia-|cuda-|triton==|pip==)/d; s/ (;|and) sys_platform == 'linux'$$//" .venv/resolved.txt > requirements.lock
 
 clean:
-	rm -rf .venv .venv$(NEWEST) .python$(NEWEST) .venv-pytriton .megatron .transformers4 .triton models runs
+	rm -rf .venv .venv$(NEWEST) .python$(NEWEST) .venv-pytriton .megatron .transformers4 .mistral .triton models runs

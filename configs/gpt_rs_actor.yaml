@@ -72,6 +72,8 @@ exp_manager: # the run's folder, logs and checkpoints
 
 pretrained_checkpoint:
   restore_from_path: null # required: the model to start from, its path or its name on the Hugging Face hub
+  base_model: null # if that model is a PEFT adapter, the model to merge it into; null: the one that it names
+  chat_template: null # a Jinja file or a model, whose chat template the model gets; null: its own
 
 remote_rm: # a reward server, used if neither model.rs.reward.target nor model.rs.rewards is set
   pad_to_length: ${model.encoder_seq_length} # tokens per row of a request; null: as many as its rollouts need
@@ -117,6 +119,8 @@ model: # keys that are not listed here come from the checkpoint's own config
     chat_template_kwargs: null
     system_column: true # use a column named system or system_prompt as the system message; false: ordinary data
     assistant_turns: last # which turns of a conversation --rollouts trains on; last: those after the last user message
+    # a list of reference answers holds alternatives, and SFT learns the first; null: if a reward is exact_match or math
+    accepted_answers: null
     allow_empty_prompts: false # accept records without a prompt, for an environment whose reset gives the task
     # read rows as 0.6.0 did, where prompt with response was raw text; null: if a resumed run began so
     legacy_reading: null

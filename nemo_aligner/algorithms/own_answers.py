@@ -6,7 +6,7 @@ from typing import Any
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
-from nemo_aligner.generation.given_responses import GivenRollouts, GivenStream
+from nemo_aligner.generation.given_responses import GivenRollouts, GivenStream, too_long
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.generation.targets import Targets
@@ -21,7 +21,12 @@ class OwnAnswers:
         dataset: of the prompts; `dataset.answer_message` has the answer for a prompt's index.
         seq_length: tokens of prompt and answer at most; longer ones are not trained on.
         max_length: tokens of a response at most, when the model samples.
+
+    Attributes:
+        is_counted: as in `GivenRollouts`.
     """
+
+    is_counted = False
 
     def __init__(self, dataset, targets: Targets, seq_length: int, max_length: int):
         self.tokenizer, self._dataset, self._targets = targets.tokenizer, dataset, targets
@@ -38,9 +43,9 @@ class OwnAnswers:
         except ConfigError as error:
             raise ConfigError(f"{self._dataset.place(prompt.index)}: {error}") from None
         fits = len(prompt.tokens) + len(ids) <= self._seq_length
-        if not fits:
-            warn_once(f"answers that exceed model.data.seq_length={self._seq_length} with their prompts are left out")
-        elif len(ids) > self._max_length:
+        if not fits and not self.is_counted:
+            warn_once(f"answers {too_long(self._seq_length)} are left out")
+        elif fits and len(ids) > self._max_length:
             warn_once(
                 f"some answers are longer than {assigned('model.rs.length_params.max_length', self._max_length)} "
                 "tokens, where the model's own responses are truncated; raise it"

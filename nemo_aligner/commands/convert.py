@@ -1,6 +1,7 @@
 """Conversion in the direction that the names tell."""
 
 import contextlib
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,9 +21,13 @@ from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.quiet_terminal import show_only_notes
-from nemo_aligner.loading.pretrained import as_archive, is_checkpoint, locate
+from nemo_aligner.loading.chat_template import starting_tokenizer, write_with_template
+from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
+from nemo_aligner.loading.origin import origin_in_words
+from nemo_aligner.loading.pretrained import as_archive, is_archive, is_checkpoint, is_run, locate
 from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.loading.trained import base_and_adapters
+from nemo_aligner.log import note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.claim import explaining_a_full_disk, report_displaced
@@ -40,12 +45,13 @@ class Conversion:
     lora: Path | None
     original: Path | None
     all_stop_strings: bool
+    options: ModelOptions = NO_OPTIONS
 
 
 @exit_on_config_error()
 def convert(job: Conversion, target: Path) -> None:
     show_only_notes()
-    source, precision, tokenizer = job.source, job.precision, job.tokenizer
+    source, precision = job.source, job.precision
     is_export = target.suffix != ".nemo"
     for flag, value in (
         ("--lora", job.lora),
@@ -67,19 +73,38 @@ def convert(job: Conversion, target: Path) -> None:
         if is_export:
             _export(job, staged)
         else:
-            try:
-                hf_to_nemo.convert(str(source), str(staged), precision, tokenizer_path=tokenizer and str(tokenizer))
-            except ValueError as error:
-                raise ConfigError(str(error)) from error
+            _import(job, staged)
     show(f"written    {outputs.place_of(target)}")
     report_displaced(outputs)
 
 
+def _import(job: Conversion, target: Path) -> None:
+    source, options = job.source, job.options
+    if options.chat_template is not None and (is_run(source) or is_checkpoint(source) or is_archive(source)):
+        with as_archive(source, options) as archive:
+            shutil.copyfile(archive, target)
+        return
+    for line in origin_in_words(source, options):
+        note(line)
+    if options.chat_template is not None:
+        starting_tokenizer(job.tokenizer or source, options)  # finds a mistake before the conversion
+    try:
+        hf_to_nemo.convert(source, target, job.precision, tokenizer_path=job.tokenizer, base_model=options.base_model)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    if options.chat_template is not None:
+        write_with_template(target, target, options.chat_template)
+
+
 def _export(job: Conversion, target: Path) -> None:
     original, all_stop_strings = job.original, job.all_stop_strings
-    with _as_archives(job.source, job.lora) as (archive, lora):
+    if job.tokenizer is not None and job.options.chat_template is not None:
+        raise ConfigError("--tokenizer brings its own chat template to an export; give it or --chat-template")
+    with _as_archives(job.source, job.lora, job.options) as (archive, lora):
         are_adapters = lora is None and holds_adapters(archive)
         if original is not None and are_adapters:
+            if nemo_to_hf.has_other_template(stored_config(archive)):
+                raise ConfigError("these adapters have another chat template than --original; give the run's folder")
             with as_archive(original) as base:
                 export_into_original(base, target, original, archive, all_stop_strings)
         elif original is not None:
@@ -90,18 +115,19 @@ def _export(job: Conversion, target: Path) -> None:
             nemo_to_hf.export(archive, target, job.precision, lora and str(lora), job.tokenizer, all_stop_strings)
             nemo_to_hf.mention_omitted(stored_config(archive))
         if original is not None or not are_adapters:
-            mention_sampling(target, stored_config(lora or archive))
+            mention_sampling(target, trained := stored_config(lora or archive))
+            nemo_to_hf.mention_rounding(target, trained)
 
 
 @contextlib.contextmanager
-def _as_archives(source: Path, lora: Path | None) -> Iterator[tuple[Path, Path | None]]:
+def _as_archives(source: Path, lora: Path | None, options: ModelOptions) -> Iterator[tuple[Path, Path | None]]:
     """The model and the adapters to merge into it. Those of a run stay apart, as they have its stop strings."""
     path = locate(source)
     if lora is None and is_checkpoint(path):
-        with base_and_adapters(path) as archives:
-            yield archives
+        with base_and_adapters(path) as (whole, adapters), as_archive(whole, options) as archive:
+            yield archive, adapters
     else:
-        with as_archive(path) as archive:
+        with as_archive(path, options) as archive:
             yield archive, lora
 
 

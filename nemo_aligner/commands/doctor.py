@@ -23,7 +23,9 @@ from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.device import lacks_bf16, triton_problem
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.dispatch import linear_attention_problem
-from nemo_aligner.loading.pretrained_config import stored_config
+from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
+from nemo_aligner.loading.origin import origin_in_words
+from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config, tokenizer_path
 from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
 from nemo_aligner.memory.model_size import cache_sizes
 from nemo_aligner.memory.plan import plan_in_words, plan_training, training_problem
@@ -35,7 +37,7 @@ from nemo_aligner.package_info import __version__
 from nemo_aligner.resolver.automatic import for_hardware
 from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.self_test.runner import checks_for_this_machine, run_checks
-from nemo_aligner.terminal import waiting
+from nemo_aligner.terminal import INDENT, waiting
 
 # Packages that may be missing, and what that costs.
 OPTIONAL = {
@@ -101,10 +103,12 @@ def _gpu_software() -> Iterator[str]:
 
 
 @exit_on_config_error()
-def report_on_model(model: Path) -> list[str]:
+def report_on_model(model: str | Path, options: ModelOptions = NO_OPTIONS) -> list[str]:
     """What training the model takes on this machine, with the settings that `megatron-rs train` would choose."""
-    config = stored_config(model)
+    config = stored_config(config_and_tokenizer(model, options))
+    tokenizer_path(model, options)  # checks the template
     lines = [_line("model", f"{num_parameters(config) / 1e9:.2f} billion parameters")]
+    lines += [_line("", line[len(INDENT) :]) for line in origin_in_words(model, options)]
     lines.append(_line("rollouts", _rollout_caches(config)))
     lines.append(_line("sampling", _sampling(config)))
     for scheme, name in (("none", "full fine-tuning"), ("lora", "LoRA")):

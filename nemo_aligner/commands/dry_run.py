@@ -4,6 +4,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,9 @@ from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.errors import quoted
 from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.origin import origin_in_words
 from nemo_aligner.loading.pretrained import is_archive
-from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config
+from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config, tokenizer_path
 from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
 from nemo_aligner.memory.model_size import num_in_adapters
 from nemo_aligner.memory.plan import check_room, plan_in_words
@@ -41,6 +43,7 @@ from nemo_aligner.resolver.resolve import resolve
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.header import method_lines, model_lines
+from nemo_aligner.run.left_out import warn_of_left_out
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.sampling.selection import Acceptance
@@ -56,8 +59,8 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
     show_only_notes()
     is_terminal = sys.stdout.isatty()
     with waiting("choosing the settings"):
-        model = config_and_tokenizer(request.model)
-        stored = stored_config(model)
+        stored = stored_config(config_and_tokenizer(request.model, request.options))
+        model = tokenizer_path(request.model, request.options)
         if model.is_file() and not is_archive(model):  # GGUF
             folder = user_code.enter_context(tempfile.TemporaryDirectory())
             open_source(model).tokenizer().save_pretrained(folder)
@@ -70,7 +73,7 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
     example, answer = _first_example(request.data.trained[0], config, tokenizer, tools)
     write = partial(show, on=Console()) if is_terminal else lambda line: print(f"# {line}".rstrip())
     lines = _summary(request, config, example, answer) if is_terminal else _comments(draft, config, example, answer)
-    for line in lines:
+    for line in chain(origin_in_words(request.model, request.options), lines):
         write(line)
     check_user_code(config, user_code, str(model))
     reward_lines = user_code.reward_in_words(user_code.reward_sources(config.scoring), tools)
@@ -92,7 +95,10 @@ def _first_example(path: str, config: RunConfig, tokenizer: Any, tools: Environm
     )
     dataset.count_over_long()
     acceptance = Acceptance.of(settings.rs.accept)
-    example = first_example(dataset, tokenizer, given_responses(section, dataset, tokenizer), acceptance)
+    if (given := given_responses(section, dataset, tokenizer)) is not None:
+        given.is_counted = True
+        warn_of_left_out(section.data, tokenizer)
+    example = first_example(dataset, tokenizer, given, acceptance)
     record = dataset.record(0)
     if tools is not None and not example.in_loss:
         tokens = prompt_ids(text_of_record({**record, "tools": list(tools.tools)}, tokenizer), tokenizer)

@@ -262,7 +262,7 @@ def _tell_other_sampling(path: Path, sampling: Mapping[str, object]) -> None:
 
 def _notes(settings: OfflineSettings, samples: bool) -> dict[str, object]:
     """How the responses are made."""
-    form = {**asdict(settings.form), "columns": dict(settings.form.columns)}
+    form = {**settings.form.identity(), "columns": dict(settings.form.columns)}
     form["chat_template_kwargs"] = parsed(form["chat_template_kwargs"])
     notes: dict[str, object] = {"prompts": [*settings.prompts], **{key: form[key] for key in _OF_READING if form[key]}}
     notes["reward"] = [*settings.rewards.targets]
@@ -274,6 +274,7 @@ def _notes(settings: OfflineSettings, samples: bool) -> dict[str, object]:
     if samples:
         sampling, tools = settings.sampling, settings.tools
         notes |= {"n": settings.selection.num_samples, "max_length": sampling.max_length, "seed": sampling.seed}
+        notes |= {name: value for name, value in asdict(settings.options).items() if value}
         notes |= {"extra_body": sampling.extra_body} if sampling.extra_body else {}
         notes |= {**sampling.params, **(asdict(tools) if tools.environment or tools.tools else {})}
     return notes

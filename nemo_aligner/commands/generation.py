@@ -12,6 +12,7 @@ from nemo_aligner.distributed.agreement import from_first_process
 from nemo_aligner.distributed.out_of_memory import OutOfMemory
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.log import log
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
@@ -152,4 +153,4 @@ def _report_examples(tally: Tally, selection: DatasetSettings, output: Path, rem
     threshold += f" for {selection.threshold_on}" if selection.threshold_on else ""
     say(f"dataset    {output}: {counted(tally.num_examples, kind)}{threshold}")
     if tally.num_unrewarded and selection.min_reward is None:
-        say(f"warning: {tally.num_unrewarded:,} examples have a reward of 0 or less; --min-reward leaves them out")
+        log.warning(f"{tally.num_unrewarded:,} examples have a reward of 0 or less; --min-reward leaves them out")

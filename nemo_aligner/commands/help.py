@@ -5,6 +5,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from nemo_aligner.log import log
 from nemo_aligner.resolver.other_names import pointer
 
 _MAPPINGS = ("--columns", "--extra-body")
@@ -37,8 +38,7 @@ class Command(TyperCommand):
                 raise typer.BadParameter(advice, ctx)
         for name in _MAPPINGS:
             if given.count(name) > 1:
-                warning = f"only the last {name} is used; put all entries in one mapping, as in '{{a: b, c: d}}'"
-                typer.echo(f"warning: {warning}", err=True)
+                log.warning(f"only the last {name} is used; put all entries in one mapping, as in '{{a: b, c: d}}'")
         return super().parse_args(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:

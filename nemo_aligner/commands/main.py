@@ -2,7 +2,7 @@
 
 import contextlib
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
@@ -15,9 +15,11 @@ from nemo_aligner.commands.help import Command, Group
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.flags import FUNCTION, REWARD_SEES, Flags, spellings
 from nemo_aligner.launch.fast_imports import freezing_imports, long_lived_objects, owning_the_process
+from nemo_aligner.loading.options import ModelOptions
+from nemo_aligner.log import log
 from nemo_aligner.package_info import __version__
 
-_MODEL = "A name on the Hugging Face hub, a Hugging Face folder, a GGUF file, a .nemo archive or a run's folder"
+_MODEL = "A Hugging Face model or PEFT adapter, by name or folder, a GGUF file, a .nemo archive or a run's folder"
 _ENDPOINT = "an OpenAI-compatible endpoint, as http://host:8000/v1 or URL#model-name"
 _TOKENIZER = "a folder with the tokenizer, or a name on the Hugging Face hub"
 _output = partial(typer.Option, rich_help_panel="Output", metavar="PATH")
@@ -68,9 +70,11 @@ def _check_installation(
 ) -> None:
     from nemo_aligner.compat.megatron.install import MISSING, is_installed
     from nemo_aligner.launch.launcher import is_first_process
+    from nemo_aligner.launch.quiet_terminal import show_warnings
     from nemo_aligner.terminal import console
 
     console.quiet = not is_first_process()  # or every rank would print its progress lines
+    show_warnings()
     if context.invoked_subcommand != "install-megatron" and not is_installed():
         typer.echo(f"error: {MISSING}", err=True)
         raise typer.Exit(2)
@@ -110,23 +114,30 @@ def _check_and_train(
 ) -> None:
     """The cheapest checks come first, and each slow import only when it is needed."""
     from nemo_aligner.configuration.command_line import exit_on_config_error
-    from nemo_aligner.loading.pretrained import before_long_preparation, check_model_for_run, is_run, preparing_for_run
+    from nemo_aligner.loading.pretrained import (
+        before_long_preparation,
+        check_model_for_run,
+        check_options_for_run,
+        is_run,
+        preparing_for_run,
+    )
     from nemo_aligner.resolver.train_request import run_folder, train_request
     from nemo_aligner.run.first_checks import check_files_and_rewards
     from nemo_aligner.run.user_code import UserCode
     from nemo_aligner.storage.claim import explaining_a_full_disk
     from nemo_aligner.storage.run_folder import RunFolder
-    from nemo_aligner.terminal import show, waiting
+    from nemo_aligner.terminal import waiting
 
     with exit_on_config_error(), explaining_a_full_disk("repeat the command"), contextlib.ExitStack() as stack:
         run = run_folder(flags)
         beside = flags.config.with_suffix("") if flags.config and "run" not in flags.given else run
         if is_run(beside) and beside.resolve() != run.resolve():
-            show(f"warning: {flags.config} names the run {run}; to use {beside}, pass --run {beside}")
+            log.warning(f"{flags.config} names the run {run}; to use {beside}, pass --run {beside}")
         check_model_for_run(model, run)
         folder = None if flags.dry_run else stack.enter_context(RunFolder(run, output, flags.all_stop_strings))
         user_code = stack.enter_context(UserCode())
         request = train_request(model, flags, overrides, run)
+        check_options_for_run(model, run, request.options)
         data = request.data
         with waiting("checking the data and the reward"):
             check_files_and_rewards(request.draft, user_code, data.trained, data.validation, data.sft_epochs > 0)
@@ -135,7 +146,7 @@ def _check_and_train(
                 from nemo_aligner.commands.dry_run import dry_run
 
             return dry_run(request, user_code)
-        if (config := before_long_preparation(model, request.folder)) is not None:
+        if (config := before_long_preparation(model, request.folder, request.options)) is not None:
             with waiting("checking that the model fits"), long_lived_objects():
                 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first
 
@@ -143,7 +154,7 @@ def _check_and_train(
                 from nemo_aligner.resolver.resolve import check_fits
 
                 check_fits(request, config)
-        with preparing_for_run(model, request.folder), _starting():
+        with preparing_for_run(model, request.folder, request.options), _starting():
             from nemo_aligner.commands.train import train
 
         train(request, user_code, folder, subclasses)
@@ -200,7 +211,7 @@ def generate(
         raise typer.BadParameter(f"{spellings(name)[0]} does not apply to a file of responses, as nothing is sampled")
     with exit_on_config_error():
         settings = generate_settings(flags, is_file)
-    _prepare_sources([model])
+    _prepare_sources([model], flags)
     with _starting():
         from nemo_aligner.commands import generation
 
@@ -240,7 +251,7 @@ def evaluate(
     with exit_on_config_error():
         settings = evaluate_settings(flags, samples=not all(map(is_data_file, models)))
         threshold = passing_reward(settings.rewards, min_reward)
-    _prepare_sources(models)
+    _prepare_sources(models, flags)
     with _starting():
         from nemo_aligner.commands import evaluation
 
@@ -363,11 +374,12 @@ def convert(
     for flag in sorted(given_names(context) & {"precision", "tokenizer"}) if original else ():
         raise typer.BadParameter(f"--original keeps the original's precision and tokenizer; leave out --{flag}")
     model, of_tokenizer = _fetch(source), _fetch(tokenizer, needs_weights=False) if tokenizer else None
+    options = _checked_options([model], flags)
     with _starting():
         from nemo_aligner.commands.convert import Conversion, convert
 
     base = _fetch(original) if original else None
-    convert(Conversion(model, precision, of_tokenizer, lora, base, flags.all_stop_strings), target)
+    convert(Conversion(model, precision, of_tokenizer, lora, base, flags.all_stop_strings, options), target)
 
 
 @command()
@@ -403,7 +415,9 @@ def report(
 
 
 @command()
+@with_flags
 def doctor(
+    context: typer.Context,
     model: Annotated[str | None, typer.Argument(help=_MODEL)] = None,
     self_test: Annotated[
         bool,
@@ -411,16 +425,19 @@ def doctor(
             "--self-test", help="Sample and train tiny models, compare the kernels with plain PyTorch, and try NCCL"
         ),
     ] = False,
+    *,
+    flags: Flags,
 ) -> None:
     """Check the installation, or whether this machine can train a model."""
     if self_test and model:
         raise typer.BadParameter("it uses tiny models of its own; leave out the model", param_hint="--self-test")
     path = _fetch(model, needs_weights=False) if model else None
+    options = _checked_options([path] if path else [], flags)
     from nemo_aligner.commands.doctor import report, report_on_model, run_self_test
 
     if self_test:
         raise typer.Exit(0 if run_self_test() else 1)
-    for line in report() if path is None else report_on_model(path):
+    for line in report() if model is None else report_on_model(model, options):
         typer.echo(line)
 
 
@@ -456,8 +473,18 @@ def _settings(context: typer.Context) -> list[str]:
     return context.args
 
 
-def _prepare_sources(models: list[str]) -> None:
-    """Check URLs and the names of models, before the slow imports."""
+def _checked_options(models: Sequence[str | Path], flags: Flags) -> ModelOptions:
+    """Those of the flags, for these local models."""
+    from nemo_aligner.configuration.command_line import exit_on_config_error
+    from nemo_aligner.loading.origin import check_options
+
+    with exit_on_config_error():
+        check_options(models, options := ModelOptions(flags.base_model, flags.chat_template))
+    return options
+
+
+def _prepare_sources(models: list[str], flags: Flags) -> None:
+    """Check URLs, the names of models and their options, before the slow imports."""
     from nemo_aligner.data.files.sources import is_data_file
     from nemo_aligner.offline.settings import is_endpoint
 
@@ -467,3 +494,4 @@ def _prepare_sources(models: list[str]) -> None:
                 raise typer.BadParameter("a URL must have no credentials or query; pass the key with --api-key-env")
         elif not is_data_file(model):
             _fetch(model, needs_weights=False)
+    _checked_options([each for each in models if not (is_endpoint(each) or is_data_file(each))], flags)

@@ -16,6 +16,7 @@ from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
@@ -110,7 +111,7 @@ def _with_usable_scores(
             return earlier
         why = "saved rewards are discarded, as an earlier version graded this file's responses against themselves"
     if count := journal.num_discarded():
-        show(f"warning: {count:,} {why}")
+        log.warning(f"{count:,} {why}")
     return journal
 
 

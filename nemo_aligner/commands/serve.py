@@ -14,13 +14,14 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.source_config import text_config
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.hf_weights.adapter_files import is_adapter
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.literal_text import protected
 from nemo_aligner.loading.pretrained import as_archive
 from nemo_aligner.rewards.classifier_server import serve_classifier
 from nemo_aligner.rewards.graders.classifier import RewardModel
 from nemo_aligner.rewards.model_inputs import InputOptions
-from nemo_aligner.rewards.model_loading import ADAPTER_CONFIG, RewardModelFiles
+from nemo_aligner.rewards.model_loading import RewardModelFiles
 from nemo_aligner.run.serving import serve_function, serve_model
 from nemo_aligner.servers.endpoint import check_port_is_free
 from nemo_aligner.servers.settings import EndpointSettings
@@ -53,7 +54,7 @@ def serve(reward: str, tokenizer: str | None, settings: Sequence[str], kwargs: M
 def _needs_transformers(reward: str, kwargs: Mapping[str, Any]) -> bool:
     """Raises ConfigError for a Hugging Face model that is no reward model, or that has code of its own."""
     folder = local_model(reward, needs_weights=False)
-    if (folder / ADAPTER_CONFIG).is_file():
+    if is_adapter(folder):
         return True
     if not (folder / "config.json").is_file():
         return False

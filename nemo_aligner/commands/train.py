@@ -49,7 +49,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     show_only_notes()
     if is_first_process():
         check_same_model(request)  # before another one is converted
-    archive = archive_for_run(request.model, folder.folder)
+    archive = archive_for_run(request.model, folder.folder, request.options)
     with waiting("choosing the settings"):
         resolution = resolve(request, load_checkpoint_model_config(str(archive)))
     draft, config, settings = resolution.draft, resolution.config_for(archive), resolution.draft.settings

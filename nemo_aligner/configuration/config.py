@@ -14,6 +14,7 @@ from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.configuration.typed_text import read_escapes
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
+from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, reads_alternatives
 
 
 @dataclass(frozen=True)
@@ -63,4 +64,6 @@ def resolve_in_place(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
     lower_rate_to_hold(cfg.model.optim)
     resolve_interpolations(cfg)
     read_escapes(cfg, "model.rs.sampling_params.end_strings")
+    if OmegaConf.select(cfg, ACCEPTED_ANSWERS) is None and reads_alternatives(cfg.model.rs):
+        OmegaConf.update(cfg, ACCEPTED_ANSWERS, True, force_add=True)
     return check_rs_config(cfg, has_archive)

@@ -78,6 +78,15 @@ class Flags:
     )
     dry_run: bool = flag(False, None, "Print the settings, one prompt and the memory estimate, without training")
 
+    base_model: str | None = flag(
+        None, "Model", "For a PEFT adapter: the model to merge it into (default: the one that it names)",
+        commands=(*_SAMPLING, "convert", "doctor"), key="pretrained_checkpoint.base_model", metavar="MODEL",
+    )
+    chat_template: str | None = flag(
+        None, "Model", "Chat template to give the model: a Jinja file, or another model (default: its own)",
+        commands=(*_SAMPLING, "convert", "doctor"), key="pretrained_checkpoint.chat_template", metavar="FILE|MODEL",
+    )
+
     prompts: list[str] | None = flag(
         None, "Data",
         "Prompt dataset: a file (JSON Lines, CSV, Parquet, ...), folder, glob pattern or Hugging Face dataset; may be "

@@ -140,6 +140,12 @@ class PretrainedSettings(OpenSection):
     restore_from_path: Any = Field(
         None, description="required: the model to start from, its path or its name on the Hugging Face hub"
     )
+    base_model: str | None = Field(
+        None, description="if that model is a PEFT adapter, the model to merge it into; null: the one that it names"
+    )
+    chat_template: str | None = Field(
+        None, description="a Jinja file or a model, whose chat template the model gets; null: its own"
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

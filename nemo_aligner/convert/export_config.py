@@ -8,12 +8,15 @@ from typing import Any
 
 from transformers import GenerationConfig
 
+from nemo_aligner.chat.end_of_turn import with_end_of_turn
 from nemo_aligner.convert.config_values import ROPE_KEYS
 from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, json_object
 from nemo_aligner.convert.source_config import read_config, text_config
 
 _DTYPES = ("torch_dtype", "dtype")
-_OF_MISSING_WEIGHTS = re.compile(r"quantization_config|mtp_num_hidden_layers|num_nextn_predict_layers")
+_OF_MISSING_PARTS = re.compile(
+    r"(quantization|compression)_config|processor_class|mtp_num_hidden_layers|num_nextn_predict_layers"
+)
 
 
 def restore_config(folder: Path, original: Mapping[str, bytes]) -> None:
@@ -47,6 +50,13 @@ def write_generation_config(folder: Path, config: dict[str, Any], original: Mapp
     _write(folder / GENERATION_CONFIG, {"_from_model_config": True, **derived}, None)
 
 
+def add_end_of_turn(folder: Path, tokenizer: Any) -> None:
+    """Have the model in a folder stop where the chat template of this transformers tokenizer ends a turn."""
+    if not (file := folder / GENERATION_CONFIG).is_file():
+        write_generation_config(folder, {}, {})
+    _write(file, with_end_of_turn(json_object(file.read_bytes()), tokenizer), file.read_bytes())
+
+
 def _describe_one_model(own: dict[str, Any], built: dict[str, Any]) -> bool:
     """A run may override settings such as RoPE's base, and an archive of a language model may become a reward model."""
     try:
@@ -59,9 +69,9 @@ def _describe_one_model(own: dict[str, Any], built: dict[str, Any]) -> bool:
 
 
 def _is_outdated(key: str, value: object) -> bool:
-    """Whether a setting names code, or describes quantized or multi-token prediction weights; an export has none."""
+    """Whether a setting names code, a processor, or quantized or multi-token prediction weights; an export has none."""
     is_kernel_of_hub = key.endswith("attn_implementation") and "/" in str(value)
-    return key == "auto_map" or is_kernel_of_hub or bool(value and _OF_MISSING_WEIGHTS.fullmatch(key))
+    return key == "auto_map" or is_kernel_of_hub or bool(value and _OF_MISSING_PARTS.fullmatch(key))
 
 
 def _write(file: Path, config: dict[str, Any], original: bytes | None) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +14,7 @@ from transformers.models.auto.tokenization_auto import tokenizer_class_from_name
 
 from nemo_aligner.convert.original_files import CONFIG, json_object, write_files
 from nemo_aligner.log import log
-from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, for_every_version
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, fix_tokenizer_files, for_every_version
 
 _SERIALIZED, _SETTINGS = FILES["tokenizer_json"], FILES["tokenizer_config_json"]
 # Tokenizers of one vocabulary differ in how they normalize and split texts such as these.
@@ -23,24 +24,41 @@ _PIECES = (
     "\u0915\u093f",
 )  # fmt: skip
 _NUM_TEXTS = 400
+# With mistral-common installed, transformers and vLLM prefer these to tokenizer.json, and ignore the chat template.
+OF_MISTRAL_COMMON = re.compile(r"tekken\.json|tokenizer\.model\.v\w+|params\.json")
+_OF_PROCESSORS = "chat_template.json"  # `AutoProcessor` prefers it to the tokenizer's template
 
 
-def restore_tokenizer(folder: Path, original: dict[str, bytes], trained: Any, padding: dict[str, str]) -> None:
+def save_tokenizer(folder: Path, trained: Any) -> None:
+    """Write a transformers tokenizer so that every version reads it as it is. Raises ValueError as its own method."""
+    trained.save_pretrained(folder)
+    fix_tokenizer_files(folder)
+    if "processor_class" in (settings := json_object((folder / _SETTINGS).read_bytes())):
+        del settings["processor_class"]  # `AutoProcessor` would look for that processor's files
+        (folder / _SETTINGS).write_bytes(_as_json(settings))
+
+
+def restore_tokenizer(
+    folder: Path, original: dict[str, bytes], trained: Any, padding: dict[str, str], is_copy: bool = False
+) -> None:
     """Replace the tokenizer's files in an export by the original's, where transformers then reads the same tokenizer.
 
     Args:
-        folder: has the model's config, and the files that `trained` has saved.
+        folder: has the model's config, and the files from `save_tokenizer`.
         original: see `OriginalFiles.of_tokenizer`.
         trained: the tokenizer of training, from transformers, with the export's pad token.
         padding: the settings with which the export has added that token; empty if the original has one.
+        is_copy: the folder has all of the original's other files, such as its processor's, and is for the same readers.
     """
     if not original:
         return
     saved = {name: (folder / name).read_bytes() for name in (CONFIG, *FILES.values())}
-    others = {name: content for name, content in original.items() if name not in saved}
+    others = {name: x for name, x in original.items() if name not in saved and not OF_MISTRAL_COMMON.fullmatch(name)}
+    if json_object(others.get(_OF_PROCESSORS)).get("chat_template") != trained.chat_template:
+        others.pop(_OF_PROCESSORS, None)
     write_files(folder, others)
     files = {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-    for serialized, settings in _candidates(original, saved, trained, padding):
+    for serialized, settings in _candidates(original, saved, trained, padding, is_copy):
         candidate = {_SERIALIZED: serialized, _SETTINGS: settings}
         if _reads_as(trained, {**files, **candidate}):
             write_files(folder, candidate)
@@ -52,19 +70,36 @@ def restore_tokenizer(folder: Path, original: dict[str, bytes], trained: Any, pa
 
 
 def _candidates(
-    original: dict[str, bytes], saved: dict[str, bytes], trained: Any, padding: dict[str, str]
+    original: dict[str, bytes], saved: dict[str, bytes], trained: Any, padding: dict[str, str], is_copy: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     """Contents of tokenizer.json and tokenizer_config.json, the closest to the original first."""
     own, serialized = json_object(original.get(_SETTINGS)), original.get(_SERIALIZED, saved[_SERIALIZED])
-    settings = {key: value for key, value in own.items() if key != "auto_map"} | padding  # that names missing code
+    outdated = {"auto_map", *([] if is_copy else ["processor_class"])}  # they name files that an export lacks
+    settings = {key: value for key, value in own.items() if key not in outdated} | padding
+    if trained.chat_template and _templates_in(own) not in (
+        None,
+        trained.chat_template,
+    ):  # some readers know only this key
+        settings["chat_template"] = template_setting(trained.chat_template)
     is_of_transformers_5 = "backend" in own or own.get("tokenizer_class") == "TokenizersBackend"
-    if not is_of_transformers_5:  # transformers 4 cannot read those
+    if is_copy or not is_of_transformers_5:  # transformers 4 cannot read those
         yield serialized, original[_SETTINGS] if own and settings == own else _as_json(settings)
     # The generic class has no special tokens of its own, and llama.cpp adds a space unless this key says otherwise.
     roles = {role: token for role, token in trained.special_tokens_map.items() if settings.get(role) is None}
     kept = ({"add_prefix_space": False} if own.get("add_prefix_space") is False else {}) | _padding_side(settings)
     yield serialized, _as_json(for_every_version(settings | roles) | kept)
+    kept |= {key: settings[key] for key in settings.keys() & {"processor_class"}}
     yield saved[_SERIALIZED], _as_json(json_object(saved[_SETTINGS]) | kept)
+
+
+def _templates_in(settings: dict[str, Any]) -> object:
+    found = settings.get("chat_template")
+    return {each["name"]: each["template"] for each in found} if isinstance(found, list) else found
+
+
+def template_setting(template: str | dict[str, str]) -> object:
+    """A tokenizer's `chat_template` as tokenizer_config.json has it."""
+    return template if isinstance(template, str) else [{"name": name, "template": x} for name, x in template.items()]
 
 
 def _padding_side(settings: dict[str, Any]) -> dict[str, str]:

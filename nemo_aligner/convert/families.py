@@ -499,7 +499,7 @@ FAMILIES = {
         ),
         Family(
             "ministral3",
-            "Ministral 3 and Devstral Small 2, in BF16 (text only)",
+            "Ministral 3 and Devstral Small 2 (text only)",
             options=("sliding_window",),
             more=query_scaling_of_ministral,
             rope_keys=("llama_4_scaling_beta", "original_max_position_embeddings", "max_position_embeddings"),

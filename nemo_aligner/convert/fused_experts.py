@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 from nemo_aligner.convert.families import Family
 from nemo_aligner.convert.name_map import hf_names
+from nemo_aligner.hf_weights.files import Index
 
-Index = tuple[int | slice, ...]
 _FUSED = re.compile(
     r"(\w+\.)?layers\.(\d+)\.(?:mlp|mixer)\.(gate\.weight|experts\.(?:gate_up_proj|up_proj|down_proj)(?:_bias)?)"
 )

@@ -1,26 +1,24 @@
 """Reads a Hugging Face model tensor by tensor, from a folder of safetensors or .bin files, or from a GGUF file."""
 
-import contextlib
 import functools
-import json
-import pickle
 import re
-import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 import torch
 from transformers import PreTrainedTokenizerFast
 
 from nemo_aligner.convert import mxfp4
-from nemo_aligner.convert.fused_experts import Index, is_fused, unfused, with_published_root
+from nemo_aligner.convert.fused_experts import unfused, with_published_root
 from nemo_aligner.convert.gguf_metadata import config_of
 from nemo_aligner.convert.gguf_tokenizer import tokenizer_of
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
 from nemo_aligner.convert.other_formats import what_it_is
-from nemo_aligner.convert.safetensors_files import DTYPES
 from nemo_aligner.convert.source_config import QUANTIZED, SourceConfig, read_config, text_config
 from nemo_aligner.errors import one_line
+from nemo_aligner.hf_weights.adapter_files import is_adapter
+from nemo_aligner.hf_weights.dequantized import UNQUANTIZED, open_weights
+from nemo_aligner.hf_weights.files import Index, read_json
 from nemo_aligner.hub import check_is_fetched
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
@@ -29,7 +27,6 @@ from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
 _TABLES = re.compile(r"(rotary_emb\.inv_freq|(^|\.)h\.\d+\.attn\.(masked_)?bias)$")
 # What formats of quantized weights have beside them, or in their place.
 _OF_QUANTIZED = re.compile(r"(^|[._])(qweight|qzeros|g_idx|scales?|scale_inv|SCB|packed|absmax|quant_\w+)(\.|$)")
-_TRAINABLE = ("F64", "F32", "F16", "BF16")  # safetensors' names
 # Hybrid models in bf16 have these in float32. Training in bf16 rounds them anyway, except for the router's bias, which
 # is float32 in every archive; they should not double an archive's size.
 _SMALL_FLOAT32 = re.compile(r"\.(A_log|dt_bias|linear_attn\.norm\.weight|mixer\.D|mixer\.gate\.\w+)$")
@@ -44,18 +41,19 @@ class HFFolder:
         config: a `SourceConfig`.
         generation_config: contents of `generation_config.json`, None if there is no such file.
         has_vision: its architecture wraps the language model, beside a vision encoder.
+        files: its tensors by their stored names; those in FP8 or bitsandbytes' formats are dequantized.
         num_left_out: tensors that are not part of the language model.
     """
 
     def __init__(self, path: Path, warns: bool = True):
         """Raises ValueError, in one line, for a file that is missing or broken, or a model that is not supported."""
         self.path = path
-        raw = _read_json(path / "config.json")
+        raw = read_json(path / "config.json")
         self.config = read_config(raw, path / "config.json")
-        self.generation_config = _read_json(path / "generation_config.json")
-        self._file_of = _weight_index(path)
-        names, family = [name for name in self._file_of if not name.startswith("mtp.")], self.config.family
-        if warns and (num_left := len(self._file_of) - len(names)):
+        self.generation_config = read_json(path / "generation_config.json")
+        self.files = open_weights(path, raw)
+        names, family = [name for name in self.files.tensors if not name.startswith("mtp.")], self.config.family
+        if warns and (num_left := len(self.files.tensors) - len(names)):
             log.warning(f"{path}: {num_left} tensors for multi-token prediction are left out")
         self._stored_as = {with_published_root(name, family): name for name in names}
         # transformers saves Qwen3.5's language model alone with the names that it has next to the vision model
@@ -65,13 +63,13 @@ class HFFolder:
                 self.config.hf.tie_word_embeddings = True
             if warns and (num_left := len(names) - len(self._stored_as)):
                 log.warning(f"{path}: converting its language model; {num_left} tensors for images are left out")
-        self.has_vision, self.num_left_out = text_config(raw) is not raw, len(self._file_of) - len(self._stored_as)
+        self.has_vision, self.num_left_out = text_config(raw) is not raw, len(self.files.tensors) - len(self._stored_as)
         self._scales_of = self._take_mxfp4_pairs() if family.has_fused_experts else {}
         self._check_is_not_quantized()
         self._places = {
             part: (stored, index)
             for name, stored in self._stored_as.items()
-            for part, index in unfused(name, self._shape(stored) if is_fused(name) else (), family)
+            for part, index in unfused(name, self.files.tensors[stored].shape, family)
         }
         # A model that was saved without its head has shorter names.
         first, _, _ = hf_names(EMBEDDING, family.tensors)[0].partition(".")
@@ -90,44 +88,15 @@ class HFFolder:
     def _check_is_not_quantized(self) -> None:
         """Not all programs that quantize a model say so in its config."""
         found = next(filter(_OF_QUANTIZED.search, self._stored_as.values()), None)
-        others = (
-            name for name, dtype in self._dtypes() if name.endswith((".weight", "_proj")) and dtype not in _TRAINABLE
-        )
+        weights = (name for name in self.files.tensors if name.endswith((".weight", "_proj")))
+        others = (name for name in weights if self.files.tensors[name].dtype not in UNQUANTIZED)
         found = found or next(others, None)
         if found is not None:
             raise ValueError(f"{self.path}: it has the tensor {found!r}: {QUANTIZED}")
 
-    def _dtypes(self) -> Iterator[tuple[str, str]]:
-        """Names and dtypes of the tensors in safetensors files."""
-        for file in sorted(set(self._file_of.values())):
-            if file.endswith(".safetensors"):
-                names = [name for name, its_file in self._file_of.items() if its_file == file]
-                with _opened_safetensors(self.path / file) as weights:
-                    yield from ((name, weights.get_slice(name).get_dtype()) for name in names)
-
-    def _shape(self, stored: str) -> tuple[int, ...]:
-        file = self.path / self._file_of[stored]
-        if file.suffix == ".safetensors":
-            with _opened_safetensors(file) as weights:
-                return tuple(weights.get_slice(stored).get_shape())
-        return _load_torch_file(file)[stored].shape
-
     @property
-    def is_quantized(self) -> bool:
+    def is_mxfp4(self) -> bool:
         return bool(self._scales_of)
-
-    def stored_tensors(self) -> dict[str, torch.Tensor]:
-        """All tensors by the names in the files, on the meta device: only their shapes and dtypes."""
-        found = {}
-        for file in sorted(set(self._file_of.values())):
-            names = [name for name, its_file in self._file_of.items() if its_file == file]
-            if not file.endswith(".safetensors"):
-                found |= {name: _load_torch_file(self.path / file)[name].to("meta") for name in names}
-                continue
-            with _opened_safetensors(self.path / file) as weights:
-                for name, part in ((name, weights.get_slice(name)) for name in names):
-                    found[name] = torch.empty(part.get_shape(), dtype=DTYPES[part.get_dtype()], device="meta")
-        return found
 
     def place_of(self, name: str) -> tuple[str, Index] | None:
         """The stored tensor that holds the one of this Hugging Face name, and the index within it, if it is a part."""
@@ -146,7 +115,7 @@ class HFFolder:
         return folder_tokenizer(self.path)
 
     def tensor(self, name: str) -> torch.Tensor:
-        """The tensor of that Hugging Face name, in the dtype it is stored in.
+        """The tensor of that Hugging Face name, in the dtype it is stored in, or dequantized.
 
         Raises:
             ValueError: if the folder has no such tensor, or its file is incomplete.
@@ -155,26 +124,18 @@ class HFFolder:
         if stored is None:
             raise ValueError(f"{self.path}: the checkpoint has no tensor {name!r}")
         if stored not in self._scales_of:
-            return self.read_stored(stored, index)
-        blocks, scales = self.read_stored(stored, index), self.read_stored(self._scales_of[stored], index)
+            return self.files.read(stored, index)
+        blocks, scales = self.files.read(stored, index), self.files.read(self._scales_of[stored], index)
         if blocks.shape != (*scales.shape, 16) or scales.dim() != 2 or {blocks.dtype, scales.dtype} != {torch.uint8}:
             raise ValueError(f"{self.path}: {stored!r} and its scales are not in MXFP4; copy the files again")
         return mxfp4.dequantize(blocks, scales).t()
 
-    def read_stored(self, stored: str, index: Index = ()) -> torch.Tensor:
-        """A tensor, or a part of it, by its name in the files."""
-        file = self.path / self._file_of[stored]
-        if file.suffix == ".safetensors":
-            with _opened_safetensors(file) as weights:
-                return weights.get_slice(stored)[index] if index else weights.get_tensor(stored)
-        return _load_torch_file(file)[stored][index]
-
     def precision(self) -> str:
         """The smaller of "bf16" and "32" that holds its tensors exactly, apart from `_SMALL_FLOAT32`."""
         exempt = {*self._scales_of, *self._scales_of.values()}
-        dtypes = {dtype for name, dtype in self._dtypes() if name not in exempt and not _SMALL_FLOAT32.search(name)}
-        are_known = all(file.endswith(".safetensors") for file in self._file_of.values())
-        return "bf16" if are_known and dtypes == {"BF16"} else "32"
+        names = (name for name in self.files.tensors if name not in exempt and not _SMALL_FLOAT32.search(name))
+        dtypes = {self.files.tensors[name].dtype for name in names}
+        return "bf16" if self.files.are_safetensors and dtypes == {torch.bfloat16} else "32"
 
     def tensors_beside(self, names: set[str]) -> list[str]:
         """Tensors of the folder that are not in `names`, except tables that follow from the config."""
@@ -245,11 +206,8 @@ def open_source(path: str | Path, warns: bool = True) -> HFFolder | GGUFFile:
         return GGUFFile(path)
     if not path.is_dir():
         raise ValueError(f"{path}: no such file or folder; give a GGUF file or a Hugging Face model folder")
-    if (path / "adapter_config.json").is_file():
-        raise ValueError(
-            f"{path}: a LoRA adapter is in it (adapter_config.json); merge it into its model first, with peft's "
-            "merge_and_unload, or remove its files to convert the model without it"
-        )
+    if is_adapter(path):
+        raise ValueError(f"{path}: a LoRA adapter is in it (adapter_config.json); give the folder of a whole model")
     for file in filter(Path.is_file, path.iterdir()):
         check_is_fetched(file)
     if not (path / "config.json").is_file():
@@ -260,7 +218,7 @@ def open_source(path: str | Path, warns: bool = True) -> HFFolder | GGUFFile:
 def source_config(path: Path) -> SourceConfig:
     """The config of a model whose weights need not be there. Raises ValueError as `open_source`."""
     file = path / "config.json"
-    return read_config(_read_json(file), file) if file.is_file() else open_source(path).config
+    return read_config(read_json(file), file) if file.is_file() else open_source(path).config
 
 
 def folder_tokenizer(path: Path) -> PreTrainedTokenizerFast:
@@ -270,67 +228,13 @@ def folder_tokenizer(path: Path) -> PreTrainedTokenizerFast:
         ValueError: one line that names the file that is missing or broken.
     """
     for name in ("tokenizer.json", "tokenizer_config.json"):
-        _read_json(path / name)
+        read_json(path / name)
     try:
         return read_tokenizer(path)
     except Exception as error:  # tokenizers raises no narrower class for a part that it does not know
         files = "copy tokenizer.json and tokenizer_config.json, or tokenizer.model, into it"
         reason = one_line(str(error), limit=120)
         raise ValueError(f"{path}: no tokenizer in it that transformers can load ({reason}); {files}") from error
-
-
-def _read_json(path: Path) -> dict | None:
-    """The object in a JSON file, None if there is no such file."""
-    if not path.is_file():
-        return None
-    try:
-        content = json.loads(path.read_text(encoding="utf-8"))
-    except ValueError as error:
-        raise ValueError(f"{path}: not valid JSON ({error}); copy the file again") from None
-    if not isinstance(content, dict):
-        raise ValueError(f"{path}: a {type(content).__name__}, not an object; copy the file again")
-    return content
-
-
-@contextlib.contextmanager
-def _opened_safetensors(file: Path):
-    from safetensors import SafetensorError, safe_open
-
-    try:
-        with safe_open(file, framework="pt") as weights:
-            yield weights
-    except (OSError, SafetensorError) as error:
-        raise ValueError(one_line(f"{file}: not a whole safetensors file ({error}); copy it again")) from error
-
-
-def _opened_torch_file(file: Path) -> contextlib.AbstractContextManager:
-    return contextlib.nullcontext(_load_torch_file(file))
-
-
-@functools.lru_cache(maxsize=1)  # it is mapped, not read
-def _load_torch_file(file: Path) -> dict[str, torch.Tensor]:
-    try:
-        return torch.load(file, map_location="cpu", mmap=zipfile.is_zipfile(file), weights_only=True)
-    except (OSError, RuntimeError, pickle.UnpicklingError) as error:
-        raise ValueError(f"{file}: not a whole file of tensors; copy it again") from error
-
-
-def _weight_index(path: Path) -> dict[str, str]:
-    """Tensor name -> file name, for the set of files that transformers would load, in its order of preference."""
-    for name, loaded in (("model.safetensors", _opened_safetensors), ("pytorch_model.bin", _opened_torch_file)):
-        if (path / name).is_file():
-            with loaded(path / name) as weights:
-                return dict.fromkeys(weights.keys(), name)
-        index = f"{name}.index.json"
-        content = _read_json(path / index)
-        if content is not None:
-            if not isinstance(content.get("weight_map"), dict):
-                raise ValueError(f"{path / index}: no weight_map in it; copy the file again")
-            for file in content["weight_map"].values():
-                if not isinstance(file, str) or Path(file).is_absolute() or ".." in Path(file).parts:
-                    raise ValueError(f"{path / index}: weight_map names {file!r}; it may only name files in {path}")
-            return content["weight_map"]
-    raise ValueError(f"{path}: no weights in it (model.safetensors, pytorch_model.bin or an index of either)")
 
 
 def _names_of_text_model(names: Iterable[str]) -> dict[str, str]:

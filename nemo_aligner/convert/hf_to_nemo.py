@@ -3,6 +3,7 @@
 `families.py` lists the models that are supported.
 """
 
+import gc
 import math
 import tempfile
 from pathlib import Path
@@ -23,6 +24,8 @@ from nemo_aligner.convert.families import KEPT
 from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source
 from nemo_aligner.convert.name_map import EMBEDDING, OF_VOCABULARY, hf_names, turned
 from nemo_aligner.convert.original_files import OriginalFiles
+from nemo_aligner.convert.peft_base import base_of
+from nemo_aligner.convert.peft_merge import merge
 from nemo_aligner.convert.source_config import SourceConfig
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.layers.config import ADDED_SETTINGS
@@ -49,13 +52,14 @@ def convert(
     precision: str | None = "32",
     dist_ckpt_format="torch_dist",
     tokenizer_path: str | Path | None = None,
+    base_model: str | None = None,
 ):
     """Convert the model at `source_path` (a folder or a GGUF file) to the archive `output_path`.
 
     A language model becomes a GPT model, a sequence classifier a reward model. Tensors are read one at a time into the
     Megatron model, so memory holds one copy of the weights. `precision` ("32" or "bf16") is the dtype they are stored
     in, None that of the source's weights; a reward model's head stays in float32. `tokenizer_path` is a folder
-    whose tokenizer replaces the source's.
+    whose tokenizer replaces the source's. A PEFT adapter is merged into the model that it names, or into `base_model`.
 
     Raises:
         ValueError: one line, if the source is broken or cannot be represented, naming the file and the setting, or if
@@ -64,7 +68,25 @@ def convert(
     output_path = Path(output_path)
     if output_path.is_dir():
         raise ValueError(f"{output_path}: the output is a folder; give a file name ending in .nemo")
-    source = open_source(source_path)
+    if (base := base_of(Path(source_path), base_model)) is None:
+        _convert(open_source(source_path), output_path, precision, dist_ckpt_format, tokenizer_path)
+        return
+    output_path.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=output_path.parent) as merged:
+        merge(Path(source_path), base.path, Path(merged))
+        gc.collect()  # the model of transformers has reference cycles
+        _convert(open_source(merged), output_path, precision, dist_ckpt_format, tokenizer_path, is_merged=True)
+
+
+def _convert(
+    source: HFFolder | GGUFFile,
+    output_path: Path,
+    precision: str | None,
+    dist_ckpt_format: str,
+    tokenizer_path: str | Path | None,
+    is_merged: bool = False,
+) -> None:
+    """A merged model has no name, so adapters that are trained on top of it name no base model."""
     precision = precision or source.precision()
     tokenizer = source.tokenizer() if tokenizer_path is None else folder_tokenizer(Path(tokenizer_path))
     unusable = check_tokenizer(tokenizer, source.config.hf.vocab_size)
@@ -75,7 +97,7 @@ def convert(
         _pack_original_files(source, tokenizer_path, cfg.tokenizer.files, Path(folder, "original_files.zip"))
         cfg.hf_generation_config = source.generation_config
         if isinstance(source, HFFolder):
-            cfg.hf_base_model = source.origin()
+            cfg.hf_base_model = {"name": None, "revision": None} if is_merged else source.origin()
             cfg.hf_original = {"has_vision": source.has_vision, "num_left_out": source.num_left_out}
         destroy_num_microbatches_calculator()  # NeMo would enforce an earlier model's batch sizes
         model_class = MegatronGPTRewardModel if source.config.is_reward_model else ConvertedGPTModel

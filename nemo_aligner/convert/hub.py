@@ -9,6 +9,7 @@ from pathlib import Path
 
 from nemo_aligner.convert.original_files import LICENSES
 from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.hf_weights.adapter_files import ADAPTER_WEIGHTS
 from nemo_aligner.hub import Repository, fetching, transfer_errors
 
 # What a model has beside its weights. Repositories also keep other formats, logs and pictures.
@@ -18,7 +19,8 @@ _SETTINGS = re.compile(
 )
 # Those that a model cannot do without. A cache that transformers has filled lacks the others.
 _REQUIRED = re.compile(
-    r"(config|generation_config|tokenizer\w*|special_tokens_map|chat_template)\.\w+|model\.safetensors\.index\.json"
+    r"((generation_|adapter_)?config|tokenizer\w*|special_tokens_map|chat_template)\.\w+"
+    r"|model\.safetensors\.index\.json"
 )
 _WEIGHTS = ("model.safetensors", "pytorch_model.bin")  # the first that there is, as transformers does
 _FILE = re.compile(r"[./~].*|.*\.(nemo|gguf|safetensors|bin|json|yaml)")
@@ -111,7 +113,7 @@ def has_weights(folder: Path) -> bool:
 
 def _weight_files(files: Collection[str], folder: Path) -> list[str]:
     """Those of `files` that hold the weights, once. The `folder` has their index, if there is one."""
-    for name in _WEIGHTS:
+    for name in (*_WEIGHTS, *ADAPTER_WEIGHTS):
         if name in files:
             return [name]
         if f"{name}.index.json" in files:

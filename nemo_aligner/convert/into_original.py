@@ -1,20 +1,27 @@
 """Exports a trained model as a copy of the Hugging Face folder that it came from, with only the weights replaced."""
 
+import json
 import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import product
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from nemo_aligner.checkpoint.archive import opened
+from nemo_aligner.convert.export_config import add_end_of_turn
+from nemo_aligner.convert.export_tokenizer import OF_MISTRAL_COMMON, restore_tokenizer, save_tokenizer
 from nemo_aligner.convert.hf_source import HFFolder, open_source
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
-from nemo_aligner.convert.nemo_to_hf import check_is_new, differing_settings, family_of, hf_tensors
+from nemo_aligner.convert.nemo_to_hf import check_is_new, differing_settings, family_of, hf_tensors, stored_tokenizer
+from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, is_tokenizer_file, json_object
 from nemo_aligner.convert.output_folder import appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.hf_weights.quantization import CONFIG_KEYS, quantization_of
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_config
 
 _HEAD = "lm_head.weight"
@@ -31,15 +38,16 @@ def export_into_original(
 ) -> None:
     """Write the `original` folder with the archive's language model in place of its own.
 
-    Config, tokenizer and processor files are copied. Tensors keep their names and dtypes; those that training does not
-    know, such as a vision encoder, keep their values. The folder appears at `output_path` once it is complete.
+    Config and processor files are copied, and the tokenizer's as in `restore_tokenizer`. Tensors keep their names and
+    dtypes, unless they are dequantized; those that training does not know, such as a vision encoder, keep their values.
+    The folder appears at `output_path` once it is complete.
 
     Args:
         lora_path: an archive of adapters to merge.
         all_stop_strings: see `add_stop_strings`.
 
     Raises:
-        ConfigError: if the original is another model or is quantized, or as `nemo_to_hf.export`.
+        ConfigError: if the original is another model, in MXFP4 or a GGUF file, or as `nemo_to_hf.export`.
     """
     output_path = Path(output_path)
     check_is_new(output_path)
@@ -47,8 +55,8 @@ def export_into_original(
         source = open_source(original, warns=False)
     except ValueError as error:
         raise ConfigError(f"--original: {error}") from None
-    if not isinstance(source, HFFolder) or source.is_quantized:
-        raise ConfigError(f"--original: {original} is quantized or a GGUF file; export without --original")
+    if not isinstance(source, HFFolder) or source.is_mxfp4:
+        raise ConfigError(f"--original: {original} is in MXFP4 or a GGUF file; export without --original")
     with (
         opened(archive_path, key="--input") as archive,
         appearing_at(output_path) as folder,
@@ -57,17 +65,36 @@ def export_into_original(
         family = family_of(cfg, Path(archive_path))
         for key, value, other in differing_settings(cfg, source.config.settings_of_export()):
             raise ConfigError(f"--original: {original} is another model: its {key} is {other!r}, not {value!r}")
-        for path in original.iterdir():
-            if path.is_file() and not path.name.endswith(_WEIGHTS):
-                shutil.copyfile(path, folder / path.name)
-        if (templates := original / "additional_chat_templates").is_dir():
-            shutil.copytree(templates, folder / templates.name)
+        tokenizer = stored_tokenizer(archive, Path(archive_path)) if cfg.tokenizer.get("files") else source.tokenizer()
+        is_own_template = source.tokenizer().chat_template == tokenizer.chat_template
+        _copy_settings(original, folder)
+        _write_tokenizer(original, folder, tokenizer, is_own_template)
         of_run = cfg if lora_path is None else stored_lora_config(str(lora_path), "--lora")
-        add_stop_strings(folder, of_run, source.tokenizer(), all_stop_strings)
-        stored = source.stored_tensors()
+        add_stop_strings(folder, of_run, tokenizer, all_stop_strings)
+        stored = source.files.tensors
         shapes, dtypes = ({name: getattr(each, part) for name, each in stored.items()} for part in ("shape", "dtype"))
         trained = hf_tensors(archive, family, source.config.hf.vocab_size, lora_path)
         write_sharded(folder, shapes, dtypes, _replaced(source, stored, _with_tied_head(source, trained)))
+
+
+def _copy_settings(original: Path, folder: Path) -> None:
+    """All files but those of the weights and the tokenizer. The config no longer calls the weights quantized."""
+    for path in filter(Path.is_file, original.iterdir()):
+        if not (path.name.endswith(_WEIGHTS) or is_tokenizer_file(path.name) or OF_MISTRAL_COMMON.fullmatch(path.name)):
+            shutil.copyfile(path, folder / path.name)
+    if quantization_of(config := json_object((folder / CONFIG).read_bytes())):
+        for section, key in product((config, config.get("text_config") or {}), CONFIG_KEYS):
+            section.pop(key, None)
+        (folder / CONFIG).write_text(f"{json.dumps(config, indent=2)}\n", encoding="utf-8")
+
+
+def _write_tokenizer(original: Path, folder: Path, trained: Any, is_own_template: bool) -> None:
+    files = OriginalFiles.in_folders(None, original)
+    save_tokenizer(folder, trained)
+    files = files if is_own_template else files.without_templates()
+    restore_tokenizer(folder, files.of_tokenizer, trained, {}, is_copy=True)
+    if not is_own_template:
+        add_end_of_turn(folder, trained)
 
 
 def _with_tied_head(
@@ -102,4 +129,4 @@ def _replaced(
         if num_filled[key] == stored[key].numel():
             yield key, unfinished.pop(key)
     for key in untouched:
-        yield key, source.read_stored(key)
+        yield key, source.files.read(key)

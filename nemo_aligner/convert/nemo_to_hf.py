@@ -24,7 +24,7 @@ from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.compat.transformers.configs import build_config
 from nemo_aligner.convert.config_values import ROPE_KEYS, flat_values
 from nemo_aligner.convert.export_config import restore_config, write_generation_config
-from nemo_aligner.convert.export_tokenizer import restore_tokenizer
+from nemo_aligner.convert.export_tokenizer import restore_tokenizer, save_tokenizer
 from nemo_aligner.convert.families import COMMON, FAMILIES, KEPT, Family
 from nemo_aligner.convert.fused_experts import fused_name, unfused, with_published_root
 from nemo_aligner.convert.hf_source import folder_tokenizer
@@ -91,10 +91,9 @@ def export(
             tokenizer.padding_side = tokenizer.init_kwargs["padding_side"] = side
             padding = {"pad_token": tokenizer.pad_token, "padding_side": side}
         try:
-            tokenizer.save_pretrained(folder)
+            save_tokenizer(folder, tokenizer)
         except ValueError as error:  # the name of a chat template is a path
             raise ConfigError(f"{archive_path}: {error}; give another --tokenizer") from error
-        fix_tokenizer_files(folder)
         _write_config(config, family, folder)
         original = _original_files(archive, cfg, tokenizer_path)
         write_files(folder, {name: content for name, content in original.of_model.items() if name != CONFIG})
@@ -129,6 +128,17 @@ def mention_omitted(cfg: DictConfig) -> None:
             f"the export is a text-only model: it lacks {count} tensors of the original, for images or multi-token "
             "prediction. For a complete copy, give `megatron-rs convert` the model that training started from as "
             "--original"
+        )
+
+
+def mention_rounding(folder: Path, trained: DictConfig) -> None:
+    """Warn if an export is in bf16, given the model config of a run that has trained in float32."""
+    config = json.loads((folder / CONFIG).read_bytes())
+    is_bf16 = "bfloat16" in (config.get("dtype"), config.get("torch_dtype"))
+    if is_bf16 and "rs" in trained and str(trained.get("precision")).startswith("32"):
+        log.warning(
+            "the model was trained in float32 and is exported in bf16, which can round away most of a short run's "
+            "updates; evaluate the export, or write it in float32, without --precision and --original"
         )
 
 
@@ -355,6 +365,11 @@ def _write_tokenizer(source: Path, cfg: DictConfig, folder: Path) -> PreTrainedT
         raise ConfigError(f"--tokenizer: {error}") from error
     pack_tokenizer(tokenizer, folder, unusable)
     return PreTrainedTokenizerFast.from_pretrained(folder)
+
+
+def has_other_template(cfg: DictConfig) -> bool:
+    """Whether `--chat-template` has replaced that of the model which an archive with this config comes from."""
+    return bool(OmegaConf.select(cfg, "hf_original.has_other_template"))
 
 
 def stored_tokenizer(archive: Checkpoint, path: Path) -> PreTrainedTokenizerFast:

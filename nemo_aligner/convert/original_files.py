@@ -16,10 +16,17 @@ from typing import Any
 from nemo_aligner.errors import ConfigError
 
 CONFIG, GENERATION_CONFIG = "config.json", "generation_config.json"
-LICENSES = (
-    r"(?i:(\w[\w .-]*[ _-])?(licen[cs]e|notice|copying|us(ag)?e_policy)([ _-][\w -]+(\.\d+)?)?(\.(txt|md|rst|pdf))?)"
+# What follows "license" in the names of licenses, and not in those of files such as license_key.txt.
+_KINDS = (
+    r"agreement|model|code|weights|data(set)?|third|party|for|en|zh|cn|apache|mit|bsd|[al]?gpl|cc|by|sa|nc|nd|"
+    r"(open)?rail|llama|gemma|qwen|deepseek|mistral|nvidia"
 )
+_NAMED_LICENSE = r"(\w[\w .-]*[ _-])?(licen[cs]e|notice|copying|us(ag)?e_policy)"
+_ENDING = r"(\.(txt|md|rst|pdf))?"
+LICENSES = rf"(?i:{_NAMED_LICENSE}([ _-](({_KINDS})[\d.]*|v?\d[\d.]*))*{_ENDING})"
 _OF_MODEL = re.compile(rf"config\.json|generation_config\.json|{LICENSES}")
+_LICENSES_OF_0_8 = re.compile(rf"(?i:{_NAMED_LICENSE}[ _-][\w -]+(\.\d+)?{_ENDING})")  # its archives may have these
+_OF_TEMPLATES = re.compile(r"chat_template\.\w+|additional_chat_templates/.*|SYSTEM_PROMPT\.txt")
 _OF_TOKENIZER = re.compile(
     r"(tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab|tekken|chat_template)\.json|merges\.txt|"
     r"tokenizer\.model(\.v\w+)?|chat_template\.jinja|additional_chat_templates/\w[\w.-]*\.jinja|SYSTEM_PROMPT\.txt"
@@ -44,6 +51,11 @@ class OriginalFiles:
         """Those of a model's and a tokenizer's folder, which are mostly the same."""
         return cls(_read(model, _OF_MODEL), _read(tokenizer, _OF_TOKENIZER))
 
+    def without_templates(self) -> "OriginalFiles":
+        """For a model that gets another chat template."""
+        others = {name: content for name, content in self.of_tokenizer.items() if not _OF_TEMPLATES.fullmatch(name)}
+        return OriginalFiles(self.of_model, others)
+
     def pack(self, path: Path, packed_tokenizer: Iterable[Path]) -> None:
         """Write the zip file. `packed_tokenizer` are the archive's own files for the tokenizer that was read here."""
         with zipfile.ZipFile(path, "w") as target:
@@ -61,7 +73,7 @@ class OriginalFiles:
         try:
             with zipfile.ZipFile(path) as source:
                 for name in source.namelist():
-                    if not (_OF_MODEL.fullmatch(name) or _OF_TOKENIZER.fullmatch(name)):
+                    if not any(each.fullmatch(name) for each in (_OF_MODEL, _OF_TOKENIZER, _LICENSES_OF_0_8)):
                         raise zipfile.BadZipFile(f"{name!r} is no tokenizer file, config or license")
                 if sum(member.file_size for member in source.infolist()) > _MAX_BYTES:
                     raise zipfile.BadZipFile(f"they have more than {_MAX_BYTES // 2**20} MiB")
@@ -72,7 +84,12 @@ class OriginalFiles:
                 f"{where}: its copy of the original model's files cannot be used ({error}); convert that model again"
             ) from None
         of_model = {name: content for name, content in files.items() if _OF_MODEL.fullmatch(name)}
-        return cls(of_model, {name: files[name] for name in files if name not in of_model and is_same_tokenizer})
+        return cls(of_model, {name: files[name] for name in files if is_tokenizer_file(name) and is_same_tokenizer})
+
+
+def is_tokenizer_file(name: str) -> bool:
+    """By its name within a model's folder."""
+    return _OF_TOKENIZER.fullmatch(name) is not None
 
 
 def json_object(content: bytes | None) -> dict[str, Any]:

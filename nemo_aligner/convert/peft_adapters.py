@@ -11,11 +11,14 @@ from pathlib import Path
 import torch
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.chat.end_of_turn import end_of_turn
+from nemo_aligner.checkpoint.archive import opened
+from nemo_aligner.convert.export_tokenizer import save_tokenizer
 from nemo_aligner.convert.families import Family
 from nemo_aligner.convert.hf_to_nemo import PRECISIONS
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.merge_lora import adapted_layers
-from nemo_aligner.convert.nemo_to_hf import check_is_new, matching_family
+from nemo_aligner.convert.nemo_to_hf import check_is_new, has_other_template, matching_family, stored_tokenizer
 from nemo_aligner.convert.output_folder import appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.source_config import text_config
@@ -70,12 +73,23 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
         (folder / "adapter_config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
         write_sharded(folder, shapes, PRECISIONS[precision], tensors.items(), name="adapter_model")
+        if has_other_template(cfg):
+            _write_tokenizer(Path(archive_path), folder)
     if strings := stop_strings_of(cfg):
         log.warning(f"an adapter has no generation config; pass the stop strings of its run, {strings}, at inference")
 
 
+def _write_tokenizer(archive_path: Path, folder: Path) -> None:
+    """As TRL saves it beside an adapter."""
+    with opened(archive_path, _KEY) as archive:
+        save_tokenizer(folder, tokenizer := stored_tokenizer(archive, archive_path))
+    end = end_of_turn(tokenizer)
+    stop = "" if end in (None, tokenizer.eos_token_id) else f", and stop at eos_token_id={end}"
+    log.warning(f"the base model lacks the chat template of these adapters; load the tokenizer from their folder{stop}")
+
+
 def _base_model(cfg: DictConfig) -> str | None:
-    """Its name on the hub, or its folder if that exists; the merged model of another LoRA run has neither."""
+    """Its name on the hub, or its folder if that exists; the merged model of an adapter or a LoRA run has neither."""
     name = OmegaConf.select(cfg, "hf_base_model.name")
     if name is not None and (not Path(name).is_absolute() or Path(name).exists()):
         return name

@@ -12,13 +12,10 @@ from pathlib import Path
 import torch
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.hf_weights.files import DTYPES
 
 # transformers' own limit, and its names for the files
 MAX_FILE_BYTES = 5 * 10**9
-DTYPES = {
-    "F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "I64": torch.int64,
-    "I32": torch.int32, "I16": torch.int16, "I8": torch.int8, "U8": torch.uint8, "BOOL": torch.bool,
-}  # fmt: skip
 _NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 

@@ -11,6 +11,7 @@ from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import FAMILIES, KEYS, Family
 from nemo_aligner.convert.name_map import num_heads_and_groups
 from nemo_aligner.errors import one_line
+from nemo_aligner.hf_weights.quantization import CONFIG_KEYS, quantization_of
 from nemo_aligner.log import log
 from nemo_aligner.rewards.model_loading import own_class
 
@@ -39,10 +40,9 @@ _NEUTRAL = {
     "add_cross_attention": False, "tie_encoder_decoder": False,
 }  # fmt: skip
 
-_OF_QUANTIZED = ("quantization_config", "compression_config", "quantization")
 QUANTIZED = (
-    "the weights are quantized, and training needs them as they were: take the model that this one was made from, or "
-    "dequantize the model first, with from_pretrained, dequantize and save_pretrained of transformers"
+    "the weights are quantized, and config.json names none of the formats that can be dequantized (FP8, bitsandbytes, "
+    "gpt-oss's MXFP4); give the unquantized model, which this one's model card names as its base model"
 )
 
 # Models for images and text, of which the language model can be converted.
@@ -103,7 +103,7 @@ def text_config(raw: Mapping) -> Mapping:
     """The config of the language model in a model for images and text; any other is returned as it is."""
     if raw.get("model_type") not in _WITH_IMAGES or not isinstance(raw.get("text_config"), dict):
         return raw
-    outer = ("bos_token_id", "eos_token_id", "pad_token_id", *_OF_QUANTIZED)
+    outer = ("bos_token_id", "eos_token_id", "pad_token_id", *CONFIG_KEYS)
     kept = {key: raw[key] for key in outer if raw.get(key) is not None}
     architectures = [name for name in raw.get("architectures") or () if not name.endswith("ForConditionalGeneration")]
     return {**raw["text_config"], **kept, "architectures": architectures}
@@ -121,14 +121,14 @@ def _read(raw: Mapping) -> SourceConfig:
         if len(supported) == 1:
             reason = f"only {supported[0]} is supported"
         raise _Refused("architectures", reason, architecture)
-    for key in _OF_QUANTIZED:
+    for key in CONFIG_KEYS:
         method = raw[key].get("quant_method", "...") if isinstance(raw.get(key), dict) else "..."
-        if raw.get(key) and not (method == "mxfp4" and family.has_fused_experts):
+        if raw.get(key) and not (quantization_of(raw) or (method == "mxfp4" and family.has_fused_experts)):
             raise _Refused(key, QUANTIZED, method)
     for key, values in family.neutral.items():
         if raw.get(key) is not None and raw[key] not in values:
             raise _Refused(key, f"of a {family.model_type} model's values only {values[0]!r} is supported")
-    raw = {key: value for key, value in raw.items() if key not in (*_OF_QUANTIZED, *family.neutral)}
+    raw = {key: value for key, value in raw.items() if key not in (*CONFIG_KEYS, *family.neutral)}
     _check_keys(raw, family)
     _check_sizes(raw, family)
     hf = _completed(raw, family)

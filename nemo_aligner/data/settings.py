@@ -50,6 +50,11 @@ class DataSettings(OpenSection):
         "last",
         description="which turns of a conversation --rollouts trains on; last: those after the last user message",
     )
+    accepted_answers: bool | None = Field(
+        None,
+        description="a list of reference answers holds alternatives, and SFT learns the first; null: if a reward is "
+        "exact_match or math",
+    )
     allow_empty_prompts: bool = Field(
         False, description="accept records without a prompt, for an environment whose reset gives the task"
     )

@@ -17,12 +17,22 @@ from nemo_aligner.log import warn_once
 from nemo_aligner.rollout import Prompt, Rollout
 
 
+def too_long(seq_length: int) -> str:
+    """Describes such responses in a warning."""
+    return f"that exceed model.data.seq_length={seq_length} with their prompts"
+
+
 class GivenRollouts:
     """Answers prompts, in a model's place, with the responses in their records; see `RolloutFile`.
 
     Args:
         seq_length: tokens of prompt and response at most; longer ones are not trained on.
+
+    Attributes:
+        is_counted: the run has said how many these are, so they need no warning.
     """
+
+    is_counted = False
 
     def __init__(self, targets: Targets, seq_length: int):
         self.tokenizer, self._targets, self._seq_length = targets.tokenizer, targets, seq_length
@@ -47,7 +57,8 @@ class GivenRollouts:
             place = given.get("place") or f"the record with the response {quoted(given['response'], 60)}"
             raise ConfigError(f"{place}: {error}") from None
         if rollout.is_end and len(rollout.before) + len(rollout.response) > self._seq_length:
-            warn_once(f"responses that exceed model.data.seq_length={self._seq_length} with their prompts are left out")
+            if not self.is_counted:
+                warn_once(f"responses {too_long(self._seq_length)} are left out")
             rollout.is_end = False
         rollout.number, rollout.reward = number, float("nan") if given["reward"] is None else given["reward"]
         return rollout

@@ -1,9 +1,21 @@
 """Which log lines a terminal shows."""
 
 import logging
+from logging.handlers import MemoryHandler
 
 from nemo_aligner.log import log
 from nemo_aligner.terminal import ON_TERMINAL, hide_progress
+
+_OF_NEMO = logging.getLogger("nemo_logger")
+# Keeps the warnings from before NeMo is imported, which then keeps all lines until a run has its log files.
+_EARLY = MemoryHandler(capacity=0)
+_EARLY.addFilter(lambda record: not _OF_NEMO.handlers)
+
+
+def show_warnings() -> None:
+    """For the start of a command: label our warnings, and keep them for the log of a run. Does not import NeMo."""
+    log.addHandler(ON_TERMINAL)
+    log.addHandler(_EARLY)
 
 
 def show_only_notes() -> None:
@@ -24,3 +36,8 @@ def show_only_notes() -> None:
         hide_progress()
         ON_TERMINAL.addFilter(lambda record: hasattr(record, "is_of_this_rank"))
     log.addHandler(ON_TERMINAL)
+    log.removeHandler(_EARLY)
+    while _EARLY.buffer:
+        record = _EARLY.buffer.pop(0)
+        for handler in _OF_NEMO.handlers:
+            handler.handle(record)

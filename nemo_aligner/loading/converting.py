@@ -10,15 +10,16 @@ from nemo_aligner.new_process import python
 from nemo_aligner.terminal import WARNING, hide_progress
 
 
-def convert_apart(source: Path, archive: Path, precision: str | None) -> list[str]:
+def convert_apart(source: Path, archive: Path, precision: str | None, base: Path | None = None) -> list[str]:
     """Write a model of another format as an archive, in a process of its own; returns the conversion's warnings.
 
-    A conversion computes on the CPU and leaves Megatron set up for that. `precision` is as for `hf_to_nemo.convert`.
+    A conversion computes on the CPU and leaves Megatron set up for that. `precision` is as for `hf_to_nemo.convert`,
+    and `base` is the folder of an adapter's base model.
     """
     from nemo_aligner.workers.process import environment_outside_the_job
 
     program = f"from {__name__} import convert_here; convert_here(*sys.argv[1:])"
-    command = [*python(program), str(source), str(archive), precision or ""]
+    command = [*python(program), str(source), str(archive), precision or "", str(base or "")]
     environment = {**environment_outside_the_job(), "CUDA_VISIBLE_DEVICES": ""}
     environment["TORCHDYNAMO_DISABLE"] = "1"  # or megatron-core's decorators import a compiler that is never used
     environment["TTY_COMPATIBLE"] = "0"  # a notebook has its processes show progress as on a terminal
@@ -31,7 +32,7 @@ def convert_apart(source: Path, archive: Path, precision: str | None) -> list[st
 
 
 @owning_the_process()
-def convert_here(source: str, archive: str, precision: str) -> None:
+def convert_here(source: str, archive: str, precision: str, base: str) -> None:
     """Write the archive; say on stderr what is lost with it, and nothing else."""
     hide_progress()
     with long_lived_objects():
@@ -41,4 +42,4 @@ def convert_here(source: str, archive: str, precision: str) -> None:
         from nemo_aligner.convert import hf_to_nemo
 
     show_only_notes()
-    hf_to_nemo.convert(source, archive, precision or None)
+    hf_to_nemo.convert(source, archive, precision or None, base_model=base or None)

@@ -13,7 +13,8 @@ from pathlib import Path
 from huggingface_hub import constants
 from huggingface_hub.utils import WeakFileLock
 
-from nemo_aligner import convert
+from nemo_aligner import convert, hf_weights
+from nemo_aligner.hf_weights.quantization import quantization_in
 from nemo_aligner.loading.converting import convert_apart
 from nemo_aligner.package_info import __version__
 from nemo_aligner.storage.checksums import checksums
@@ -26,11 +27,11 @@ _ABANDONED_AFTER_S = 24 * 3600
 _ARCHIVE, _WARNINGS, _CHECKSUMS = "model.nemo", "warnings.json", "checksums"
 
 
-def convert_cached(source: Path, archive: Path, precision: str | None) -> list[str]:
+def convert_cached(source: Path, archive: Path, precision: str | None, base: Path | None = None) -> list[str]:
     """As `convert_apart`, but a model that is in the cache is not converted again."""
-    entry = cache_entry(source, precision)
+    entry = cache_entry(source, precision, base)
     if entry is None:
-        return convert_apart(source, archive, precision)
+        return convert_apart(source, archive, precision, base)
     partial = archive.with_name(f".partial-{archive.name}")
     partial.unlink(missing_ok=True)
     try:
@@ -42,7 +43,7 @@ def convert_cached(source: Path, archive: Path, precision: str | None) -> list[s
     return json.loads((entry / _WARNINGS).read_text())
 
 
-def cache_entry(source: Path, precision: str | None) -> Path | None:
+def cache_entry(source: Path, precision: str | None, base: Path | None = None) -> Path | None:
     """The folder with the converted model, which is written if it is missing or damaged.
 
     Returns:
@@ -51,7 +52,7 @@ def cache_entry(source: Path, precision: str | None) -> Path | None:
     Raises:
         ConfigError: if the model cannot be converted.
     """
-    files = [source] if source.is_file() else sorted(filter(Path.is_file, source.iterdir()))
+    files = [file for model in filter(None, (source, base)) for file in files_of(model)]
     cache = Path(constants.HF_ASSETS_CACHE, "megatron-rs")
     entry = cache / f"{source.absolute().name[:40]}-{_key(files, precision)}"
     with contextlib.ExitStack() as stack:
@@ -67,13 +68,23 @@ def cache_entry(source: Path, precision: str | None) -> Path | None:
             (entry / name).unlink(missing_ok=True)
         for leftover in filter(Path.is_dir, entry.iterdir()):  # of a conversion that was killed
             shutil.rmtree(leftover, ignore_errors=True)
-        if shutil.disk_usage(cache).free < _FREE_SPACE_PER_BYTE * sum(file.stat().st_size for file in files):
+        if shutil.disk_usage(cache).free < _FREE_SPACE_PER_BYTE * _unquantized_size(files, base or source):
             return None
-        warnings = convert_apart(source, entry / _ARCHIVE, precision)
+        warnings = convert_apart(source, entry / _ARCHIVE, precision, base)
         write_atomically(entry / _WARNINGS, json.dumps(warnings))
         write_atomically(entry / _CHECKSUMS, _checksums(entry))
     _evict(cache)
     return entry
+
+
+def files_of(model: Path) -> list[Path]:
+    """The file itself, or those in the folder."""
+    return [model] if model.is_file() else sorted(filter(Path.is_file, model.iterdir()))
+
+
+def _unquantized_size(files: list[Path], model: Path) -> int:
+    """An upper bound, in bytes."""
+    return sum(file.stat().st_size for file in files) * (1 if quantization_in(model) is None else 4)
 
 
 def _is_intact(entry: Path) -> bool:
@@ -91,7 +102,7 @@ def _key(files: list[Path], precision: str | None) -> str:
     """Changes with the model's files and with the converter. A copy may keep a file's mtime, but not its ctime."""
     states = [(str(file.absolute()), (found := file.stat()).st_size, found.st_ctime_ns) for file in files]
     digest = hashlib.sha256(repr((states, precision, __version__)).encode(errors="backslashreplace"))
-    for module in sorted(Path(convert.__file__).parent.glob("*.py")):
+    for module in sorted(file for each in (convert, hf_weights) for file in Path(each.__path__[0]).glob("*.py")):
         digest.update(module.read_bytes())
     return digest.hexdigest()[:16]
 

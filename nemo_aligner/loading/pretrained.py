@@ -3,22 +3,29 @@
 import contextlib
 import tarfile
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from huggingface_hub.utils import WeakFileLock
 
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, check_archive
 from nemo_aligner.convert.hub import check_given, has_weights, local_model
+from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.hf_weights.adapter_files import is_adapter
 from nemo_aligner.launch.launcher import is_first_process
-from nemo_aligner.loading.model_cache import cache_entry, convert_cached
-from nemo_aligner.log import log
+from nemo_aligner.loading.model_cache import cache_entry, convert_cached, files_of
+from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
+from nemo_aligner.loading.origin import check_options, origin_in_words
+from nemo_aligner.log import log, note
 from nemo_aligner.storage.legacy_run_folder import converted_model
 from nemo_aligner.storage.run_folder import kept_for
+from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.terminal import waiting
 
+_OPTIONS = ".options.json"  # beside a run's archive, if it was made with any
 _QUICKLY_CONVERTED = 2**31  # bytes; such a conversion overlaps with the imports, and fits any GPU
 
 
@@ -34,24 +41,25 @@ def locate(model: str | Path) -> Path:
 
 def is_run(path: Path) -> bool:
     """Whether it is the folder of a run that has begun to train, and not a model's with checkpoints beside it."""
-    return (path / "checkpoints").is_dir() and not (path / "config.json").exists()
+    return (path / "checkpoints").is_dir() and not ((path / "config.json").exists() or is_adapter(path))
 
 
 @contextlib.contextmanager
-def as_archive(model: str | Path) -> Iterator[Path]:
+def as_archive(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Iterator[Path]:
     """Context manager: a model of any format, or on the hub, as an archive, which a conversion writes for so long.
 
     Raises:
         ConfigError: one line, if there is no such model, or it cannot be converted.
     """
     path = locate(model)
-    if is_archive(path):
+    _say_origin(model, path, options)
+    if is_archive(path) and options.chat_template is None:
         yield path
         return
     with tempfile.TemporaryDirectory() as folder:
         archive = Path(folder) / "model.nemo"
         with waiting(f"converting {model}"):
-            _convert(path, archive, "32")
+            _convert(path, archive, "32", options)
         yield archive
 
 
@@ -65,31 +73,42 @@ def drop_weights(archive: Path) -> None:
     smaller.replace(archive)
 
 
-def archive_for_run(model: str | Path, run: Path) -> Path:
+def archive_for_run(model: str | Path, run: Path, options: ModelOptions = NO_OPTIONS) -> Path:
     """As `as_archive`, but what it writes stays beside the run's folder, for when the run resumes.
 
     Of several processes that call this, one converts, and the others wait.
     """
     kept = _kept_archive(model, run)
-    if _is_final(kept, model, run):
+    if _is_final(kept, model, run, options):
         if not _is_whole(kept):
             raise ConfigError(f"{kept}, the run's copy of {model}, is damaged; delete it to convert that model again")
+        _warn_of_changes(kept, model, options)
         return kept
     path = locate(model)
+    _say_origin(model, path, options)
     if is_archive(path):
         from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 
         check_whole_model(path)
-        return path
+        if options.chat_template is None:
+            return path
     try:
         kept.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"{kept.parent} cannot be made ({error.strerror}); give the run another folder") from None
     with WeakFileLock(f"{kept}.lock"):
-        if not _is_current(kept, model, path):
+        if not _is_current(kept, model, path, options):
+            kept.unlink(missing_ok=True)  # so that it never stands beside the record of other options
+            _record_options(kept, options)
             with waiting(f"converting {model}"):
-                _convert(path, kept, None)
+                _convert(path, kept, None, options)
     return kept
+
+
+def check_options_for_run(model: str, run: Path, options: ModelOptions) -> None:
+    """As `check_options`, unless the run has converted its model with these."""
+    if options != NO_OPTIONS and not _is_final(_kept_archive(model, run), model, run, options):
+        check_options([model], options)
 
 
 def check_model_for_run(model: str, run: Path) -> None:
@@ -98,32 +117,34 @@ def check_model_for_run(model: str, run: Path) -> None:
         check_given(model)
 
 
-def before_long_preparation(model: str | Path, run: Path) -> Path | None:
-    """The model's path with at least its config, if `preparing_for_run` would download it or convert a large one."""
+def before_long_preparation(model: str | Path, run: Path, options: ModelOptions = NO_OPTIONS) -> Path | None:
+    """The path of the model's config, if `preparing_for_run` would download the model or convert a large one."""
     if _kept_archive(model, run).exists():
         return None
     path = local_model(model, needs_weights=False)
     if is_run(path) or is_checkpoint(path) or is_archive(path):
         return None
+    if (base := base_of(path, options.base_model, needs_weights=False)) is not None:
+        model, path = base.name, base.path
     is_complete = Path(model).expanduser().exists() or has_weights(path)
-    size = sum(file.stat().st_size for file in ([path] if path.is_file() else path.iterdir()) if file.is_file())
+    size = sum(file.stat().st_size for file in files_of(path))
     return None if is_complete and size < _QUICKLY_CONVERTED else path
 
 
 @contextlib.contextmanager
-def preparing_for_run(model: str | Path, run: Path) -> Iterator[None]:
+def preparing_for_run(model: str | Path, run: Path, options: ModelOptions = NO_OPTIONS) -> Iterator[None]:
     """Context manager: downloads the model, then converts it while the body runs, so that `archive_for_run` is quick.
 
     Imports neither torch nor NeMo. Raises ConfigError as `as_archive` does.
     """
     kept = _kept_archive(model, run)
-    path = None if _is_final(kept, model, run) else local_model(model)
+    path = None if _is_final(kept, model, run, options) else local_model(model)
     is_foreign = path is not None and not (is_run(path) or is_checkpoint(path) or is_archive(path))
-    if path is None or not is_foreign or _is_current(kept, model, path) or not is_first_process():
+    if path is None or not is_foreign or _is_current(kept, model, path, options) or not is_first_process():
         yield
         return
     with ThreadPoolExecutor(1) as thread:
-        conversion = thread.submit(cache_entry, path, None)
+        conversion = thread.submit(cache_entry, path, None, _base_path(path, options))
         yield
         with waiting(f"converting {model}"):
             conversion.result()
@@ -144,18 +165,62 @@ def _kept_archive(model: str | Path, run: Path) -> Path:
     return of_local if is_local else folder / f"{model}.nemo"
 
 
-def _is_final(kept: Path, model: str | Path, run: Path) -> bool:
+def _is_final(kept: Path, model: str | Path, run: Path, options: ModelOptions) -> bool:
     """Whether the run keeps this archive, though its source may have other weights or another best model by now."""
     has_begun = any(run.glob("checkpoints/*/common.pt")) or (is_run(Path(model)) and is_run(run))
-    return kept.exists() and (has_begun or not Path(model).exists())
+    is_of_hub = not Path(model).exists() and options == NO_OPTIONS == _options_of(kept)
+    return kept.exists() and (has_begun or is_of_hub)
 
 
-def _is_current(kept: Path, model: str | Path, path: Path) -> bool:
-    """Whether it is complete, and newer than the model at `path`. A copy may keep its mtime, but not its ctime."""
-    sources = [path] if path.is_file() else [path, *path.iterdir()]
+def _is_current(kept: Path, model: str | Path, path: Path, options: ModelOptions) -> bool:
+    """Whether it is complete, has these options, and is newer than the model at `path` and all that it is made of."""
+    sources = [path, *filter(None, [_base_path(path, options)])]
+    if options.chat_template is not None:
+        sources.append(local_model(options.chat_template, needs_weights=False))
+    sources += [each for source in sources if source.is_dir() for each in source.iterdir()]
     if is_run(Path(model)):
         sources.append(path.parent)  # in which another may have become the best
-    return kept.exists() and kept.stat().st_mtime >= max(file.stat().st_ctime for file in sources) and _is_whole(kept)
+    return kept.exists() and _options_of(kept) == options and not _has_changed(kept, sources) and _is_whole(kept)
+
+
+def _has_changed(kept: Path, sources: Iterable[Path]) -> bool:
+    """A copy may keep its mtime, but not its ctime."""
+    return any(file.stat().st_ctime > kept.stat().st_mtime for file in sources)
+
+
+def _base_path(path: Path, options: ModelOptions) -> Path | None:
+    base = base_of(path, options.base_model)
+    return None if base is None else base.path
+
+
+def _record_options(kept: Path, options: ModelOptions) -> None:
+    if options == NO_OPTIONS:
+        kept.with_suffix(_OPTIONS).unlink(missing_ok=True)
+    else:
+        write_record(kept.with_suffix(_OPTIONS), asdict(options))
+
+
+def _options_of(kept: Path) -> ModelOptions:
+    return ModelOptions(**read_record(kept.with_suffix(_OPTIONS)))
+
+
+def _say_origin(model: str | Path, path: Path, options: ModelOptions) -> None:
+    for line in origin_in_words(model, options, path):
+        note(line)
+
+
+def _warn_of_changes(kept: Path, model: str | Path, options: ModelOptions) -> None:
+    """For a run that keeps its archive. An adapter or a template is easily changed between two starts."""
+    keeps = (
+        "has changed since the run began; the run keeps what it began with, and another --run starts from the new one"
+    )
+    if is_adapter(path := Path(model)) and _has_changed(kept, path.glob("adapter_*")):
+        log.warning(f"{model} {keeps}")
+    if options.chat_template is not None and Path(options.chat_template).exists():
+        from nemo_aligner.loading.chat_template import read_template, tokenizer_of_model
+
+        if read_template(options.chat_template) != tokenizer_of_model(kept).chat_template:
+            log.warning(f"the chat template {options.chat_template} {keeps}")
 
 
 def _is_whole(archive: Path) -> bool:
@@ -177,11 +242,20 @@ def is_archive(path: Path) -> bool:
     return path.suffix == ".nemo" or tarfile.is_tarfile(path)
 
 
-def _convert(source: Path, archive: Path, precision: str | None) -> None:
-    if is_checkpoint(source):
+def _convert(source: Path, archive: Path, precision: str | None, options: ModelOptions) -> None:
+    if options.chat_template is not None:
+        from nemo_aligner.loading.chat_template import starting_tokenizer, write_with_template
+
+        starting_tokenizer(source, options)  # finds a mistake before the conversion, which takes long
+        with tempfile.TemporaryDirectory(dir=archive.parent, prefix=".") as folder:
+            plain = source if is_archive(source) else Path(folder, archive.name)
+            if plain != source:
+                _convert(source, plain, precision, replace(options, chat_template=None))
+            write_with_template(plain, archive, options.chat_template)
+    elif is_checkpoint(source):
         from nemo_aligner.loading.trained import convert_checkpoint
 
         convert_checkpoint(source, archive)
     else:
-        for warning in convert_cached(source, archive, precision):
+        for warning in convert_cached(source, archive, precision, _base_path(source, options)):
             log.warning(warning)

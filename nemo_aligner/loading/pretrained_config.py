@@ -1,28 +1,68 @@
-"""A model's config in NeMo's terms, read without its weights."""
+"""A model's config in NeMo's terms, and its tokenizer, read without its weights."""
 
+import atexit
+import functools
+import json
+import shutil
+import tempfile
 from pathlib import Path
 
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.chat.end_of_turn import with_end_of_turn
 from nemo_aligner.convert.hf_source import source_config
 from nemo_aligner.convert.hf_to_nemo import padded_vocab_size
 from nemo_aligner.convert.hub import local_model
+from nemo_aligner.convert.original_files import GENERATION_CONFIG
+from nemo_aligner.convert.peft_base import base_of, has_tokenizer
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.hf_weights.adapter_files import is_adapter
+from nemo_aligner.loading.chat_template import starting_tokenizer
+from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.pretrained import is_archive, is_run
 from nemo_aligner.loading.trained import beginning_of, model_of_run
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 from nemo_aligner.models.restore import load_checkpoint_model_config
 
 
-def config_and_tokenizer(model: str) -> Path:
-    """Where they are, without downloading weights. A run or a checkpoint has them in the model that it started from."""
+def config_and_tokenizer(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Path:
+    """Where they are, without downloading weights.
+
+    A run or a checkpoint has them in the model that it started from, and an adapter in its base model. For a tokenizer
+    that follows an adapter and the options, see `tokenizer_path`.
+    """
     path = local_model(model, needs_weights=False)
+    if (base := base_of(path, options.base_model, needs_weights=False)) is not None:
+        return base.path
     path = model_of_run(path, quiet=True) if is_run(path) else path
     if (path / "common.pt").exists():
         return beginning_of(path)
     if is_archive(path):
         check_whole_model(path)
     return path
+
+
+def tokenizer_path(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Path:
+    """Where `load_tokenizer` finds the tokenizer and the end tokens that the converted model will have.
+
+    Raises:
+        ConfigError: if the options do not fit the model.
+    """
+    path, plain = local_model(model, needs_weights=False), config_and_tokenizer(model, options)
+    if options.chat_template is None and not (is_adapter(path) and has_tokenizer(path)):
+        return plain
+    tokenizer, folder = starting_tokenizer(path, options), Path(tempfile.mkdtemp(dir=_scratch_folder()))
+    pack_tokenizer(tokenizer, folder)
+    ends = {"eos_token_id": load_tokenizer(plain).end_ids} if plain.is_dir() or is_archive(plain) else {}
+    (folder / GENERATION_CONFIG).write_text(json.dumps(with_end_of_turn(ends, tokenizer)))
+    return folder
+
+
+@functools.cache
+def _scratch_folder() -> str:
+    atexit.register(shutil.rmtree, folder := tempfile.mkdtemp(), ignore_errors=True)
+    return folder
 
 
 def stored_config(model: Path) -> DictConfig:

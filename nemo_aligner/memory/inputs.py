@@ -14,7 +14,8 @@ from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process, started_layout
-from nemo_aligner.loading.pretrained_config import config_and_tokenizer
+from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
+from nemo_aligner.loading.pretrained_config import tokenizer_path
 from nemo_aligner.log import warn_once
 from nemo_aligner.memory.estimates import GIB
 from nemo_aligner.memory.sizing import LONGEST_PROMPT
@@ -60,7 +61,7 @@ def _bytes_of_worker(source: RewardSource) -> int:
     if str(options.get("device") or "cuda") not in ("cuda", "cuda:0"):
         return 0
     try:
-        config = RewardModelFiles(options["model"]).config
+        config = RewardModelFiles(options["model"], options.get("base_model")).config
     except (KeyError, ValueError):  # loading the reward reports it
         return 0
     with torch.device("meta"):
@@ -70,23 +71,27 @@ def _bytes_of_worker(source: RewardSource) -> int:
     return sum(each.nbytes for each in model.parameters()) + activations + _CONTEXT
 
 
-def longest_prompt(files: Sequence[PromptFile | RolloutFile], model: str, limit: int) -> int | None:
+def longest_prompt(
+    files: Sequence[PromptFile | RolloutFile], model: str, limit: int, options: ModelOptions = NO_OPTIONS
+) -> int | None:
     """Tokens of the longest prompt, with its response if the file has responses. None if that cannot be told.
 
     Args:
         limit: longer ones are left out by the run, and do not count.
     """
-    return _most_tokens((record for file in files for _, record in _records(file)), model, limit)
+    return _most_tokens((record for file in files for _, record in _records(file)), model, limit, options)
 
 
-def longest_with_answer(files: Sequence[PromptFile], model: str, limit: int) -> int | None:
+def longest_with_answer(
+    files: Sequence[PromptFile], model: str, limit: int, options: ModelOptions = NO_OPTIONS
+) -> int | None:
     """The same for prompts with the answers that `--sft-epochs` trains on."""
     answered = (
         {**record, "rollouts": [{"response": "", "messages": [file.answer(row)]}]}
         for file in files
         for row, record in _records(file)
     )
-    return _most_tokens(answered, model, limit)
+    return _most_tokens(answered, model, limit, options)
 
 
 def _records(file: PromptFile | RolloutFile) -> Iterator[tuple[int, dict]]:
@@ -99,9 +104,9 @@ def _records(file: PromptFile | RolloutFile) -> Iterator[tuple[int, dict]]:
     return zip(rows, file.read(rows) if isinstance(file, PromptFile) else (file[row] for row in rows), strict=True)
 
 
-def _most_tokens(records: Iterable[dict], model: str, limit: int) -> int | None:
+def _most_tokens(records: Iterable[dict], model: str, limit: int, options: ModelOptions) -> int | None:
     try:
-        tokenizer = load_tokenizer(config_and_tokenizer(model))
+        tokenizer = load_tokenizer(tokenizer_path(model, options))
     except ConfigError:  # as that of a GGUF file, which has to be converted first
         return None
     largest = heapq.nlargest(_MOST_TOKENIZED, records, key=_num_bytes)

@@ -38,10 +38,13 @@ def trained(metrics: dict, num_prompts: int, loss: float, num_first: int | None 
 
 def imitated(metrics: dict, num_prompts: int, loss: float) -> str:
     """A step on the responses of a file. Its rewards are shown only if they have made a difference."""
+    if metrics["trained_prompts"] == 0:
+        return "nothing to train on"
     is_plain = metrics["selected_rewards_mean"] == metrics["global_rewards"] and not _unjudged(metrics)
-    if is_plain and metrics["trained_prompts"] == num_prompts:
-        return f"loss {loss:.3f}"
-    return trained(metrics, num_prompts, loss)
+    if not is_plain:
+        return trained(metrics, num_prompts, loss)
+    count = metrics["trained_prompts"]
+    return f"loss {loss:.3f}" + (f"   trained on {count} of {num_prompts} prompts" if count < num_prompts else "")
 
 
 def taught(metrics: dict, num_prompts: int, loss: float) -> str:

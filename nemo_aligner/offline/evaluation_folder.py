@@ -5,6 +5,7 @@ from pathlib import Path
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.log import log
 from nemo_aligner.offline.dataset import sibling
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder, remove_work
@@ -65,7 +66,7 @@ class EvaluationFolder:
             for path in self._files(self.models):
                 self.owner.outputs.withdraw(path)
             for path in sorted({*self.folder.glob("*.jsonl")} - {*self._files(self.models)}):
-                say(f"warning: {path} is not of this command's models, so {NOTES} and the report do not describe it")
+                log.warning(f"{path} is not of this command's models, so {NOTES} and the report do not describe it")
             self.owner.outputs.withdraw(self.folder / PAGE)
             with self.owner.outputs.writing(self.folder / NOTES) as staged:
                 write_notes(staged.parent, self.models, self.notes)

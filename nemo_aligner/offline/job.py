@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from nemo_aligner.convert import hub
+from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.data.nlp.in_words import prompts_in_words
 from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
@@ -18,6 +20,8 @@ from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.fast_imports import long_lived_objects
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.loading.options import ModelOptions
+from nemo_aligner.log import log
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.prompts import PromptSet
@@ -158,17 +162,18 @@ class Job(contextlib.ExitStack):
     def _check_models_fit(self) -> None:
         with waiting("checking that the model fits"):
             from nemo_aligner.launch.quiet_terminal import show_only_notes
-            from nemo_aligner.loading.pretrained_config import config_and_tokenizer
+            from nemo_aligner.loading.pretrained_config import tokenizer_path
             from nemo_aligner.run.template_check import check_chat_template, model_may_reason
 
             show_only_notes()
-            for model in self._local_models:
+            tokenizers = [tokenizer_path(model, self.settings.options) for model in self._local_models]
+            for model, tokenizer in zip(self._local_models, tokenizers, strict=True):
                 self._layouts[model] = self._layout(model)
                 records = chain.from_iterable(file.to_render() for file in self.prompts.files)
-                check_chat_template(config_and_tokenizer(model), records, self.settings.form)
+                check_chat_template(tokenizer, records, self.settings.form)
             if self._has_only_local_models:
-                models, first = map(config_and_tokenizer, self._local_models), str(self.prompts.read(range(1))[0])
-                self._show_reward(any(model_may_reason(each, first, self.settings.form) for each in models))
+                first = str(self.prompts.read(range(1))[0])
+                self._show_reward(any(model_may_reason(each, first, self.settings.form) for each in tokenizers))
 
     def _layout(self, model: str) -> tuple[int, int]:
         """Its tensor- and pipeline-parallel size, beside the rewards of this process."""
@@ -176,10 +181,10 @@ class Job(contextlib.ExitStack):
         from nemo_aligner.memory.inputs import longest_prompt, reward_model_bytes, used_by_others
         from nemo_aligner.offline.layout import parallel_sizes
 
-        settings, config = self.settings, stored_config(config_and_tokenizer(model))
+        settings, config = self.settings, stored_config(config_and_tokenizer(model, self.settings.options))
         longest = reserved = 0
         if torch.cuda.device_count() > 0:
-            longest = longest_prompt(self.prompts.files, model, config.encoder_seq_length) or 0
+            longest = longest_prompt(self.prompts.files, model, config.encoder_seq_length, settings.options) or 0
             reserved = max(reward_model_bytes(settings.rewards.sources.values()), used_by_others())
         return parallel_sizes(config, settings.resources, settings.sampling.max_length, longest, reserved)
 
@@ -195,12 +200,11 @@ class Job(contextlib.ExitStack):
         return Sampler(work, self.prompts, selection, self.rewards.scorer, self._sampled_with(model))
 
     def _sampled_with(self, model: str) -> dict[str, object]:
-        settings, tools, form = self.settings, self.tools, asdict(self.settings.form)
-        del form["legacy_reading"], form["legacy_targets"], form["keeps_originals"]  # no flag sets them
-        form["chat_template_kwargs"] = form["chat_template_kwargs"] or None  # as in jobs that did not store it
+        settings, tools, form = self.settings, self.tools, self.settings.form.identity()
         return {
             "prompt file": [file.fingerprint for file in self.prompts.files],
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
+            **({} if is_endpoint(model) else _versions_of_parts(model, settings.options)),
             **{name.replace("_", " "): value for name, value in form.items()},
             **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
             "environment": tools and [tools.description, tools.max_turns],
@@ -217,7 +221,7 @@ class Job(contextlib.ExitStack):
             say(f"continues  {sampler.work.path}")
             journals = map(sampler.work.journal, sampler.pending if self.rewards.scorer and is_first_process() else ())
             if count := sum(journal.num_discarded() for journal in journals):
-                say(f"warning: {count:,} {DISCARDED}")
+                log.warning(f"{count:,} {DISCARDED}")
         if not sampler.pending:
             return
         if model in self._endpoints:
@@ -247,11 +251,11 @@ class Job(contextlib.ExitStack):
         from nemo_aligner.models.restore import load_checkpoint_model_config
         from nemo_aligner.offline.local_model import local_model
 
-        archive, settings = archive_for_run(model, folder / "model"), self.settings
+        archive, settings = archive_for_run(model, folder / "model", self.settings.options), self.settings
         with waiting(f"loading {model}"):
             trained_with = value_at(load_checkpoint_model_config(str(archive)), "data.chat_template_kwargs")
             if trained_with and not settings.form.chat_template_kwargs:
-                say(f"warning: {model} was trained with --chat-template-kwargs {trained_with}, which is not given here")
+                log.warning(f"{model} was trained with --chat-template-kwargs {trained_with}, which is not given here")
             may_speculate = not any(map(is_judge, settings.rewards.targets))
             loaded = local_model(
                 archive,
@@ -281,6 +285,13 @@ class Job(contextlib.ExitStack):
         if tally.skipped:
             say(f"failed     {outputs.place_of(failed)} lists these prompts with the reasons")
         return tally
+
+
+def _versions_of_parts(model: str, options: ModelOptions) -> dict[str, str | None]:
+    """None where there is no such part, as in the jobs of versions that stored none."""
+    base = base_of(hub.local_model(model, needs_weights=False), options.base_model, needs_weights=False)
+    parts = {"base model": base and base.name, "--chat-template": options.chat_template}
+    return {key: _version_of(name) if name else None for key, name in parts.items()}
 
 
 def _version_of(model: str) -> str:

@@ -8,11 +8,11 @@ from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_forms import REFERENCE_COLUMNS
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
+from nemo_aligner.log import log
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.scorer import RunningRewards
 from nemo_aligner.rewards.legacy_identity import identity_in_0_4
 from nemo_aligner.sampling.journal import DISCARDED, Journal
-from nemo_aligner.terminal import show
 
 
 def was_own_reference(row: Row, form: RecordForm) -> bool:
@@ -53,7 +53,7 @@ def migrate_scores(journal: Journal, file: ResponseFile, rewards: RunningRewards
     if first.strip() == call.hexdigest():
         journal.add_scores([(number, 0, fields) for number, fields in enumerate(scores)])
     elif scores:
-        show(f"warning: {len(scores):,} {DISCARDED}")
+        log.warning(f"{len(scores):,} {DISCARDED}")
 
 
 def _as_in_0_4(row: Row, file: ResponseFile) -> dict[str, Any]:

@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.rewards.sources import RewardSource
@@ -125,6 +126,7 @@ class OfflineSettings:
     rewards: Rewards = Rewards()
     tools: Tools = Tools()
     resources: Resources = Resources()
+    options: ModelOptions = NO_OPTIONS
 
 
 def is_endpoint(model: str) -> bool:

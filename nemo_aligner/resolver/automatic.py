@@ -25,6 +25,7 @@ from nemo_aligner.device import lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.launch.launcher import started_layout
+from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.log import log
 from nemo_aligner.memory.estimates import GIB
 from nemo_aligner.memory.inputs import longest_prompt, longest_with_answer, reserved_bytes
@@ -184,13 +185,13 @@ def _for_lora(restored: str | None) -> Iterator[Choice]:
 def _longest_prompt(data: Data, draft: Draft) -> int | None:
     """A reference answer counts as far as it is longer than a sampled response."""
     settings, form = draft.settings, _form(draft)
-    model = settings.pretrained_checkpoint.restore_from_path
+    model, options = settings.pretrained_checkpoint.restore_from_path, ModelOptions.of(draft.values)
     limit, max_length = settings.model.data.seq_length, settings.model.rs.length_params.max_length
     if _has_responses(draft):
-        return longest_prompt([RolloutFile(path, form) for path in data.trained], model, limit)
+        return longest_prompt([RolloutFile(path, form) for path in data.trained], model, limit, options)
     files = [PromptFile(path, form) for path in data.trained]
-    longest = longest_prompt(files, model, limit - max_length)
-    if data.sft_epochs and (answered := longest_with_answer(files, model, limit)):
+    longest = longest_prompt(files, model, limit - max_length, options)
+    if data.sft_epochs and (answered := longest_with_answer(files, model, limit, options)):
         return max(longest or 1, answered - max_length)
     return longest
 

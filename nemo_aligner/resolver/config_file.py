@@ -11,12 +11,12 @@ from nemo_aligner.configuration.draft import Draft, Origin
 from nemo_aligner.configuration.flags import DECLARED, MAX_EPOCHS, MAX_STEPS, SAMPLING_PLAN, SPLIT, Flags
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.literal_text import escaped
+from nemo_aligner.log import log
 from nemo_aligner.resolver.legacy_config_file import spell_out_rules
 from nemo_aligner.resolver.other_names import pointer
 from nemo_aligner.rewards.names import stored_target
 from nemo_aligner.settings import leaves, misspelt, plain, value_at
 from nemo_aligner.stored_files import FORMAT_KEY, check_format
-from nemo_aligner.terminal import show
 
 _AUTOMATIC = "automatic"
 _AUTOMATIC_COMMENT = """
@@ -71,7 +71,7 @@ def warn_of_reset_updates(content: dict, flags: Flags) -> None:
     is_reset = flags.updates is None and flags.given & {"batch_size", "keep"}
     if is_reset and all(isinstance(each, int) and each > 0 for each in sizes) and prompts * kept > size:
         updates = prompts * kept // size
-        show(f"warning: {flags.config} has {updates} updates per step; to keep them, pass --updates {updates}")
+        log.warning(f"{flags.config} has {updates} updates per step; to keep them, pass --updates {updates}")
 
 
 def _outdated_keys(content: dict, flags: Flags) -> Iterator[str]:

@@ -1,6 +1,6 @@
 """`megatron-rs evaluate --config`: what an evaluation takes from a run's settings. Imports neither torch nor NeMo."""
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.generation.settings import LengthSettings
 from nemo_aligner.literal_text import unprotected
+from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.offline.settings import OfflineSettings, Rewards
 from nemo_aligner.resolver.config_file import fill_null_sections, read_file
 from nemo_aligner.resolver.reward_flags import check_environment_weight, implied_limits, reward_options
@@ -63,6 +64,7 @@ def _with_prompting(settings: OfflineSettings, flags: Flags, cfg: DictConfig) ->
     return replace(
         settings,
         form=replace(form, allow_empty_prompts=form.allow_empty_prompts or bool(tools.target)),
+        options=unless_given(settings.options, **{name: (name, x) for name, x in asdict(ModelOptions.of(cfg)).items()}),
         sampling=unless_given(
             settings.sampling, max_length=("max_length", lengths.max_length), end=("end_strings", end_strings)
         ),

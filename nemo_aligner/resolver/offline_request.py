@@ -8,6 +8,7 @@ from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.offline.settings import DatasetSettings, Format, OfflineSettings, Resources, Rewards, Sampling, Tools
 from nemo_aligner.resolver.evaluation_config import with_run_settings
 from nemo_aligner.resolver.reward_flags import (
@@ -94,6 +95,7 @@ def _settings(flags: Flags, rewards: Rewards, selection: DatasetSettings) -> Off
         rewards=rewards,
         tools=Tools(flags.environment, list(flags.tools or ()), flags.max_turns, flags.tools_timeout),
         resources=Resources(**{name: getattr(flags, name) for name in of_resources}),
+        options=ModelOptions(flags.base_model, flags.chat_template),
     )
 
 

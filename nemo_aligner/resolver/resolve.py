@@ -1,7 +1,7 @@
 """Completes what the user has given to `megatron-rs train`, from the run that it resumes and from automatic choices."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import MAX_EPOCHS, MAX_STEPS, SPLIT
 from nemo_aligner.configuration.run_settings import PRETRAINED
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.loading.options import NO_OPTIONS
 from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.memory.plan import training_problem
 from nemo_aligner.memory.sizing import RANK, SCHEME, TARGETS, Sizing
@@ -38,8 +39,9 @@ class Resolution:
     earlier: DictConfig | None
 
     def config_for(self, archive: Path) -> Any:
-        """The config that `run` takes, with the converted model."""
-        return OmegaConf.merge(self.draft.values, {"pretrained_checkpoint": {"restore_from_path": str(archive)}})
+        """The config that `run` takes, with the converted model, to which its options have been applied."""
+        section = {"restore_from_path": str(archive), **asdict(NO_OPTIONS)}
+        return OmegaConf.merge(self.draft.values, {"pretrained_checkpoint": section})
 
     def saved_file(self, rules: Mapping[str, object], keeps_length: bool) -> str:
         """The text of the run's YAML.
@@ -105,7 +107,7 @@ def _same_adapters(earlier: DictConfig) -> Iterator[Choice]:
 def check_fits(request: TrainRequest, model: Path) -> None:
     """Raise ConfigError if no plan fits the machine. `model` need not have its weights yet."""
     draft, stored = request.draft.copy(), stored_config(model)
-    draft.overwrite(PRETRAINED, str(model), Origin.COMMAND_LINE)
+    draft.overwrite(PRETRAINED, request.model, Origin.COMMAND_LINE)
     draft.choose(automatic.for_hardware(stored, draft, request.data))
     if (problem := training_problem(stored, Sizing.of(draft.values))) is not None:
         raise ConfigError(problem)

@@ -22,6 +22,7 @@ from nemo_aligner.configuration.run_settings import (
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.loading.options import BASE_MODEL, CHAT_TEMPLATE
 from nemo_aligner.loading.pretrained import is_same_model
 from nemo_aligner.log import log
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
@@ -37,7 +38,13 @@ from nemo_aligner.words import counted
 
 _WEIGHT = "model.rs.reward.weight"
 KIND_OF_RUN = ("model.data.data_impl", "model.data.data_prefix", "model.rs.reward.target", _WEIGHT, "model.rs.rewards")
-_IN_WORDS = {PRETRAINED: "model", "model.data.data_prefix": "dataset", "model.rs.reward.target": "reward"}
+_IN_WORDS = {
+    PRETRAINED: "model",
+    BASE_MODEL: "--base-model",
+    CHAT_TEMPLATE: "--chat-template",
+    "model.data.data_prefix": "dataset",
+    "model.rs.reward.target": "reward",
+}
 _LIMITS = ("timeout_s", "first_timeout_s", "total_timeout_s", "num_workers", "num_at_once")  # they change no result
 # These follow from files, or a run adapts them when it builds its optimizer.
 _NOT_COMPARED = {
@@ -47,10 +54,16 @@ _NOT_COMPARED = {
 
 
 def check_same_model(request: TrainRequest) -> None:
-    """Raise ConfigError if the folder holds a run that began with another model."""
+    """Raise ConfigError if the folder holds a run that began with another model, base model or chat template."""
     earlier, folder = request.earlier, request.folder
-    if earlier is not None and not is_same_model(OmegaConf.select(earlier, PRETRAINED), request.model, folder):
+    if earlier is None:
+        return
+    if not is_same_model(OmegaConf.select(earlier, PRETRAINED), request.model, folder):
         raise _another_run(folder, PRETRAINED, earlier)
+    for key in (BASE_MODEL, CHAT_TEMPLATE):
+        before, now = OmegaConf.select(earlier, key), request.draft[key]
+        if before != now and not (before and now and Path(before).resolve() == Path(now).resolve()):
+            raise _another_run(folder, key, earlier)
 
 
 def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[str, object]:

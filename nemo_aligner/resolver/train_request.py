@@ -21,6 +21,7 @@ from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import protected
+from nemo_aligner.loading.options import BASE_MODEL, CHAT_TEMPLATE, ModelOptions
 from nemo_aligner.resolver.config_file import (
     fill_null_sections,
     read_file,
@@ -39,7 +40,7 @@ from nemo_aligner.resolver.reward_flags import (
 )
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
-from nemo_aligner.rewards.sources import ONLY, function_sections
+from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, ONLY, function_sections, reads_alternatives
 from nemo_aligner.settings import leaves, value_at
 from nemo_aligner.storage.run_folder import earlier_settings, generated_prompts
 
@@ -84,6 +85,10 @@ class TrainRequest:
     earlier: DictConfig | None = None
 
     @property
+    def options(self) -> ModelOptions:
+        return ModelOptions.of(self.draft.values)
+
+    @property
     def has_reward(self) -> bool:
         rs = self.draft.settings.model.rs
         return bool(rs.reward.target or rs.rewards) or any(key.startswith("remote_rm") for key in self.draft.given_keys)
@@ -120,6 +125,9 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
         draft.overwrite(_FOLDER, str(folder), Origin.IMPLIED, "the run's folder")
     for name, key, value in of_flags:
         draft.set(key, protected(value), Origin.COMMAND_LINE, spelled(name))
+    for key in (BASE_MODEL, CHAT_TEMPLATE) if request.earlier is not None else ():
+        if draft[key] is None and (value := value_at(request.earlier, key)) is not None:
+            draft.overwrite(key, value, Origin.RESUMED, "as in the resumed run")
     for key, value, reason, origin in _implied_settings(flags, request):
         if not draft.is_given(key) or (key not in typed and draft[key] is None):  # a null in a file decides nothing
             draft.overwrite(key, value, origin, reason)
@@ -129,6 +137,8 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
         _set_rewards(draft, flags)
     except UnsupportedValueType as error:
         raise ConfigError(f"--kwargs: a run cannot store the value of {error.key}, such as a date; quote it") from None
+    if draft[ACCEPTED_ANSWERS] is None and reads_alternatives(draft.values.model.rs):
+        draft.overwrite(ACCEPTED_ANSWERS, True, Origin.DERIVED, "the reward accepts any entry of a list")
     model_settings = draft.settings.model
     if request.data.validation and model_settings.data.data_impl == "rollouts":
         _choose_kind_of_validation(request)
@@ -170,7 +180,17 @@ def _typed_keys(overrides: Sequence[str]) -> list[str]:
 
 def _check_names(model: str, flags: Flags) -> None:
     """NeMo and other libraries read these values from the config themselves, where `${` begins an interpolation."""
-    names = ("prompts", "rollouts", "validation", "reward", "environment", "run", "wandb")
+    names = (
+        "prompts",
+        "rollouts",
+        "validation",
+        "reward",
+        "environment",
+        "run",
+        "wandb",
+        "base_model",
+        "chat_template",
+    )
     for name, value in {"the model": model, **{spelled(name): getattr(flags, name) for name in names}}.items():
         if "${" in str(value):
             raise ConfigError(f"{name} is a name with ${{ in it, and flags are not interpolated; use a name without it")

@@ -13,19 +13,25 @@ from transformers.utils import cached_file
 
 from nemo_aligner.compat.transformers.tokenizers import from_pretrained
 from nemo_aligner.errors import one_line
+from nemo_aligner.hf_weights.adapter_files import ADAPTER_CONFIG
+from nemo_aligner.hf_weights.models import (
+    Refused,
+    classifier_pad_id,
+    load_model,
+    quiet_transformers,
+    read_adapter,
+    with_adapter,
+)
+from nemo_aligner.hf_weights.quantization import quantization_of
 
-ADAPTER_CONFIG = "adapter_config.json"
 # Checkpoints often keep these from pretraining, or as tables. No classification head reads them.
 _LEFT_OVER = re.compile(
     r"(^|\.)(lm_head|embed_out|cls\.(predictions|seq_relationship)|(mask|lm)_predictions|mtp|"
     r"vocab_(transform|layer_norm|projector))\.|(position_ids|token_type_ids|inv_freq|(attn|attention)\.(masked_)?bias)$"
 )
 _OUTPUT_LAYER = re.compile(r"(^|\.)(score|classifier|out_proj|logits_proj)\.weight$")
+_QUANTIZATION = "quantization_config"
 _OWN_FUNCTION = "load it in a reward function of your own, and give that as path/to/file.py:function"
-
-
-class Refused(ValueError):
-    """A model that transformers would load, but would not score as its authors do."""
 
 
 def own_class(config: Mapping[str, Any]) -> str | None:
@@ -45,6 +51,9 @@ def own_class(config: Mapping[str, Any]) -> str | None:
 class RewardModelFiles:
     """A reward model on the Hugging Face hub or in a folder. Creating it reads no weights, except an adapter's.
 
+    Args:
+        base_model: takes the place of the one that an adapter names.
+
     Attributes:
         config: that of the classifier, with its labels.
 
@@ -52,17 +61,26 @@ class RewardModelFiles:
         ValueError: here and in every method, one line that begins with `model=`.
     """
 
-    def __init__(self, name: str):
+    def __init__(self, name: str, base_model: str | None = None):
         self._name = name
+        self._revision: str | None = None  # of the base model
         self._source = self._base = str(Path(name).expanduser())
         self._adapter: tuple[Any, dict[str, torch.Tensor]] | None = None
         with self._loading():
             if self._has(ADAPTER_CONFIG):
-                self._read_adapter()
+                self._read_adapter(base_model)
+            elif base_model is not None:
+                raise Refused("is no PEFT adapter, so it takes no base_model")
             source = self._source if self._adapter is None or self._has("config.json") else self._base
-            if (found := own_class(transformers.PreTrainedConfig.get_config_dict(source)[0])) is not None:
+            revision = self._revision_of(source)
+            if (found := own_class(transformers.PreTrainedConfig.get_config_dict(source, **revision)[0])) is not None:
                 raise Refused(f"is computed by its own code ({found}), which is not run here; {_OWN_FUNCTION}")
-            self.config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False)
+            self.config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False, **revision)
+            if source != self._base:  # the weights are those of the base model, whichever way it was loaded in training
+                of_base = transformers.PreTrainedConfig.get_config_dict(self._base, **self._revision_of(self._base))[0]
+                vars(self.config).pop(_QUANTIZATION, None)
+                vars(self.config).update({key: of_base[key] for key in of_base.keys() & {_QUANTIZATION}})
+            self._quantization = quantization_of(self.config.to_dict())
             if self._adapter is not None:
                 self._fit_labels_to_adapter(self._adapter[1])
             elif not self._is_classifier:
@@ -82,12 +100,11 @@ class RewardModelFiles:
         """On the CPU, in evaluation mode."""
         with self._loading():
             self.config.get_text_config().use_cache = False  # each text is read once
-            if self._adapter is not None:  # as TRL's trainers do; an adapter does not store it
-                pad_id = tokenizer.eos_token_id if tokenizer.pad_token_id is None else tokenizer.pad_token_id
-                self.config.pad_token_id = self.config.get_text_config().pad_token_id = pad_id
-            model, report = transformers.AutoModelForSequenceClassification.from_pretrained(
-                self._base, config=self.config, dtype=dtype, trust_remote_code=False, output_loading_info=True,
-                ignore_mismatched_sizes=True,
+            if self._adapter is not None:
+                self.config.pad_token_id = self.config.get_text_config().pad_token_id = classifier_pad_id(tokenizer)
+            model, report = load_model(
+                transformers.AutoModelForSequenceClassification, self._base, self.config, dtype,
+                ignore_mismatched_sizes=True, **self._revision_of(self._base),
             )  # fmt: skip
             missing = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
             unused = [name for name in report["unexpected_keys"] if not _LEFT_OVER.search(name)]
@@ -98,7 +115,13 @@ class RewardModelFiles:
                 _check_complete(missing, unused)
                 return model.eval()
             _check_complete((name for name in missing if f"base_model.model.{name}" not in self._adapter[1]), unused)
-            return _with_adapter(model, *self._adapter, len(tokenizer)).eval()
+            return with_adapter(model, *self._adapter, len(tokenizer)).eval()
+
+    @property
+    def origin(self) -> str:
+        """For the start of a command: how it differs from its own files; empty if it does not."""
+        of_adapter = "" if self._adapter is None else f"an adapter of {self._base}; "
+        return of_adapter + ("" if self._quantization is None else f"dequantized from {self._quantization.name}; ")
 
     @property
     def _is_classifier(self) -> bool:
@@ -108,19 +131,21 @@ class RewardModelFiles:
         lenient = {"_raise_exceptions_for_missing_entries": False, "_raise_exceptions_for_connection_errors": False}
         return cached_file(self._source, file, **lenient) is not None
 
-    def _read_adapter(self) -> None:
-        try:
-            import peft
-        except ImportError:
-            raise Refused("is a PEFT adapter, which needs the package peft: pip install peft") from None
-        config = peft.PeftConfig.from_pretrained(self._source)
+    def _revision_of(self, source: str) -> dict[str, str]:
+        return {"revision": self._revision} if self._revision and source == self._base else {}
+
+    def _read_adapter(self, base_model: str | None) -> None:
+        config, weights = read_adapter(self._source)
+        if base_model is not None:
+            name, _, revision = (base_model, "", "") if Path(base_model).exists() else base_model.partition("@")
+            config.base_model_name_or_path, config.revision = name, revision
         if config.task_type not in ("SEQ_CLS", None) or not config.base_model_name_or_path:
             raise Refused(
                 f"is an adapter with the task_type {json.dumps(config.task_type)} for the base model "
                 f"{json.dumps(config.base_model_name_or_path)}; a reward adapter has SEQ_CLS, and names its base model"
             )
-        self._base = str(Path(config.base_model_name_or_path).expanduser())
-        self._adapter = config, peft.load_peft_weights(self._source, device="cpu")
+        self._base, self._revision = str(Path(config.base_model_name_or_path).expanduser()), config.revision
+        self._adapter = config, weights
 
     def _fit_labels_to_adapter(self, weights: Mapping[str, torch.Tensor]) -> None:
         """The base model's config knows nothing of a head that is stored in the adapter."""
@@ -132,21 +157,18 @@ class RewardModelFiles:
 
     @contextlib.contextmanager
     def _loading(self) -> Iterator[None]:
-        verbosity = transformers.logging.get_verbosity()
-        transformers.logging.disable_progress_bar()
-        transformers.logging.set_verbosity_error()  # what its load report would say is checked here
         try:
-            yield
+            with quiet_transformers():
+                yield
         except Refused as error:
             raise ValueError(f"model={self._name} {error}") from None
         except Exception as error:  # safetensors, torch and the hub each have their own classes
             base = "" if self._base == self._source else f", an adapter of {self._base},"
+            moved = "; if its base model has moved, name it with --kwargs '{base_model: NAME}'" if base else ""
             raise ValueError(
                 f"model={self._name}{base} cannot be loaded as a reward model ({one_line(str(error), 200)}); give a "
-                "name on the Hugging Face hub or a folder, or name your own function as path/to/file.py:function"
+                f"name on the Hugging Face hub or a folder, or your own function as path/to/file.py:function{moved}"
             ) from None
-        finally:
-            transformers.logging.set_verbosity(verbosity)
 
 
 def _check_complete(missing: Iterable[str], unused: Iterable[str]) -> None:
@@ -154,19 +176,3 @@ def _check_complete(missing: Iterable[str], unused: Iterable[str]) -> None:
         raise Refused(f"has no fitting weights for {name}, which would be random; {_OWN_FUNCTION}")
     for name in sorted(unused):
         raise Refused(f"has weights that the classifier of transformers does not use, such as {name}; {_OWN_FUNCTION}")
-
-
-def _with_adapter(model: Any, config: Any, weights: dict[str, torch.Tensor], vocab_size: int) -> Any:
-    import peft
-
-    embeddings = model.get_input_embeddings()
-    name = next(name for name, module in model.named_modules() if module is embeddings)
-    stored = [len(x) for key, x in weights.items() if re.search(rf"\.{re.escape(name)}\.(base_layer\.)?weight$", key)]
-    if (size := max(stored, default=max(vocab_size, embeddings.num_embeddings))) != embeddings.num_embeddings:
-        model.resize_token_embeddings(size, mean_resizing=False)  # for an added token, usually the pad token
-    adapted = peft.get_peft_model(model, config)
-    expected = peft.get_peft_model_state_dict(adapted, save_embedding_layers=False)
-    _check_complete(expected.keys() - weights.keys(), ())
-    report: Any = peft.set_peft_model_state_dict(adapted, weights)
-    _check_complete((), report.unexpected_keys)
-    return adapted

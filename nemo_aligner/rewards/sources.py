@@ -9,9 +9,10 @@ from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, plain_dict
-from nemo_aligner.rewards.names import full_target, implied_kwargs, reward_names
+from nemo_aligner.rewards.names import full_target, implied_kwargs, reward_names, short_name
 from nemo_aligner.rewards.reasoning_view import Sees
 
+ACCEPTED_ANSWERS = "model.data.accepted_answers"  # unless it is given, it follows `reads_alternatives`
 ONLY = "model.rs.reward"  # the section of a single reward
 
 
@@ -82,3 +83,9 @@ def with_environment_reward(sources: dict[str, RewardSource], weight: float) -> 
     """The sources and, under the name "environment", what the environment's `get_reward` returns."""
     named = {name or name_of(each): each for name, each in sources.items()}
     return {**named, "environment": RewardSource("model.rs.environment", "", ENVIRONMENT_REWARD, weight=weight)}
+
+
+def reads_alternatives(rs: DictConfig) -> bool:
+    """Whether a reward of `model.rs` accepts any entry of a list of reference answers. `rs` need not be valid."""
+    targets = (section.get("target") for section in function_sections(rs).values() if section is not None)
+    return any(short_name(str(target)) in ("exact_match", "math") for target in targets)

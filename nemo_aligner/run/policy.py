@@ -14,6 +14,8 @@ from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.device import current_device, lacks_bf16
 from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
+from nemo_aligner.loading.origin import check_options
 from nemo_aligner.loading.pretrained import as_archive, drop_weights, locate
 from nemo_aligner.memory.plan import affordable_pack
 from nemo_aligner.memory.sizing import Sizing
@@ -27,27 +29,35 @@ IN_FLOAT32 = {"trainer.precision": 32, "model.megatron_amp_O2": False}
 ON_A_CPU = {"trainer.accelerator": "cpu", **IN_FLOAT32}
 
 
-def load_policy(path: str | Path, *overrides: str) -> MegatronGPTRSModel:
+def load_policy(
+    path: str | Path, *overrides: str, base_model: str | None = None, chat_template: str | None = None
+) -> MegatronGPTRSModel:
     """A model that responds (`MegatronGPTRSModel.respond`) and learns (`learn`), on this process's GPU, or on the CPU.
 
     What NeMo logs is not shown from then on.
 
     Args:
-        path: a `.nemo` archive, a Hugging Face folder, a GGUF file, or a name on the Hugging Face hub, such as
+        path: a `.nemo` archive, a GGUF file, or a Hugging Face model or PEFT adapter, by folder or name, such as
             "Qwen/Qwen2.5-0.5B-Instruct" or "Qwen/Qwen2.5-0.5B-Instruct@main". A run's folder stands for the run's best
             model; any of its checkpoints can be given, too.
         overrides: of configs/gpt_rs_actor.yaml, such as "model.peft.peft_scheme=lora". One that only a training
             run uses gets a warning.
+        base_model: for an adapter, the model to merge it into, in place of the one that it names.
+        chat_template: a Jinja file or a model, whose chat template the policy gets.
 
     Raises:
         ConfigError: one line with the file or key that is wrong.
     """
-    policy = restore_policy(path, overrides)
+    options = ModelOptions(*(None if each is None else str(each) for each in (base_model, chat_template)))
+    check_options([path], options)
+    policy = restore_policy(path, overrides, options)
     policy.direct_settings = DirectSettings.of(policy.cfg, overrides)
     return policy
 
 
-def restore_policy(path: str | Path, overrides: Sequence[str]) -> MegatronGPTRSModel:
+def restore_policy(
+    path: str | Path, overrides: Sequence[str], options: ModelOptions = NO_OPTIONS
+) -> MegatronGPTRSModel:
     """As `load_policy`, for commands, which give their own lengths and prompts."""
     show_only_notes()
     machine = {"trainer.num_nodes": 1, "trainer.devices": 1, "model.optim.name": "adamw"}
@@ -58,7 +68,7 @@ def restore_policy(path: str | Path, overrides: Sequence[str]) -> MegatronGPTRSM
     _configuration(machine, overrides)  # a mistake in it is said before a conversion, which takes long
     path = locate(path)
     with contextlib.ExitStack() as stack:
-        archive = stack.enter_context(as_archive(path))
+        archive = stack.enter_context(as_archive(path, options))
         check_whole_model(archive)
         machine |= context_of(load_checkpoint_model_config(str(archive)))
         policy = _load(archive, _configuration(machine, overrides))

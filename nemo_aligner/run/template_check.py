@@ -1,6 +1,7 @@
 """Tries a run's or a job's rows with the model's chat template, before its weights are loaded."""
 
 import json
+import sys
 from collections.abc import Iterable, Sequence
 from itertools import chain
 from pathlib import Path
@@ -54,7 +55,7 @@ def check_targets(model: str | Path, paths: Sequence[str], data: Any) -> None:
     targets = Targets.of_run(data, tokenizer)
     for path in paths:
         if data.data_impl == "rollouts":
-            _check_responses(RolloutFile(path, form), GivenRollouts(targets, data.seq_length), form)
+            _check_responses(RolloutFile(path, form), GivenRollouts(targets, sys.maxsize), form)
             continue
         file = PromptFile(path, form)
         for row in file.check_answers():

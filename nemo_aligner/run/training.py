@@ -38,6 +38,7 @@ from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.pretrained import archive_for_run
 from nemo_aligner.memory.plan import check_room
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
@@ -47,6 +48,7 @@ from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.header import show_header
+from nemo_aligner.run.left_out import warn_of_left_out
 from nemo_aligner.run.results import show_results
 from nemo_aligner.run.reward_errors import exit_on_reward_error
 from nemo_aligner.run.setup import (
@@ -236,6 +238,10 @@ def _set_up(
     )
     if resumed_state is not None:
         rs_trainer.load_state_dict(resumed_state)
+    if rs_trainer.given_responses is not None:
+        rs_trainer.given_responses.is_counted = True
+        if is_global_rank_zero() and rs_trainer.is_supervised:
+            warn_of_left_out(cfg.model.data, model.tokenizer)
     show_header(config, reward_lines, rs_trainer, log_dir)
     return rs_trainer, log_dir
 
@@ -248,7 +254,7 @@ def _with_archive(cfg: DictConfig) -> DictConfig:
     manager = cfg.exp_manager
     folder = manager.get("explicit_log_dir") or Path(manager.get("exp_dir") or "nemo_experiments", str(manager.name))
     with naming(KEY):
-        archive = archive_for_run(str(given), Path(folder))
+        archive = archive_for_run(str(given), Path(folder), ModelOptions.of(cfg))
     return OmegaConf.merge(cfg, {"pretrained_checkpoint": {"restore_from_path": str(archive)}})
 
 

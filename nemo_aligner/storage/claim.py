@@ -11,9 +11,9 @@ from typing_extensions import Self
 
 from nemo_aligner.errors import CommandFailed, ConfigError, OutputDisplaced
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.log import log
 from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.storage.run_lock import LOCK, lock_folder, name_holder
-from nemo_aligner.terminal import show
 
 
 @contextlib.contextmanager
@@ -84,8 +84,7 @@ class Claim:
     def claim_output(self, path: Path, is_resumed: bool = False) -> None:
         """As `Outputs.claim`, with a warning if the output will go beside its place."""
         if is_first_process() and not self.outputs.claim(path, is_resumed=is_resumed):
-            warning = f"warning: something else has taken the place of {path}; the result will be written beside it"
-            show(warning)
+            log.warning(f"something else has taken the place of {path}; the result will be written beside it")
 
     def accept(self) -> None:
         """All checks have passed: from here on, the command may change files."""

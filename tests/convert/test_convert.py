@@ -142,7 +142,7 @@ CONFIGS = [
     ({"hidden_act": "relu"}, r"hidden_act is 'relu': only silu, gelu"),
     ({"num_key_value_heads": 3}, r"num_key_value_heads is 3: it must divide num_attention_heads, 4"),
     ({"hidden_size": "64"}, r"hidden_size is '64': it must be a positive number"),
-    ({"quantization_config": {"quant_method": "gptq"}}, r"quantization_config .* dequantize the model first"),
+    ({"quantization_config": {"quant_method": "gptq"}}, r"quantization_config .* give the unquantized model"),
     # settings of other models, which transformers' Llama ignores
     ({"sliding_window": 4096}, r"sliding_window is 4096: a llama model has no such setting, and it may change"),
     ({"embedding_multiplier": 12.0}, r"embedding_multiplier is 12\.0: a llama model has no such setting"),
@@ -366,7 +366,7 @@ def with_text(name, text):
 DAMAGES = [
     (without_tokenizer, ": no tokenizer in it that transformers can load ("),
     (with_text("tokenizer.json", '{"model": {"type": "New"}}'), ": no tokenizer in it that transformers can load ("),
-    (with_text("adapter_config.json", "{}"), ": a LoRA adapter is in it (adapter_config.json); merge it"),
+    (with_text("adapter_config.json", "{}"), " has both a model and a LoRA adapter (adapter_config.json)"),
     (cut("tokenizer.json"), "/tokenizer.json: not valid JSON ("),
     (cut("config.json"), "/config.json: not valid JSON (Unterminated string"),
     (with_text("config.json", "[]"), "/config.json: a list, not an object; copy the file again"),

@@ -1,6 +1,5 @@
 """What a model's folder has beside its weights counts, and a folder of another kind is told what it is."""
 
-import base64
 import json
 import shutil
 
@@ -13,7 +12,8 @@ from tokenizers import Regex, pre_tokenizers
 from nemo_aligner.checkpoint.archive import check_archive
 from nemo_aligner.convert.hf_source import open_source, source_config
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.models.nlp.gpt.folder_tokenizer import LLAMA_3_WORDS, MISTRAL_WORDS, read_tokenizer
+from nemo_aligner.models.nlp.gpt.folder_tokenizer import LLAMA_3_WORDS, read_tokenizer
+from tests.support.published_folders import save_tekken
 from tests.support.tiny import save_tokenizer
 
 CHAT = [{"role": "user", "content": "Hi"}]
@@ -63,31 +63,6 @@ def test_mistrals_tokenizers_split_texts_as_mistral_does(tmp_path, model_type, i
     words = read_tokenizer(folder).backend_tokenizer.pre_tokenizer.pre_tokenize_str("helloWorld 123")
     expected = ["hello", "World", "\u0120", "1", "2", "3"] if is_corrected else ["helloWorld", "\u0120", "123"]
     assert [word for word, _ in words] == expected
-
-
-def save_tekken(folder, version: str):
-    """A small tekken.json, which lists more tokens than the model has."""
-    joined = [
-        "th", "he", "in", "er", "an", "the", "ing", "and", "re", "on", "hel", "lo", "hello", "Wo", "rld", "World", "12",
-        "\u0439\u0446", "aa", "aaaa",
-    ]  # fmt: skip
-    tokens = [bytes([number]) for number in range(256)] + [text.encode() for text in joined] + [b" hello", b"beyond"]
-    special = ["<unk>", "<s>", "</s>", "[INST]", "[/INST]"]
-    content = {
-        "config": {
-            "pattern": MISTRAL_WORDS, "version": version, "num_vocab_tokens": len(tokens),
-            "default_vocab_size": 10 + len(tokens) - 1, "default_num_special_tokens": 10,
-        },
-        "vocab": [
-            {"rank": rank, "token_bytes": base64.b64encode(token).decode(), "token_str": None}
-            for rank, token in enumerate(tokens)
-        ],
-        "special_tokens": [
-            {"rank": rank, "token_str": token, "is_control": True} for rank, token in enumerate(special)
-        ],
-    }  # fmt: skip
-    (folder / "tekken.json").write_text(json.dumps(content))
-    return folder
 
 
 def test_a_tekken_json_alone_is_a_tokenizer(tmp_path):
@@ -158,7 +133,7 @@ def test_quantized_weights_are_called_so(copied, beside, dtype, config):
             tensors[name] = weight.to(dtype)
     save_file(tensors, copied / "model.safetensors")
     edit(copied / "config.json", **config)
-    with pytest.raises(ValueError, match=r"the weights are quantized, .* dequantize the model first"):
+    with pytest.raises(ValueError, match=r"the weights are quantized, .* give the unquantized model"):
         open_source(copied)
 
 

@@ -53,7 +53,7 @@ def test_data_is_learned_whole_as_json(value, column, data_impl, prompt, tmp_pat
         ("answer", ["Ana", "Ben"], "Ana"),
         ("targets", [3, 4], "3"),
         ("response", ["Ana", "Ben"], "Ana"),
-        ("answers", {"text": ["Ana"], "answer_start": [0]}, "Ana"),
+        ("answers", {"text": ["Ana", "Ben"], "answer_start": [0, 8]}, "Ana"),
         ("response", {"title": "Hi", "content": "Dear Ana"}, "Dear Ana"),
     ],
 )

@@ -1,11 +1,13 @@
 """Tiny models in folders as transformers 4 published them."""
 
+import base64
 import json
 from pathlib import Path
 
 import sentencepiece
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
+from nemo_aligner.models.nlp.gpt.folder_tokenizer import MISTRAL_WORDS
 from tests.support.texts import CORPUS, TEXTS
 from tests.support.tiny import END, save_tiny_llama
 
@@ -60,4 +62,29 @@ def save_like_gpt2(folder: Path, template_file: bool = False, splits_digits: boo
     config = json.loads((folder / "config.json").read_text())
     config |= {"rope_theta": config.pop("rope_parameters")["rope_theta"], "torch_dtype": config.pop("dtype")}
     (folder / "config.json").write_text(json.dumps({**config, "pretraining_tp": 1, "is_llama_config": True}, indent=4))
+    return folder
+
+
+def save_tekken(folder, version: str):
+    """A small tekken.json, which lists more tokens than the model has."""
+    joined = [
+        "th", "he", "in", "er", "an", "the", "ing", "and", "re", "on", "hel", "lo", "hello", "Wo", "rld", "World", "12",
+        "\u0439\u0446", "aa", "aaaa",
+    ]  # fmt: skip
+    tokens = [bytes([number]) for number in range(256)] + [text.encode() for text in joined] + [b" hello", b"beyond"]
+    special = ["<unk>", "<s>", "</s>", "[INST]", "[/INST]"]
+    content = {
+        "config": {
+            "pattern": MISTRAL_WORDS, "version": version, "num_vocab_tokens": len(tokens),
+            "default_vocab_size": 10 + len(tokens) - 1, "default_num_special_tokens": 10,
+        },
+        "vocab": [
+            {"rank": rank, "token_bytes": base64.b64encode(token).decode(), "token_str": None}
+            for rank, token in enumerate(tokens)
+        ],
+        "special_tokens": [
+            {"rank": rank, "token_str": token, "is_control": True} for rank, token in enumerate(special)
+        ],
+    }  # fmt: skip
+    (folder / "tekken.json").write_text(json.dumps(content))
     return folder

@@ -31,10 +31,15 @@ def check_prompt_files(data: DictConfig) -> dict[str, int]:
     return {path: len(_open_rows(path, impl, data)) for path, impl in paths}
 
 
+def paths_of(data: DictConfig, split: str) -> list[str]:
+    """The files of "train" or "validation". If one list of files is split, all of them count as the former."""
+    by_split = data.data_prefix if isinstance(data.data_prefix, Mapping) else {"train": data.data_prefix}
+    return [path for _, path in _weights_and_paths(by_split[split])] if split in by_split else []
+
+
 def data_in_words(data: DictConfig) -> list[str]:
     """What was understood of the first files to train on, a line for each; none for indexed data."""
-    files = data.data_prefix["train"] if isinstance(data.data_prefix, Mapping) else data.data_prefix
-    paths = [path for _, path in _weights_and_paths(files)]
+    paths = paths_of(data, "train")
     noun, in_words = ("", responses_in_words) if data.data_impl == "rollouts" else ("prompts ", prompts_in_words)
     shown = [] if data.data_impl == "mmap" else paths[:_MOST_SHOWN]
     # The run shows an example of its first file by itself.

@@ -3,6 +3,7 @@
 All raise ValueError with the problem and its fix, without the place.
 """
 
+import dataclasses
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -49,7 +50,8 @@ class RecordForm:
         system_prompt: begins chats that have no system message; `model.data.system_prompt`.
         encoding, delimiter: of the file; see `RecordFile`.
         replaced_system_prompt: one that chats have got before, which gives way to this one.
-        system_column, allow_empty_prompts, assistant_turns, legacy_reading, legacy_targets: see `DataSettings`.
+        system_column, allow_empty_prompts, assistant_turns, accepted_answers, legacy_reading, legacy_targets: see
+            `DataSettings`.
         chat_template_kwargs: the setting of that name as JSON; "" if it has no entries.
         keeps_originals: records have the key `ORIGINAL` where they need it, as in all commands.
     """
@@ -67,6 +69,16 @@ class RecordForm:
     keeps_originals: bool = field(default=False, repr=False)
     legacy_targets: bool = field(default=False, repr=False)
     chat_template_kwargs: str = field(default="", repr=False)
+    accepted_answers: bool = field(default=False, repr=False)
+
+    def identity(self) -> dict[str, object]:
+        """What saved responses depend on, by the fields' names, with the values that released versions stored.
+
+        A field that was added after 0.6.0 is None while it has its default, which equals its absence from a stored job.
+        Fields that no flag of a job sets are left out.
+        """
+        of_0_6 = {each.name: getattr(self, each.name) for each in dataclasses.fields(self) if each.repr}
+        return of_0_6 | {"chat_template_kwargs": self.chat_template_kwargs or None}
 
     @classmethod
     def of(cls, data: DictConfig) -> "RecordForm":
@@ -91,6 +103,7 @@ class RecordForm:
             keeps_originals=True,
             legacy_targets=bool(settings.legacy_targets),
             chat_template_kwargs=checked_defaults(_plain(settings.chat_template_kwargs)),
+            accepted_answers=bool(settings.accepted_answers),
         )
 
     def mapped(self, row: dict) -> dict:

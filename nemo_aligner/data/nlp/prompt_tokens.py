@@ -88,8 +88,9 @@ def text_of_record(record: dict, tokenizer) -> str:
         return record["text"]
     if not has_chat_template(tokenizer):
         raise ConfigError(
-            "the model's tokenizer has no chat template, and the prompts were read as questions or chats; to have a "
-            "base model continue a column as it is, pass --columns '{text: prompt}' with that column's name "
+            "the model's tokenizer has no chat template, and the prompts were read as questions or chats; give it one "
+            "with --chat-template, or, to have a base model continue a column as it is, pass "
+            "--columns '{text: prompt}' with that column's name "
             "(model.data.columns.text), or a text with it, such as 'Question: {question}\\nAnswer:'"
         )
     return template_of(tokenizer).render(record["messages"], tools_of(record), record.get("chat_template_kwargs"))

@@ -26,7 +26,7 @@ from nemo_aligner.data.nlp.prompt_forms import (
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RESPONSE_KEYS, RecordForm, read_mapped
 from nemo_aligner.data.nlp.references import ResponseSource, repeats
 from nemo_aligner.data.nlp.response_columns import ends_in_null, is_finished, reasoning_in, unwrap
-from nemo_aligner.data.nlp.sft_answers import answer_to_learn, as_one_response, check_unambiguous
+from nemo_aligner.data.nlp.sft_answers import answer_to_learn, as_one_response, chosen_target
 from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message, may_be_samples
 from nemo_aligner.data.nlp.tool_datasets import with_standard_columns
 from nemo_aligner.data.nlp.transcripts import Transcript, later_context, split_transcript
@@ -228,14 +228,14 @@ def _unwrapped(value: object, column: str, form: RecordForm, is_target: bool) ->
     if not is_data(value) or form.legacy_targets:
         return unwrap(value)
     if is_target:
-        check_unambiguous(value, column, form)
-    elif may_be_samples(value):
+        return chosen_target(value, column, form), {}
+    if may_be_samples(value):
         first = f"--columns '{{response: {dict(form.columns).get(column, column)}.0}}'"
         raise ValueError(
             f'"{column}" is a list of texts; write a row for each, or take the first with {first}; '
             f"{as_one_response(column, form)}"
         )
-    elif may_be_message(value):
+    if may_be_message(value):
         warn_once(f'"{column}" is an object of which only "content" is read; {as_one_response(column, form)}')
         return unwrap(value)
     return as_json(value), {}

@@ -6,7 +6,7 @@ All functions raise ValueError with the problem and its fix, without the place i
 from collections.abc import Mapping
 
 from nemo_aligner.chat.reasoning import reasoning_of
-from nemo_aligner.data.nlp.chats import as_chat
+from nemo_aligner.data.nlp.chats import as_chat, literal
 from nemo_aligner.data.nlp.columns import MISSING, find, parsed
 from nemo_aligner.data.nlp.legacy_answers import cut_target
 from nemo_aligner.data.nlp.prompt_forms import RESPONSES, Reading, answer_text, whole_answer
@@ -21,7 +21,7 @@ _USE_ROLLOUTS = "train on it with --rollouts"
 def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
     """An assistant message with `content`, and with `reasoning_content` if the row has reasoning.
 
-    A number, a list or an object is learned whole, as JSON.
+    A number, a list or an object is learned whole, as JSON; but see `chosen_target`.
 
     Args:
         record, reading: from `read`.
@@ -54,19 +54,28 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
     return {"role": "assistant", "content": text, **({"reasoning_content": reasoning} if reasoning else {})}
 
 
-def check_unambiguous(value: object, column: str, form: RecordForm) -> None:
-    """Raise ValueError for data in `column` that could be meant as one message, or as several answers."""
-    are_alternatives = isinstance(value, list) and value and not any(isinstance(x, (list, dict)) for x in value)
+def chosen_target(value: object, column: str, form: RecordForm) -> str:
+    """The text to learn for data in `column`.
+
+    That is all of it as JSON, unless it may be a list of alternatives. Of these, it is the first if there is only one,
+    or if they are reference answers and the form has `accepted_answers`.
+
+    Raises:
+        ValueError: for other data that could be meant as one message, or as several answers.
+    """
+    is_response = column.lower() in RESPONSES
     if may_be_message(value):
-        part = "content"
-    elif column.lower() in RESPONSES and not may_be_samples(value):
-        return
-    elif are_alternatives:
-        part = "0"
+        part, entries = "content", []
+    elif is_response and not may_be_samples(value):
+        return as_json(value)
+    elif isinstance(value, list) and value and not any(isinstance(x, (list, dict)) for x in value):
+        part, entries = "0", value
     elif isinstance(value, Mapping) and column == "answers" and isinstance(value.get("text"), list):  # SQuAD
-        part = "text.0"
+        part, entries = "text.0", value["text"]
     else:
-        return
+        return as_json(value)
+    if entries and entries[0] is not None and (len(entries) == 1 or (form.accepted_answers and not is_response)):
+        return entries[0] if isinstance(entries[0], str) else as_json(entries[0])
     name, what = dict(form.columns).get(column, column), "content" if part == "content" else "first entry"
     advice = f"for its {what}, --columns '{{response: {name}.{part}}}'"
     raise _ambiguous(value, column, form, "of which all or a part may be the target", advice)
@@ -86,13 +95,14 @@ def _ambiguous(value: object, column: str, form: RecordForm, problem: str, advic
 
 def _text(value: object, column: str, form: RecordForm) -> tuple[object, dict]:
     """The value as a text if it can be one, and the columns that an API's reply has beside it."""
+    if form.accepted_answers and isinstance(value, str) and column.lower() not in (*RESPONSES, ""):
+        value = listed if may_be_samples(listed := literal(value) if value.startswith("[") else None) else value  # CSV
     if not is_data(value):
         text, of_reply = unwrap(value)
         if isinstance(value, (list, dict)) and not isinstance(text, str):
             raise _ambiguous(value, column, form, "which looks like a failed request", "else remove the row")
         return text, of_reply
-    check_unambiguous(value, column, form)
-    return as_json(value), {}
+    return chosen_target(value, column, form), {}
 
 
 def _last_messages(record: dict, column: str, form: RecordForm) -> list[dict]:

@@ -36,6 +36,7 @@ class RewardModel(Grader):
     device: str | None = Field(None, description="such as cpu or cuda:1; null: the GPU, if there is one")
     reads: Reads | None = None
     add_bos: bool = True
+    base_model: str | None = Field(None, description="for an adapter, in place of the model that it names")
 
     def __post_init__(self) -> None:
         """Loads the model, so that a wrong name is found before anything is sampled."""
@@ -60,11 +61,11 @@ class RewardModel(Grader):
     def in_words(self) -> str:
         labels = self._files.config.id2label
         if len(labels) == 1:
-            return self._inputs.in_words
+            return self._files.origin + self._inputs.in_words
         chosen = f"its output named {labels[self._output]!r}"
         if str(self.label) != labels[self._output] and str(self.label) in labels.values():
             chosen += f', as a number is an index; for the name, write {{label: "{self.label}"}}'
-        return f"{self._inputs.in_words}; the reward is {chosen}"
+        return f"{self._files.origin}{self._inputs.in_words}; the reward is {chosen}"
 
     def rewards_of(self, texts: Iterable[tuple[Chat | None, str, str]]) -> list[float | ValueError]:
         """For each tuple of arguments of `ModelInputs.encode`, the reward, or an error that says why there is none."""
@@ -146,7 +147,7 @@ class RewardModel(Grader):
     def _files(self) -> Any:
         from nemo_aligner.rewards.model_loading import RewardModelFiles  # imports torch
 
-        return RewardModelFiles(self.model)
+        return RewardModelFiles(self.model, self.base_model)
 
     @functools.cached_property
     def _tokenizer(self) -> Any:

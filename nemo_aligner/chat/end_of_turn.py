@@ -1,0 +1,31 @@
+"""The token at which a model has to stop, given a chat template that it did not come with."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from nemo_aligner.chat.template import MARK, QUESTION
+
+
+def end_of_turn(tokenizer: Any) -> int | None:
+    """The added token that follows an answer in the template of a transformers tokenizer; None if there is none."""
+    chat = [QUESTION, {"role": "assistant", "content": MARK}]
+    for messages in (chat, [*chat, QUESTION]):  # some templates end an answer only if a question follows
+        try:
+            after = tokenizer.apply_chat_template(messages, tokenize=False).partition(MARK)[2].lstrip()
+        except Exception:  # a template is a program, and can raise anything
+            continue
+        if ends := [token for token in tokenizer.get_added_vocab() if token.strip() and after.startswith(token)]:
+            return tokenizer.convert_tokens_to_ids(max(ends, key=len))
+    return None
+
+
+def with_end_of_turn(generation_config: Mapping[str, Any], tokenizer: Any) -> dict[str, Any]:
+    """The config with `end_of_turn` and the tokenizer's EOS token among its end tokens."""
+    given = generation_config.get("eos_token_id")
+    ids = [given] if isinstance(given, int) else list(given or ())
+    missing = [x for x in dict.fromkeys([tokenizer.eos_token_id, end_of_turn(tokenizer)]) if x not in (None, *ids)]
+    if not missing:
+        return dict(generation_config)
+    # With that key, transformers may prefer the values of config.json.
+    others = {key: value for key, value in generation_config.items() if key != "_from_model_config"}
+    return others | {"eos_token_id": [*ids, *missing]}

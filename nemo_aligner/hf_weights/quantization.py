@@ -1,0 +1,51 @@
+"""Which quantized format a config.json describes. Imports nothing slow."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+CONFIG_KEYS = ("quantization_config", "compression_config", "quantization")
+
+
+@dataclass(frozen=True)
+class Quantization:
+    """A format that `DequantizedFiles` reads.
+
+    Attributes:
+        block: the rows and columns that share an FP8 scale, if the config states them.
+    """
+
+    name: Literal["FP8", "4-bit bitsandbytes", "8-bit bitsandbytes"]
+    block: Sequence[int] | None = None
+
+
+def quantization_of(config: Mapping[str, Any]) -> Quantization | None:
+    """Of a model's config.json; None if the weights are not quantized, or are in another format."""
+    sections = (each.get(key) for each in (config, config.get("text_config") or {}) for key in CONFIG_KEYS)
+    section = next((each for each in sections if each and isinstance(each, Mapping)), {})
+    method = section.get("quant_method")
+    if method in ("fp8", "fbgemm_fp8"):
+        return Quantization("FP8", section.get("weight_block_size"))
+    if method in ("bitsandbytes", None) and (section.get("load_in_4bit") or section.get("load_in_8bit")):
+        return Quantization("4-bit bitsandbytes" if section.get("load_in_4bit") else "8-bit bitsandbytes")
+    return _of_compressed_tensors(section) if method == "compressed-tensors" else None
+
+
+def quantization_in(model: Path) -> Quantization | None:
+    """The same for a model's folder; None also for a model of another kind, or one whose config cannot be read."""
+    try:
+        return quantization_of(json.loads((model / "config.json").read_bytes()))
+    except (OSError, ValueError, AttributeError):
+        return None
+
+
+def _of_compressed_tensors(section: Mapping[str, Any]) -> Quantization | None:
+    """Rotated or packed sparse weights look like plain ones, but need more than their scales."""
+    schemes = [group.get("weights") or {} for group in (section.get("config_groups") or {}).values()]
+    is_fp8 = all((each.get("type"), each.get("num_bits")) == ("float", 8) for each in schemes)
+    is_dense = (section.get("sparsity_config") or {}).get("format", "dense") == "dense"
+    is_plain = section.get("format") in ("float-quantized", "naive-quantized") and not section.get("transform_config")
+    blocks = [each["block_structure"] for each in schemes if isinstance(each.get("block_structure"), list)]
+    return Quantization("FP8", next(iter(blocks), None)) if schemes and is_fp8 and is_dense and is_plain else None

@@ -1,0 +1,45 @@
+"""Checks a model's name and options, and says what is made of that model. Imports neither torch nor NeMo."""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from nemo_aligner.convert.hub import check_given, local_model
+from nemo_aligner.convert.peft_base import base_of
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.hf_weights.adapter_files import is_adapter
+from nemo_aligner.hf_weights.quantization import quantization_in
+from nemo_aligner.loading.options import ModelOptions
+from nemo_aligner.terminal import INDENT
+
+
+def check_options(models: Sequence[str | Path], options: ModelOptions) -> None:
+    """Raise ConfigError for an option that names nothing, or that applies to none of these local models."""
+    if options.chat_template is not None:
+        if not models:
+            raise ConfigError("--chat-template applies only to a model that is loaded here; a server has its own")
+        try:
+            check_given(options.chat_template)
+        except ConfigError as error:
+            raise ConfigError(f"--chat-template: {error}") from None
+    if options.base_model is not None and not any(is_adapter(local_model(x, needs_weights=False)) for x in models):
+        raise ConfigError("--base-model is for a PEFT adapter, a folder with adapter_config.json; leave it out")
+
+
+def origin_in_words(model: str | Path, options: ModelOptions, path: Path | None = None) -> Iterator[str]:
+    """A line for each way in which the model that is used differs from the files that `model` names.
+
+    Args:
+        path: where these are, if that is known.
+    """
+    path = path or local_model(model, needs_weights=False)
+    base = base_of(path, options.base_model, needs_weights=False)
+    quantization = quantization_in(path if base is None else base.path)
+    if base is not None and quantization is not None:
+        yield f"adapter    {model} is merged into the dequantized {quantization.name} weights of {base.name}"
+        yield f"{INDENT}the result is not quantized; --base-model merges it into the unquantized original instead"
+    elif base is not None:
+        yield f"adapter    {model} is merged into {base.name}"
+    elif quantization is not None:
+        yield f"weights    {model} is dequantized from {quantization.name}; its rounding errors remain"
+    if options.chat_template is not None:
+        yield f"template   {model} gets the chat template of {options.chat_template}"

@@ -1,0 +1,119 @@
+"""Counts the given responses and reference answers that SFT cannot train on, before its first step."""
+
+import random
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from nemo_aligner.data.nlp.data_files import paths_of
+from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm
+from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_text
+from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.generation.given_responses import GivenRollouts, too_long
+from nemo_aligner.generation.targets import Targets
+from nemo_aligner.log import log
+from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
+from nemo_aligner.terminal import counting
+
+_MOST_TOKENIZED = 2000  # of the responses that may be too long; of more, the count is estimated from a sample
+_MOST_READ = 50_000  # rows of a prompt file, evenly spaced
+
+
+def warn_of_left_out(data: Any, tokenizer: Any) -> None:
+    """Warn once for each file and reason, with the count and the first place.
+
+    Args:
+        data: the section `model.data` of a run with SFT steps.
+    """
+    form, targets = RecordForm.of(data), Targets.of_run(data, tokenizer)
+    validated = paths_of(data, "validation") if data.get("validation_impl") == "rollouts" else []
+    for path in dict.fromkeys([*paths_of(data, "train"), *validated]):
+        if data.data_impl == "rollouts":
+            _count_responses(RolloutFile(path, form), targets, data.seq_length)
+        else:
+            _count_answers(PromptFile(path, form), targets, data.seq_length)
+
+
+def _count_responses(file: RolloutFile, targets: Targets, seq_length: int) -> None:
+    given, places, long, total = GivenRollouts(targets, sys.maxsize), defaultdict(list), [], 0
+    for row in range(len(file)):
+        for number, response in enumerate(file[row]["rollouts"]):
+            total += 1
+            if (reason := _obstacle(response)) is not None:
+                places[reason].append(response["place"])
+            elif _may_exceed(file[row], response, seq_length):
+                long.append((row, number))
+    for reason, found in places.items():
+        _warn(f"{len(found):,} of {total:,} responses {reason}", found[0])
+
+    def place_if_too_long(index: int) -> str | None:
+        row, number = long[index]
+        rollout = given.rollout(_prompt(file[row], targets), number)
+        return file[row]["rollouts"][number]["place"] if _length(rollout, targets) > seq_length else None
+
+    _count_too_long(f"{total:,} responses", len(long), place_if_too_long, seq_length)
+
+
+def _count_answers(file: PromptFile, targets: Targets, seq_length: int) -> None:
+    rows = range(0, len(file), 1 + len(file) // _MOST_READ)
+    long = [row for row in rows if _may_exceed(file[row], file.answer(row), seq_length)]
+
+    def place_if_too_long(index: int) -> str | None:
+        row = long[index]
+        rollout = targets.of_answer(_prompt(file[row], targets), file.answer(row))
+        return file.place(row) if _length(rollout, targets) > seq_length else None
+
+    _count_too_long(f"{len(file):,} reference answers", len(long), place_if_too_long, seq_length, rows.step)
+
+
+def _count_too_long(
+    of_all: str, size: int, place_of: Callable[[int], str | None], seq_length: int, step: int = 1
+) -> None:
+    """`place_of` tries one of `size` candidates, each of which stands for `step` rows."""
+    tried: Sequence[int] = sorted(random.Random(0).sample(range(size), min(size, _MOST_TOKENIZED)))
+    places: list[str] = []
+    for index in counting(tried, "measuring the responses", len(tried)):
+        try:
+            places += filter(None, [place_of(index)])
+        except ConfigError:  # the step that reads this row reports it, with its place
+            continue
+    if places:
+        count = round(len(places) * step * size / len(tried))
+        about = "" if count == len(places) else "about "
+        _warn(f"{about}{count:,} of {of_all} {too_long(seq_length)}", places[0])
+
+
+def _warn(which: str, place: str) -> None:
+    log.warning(f"{which} are left out, such as {place}")
+
+
+def _obstacle(response: dict) -> str | None:
+    """What keeps a response of a `RolloutFile` from being trained on, whatever its length."""
+    if response["reward"] is None:
+        return "without a reward"
+    if not response["finished"]:
+        return "that are marked as truncated"
+    is_empty = not (response["response"].strip() or response.keys() & {"messages", "reasoning_content"})
+    return "that are empty" if is_empty else None
+
+
+def _may_exceed(record: dict, response: dict, seq_length: int) -> bool:
+    """A token has at least one byte. Half of the length is left for what the chat template adds."""
+    parts = [
+        *map(record.get, PROMPT_KEYS),
+        *map(response.get, ("response", "content", "reasoning_content", "messages")),
+    ]
+    return 2 * len(str(parts).encode(errors="replace")) > seq_length
+
+
+def _prompt(record: dict, targets: Targets) -> Prompt:
+    return Prompt(NO_TOKENS, record=with_text(record, targets.tokenizer, targets.legacy_reading))
+
+
+def _length(rollout: Rollout, targets: Targets) -> int:
+    """With the prompt, which only an episode has tokenized."""
+    num_before = len(rollout.before) or len(prompt_ids(rollout.prompt.record["text"], targets.tokenizer))
+    return num_before + len(rollout.response)
