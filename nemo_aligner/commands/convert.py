@@ -16,7 +16,7 @@ from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
 from nemo_aligner.convert.export_sampling import mention_sampling
-from nemo_aligner.convert.hf_source import HFFolder, open_source
+from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
 from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
@@ -103,8 +103,11 @@ def _export(job: Conversion, target: Path) -> None:
     with _as_archives(job.source, job.lora, job.options) as (archive, lora):
         are_adapters = lora is None and holds_adapters(archive)
         if original is not None and are_adapters:
-            if nemo_to_hf.has_other_template(stored_config(archive)):
-                raise ConfigError("these adapters have another chat template than --original; give the run's folder")
+            if nemo_to_hf.has_other_template(cfg := stored_config(archive)) or nemo_to_hf.merged_from(cfg):
+                raise ConfigError(
+                    f"{job.source} has adapters for a model with another chat template or a merged adapter, which "
+                    "--original lacks; give the run's folder in its place"
+                )
             with as_archive(original) as base:
                 export_into_original(base, target, original, archive, all_stop_strings)
         elif original is not None:
@@ -142,7 +145,7 @@ def _is_conversion_of(source: Path, archive: Path) -> bool:
         if "rs" in cfg:
             return False
         if name := value_at(cfg, "hf_base_model.name"):
-            return isinstance(model, HFFolder) and name == model.origin()["name"]
+            return isinstance(model, HFFolder) and name == origin_of(model.path)["name"]
         if nemo_to_hf.differing_settings(cfg, model.config.settings()):
             return False
         with opened(archive) as found:

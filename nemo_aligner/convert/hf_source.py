@@ -103,14 +103,6 @@ class HFFolder:
         name = name.removeprefix(self._prefix)
         return self._places.get(name) or ((self._stored_as[name], ()) if name in self._stored_as else None)
 
-    def origin(self) -> dict[str, str | None]:
-        """The model's name and revision on the hub if the folder is in the hub's cache, else its absolute path."""
-        path = self.path.absolute()
-        kind, _, name = path.parent.parent.name.partition("--")
-        if kind == "models" and path.parent.name == "snapshots":
-            return {"name": name.replace("--", "/"), "revision": path.name}
-        return {"name": str(path).replace("${", "\\${"), "revision": None}  # OmegaConf would interpolate
-
     def tokenizer(self) -> PreTrainedTokenizerFast:
         return folder_tokenizer(self.path)
 
@@ -213,6 +205,15 @@ def open_source(path: str | Path, warns: bool = True) -> HFFolder | GGUFFile:
     if not (path / "config.json").is_file():
         raise ValueError(f"{path}: {what_it_is(path)}")
     return HFFolder(path, warns)
+
+
+def origin_of(folder: Path) -> dict[str, str | None]:
+    """A model's name and revision on the hub if the folder is in the hub's cache, else its absolute path."""
+    path = folder.absolute()
+    kind, _, name = path.parent.parent.name.partition("--")
+    if kind == "models" and path.parent.name == "snapshots":
+        return {"name": name.replace("--", "/"), "revision": path.name}
+    return {"name": str(path).replace("${", "\\${"), "revision": None}  # OmegaConf would interpolate
 
 
 def source_config(path: Path) -> SourceConfig:

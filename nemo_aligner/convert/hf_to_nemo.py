@@ -21,7 +21,7 @@ from nemo_aligner.checkpoint.archive import ORIGINAL_FILES
 from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
-from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source
+from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source, origin_of
 from nemo_aligner.convert.name_map import EMBEDDING, OF_VOCABULARY, hf_names, turned
 from nemo_aligner.convert.original_files import OriginalFiles
 from nemo_aligner.convert.peft_base import base_of
@@ -75,7 +75,8 @@ def convert(
     with tempfile.TemporaryDirectory(dir=output_path.parent) as merged:
         merge(Path(source_path), base.path, Path(merged))
         gc.collect()  # the model of transformers has reference cycles
-        _convert(open_source(merged), output_path, precision, dist_ckpt_format, tokenizer_path, is_merged=True)
+        parts = {"adapter": origin_of(Path(source_path))["name"], "base": origin_of(base.path)["name"]}
+        _convert(open_source(merged), output_path, precision, dist_ckpt_format, tokenizer_path, parts)
 
 
 def _convert(
@@ -84,7 +85,7 @@ def _convert(
     precision: str | None,
     dist_ckpt_format: str,
     tokenizer_path: str | Path | None,
-    is_merged: bool = False,
+    merged_from: dict | None = None,
 ) -> None:
     """A merged model has no name, so adapters that are trained on top of it name no base model."""
     precision = precision or source.precision()
@@ -97,8 +98,10 @@ def _convert(
         _pack_original_files(source, tokenizer_path, cfg.tokenizer.files, Path(folder, "original_files.zip"))
         cfg.hf_generation_config = source.generation_config
         if isinstance(source, HFFolder):
-            cfg.hf_base_model = {"name": None, "revision": None} if is_merged else source.origin()
+            cfg.hf_base_model = {"name": None, "revision": None} if merged_from else origin_of(source.path)
             cfg.hf_original = {"has_vision": source.has_vision, "num_left_out": source.num_left_out}
+            if merged_from:
+                cfg.hf_original.merged_from = merged_from
         destroy_num_microbatches_calculator()  # NeMo would enforce an earlier model's batch sizes
         model_class = MegatronGPTRewardModel if source.config.is_reward_model else ConvertedGPTModel
         model = model_class(cfg, cpu_trainer())

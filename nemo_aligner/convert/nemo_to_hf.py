@@ -152,9 +152,28 @@ def hf_tensors(
     """
     cfg, updates = archive.config(), {}
     if lora_path is not None:
-        check_same_model(stored_lora_config(lora_path, key="--lora"), cfg, f"--lora: {lora_path}")
+        for check in (check_same_model, _check_merged_base):
+            check(stored_lora_config(lora_path, key="--lora"), cfg, f"--lora: {lora_path}")
         updates = lora_updates(lora_path, key="--lora")
     return _tensors(StoredTensors(archive.folder, cfg.num_layers, archive.where), cfg, vocab_size, family, updates)
+
+
+def merged_from(cfg: DictConfig) -> str | None:
+    """In words, the PEFT adapter and the base that an archive's model was merged from; None if it was not."""
+    parts = OmegaConf.select(cfg, "hf_original.merged_from")
+    return None if parts is None else f"{parts.adapter} merged into {parts.base}"
+
+
+def _check_merged_base(of_adapters: DictConfig, cfg: DictConfig, where: str) -> None:
+    """Adapters that were trained on a merged model fit its unmerged base too, but give a model that nobody trained."""
+    if (needed := merged_from(of_adapters)) is None or needed == merged_from(cfg):
+        return
+    problem = f"{where} was trained on {needed}"
+    if OmegaConf.select(cfg, "hf_base_model.name") == of_adapters.hf_original.merged_from.base:
+        raise ConfigError(
+            f"{problem}, not on that base model alone; give the adapter as the model, or the run's folder"
+        )
+    log.warning(f"{problem}; the result is the trained model only if the model that you gave is that merged one")
 
 
 def differing_settings(cfg: DictConfig, other: Mapping) -> list[tuple[str, object, object]]:

@@ -18,7 +18,13 @@ from nemo_aligner.convert.families import Family
 from nemo_aligner.convert.hf_to_nemo import PRECISIONS
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.merge_lora import adapted_layers
-from nemo_aligner.convert.nemo_to_hf import check_is_new, has_other_template, matching_family, stored_tokenizer
+from nemo_aligner.convert.nemo_to_hf import (
+    check_is_new,
+    has_other_template,
+    matching_family,
+    merged_from,
+    stored_tokenizer,
+)
 from nemo_aligner.convert.output_folder import appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.source_config import text_config
@@ -93,9 +99,11 @@ def _base_model(cfg: DictConfig) -> str | None:
     name = OmegaConf.select(cfg, "hf_base_model.name")
     if name is not None and (not Path(name).is_absolute() or Path(name).exists()):
         return name
+    merged = merged_from(cfg)
+    reason = f"it is {merged}" if merged else "it is neither on the hub nor in a Hugging Face folder here"
     log.warning(
-        "the adapters name no base model, as it is neither on the hub nor in a Hugging Face folder here; export the "
-        "model that their run started from with `megatron-rs convert`, and load them on top of that"
+        f"the adapters name no base model, as {reason}; export the model that their run started from with "
+        "`megatron-rs convert`, and load them on top of that export only"
     )
     return None
 

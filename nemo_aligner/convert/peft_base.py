@@ -57,6 +57,12 @@ def tokenizer_folder_of(adapter: Path, base: Path) -> Path:
     return adapter if has_tokenizer(adapter) else base
 
 
+def lone_template(adapter: Path) -> Path | None:
+    """The chat template of an adapter that has no tokenizer of its own, and so changes that of its base model."""
+    file = adapter / "chat_template.jinja"
+    return file if file.is_file() and not has_tokenizer(adapter) else None
+
+
 def has_tokenizer(folder: Path) -> bool:
     return any((folder / name).is_file() for name in _OF_TOKENIZER)
 

@@ -1,5 +1,6 @@
 """Has PEFT merge an adapter into its base model, and writes the result as a Hugging Face folder."""
 
+import shutil
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,7 +12,7 @@ import transformers
 from nemo_aligner.convert.export_config import add_end_of_turn
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
 from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, OriginalFiles, write_files
-from nemo_aligner.convert.peft_base import tokenizer_folder_of
+from nemo_aligner.convert.peft_base import has_tokenizer, lone_template, tokenizer_folder_of
 from nemo_aligner.errors import one_line
 from nemo_aligner.hf_weights.models import (
     Refused,
@@ -28,7 +29,7 @@ _NUM_TOKENS = 8
 
 
 def merge(adapter: Path, base: Path, folder: Path) -> None:
-    """Write the merged model to an empty `folder`, with the base model's license and the adapter's tokenizer, if any.
+    """Write the merged model to an empty `folder`, with the base model's other files unless the adapter has its own.
 
     It is merged and written in float32, as bf16 would round small updates away. Memory holds that one copy.
 
@@ -46,10 +47,18 @@ def merge(adapter: Path, base: Path, folder: Path) -> None:
         if isinstance(error, OSError) and error.errno is not None:
             raise
         raise ValueError(f"{adapter}: PEFT cannot merge it into {base}: {one_line(str(error), 300)}") from error
-    original = OriginalFiles.in_folders(base, of_tokenizer := tokenizer_folder_of(adapter, base))
+    _write_other_files(adapter, base, folder)
+
+
+def _write_other_files(adapter: Path, base: Path, folder: Path) -> None:
+    original, template = OriginalFiles.in_folders(base, tokenizer_folder_of(adapter, base)), lone_template(adapter)
+    original = original if template is None else original.without_templates()
     write_files(folder, {name: x for name, x in (original.of_model | original.of_tokenizer).items() if name != CONFIG})
-    if of_tokenizer == adapter and (folder / GENERATION_CONFIG).is_file():  # a reward model has none
-        add_end_of_turn(folder, folder_tokenizer(folder))  # its chat template may not be the base model's
+    for file in (template, adapter / GENERATION_CONFIG):
+        if file is not None and file.is_file():
+            shutil.copyfile(file, folder / file.name)
+    if (template or has_tokenizer(adapter)) and (folder / GENERATION_CONFIG).is_file():  # a reward model has none
+        add_end_of_turn(folder, folder_tokenizer(folder))  # the chat template may not be the base model's
 
 
 @torch.no_grad()

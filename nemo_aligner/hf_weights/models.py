@@ -97,13 +97,17 @@ def with_adapter(model: Any, config: Any, weights: dict[str, torch.Tensor], voca
         model.resize_token_embeddings(size, mean_resizing=False)  # for added tokens
     adapted = peft.get_peft_model(model, config)
     report = peft.set_peft_model_state_dict(adapted, dict(weights))
-    trained = {name for name, _ in adapted.named_parameters() if ".default." in f"{name}."}
-    for missing in sorted(trained.intersection(report.missing_keys)):
-        raise Refused(f"has no fitting weights for {missing.replace('.default', '')}, which would be random")
-    # PEFT stores a saved module twice if it also stores the embeddings.
-    for unused in sorted(name for name in report.unexpected_keys if ".modules_to_save.weight" not in name):
-        raise Refused(f"has weights that its base model has no place for, such as {unused.replace('.default', '')}")
+    # PEFT's files name a parameter without its adapter. They leave out constants, and may repeat a saved module.
+    saved = peft.get_peft_model_state_dict(adapted, save_embedding_layers=False)
+    for missing in sorted(saved.keys() & {_as_saved(name) for name in report.missing_keys if ".default" in name}):
+        raise Refused(f"has no fitting weights for {missing}, which would be random")
+    for unused in sorted({*map(_as_saved, report.unexpected_keys)} - {*map(_as_saved, adapted.state_dict())}):
+        raise Refused(f"has weights that its base model has no place for, such as {unused}")
     return adapted
+
+
+def _as_saved(name: str) -> str:
+    return name.replace(".default", "")
 
 
 def classifier_pad_id(tokenizer: Any) -> int | None:

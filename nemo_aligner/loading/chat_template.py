@@ -18,7 +18,7 @@ from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.nemo_to_hf import stored_tokenizer
 from nemo_aligner.convert.original_files import OriginalFiles
-from nemo_aligner.convert.peft_base import base_of, has_tokenizer
+from nemo_aligner.convert.peft_base import base_of, has_tokenizer, lone_template
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.pretrained import is_archive, is_checkpoint, is_run
@@ -45,9 +45,11 @@ def tokenizer_of_model(path: Path, base_model: str | None = None) -> Any:
     try:
         if path.is_file():
             return open_source(path).tokenizer()
-        if not has_tokenizer(path) and (base := base_of(path, base_model, needs_weights=False)):
-            path = base.path
-        return folder_tokenizer(path)
+        if has_tokenizer(path) or (base := base_of(path, base_model, needs_weights=False)) is None:
+            return folder_tokenizer(path)
+        tokenizer, template = folder_tokenizer(base.path), lone_template(path)
+        tokenizer.chat_template = tokenizer.chat_template if template is None else _in_file(template)
+        return tokenizer
     except ValueError as error:
         raise ConfigError(str(error)) from error
 
@@ -97,7 +99,8 @@ def _set_template_(tokenizer: Any, given: str) -> None:
     try:
         text = tokenizer.apply_chat_template([QUESTION], tools=tools, tokenize=False, add_generation_prompt=True)
     except Exception as error:  # a template is a program, and can raise anything
-        raise ConfigError(f"{_FLAG}: {given} fails with this model's tokenizer: {one_line(str(error), 200)}") from None
+        problem = f"{given} fails with this model's tokenizer ({one_line(str(error), 200)})"
+        raise ConfigError(f"{_FLAG}: {problem}; correct it, or remove tokens that the model lacks") from None
     if QUESTION["content"] not in text:
         raise ConfigError(
             f"{_FLAG}: {given} does not show a user's message; give a Jinja template that uses `messages`"

@@ -14,7 +14,7 @@ from nemo_aligner.convert.hf_source import source_config
 from nemo_aligner.convert.hf_to_nemo import padded_vocab_size
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.original_files import GENERATION_CONFIG
-from nemo_aligner.convert.peft_base import base_of, has_tokenizer
+from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.hf_weights.adapter_files import is_adapter
 from nemo_aligner.loading.chat_template import starting_tokenizer
@@ -50,7 +50,7 @@ def tokenizer_path(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Pat
         ConfigError: if the options do not fit the model.
     """
     path, plain = local_model(model, needs_weights=False), config_and_tokenizer(model, options)
-    if options.chat_template is None and not (is_adapter(path) and has_tokenizer(path)):
+    if options.chat_template is None and not is_adapter(path):
         return plain
     tokenizer, folder = starting_tokenizer(path, options), Path(tempfile.mkdtemp(dir=_scratch_folder()))
     pack_tokenizer(tokenizer, folder)

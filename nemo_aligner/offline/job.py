@@ -166,7 +166,7 @@ class Job(contextlib.ExitStack):
             from nemo_aligner.run.template_check import check_chat_template, model_may_reason
 
             show_only_notes()
-            tokenizers = [tokenizer_path(model, self.settings.options) for model in self._local_models]
+            tokenizers = [tokenizer_path(model, self.settings.options_of(model)) for model in self._local_models]
             for model, tokenizer in zip(self._local_models, tokenizers, strict=True):
                 self._layouts[model] = self._layout(model)
                 records = chain.from_iterable(file.to_render() for file in self.prompts.files)
@@ -181,10 +181,12 @@ class Job(contextlib.ExitStack):
         from nemo_aligner.memory.inputs import longest_prompt, reward_model_bytes, used_by_others
         from nemo_aligner.offline.layout import parallel_sizes
 
-        settings, config = self.settings, stored_config(config_and_tokenizer(model, self.settings.options))
+        settings, config = self.settings, stored_config(config_and_tokenizer(model, self.settings.options_of(model)))
         longest = reserved = 0
         if torch.cuda.device_count() > 0:
-            longest = longest_prompt(self.prompts.files, model, config.encoder_seq_length, settings.options) or 0
+            longest = (
+                longest_prompt(self.prompts.files, model, config.encoder_seq_length, settings.options_of(model)) or 0
+            )
             reserved = max(reward_model_bytes(settings.rewards.sources.values()), used_by_others())
         return parallel_sizes(config, settings.resources, settings.sampling.max_length, longest, reserved)
 
@@ -204,7 +206,7 @@ class Job(contextlib.ExitStack):
         return {
             "prompt file": [file.fingerprint for file in self.prompts.files],
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
-            **({} if is_endpoint(model) else _versions_of_parts(model, settings.options)),
+            **({} if is_endpoint(model) else _versions_of_parts(model, settings.options_of(model))),
             **{name.replace("_", " "): value for name, value in form.items()},
             **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
             "environment": tools and [tools.description, tools.max_turns],
@@ -251,7 +253,7 @@ class Job(contextlib.ExitStack):
         from nemo_aligner.models.restore import load_checkpoint_model_config
         from nemo_aligner.offline.local_model import local_model
 
-        archive, settings = archive_for_run(model, folder / "model", self.settings.options), self.settings
+        archive, settings = archive_for_run(model, folder / "model", self.settings.options_of(model)), self.settings
         with waiting(f"loading {model}"):
             trained_with = value_at(load_checkpoint_model_config(str(archive)), "data.chat_template_kwargs")
             if trained_with and not settings.form.chat_template_kwargs:

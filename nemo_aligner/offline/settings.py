@@ -1,7 +1,8 @@
 """The immutable settings of `generate` and `evaluate`. Imports neither torch nor NeMo."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
 from typing import Any, Literal
 
 from nemo_aligner.configuration.flags import Flags
@@ -117,7 +118,12 @@ class Resources:
 
 @dataclass(frozen=True)
 class OfflineSettings:
-    """Everything but the model and the output."""
+    """Everything but the model and the output.
+
+    Attributes:
+        options: of the flags, for all models.
+        of_run: the model that the run of `--config` started from, and the options that it had there.
+    """
 
     prompts: Sequence[str]
     form: RecordForm
@@ -127,6 +133,13 @@ class OfflineSettings:
     tools: Tools = Tools()
     resources: Resources = Resources()
     options: ModelOptions = NO_OPTIONS
+    of_run: tuple[str, ModelOptions] | None = None
+
+    def options_of(self, model: str) -> ModelOptions:
+        """A run's options belong to its own starting model; what it has trained includes them already."""
+        if self.of_run is None or Path(model).resolve() != Path(self.of_run[0]).resolve():
+            return self.options
+        return replace(self.of_run[1], **{name: value for name, value in asdict(self.options).items() if value})
 
 
 def is_endpoint(model: str) -> bool:

@@ -1,6 +1,6 @@
 """`megatron-rs evaluate --config`: what an evaluation takes from a run's settings. Imports neither torch nor NeMo."""
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +64,7 @@ def _with_prompting(settings: OfflineSettings, flags: Flags, cfg: DictConfig) ->
     return replace(
         settings,
         form=replace(form, allow_empty_prompts=form.allow_empty_prompts or bool(tools.target)),
-        options=unless_given(settings.options, **{name: (name, x) for name, x in asdict(ModelOptions.of(cfg)).items()}),
+        of_run=(str(cfg.pretrained_checkpoint.restore_from_path), ModelOptions.of(cfg)),
         sampling=unless_given(
             settings.sampling, max_length=("max_length", lengths.max_length), end=("end_strings", end_strings)
         ),

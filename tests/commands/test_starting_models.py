@@ -10,10 +10,12 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading.chat_template import read_template, tokenizer_of_model
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.pretrained import archive_for_run
+from nemo_aligner.resolver.offline_request import evaluate_settings
 from nemo_aligner.run.policy import load_policy
 from tests.support.commands import cli, in_a_process  # noqa: F401
 from tests.support.files import write
@@ -153,3 +155,12 @@ def test_a_warning_from_before_nemo_is_imported_is_labeled_and_logged(base):
     printed = subprocess.run(command, capture_output=True, text=True, check=True).stderr
     assert printed.count("only the last --columns") == printed.count("warning: only the last --columns") == 1
     assert "only the last --columns" in Path("runs/rs/nemo_log_globalrank-0_localrank-0.txt").read_text()
+
+
+def test_a_runs_options_apply_only_to_its_own_starting_model(base):
+    section = {"restore_from_path": "adapter", "base_model": "base", "chat_template": "chat.jinja"}
+    Path("run.yaml").write_text(json.dumps({"pretrained_checkpoint": section}))
+    flags = Flags(config=Path("run.yaml"), reward=["exact_match"], given=frozenset({"reward"}))
+    settings = evaluate_settings(flags, samples=True)
+    assert settings.options_of("./adapter") == ModelOptions("base", "chat.jinja")
+    assert settings.options_of("other") == ModelOptions()

@@ -14,6 +14,7 @@ from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.loading.chat_template import tokenizer_of_model
 from nemo_aligner.loading.options import NO_OPTIONS
 from nemo_aligner.loading.origin import origin_in_words
 from nemo_aligner.rewards.model_loading import RewardModelFiles
@@ -50,6 +51,7 @@ def change_config(adapter, **settings):
         {"modules_to_save": ["embed_tokens"], "ensure_weight_tying": True},
         {"target_modules": ["embed_tokens", "v_proj"]},
         {"trainable_token_indices": [5, 6]},
+        {"config_class": peft.AdaLoraConfig, "total_step": 10, "target_modules": ["q_proj"]},
         {"config_class": peft.IA3Config, "target_modules": None},
     ],
     ids=str,
@@ -77,6 +79,20 @@ def test_added_tokens_and_a_new_template_come_from_the_adapters_folder(tiny_hf, 
     assert_same_logits(found, expected)
     assert found.generation_config.eos_token_id == [0, len(tokenizer) - 1]
     assert AutoTokenizer.from_pretrained(tmp_path / "merged").chat_template == tokenizer.chat_template
+
+
+def test_trainable_tokens_with_saved_tied_embeddings(tiny_hf, tmp_path):
+    expected = save_adapter(tiny_hf, tmp_path / "adapter", trainable_token_indices=[5, 6])
+    expected.save_pretrained(tmp_path / "adapter", save_embedding_layers=True)
+    assert_same_logits(merged(tmp_path / "adapter", tmp_path), expected)
+
+
+def test_a_template_and_a_generation_config_count_without_a_tokenizer(tiny_hf, tmp_path):
+    save_adapter(tiny_hf, adapter := tmp_path / "adapter")
+    (adapter / "chat_template.jinja").write_text("{{ messages }}")
+    (adapter / "generation_config.json").write_text(json.dumps({"eos_token_id": [0, 7]}))
+    assert merged(adapter, tmp_path).generation_config.eos_token_id == [0, 7]
+    assert [tokenizer_of_model(each).chat_template for each in (adapter, tmp_path / "merged")] == ["{{ messages }}"] * 2
 
 
 def test_a_quantized_base_is_dequantized_first(tiny_hf, tmp_path):
@@ -117,7 +133,12 @@ def test_our_own_adapters_return_and_those_on_top_name_no_base(tiny_hf, tiny_nem
     expected = peft.PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tiny_hf), tmp_path / "first")
     assert_same_logits(merged(tmp_path / "first", tmp_path), expected)
     assert train_on(tmp_path / "merged.nemo", "second") is None
-    assert "name no base model" in log_lines[-1]
+    assert f"name no base model, as it is {tmp_path / 'first'} merged into {tiny_hf}" in log_lines[-1]
+    with pytest.raises(ConfigError, match="not on that base model alone"):
+        export(tiny_nemo, tmp_path / "wrong", lora_path=tmp_path / "second.nemo")
+    log_lines.clear()
+    export(tmp_path / "merged.nemo", tmp_path / "right", lora_path=tmp_path / "second.nemo")
+    assert not log_lines
 
 
 @pytest.mark.parametrize(
