@@ -12,6 +12,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 import torch
 
+from nemo_aligner.chat.end_of_turn import end_of_turn
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
@@ -86,10 +87,16 @@ def _import(job: Conversion, target: Path) -> None:
         return
     for line in origin_in_words(source, options):
         note(line)
-    if options.chat_template is not None:
-        starting_tokenizer(job.tokenizer or source, options)  # finds a mistake before the conversion
+    token = end_of_turn(starting_tokenizer(job.tokenizer or source, options)) if options.chat_template else None
     try:
-        hf_to_nemo.convert(source, target, job.precision, tokenizer_path=job.tokenizer, base_model=options.base_model)
+        hf_to_nemo.convert(
+            source,
+            target,
+            job.precision,
+            tokenizer_path=job.tokenizer,
+            base_model=options.base_model,
+            end_of_turn=token,
+        )
     except ValueError as error:
         raise ConfigError(str(error)) from error
     if options.chat_template is not None:

@@ -28,6 +28,7 @@ from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.convert.peft_merge import merge
 from nemo_aligner.convert.source_config import SourceConfig
 from nemo_aligner.convert.tensor_map import TensorMap
+from nemo_aligner.convert.untrained_token import replace_if_untrained_
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, build_packed_tokenizer, pack_tokenizer
@@ -53,6 +54,7 @@ def convert(
     dist_ckpt_format="torch_dist",
     tokenizer_path: str | Path | None = None,
     base_model: str | None = None,
+    end_of_turn: int | None = None,
 ):
     """Convert the model at `source_path` (a folder or a GGUF file) to the archive `output_path`.
 
@@ -60,6 +62,7 @@ def convert(
     Megatron model, so memory holds one copy of the weights. `precision` ("32" or "bf16") is the dtype they are stored
     in, None that of the source's weights; a reward model's head stays in float32. `tokenizer_path` is a folder
     whose tokenizer replaces the source's. A PEFT adapter is merged into the model that it names, or into `base_model`.
+    `end_of_turn` is a token that the model is to learn to stop with; see `replace_if_untrained_`.
 
     Raises:
         ValueError: one line, if the source is broken or cannot be represented, naming the file and the setting, or if
@@ -69,14 +72,14 @@ def convert(
     if output_path.is_dir():
         raise ValueError(f"{output_path}: the output is a folder; give a file name ending in .nemo")
     if (base := base_of(Path(source_path), base_model)) is None:
-        _convert(open_source(source_path), output_path, precision, dist_ckpt_format, tokenizer_path)
+        _convert(open_source(source_path), output_path, precision, dist_ckpt_format, tokenizer_path, end_of_turn)
         return
     output_path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=output_path.parent) as merged:
         merge(Path(source_path), base.path, Path(merged))
         gc.collect()  # the model of transformers has reference cycles
         parts = {"adapter": origin_of(Path(source_path))["name"], "base": origin_of(base.path)["name"]}
-        _convert(open_source(merged), output_path, precision, dist_ckpt_format, tokenizer_path, parts)
+        _convert(open_source(merged), output_path, precision, dist_ckpt_format, tokenizer_path, end_of_turn, parts)
 
 
 def _convert(
@@ -85,6 +88,7 @@ def _convert(
     precision: str | None,
     dist_ckpt_format: str,
     tokenizer_path: str | Path | None,
+    end_of_turn: int | None,
     merged_from: dict | None = None,
 ) -> None:
     """A merged model has no name, so adapters that are trained on top of it name no base model."""
@@ -106,11 +110,27 @@ def _convert(
         model_class = MegatronGPTRewardModel if source.config.is_reward_model else ConvertedGPTModel
         model = model_class(cfg, cpu_trainer())
         _copy_weights(source, model.get_model_module_list()[0])
-        with open_dict(model.cfg):  # these two settings are for the conversion only
+        with open_dict(model.cfg):
+            if end_of_turn is not None and _prepare_end_of_turn(model, tokenizer, end_of_turn):
+                model.cfg.hf_base_model = {"name": None, "revision": None}  # it is no longer that model
+            # These two settings are for the conversion only.
             model.cfg.use_cpu_initialization, model.cfg.perform_initialization = False, True
         with saving_temporary_files():
             model.save_to(str(Path(folder, output_path.name)))
         Path(folder, output_path.name).replace(output_path)
+
+
+def _prepare_end_of_turn(model: MegatronGPTModel, tokenizer: PreTrainedTokenizerFast, token: int) -> bool:
+    """Returns whether that has changed the weights."""
+    tables = [x for name, x in model.get_model_module_list()[0].named_parameters() if name in OF_VOCABULARY]
+    eos_id = tokenizer.eos_token_id
+    replaced = [replace_if_untrained_(table, token, eos_id) for table in tables if token != eos_id]
+    if any(replaced):
+        log.warning(
+            f"the model was never trained on {tokenizer.convert_ids_to_tokens(token)}, which ends the template's "
+            f"turns, and could hardly learn to write it; that token starts with the embedding of {tokenizer.eos_token}"
+        )
+    return any(replaced)
 
 
 def _pack_original_files(

@@ -152,7 +152,7 @@ def hf_tensors(
     """
     cfg, updates = archive.config(), {}
     if lora_path is not None:
-        for check in (check_same_model, _check_merged_base):
+        for check in (check_same_model, _check_changed_base):
             check(stored_lora_config(lora_path, key="--lora"), cfg, f"--lora: {lora_path}")
         updates = lora_updates(lora_path, key="--lora")
     return _tensors(StoredTensors(archive.folder, cfg.num_layers, archive.where), cfg, vocab_size, family, updates)
@@ -164,8 +164,13 @@ def merged_from(cfg: DictConfig) -> str | None:
     return None if parts is None else f"{parts.adapter} merged into {parts.base}"
 
 
-def _check_merged_base(of_adapters: DictConfig, cfg: DictConfig, where: str) -> None:
-    """Adapters that were trained on a merged model fit its unmerged base too, but give a model that nobody trained."""
+def _check_changed_base(of_adapters: DictConfig, cfg: DictConfig, where: str) -> None:
+    """Adapters that were trained on a merged model also fit its unmerged base, but give a model that nobody trained.
+
+    The same holds for a model with and without another chat template.
+    """
+    if has_other_template(of_adapters) and not has_other_template(cfg):
+        raise ConfigError(f"{where} was trained with --chat-template; give that flag here too, or the run's folder")
     if (needed := merged_from(of_adapters)) is None or needed == merged_from(cfg):
         return
     problem = f"{where} was trained on {needed}"

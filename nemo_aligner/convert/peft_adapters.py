@@ -99,7 +99,7 @@ def _base_model(cfg: DictConfig) -> str | None:
     name = OmegaConf.select(cfg, "hf_base_model.name")
     if name is not None and (not Path(name).is_absolute() or Path(name).exists()):
         return name
-    merged = merged_from(cfg)
+    merged = merged_from(cfg) or ("changed by --chat-template" if has_other_template(cfg) else None)
     reason = f"it is {merged}" if merged else "it is neither on the hub nor in a Hugging Face folder here"
     log.warning(
         f"the adapters name no base model, as {reason}; export the model that their run started from with "

@@ -15,7 +15,7 @@ from huggingface_hub.utils import WeakFileLock
 
 from nemo_aligner import convert, hf_weights
 from nemo_aligner.hf_weights.quantization import quantization_in
-from nemo_aligner.loading.converting import convert_apart
+from nemo_aligner.loading.converting import NO_CHANGES, Changes, convert_apart
 from nemo_aligner.package_info import __version__
 from nemo_aligner.storage.checksums import checksums
 from nemo_aligner.stored_files import write_atomically
@@ -27,11 +27,11 @@ _ABANDONED_AFTER_S = 24 * 3600
 _ARCHIVE, _WARNINGS, _CHECKSUMS = "model.nemo", "warnings.json", "checksums"
 
 
-def convert_cached(source: Path, archive: Path, precision: str | None, base: Path | None = None) -> list[str]:
+def convert_cached(source: Path, archive: Path, precision: str | None, changes: Changes = NO_CHANGES) -> list[str]:
     """As `convert_apart`, but a model that is in the cache is not converted again."""
-    entry = cache_entry(source, precision, base)
+    entry = cache_entry(source, precision, changes)
     if entry is None:
-        return convert_apart(source, archive, precision, base)
+        return convert_apart(source, archive, precision, changes)
     partial = archive.with_name(f".partial-{archive.name}")
     partial.unlink(missing_ok=True)
     try:
@@ -43,7 +43,7 @@ def convert_cached(source: Path, archive: Path, precision: str | None, base: Pat
     return json.loads((entry / _WARNINGS).read_text())
 
 
-def cache_entry(source: Path, precision: str | None, base: Path | None = None) -> Path | None:
+def cache_entry(source: Path, precision: str | None, changes: Changes = NO_CHANGES) -> Path | None:
     """The folder with the converted model, which is written if it is missing or damaged.
 
     Returns:
@@ -52,9 +52,9 @@ def cache_entry(source: Path, precision: str | None, base: Path | None = None) -
     Raises:
         ConfigError: if the model cannot be converted.
     """
-    files = [file for model in filter(None, (source, base)) for file in files_of(model)]
+    files = [file for model in filter(None, (source, changes.base)) for file in files_of(model)]
     cache = Path(constants.HF_ASSETS_CACHE, "megatron-rs")
-    entry = cache / f"{source.absolute().name[:40]}-{_key(files, precision)}"
+    entry = cache / f"{source.absolute().name[:40]}-{_key(files, precision, changes.end_of_turn)}"
     with contextlib.ExitStack() as stack:
         try:
             entry.mkdir(parents=True, exist_ok=True)
@@ -68,9 +68,9 @@ def cache_entry(source: Path, precision: str | None, base: Path | None = None) -
             (entry / name).unlink(missing_ok=True)
         for leftover in filter(Path.is_dir, entry.iterdir()):  # of a conversion that was killed
             shutil.rmtree(leftover, ignore_errors=True)
-        if shutil.disk_usage(cache).free < _FREE_SPACE_PER_BYTE * _unquantized_size(files, base or source):
+        if shutil.disk_usage(cache).free < _FREE_SPACE_PER_BYTE * _unquantized_size(files, changes.base or source):
             return None
-        warnings = convert_apart(source, entry / _ARCHIVE, precision, base)
+        warnings = convert_apart(source, entry / _ARCHIVE, precision, changes)
         write_atomically(entry / _WARNINGS, json.dumps(warnings))
         write_atomically(entry / _CHECKSUMS, _checksums(entry))
     _evict(cache)
@@ -98,10 +98,10 @@ def _checksums(entry: Path) -> str:
     return " ".join(checksums([entry / _ARCHIVE, entry / _WARNINGS]))
 
 
-def _key(files: list[Path], precision: str | None) -> str:
+def _key(files: list[Path], precision: str | None, end_of_turn: int | None) -> str:
     """Changes with the model's files and with the converter. A copy may keep a file's mtime, but not its ctime."""
     states = [(str(file.absolute()), (found := file.stat()).st_size, found.st_ctime_ns) for file in files]
-    digest = hashlib.sha256(repr((states, precision, __version__)).encode(errors="backslashreplace"))
+    digest = hashlib.sha256(repr((states, precision, end_of_turn, __version__)).encode(errors="backslashreplace"))
     for module in sorted(file for each in (convert, hf_weights) for file in Path(each.__path__[0]).glob("*.py")):
         digest.update(module.read_bytes())
     return digest.hexdigest()[:16]

@@ -5,7 +5,7 @@ import tarfile
 import tempfile
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 
 from huggingface_hub.utils import WeakFileLock
@@ -16,6 +16,7 @@ from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.hf_weights.adapter_files import is_adapter
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.loading.converting import Changes
 from nemo_aligner.loading.model_cache import cache_entry, convert_cached, files_of
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.origin import check_options, origin_in_words
@@ -140,11 +141,12 @@ def preparing_for_run(model: str | Path, run: Path, options: ModelOptions = NO_O
     kept = _kept_archive(model, run)
     path = None if _is_final(kept, model, run, options) else local_model(model)
     is_foreign = path is not None and not (is_run(path) or is_checkpoint(path) or is_archive(path))
+    is_foreign &= options.chat_template is None  # with one, the conversion needs the tokenizer first
     if path is None or not is_foreign or _is_current(kept, model, path, options) or not is_first_process():
         yield
         return
     with ThreadPoolExecutor(1) as thread:
-        conversion = thread.submit(cache_entry, path, None, _base_path(path, options))
+        conversion = thread.submit(cache_entry, path, None, Changes(_base_path(path, options)))
         yield
         with waiting(f"converting {model}"):
             conversion.result()
@@ -243,19 +245,25 @@ def is_archive(path: Path) -> bool:
 
 
 def _convert(source: Path, archive: Path, precision: str | None, options: ModelOptions) -> None:
-    if options.chat_template is not None:
-        from nemo_aligner.loading.chat_template import starting_tokenizer, write_with_template
+    if options.chat_template is None:
+        _convert_weights(source, archive, precision, Changes(_base_path(source, options)))
+        return
+    from nemo_aligner.chat.end_of_turn import end_of_turn
+    from nemo_aligner.loading.chat_template import starting_tokenizer, write_with_template
 
-        starting_tokenizer(source, options)  # finds a mistake before the conversion, which takes long
-        with tempfile.TemporaryDirectory(dir=archive.parent, prefix=".") as folder:
-            plain = source if is_archive(source) else Path(folder, archive.name)
-            if plain != source:
-                _convert(source, plain, precision, replace(options, chat_template=None))
-            write_with_template(plain, archive, options.chat_template)
-    elif is_checkpoint(source):
+    changes = Changes(_base_path(source, options), end_of_turn(starting_tokenizer(source, options)))
+    with tempfile.TemporaryDirectory(dir=archive.parent, prefix=".") as folder:
+        plain = source if is_archive(source) else Path(folder, archive.name)
+        if plain != source:
+            _convert_weights(source, plain, precision, changes)
+        write_with_template(plain, archive, options.chat_template)
+
+
+def _convert_weights(source: Path, archive: Path, precision: str | None, changes: Changes) -> None:
+    if is_checkpoint(source):
         from nemo_aligner.loading.trained import convert_checkpoint
 
         convert_checkpoint(source, archive)
     else:
-        for warning in convert_cached(source, archive, precision, _base_path(source, options)):
+        for warning in convert_cached(source, archive, precision, changes):
             log.warning(warning)

@@ -164,3 +164,16 @@ def test_a_runs_options_apply_only_to_its_own_starting_model(base):
     settings = evaluate_settings(flags, samples=True)
     assert settings.options_of("./adapter") == ModelOptions("base", "chat.jinja")
     assert settings.options_of("other") == ModelOptions()
+
+
+@pytest.mark.parametrize("is_trained", [True, False])
+def test_an_end_of_turn_that_was_never_trained_starts_as_the_eos_token(base, is_trained):
+    model, token = AutoModelForCausalLM.from_pretrained("base"), len(AutoTokenizer.from_pretrained("base")) - 1
+    expected = model.get_input_embeddings().weight.data
+    if not is_trained:
+        expected[token] = 1.01 * expected[-1]
+        model.save_pretrained("base")
+        expected[token] = expected[0]
+    assert ("never trained on <|turn|>" in base("convert base model.nemo --chat-template chat.jinja")) != is_trained
+    base("convert model.nemo export")
+    assert torch.equal(AutoModelForCausalLM.from_pretrained("export").get_input_embeddings().weight, expected)

@@ -15,7 +15,7 @@ def converted(tmp_path, monkeypatch):
     """The sources that were converted, in an empty working directory with two models of the same name."""
     sources = []
 
-    def convert(source, archive, precision, base):
+    def convert(source, archive, precision, changes):
         sources.append(str(source))
         archive.write_text(f"{source.resolve()} {len(sources)}")
         return ["the vision encoder is left out"]
