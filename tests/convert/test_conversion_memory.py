@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from tests.support.launch import run_ranks
+from tests.support.quantized import save_bitsandbytes, save_fp8
 from tests.support.tiers import exhaustive
 from tests.support.tiny import save_tiny_llama
 
@@ -63,3 +64,16 @@ def test_memory_is_that_of_the_model_one_way_and_of_a_tensor_the_other(tiny_hf, 
         in_precision = num_layers * LAYER_MIB * (1 if precision == "32" else 0.5)
         assert imported <= in_precision + 4 * LARGEST_MIB
         assert exported <= 3 * LARGEST_MIB
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", ["fp8", "nf4"])
+def test_dequantizing_adds_the_memory_of_a_few_tensors(tiny_hf, tmp_path, kind):
+    plain = save_tiny_llama(tmp_path / "plain", num_hidden_layers=8, **SIZES)
+    if kind == "fp8":
+        save_fp8(plain, tmp_path / kind, [128, 128])
+    else:
+        pytest.importorskip("bitsandbytes")
+        save_bitsandbytes(plain, tmp_path / kind, load_in_4bit=True, bnb_4bit_use_double_quant=True)
+    ((imported, _),) = run_ranks(peaks, 1, tiny_hf, tmp_path / kind, "bf16")
+    assert imported <= 8 * LAYER_MIB / 2 + 4 * LARGEST_MIB
