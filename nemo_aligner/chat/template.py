@@ -148,6 +148,19 @@ class ChatTemplate:
             )
         self._shown_roles.update(places.values())
 
+    def warn_of_dropped_text(self, prompt: Sequence[dict]) -> None:
+        """For the messages of a prompt. Llama 3.1's template, for example, shows only the call of a turn with both."""
+        if any(each.get("tool_calls") and each["content"].strip() for each in prompt) and self._drops_text_of_calls:
+            warn_once("the chat template drops the text of earlier assistant turns that also have a tool call")
+
+    @cached_property
+    def _drops_text_of_calls(self) -> bool:
+        chat = [QUESTION, assistant_message(_OTHER_MARK, [_CALL]), tool_message(_CALL, "?")]
+        try:
+            return _OTHER_MARK not in self.render(chat)
+        except ConfigError:
+            return False
+
     def writes(self, token: str) -> bool:
         """Whether the template, or the tokenizer as one of its control tokens, has this text."""
         return token in self._source or token in self._control_tokens or any(token in each for each in self._frame[0])

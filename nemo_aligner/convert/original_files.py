@@ -21,9 +21,9 @@ _KINDS = (
     r"agreement|model|code|weights|data(set)?|third|party|for|en|zh|cn|apache|mit|bsd|[al]?gpl|cc|by|sa|nc|nd|"
     r"(open)?rail|llama|gemma|qwen|deepseek|mistral|nvidia"
 )
-_NAMED_LICENSE = r"(\w[\w .-]*[ _-])?(licen[cs]e|notice|copying|us(ag)?e_policy)"
+_NAMED_LICENSE = r"(\w[\w .-]*[ _-])?(licen[cs]es?|notices?|copying|us(ag)?e_policy)"
 _ENDING = r"(\.(txt|md|rst|pdf))?"
-LICENSES = rf"(?i:{_NAMED_LICENSE}([ _-](({_KINDS})[\d.]*|v?\d[\d.]*))*{_ENDING})"
+LICENSES = rf"(?i:{_NAMED_LICENSE}([ ._-](({_KINDS})\d*|v?\d+))*{_ENDING})"
 _OF_MODEL = re.compile(rf"config\.json|generation_config\.json|{LICENSES}")
 _LICENSES_OF_0_8 = re.compile(rf"(?i:{_NAMED_LICENSE}[ _-][\w -]+(\.\d+)?{_ENDING})")  # its archives may have these
 _OF_TEMPLATES = re.compile(r"chat_template\.\w+|additional_chat_templates/.*|SYSTEM_PROMPT\.txt")

@@ -47,7 +47,7 @@ def _count_responses(file: RolloutFile, targets: Targets, seq_length: int) -> No
             elif _may_exceed(file[row], response, seq_length):
                 long.append((row, number))
     for reason, found in places.items():
-        _warn(f"{len(found):,} of {total:,} responses {reason}", found[0])
+        _warn(f"{len(found):,} of {total:,} responses", reason, found[0])
 
     def place_if_too_long(index: int) -> str | None:
         row, number = long[index]
@@ -83,11 +83,11 @@ def _count_too_long(
     if places:
         count = round(len(places) * step * size / len(tried))
         about = "" if count == len(places) else "about "
-        _warn(f"{about}{count:,} of {of_all} {too_long(seq_length)}", places[0])
+        _warn(f"{about}{count:,} of {of_all}", too_long(seq_length), places[0])
 
 
-def _warn(which: str, place: str) -> None:
-    log.warning(f"{which} are left out, such as {place}")
+def _warn(count: str, reason: str, place: str) -> None:
+    log.warning(f"SFT leaves out {count}: those {reason}, such as {place}")
 
 
 def _obstacle(response: dict) -> str | None:

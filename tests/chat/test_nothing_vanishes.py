@@ -4,6 +4,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from nemo_aligner.chat.template import template_of
+from nemo_aligner.data.nlp.prompt_tokens import text_of_record
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run import left_out
 from tests.support.sft import PUBLISHED, assistant, published_tokenizer, targets, user, write_rows
@@ -58,17 +59,31 @@ def test_a_first_system_message_that_the_template_drops_joins_the_question(log_l
 
 
 @pytest.mark.parametrize("data_impl", ["rollouts", "jsonl"])
-def test_a_list_of_accepted_answers_teaches_its_first(data_impl, tmp_path):
+def test_a_list_of_accepted_answers_teaches_its_first(data_impl, tmp_path, log_lines):
     tokenizer = ByteTokenizer(ONLY_KNOWN_ROLES)
 
     def learned(answer, **data):
         return targets(tokenizer, tmp_path, [{"question": "?", "answer": answer}], data_impl, **data)
 
-    assert learned(["Paris"]) == ["Paris" + END]
+    assert learned(["Paris"]) == ["Paris" + END] and "without brackets" in log_lines[0]
     for answer in (["Paris", "City of Paris"], "['Paris', 'City of Paris']"):
         assert learned(answer, accepted_answers=True) == ["Paris" + END]
     with pytest.raises(ConfigError, match="all or a part may be the target"):
         learned(["Paris", "Rome"])
+
+
+def test_a_response_that_is_a_list_of_one_text_stays_ambiguous(tmp_path):
+    with pytest.raises(ConfigError, match="all or a part may be the target"):
+        targets(ByteTokenizer(ONLY_KNOWN_ROLES), tmp_path, [{"question": "?", "response": ["apple"]}])
+
+
+@pytest.mark.skipif(not PUBLISHED, reason="needs TRL's templates")
+@pytest.mark.parametrize(("name", "is_dropped"), [("llama3_1", True), ("qwen2_5", False)])
+def test_text_beside_a_call_in_a_prompt_is_not_dropped_silently(name, is_dropped, log_lines):
+    call = {"type": "function", "function": {"name": "f", "arguments": {}}}
+    chat = [user("Go"), assistant("I will.", tool_calls=[call]), {"role": "tool", "content": "ok"}]
+    assert ("I will." not in text_of_record({"messages": chat}, published_tokenizer(name))) == is_dropped
+    assert len(log_lines) == is_dropped
 
 
 def counted(rows, tmp_path, data_impl="rollouts"):
@@ -85,15 +100,15 @@ def test_responses_that_are_left_out_are_counted_by_reason(tmp_path, log_lines):
         {"reward": None},
     ]
     counted([{"question": f"{n}?", "response": "a", "reward": 1, **x} for n, x in enumerate(changes)], tmp_path)
-    assert [(line.partition(" are left out")[0], line[-6:]) for line in log_lines] == [
-        ("1 of 6 responses that are empty", "line 4"),
-        ("1 of 6 responses that are marked as truncated", "line 5"),
-        ("1 of 6 responses without a reward", "line 6"),
-        ("2 of 6 responses that exceed model.data.seq_length=100 with their prompts", "line 2"),
+    assert [(line.partition(", such as")[0].removeprefix("SFT leaves out "), line[-6:]) for line in log_lines] == [
+        ("1 of 6 responses: those that are empty", "line 4"),
+        ("1 of 6 responses: those that are marked as truncated", "line 5"),
+        ("1 of 6 responses: those without a reward", "line 6"),
+        ("2 of 6 responses: those that exceed model.data.seq_length=100 with their prompts", "line 2"),
     ]
 
 
 def test_a_count_from_a_sample_is_called_an_estimate(tmp_path, log_lines, monkeypatch):
     monkeypatch.setattr(left_out, "_MOST_TOKENIZED", 5)
     counted([{"question": f"{n}?", "answer": "a" * 200} for n in range(20)], tmp_path, "jsonl")
-    assert log_lines[0].startswith("about 20 of 20 reference answers that exceed")
+    assert log_lines[0].startswith("SFT leaves out about 20 of 20 reference answers: those that exceed")

@@ -61,7 +61,7 @@ def extracted(original):
 def original(tmp_path):
     folder = save_like_gpt2(tmp_path / "original", template_file=True)
     licenses = "LICENSE", "NOTICE.txt", "USE_POLICY.md", "USAGE_POLICY", "LICENSE-APACHE-2.0", "Llama 3.1 License.pdf"
-    for name in (*licenses, *NOT_CARRIED):
+    for name in (*licenses, "LICENSE.DeepSeek", "THIRD_PARTY_NOTICES.md", "LICENSE-Llama3.1", *NOT_CARRIED):
         (folder / name).write_text(f"the text of {name}\r\n")
     (folder / "additional_chat_templates").mkdir()
     (folder / "additional_chat_templates/tool_use.jinja").write_text("{{ tools }}")

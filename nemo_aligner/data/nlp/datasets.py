@@ -146,8 +146,8 @@ class RLHFDataset(Dataset):
         if count:
             log.warning(
                 f"{self.name}: {count} of {prompts} are empty or longer than {self.max_prompt_length} tokens "
-                f"(sequence length minus response length); they are replaced by other prompts, which are neither "
-                "trained on nor counted in validation"
+                f"(model.data.seq_length minus {named('model.rs.length_params.max_length')}); they are replaced by "
+                "other prompts, which are neither trained on nor counted in validation"
             )
         return count
 

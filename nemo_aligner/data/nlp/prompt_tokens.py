@@ -93,7 +93,9 @@ def text_of_record(record: dict, tokenizer) -> str:
             "--columns '{text: prompt}' with that column's name "
             "(model.data.columns.text), or a text with it, such as 'Question: {question}\\nAnswer:'"
         )
-    return template_of(tokenizer).render(record["messages"], tools_of(record), record.get("chat_template_kwargs"))
+    template = template_of(tokenizer)
+    template.warn_of_dropped_text(record["messages"])
+    return template.render(record["messages"], tools_of(record), record.get("chat_template_kwargs"))
 
 
 def beginning_in_words(tokenizer) -> str:

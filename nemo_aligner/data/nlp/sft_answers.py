@@ -14,6 +14,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.response_columns import reasoning_in, unwrap
 from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message, may_be_samples
 from nemo_aligner.errors import one_line
+from nemo_aligner.log import warn_once
 
 _USE_ROLLOUTS = "train on it with --rollouts"
 
@@ -57,8 +58,8 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
 def chosen_target(value: object, column: str, form: RecordForm) -> str:
     """The text to learn for data in `column`.
 
-    That is all of it as JSON, unless it may be a list of alternatives. Of these, it is the first if there is only one,
-    or if they are reference answers and the form has `accepted_answers`.
+    That is all of it as JSON, unless it may be a list of alternatives. Of reference answers, it is the first if there
+    is only one, or if the form has `accepted_answers`.
 
     Raises:
         ValueError: for other data that could be meant as one message, or as several answers.
@@ -74,7 +75,10 @@ def chosen_target(value: object, column: str, form: RecordForm) -> str:
         part, entries = "text.0", value["text"]
     else:
         return as_json(value)
-    if entries and entries[0] is not None and (len(entries) == 1 or (form.accepted_answers and not is_response)):
+    if not is_response and entries and entries[0] is not None and (len(entries) == 1 or form.accepted_answers):
+        if not form.accepted_answers:
+            whole = as_one_response(column, form)
+            warn_once(f'where "{column}" is a list with one entry, SFT learns that entry without brackets; {whole}')
         return entries[0] if isinstance(entries[0], str) else as_json(entries[0])
     name, what = dict(form.columns).get(column, column), "content" if part == "content" else "first entry"
     advice = f"for its {what}, --columns '{{response: {name}.{part}}}'"
