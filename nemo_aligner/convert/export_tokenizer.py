@@ -58,11 +58,14 @@ def restore_tokenizer(
         others.pop(_OF_PROCESSORS, None)
     write_files(folder, others)
     files = {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-    for serialized, settings in _candidates(original, saved, trained, padding, is_copy):
-        candidate = {_SERIALIZED: serialized, _SETTINGS: settings}
+    pairs = _candidates(original, saved, trained, padding, is_copy)
+    candidates = [{_SERIALIZED: serialized, _SETTINGS: settings} for serialized, settings in pairs]
+    for candidate in candidates:
         if _reads_as(trained, {**files, **candidate}):
             write_files(folder, candidate)
             return
+    if is_copy:  # no change helps, so none is made
+        write_files(folder, candidates[0])
     log.warning(
         "AutoTokenizer of transformers 5 splits some texts differently from this model's tokenizer.json, with which it "
         "was trained; load the export's tokenizer with PreTrainedTokenizerFast.from_pretrained"

@@ -199,7 +199,7 @@ def open_source(path: str | Path, warns: bool = True) -> HFFolder | GGUFFile:
     if not path.is_dir():
         raise ValueError(f"{path}: no such file or folder; give a GGUF file or a Hugging Face model folder")
     if is_adapter(path):
-        raise ValueError(f"{path}: a LoRA adapter is in it (adapter_config.json); give the folder of a whole model")
+        raise ValueError(f"{path}: a LoRA adapter is in it (adapter_config.json); give a whole model, such as its base")
     for file in filter(Path.is_file, path.iterdir()):
         check_is_fetched(file)
     if not (path / "config.json").is_file():

@@ -37,6 +37,7 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import MegatronGPTRew
 from nemo_aligner.models.nlp.gpt.reward_model_classes import RewardModelType
 from nemo_aligner.terminal import counting
 
+NEW_EMBEDDING = "hf_original.has_new_embedding"  # in an archive's config; see `replace_if_untrained_`
 PRECISIONS = {"32": torch.float32, "bf16": torch.bfloat16}
 
 
@@ -113,6 +114,7 @@ def _convert(
         with open_dict(model.cfg):
             if end_of_turn is not None and _prepare_end_of_turn(model, tokenizer, end_of_turn):
                 model.cfg.hf_base_model = {"name": None, "revision": None}  # it is no longer that model
+                OmegaConf.update(model.cfg, NEW_EMBEDDING, True, force_add=True)
             # These two settings are for the conversion only.
             model.cfg.use_cpu_initialization, model.cfg.perform_initialization = False, True
         with saving_temporary_files():
@@ -123,14 +125,16 @@ def _convert(
 def _prepare_end_of_turn(model: MegatronGPTModel, tokenizer: PreTrainedTokenizerFast, token: int) -> bool:
     """Returns whether that has changed the weights."""
     tables = [x for name, x in model.get_model_module_list()[0].named_parameters() if name in OF_VOCABULARY]
-    eos_id = tokenizer.eos_token_id
-    replaced = [replace_if_untrained_(table, token, eos_id) for table in tables if token != eos_id]
-    if any(replaced):
-        log.warning(
-            f"the model was never trained on {tokenizer.convert_ids_to_tokens(token)}, which ends the template's "
-            f"turns, and could hardly learn to write it; that token starts with the embedding of {tokenizer.eos_token}"
-        )
-    return any(replaced)
+    given = (model.cfg.hf_generation_config or model.cfg.hf_config).get("eos_token_id")
+    ends = [given] if isinstance(given, int) else list(given or [tokenizer.eos_token_id])
+    if token in ends or ends[0] >= len(tokenizer) or not replace_if_untrained_(tables, token, ends[0]):
+        return False
+    name, eos = tokenizer.convert_ids_to_tokens([token, ends[0]])
+    log.warning(
+        f"the model was never trained on {name}, which ends the template's turns, and could hardly learn to write it; "
+        f"that token starts with the embedding of {eos}"
+    )
+    return True
 
 
 def _pack_original_files(

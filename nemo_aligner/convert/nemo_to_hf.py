@@ -28,7 +28,7 @@ from nemo_aligner.convert.export_tokenizer import restore_tokenizer, save_tokeni
 from nemo_aligner.convert.families import COMMON, FAMILIES, KEPT, Family
 from nemo_aligner.convert.fused_experts import fused_name, unfused, with_published_root
 from nemo_aligner.convert.hf_source import folder_tokenizer
-from nemo_aligner.convert.hf_to_nemo import PRECISIONS, check_tokenizer
+from nemo_aligner.convert.hf_to_nemo import NEW_EMBEDDING, PRECISIONS, check_tokenizer
 from nemo_aligner.convert.merge_lora import lora_updates
 from nemo_aligner.convert.name_map import OF_VOCABULARY, turned
 from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, write_files
@@ -169,6 +169,11 @@ def _check_changed_base(of_adapters: DictConfig, cfg: DictConfig, where: str) ->
 
     The same holds for a model with and without another chat template.
     """
+    if OmegaConf.select(of_adapters, NEW_EMBEDDING) and not OmegaConf.select(cfg, NEW_EMBEDDING):
+        raise ConfigError(
+            f"{where} was trained on a model that --chat-template gave a new embedding; give the run's folder, or the "
+            "original Hugging Face model with that flag"
+        )
     if has_other_template(of_adapters) and not has_other_template(cfg):
         raise ConfigError(f"{where} was trained with --chat-template; give that flag here too, or the run's folder")
     if (needed := merged_from(of_adapters)) is None or needed == merged_from(cfg):

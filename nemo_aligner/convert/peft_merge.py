@@ -1,5 +1,6 @@
 """Has PEFT merge an adapter into its base model, and writes the result as a Hugging Face folder."""
 
+import re
 import shutil
 import warnings
 from collections.abc import Mapping
@@ -22,6 +23,7 @@ from nemo_aligner.hf_weights.models import (
     read_adapter,
     with_adapter,
 )
+from nemo_aligner.log import log
 
 _WRAPPED = ".language_model."  # in the names of a vision-language model's text layers
 _TOLERANCE = 1e-2  # of the largest logit; rounding in float32 stays far below it
@@ -93,6 +95,9 @@ def _base_model(adapter: Path, base: Path, task_type: str | None, weights: dict[
         # Our adapters for Qwen3.5 also have each tensor under its name in the language model alone.
         copies = {name.replace(_WRAPPED, ".", 1) for name in weights if _WRAPPED in name}
         weights = {name: tensor for name, tensor in weights.items() if name not in copies}
+        others = (name for name in weights if _WRAPPED not in name and not re.search("lm_head|lora_A", name))
+        if any(weights[name].any() for name in others):  # training on text alone leaves LoRA's B at zero there
+            log.warning(f"{adapter} also changes the vision encoder; that part is lost, even with --original")
     else:
         auto_class = transformers.AutoModelForCausalLM
     # A config may name an attention kernel on the hub, which is code.

@@ -1,5 +1,7 @@
 """Lets a base model learn to write the token that ends a turn, if it has never been trained on that token."""
 
+from collections.abc import Sequence
+
 import torch
 
 # Pretraining moves the rows of all tokens that never occur in the same way. Those of SmolLM2 reach 0.9999.
@@ -8,19 +10,28 @@ _ROWS_AT_ONCE = 4096
 
 
 @torch.no_grad()
-def replace_if_untrained_(table_VH: torch.Tensor, token: int, like: int) -> bool:
-    """Give `token` the row of `like` in an embedding table or an output layer, if its own is that of an unused token.
+def replace_if_untrained_(tables_VH: Sequence[torch.Tensor], token: int, like: int) -> bool:
+    """Give `token` the rows of `like`, if the output layer cannot tell it from tokens that are never used.
 
-    Such a row is zero, or nearly equal to other rows. The model could then not prefer the token to those others, unless
-    it trained the table itself for long.
+    The model could otherwise not prefer the token to those others, unless it trained that layer for long.
+
+    Args:
+        tables_VH: the embedding table, and then the output layer unless it is tied.
 
     Returns:
-        Whether the row was replaced.
+        Whether any row was replaced.
     """
+    if not _is_unused(tables_VH[-1], token, like):
+        return False
+    for table_VH in tables_VH:
+        if _is_unused(table_VH, token, like):
+            table_VH[token] = table_VH[like]
+    return True
+
+
+def _is_unused(table_VH: torch.Tensor, token: int, like: int) -> bool:
+    """Whether the token's row is zero, or nearly equal to another one than that which it may have got here before."""
     row_H = table_VH[token].float()
-    similarities = (torch.cosine_similarity(rows.float(), row_H[None]) for rows in table_VH.split(_ROWS_AT_ONCE))
-    num_alike = sum(int((each > _LEAST_SIMILARITY).sum()) for each in similarities)  # including the row itself
-    is_untrained = num_alike > 1 or bool(row_H.norm() < 1e-3 * table_VH[like].float().norm())
-    if is_untrained:
-        table_VH[token] = table_VH[like]
-    return is_untrained
+    parts = [torch.cosine_similarity(rows.float(), row_H[None]) for rows in table_VH.split(_ROWS_AT_ONCE)]
+    similarities_V = torch.cat(parts).index_fill(0, torch.tensor([token, like]), 0)
+    return bool(similarities_V.max() > _LEAST_SIMILARITY or row_H.norm() < 1e-3 * table_VH[like].float().norm())

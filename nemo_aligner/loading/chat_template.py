@@ -12,6 +12,7 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.chat.end_of_turn import with_end_of_turn
 from nemo_aligner.chat.template import QUESTION
+from nemo_aligner.chat.tokens import model_end_ids
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, naming, opened
 from nemo_aligner.convert.export_tokenizer import template_setting
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
@@ -23,7 +24,8 @@ from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.pretrained import is_archive, is_checkpoint, is_run
 from nemo_aligner.loading.trained import beginning_of, model_of_run
-from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER
+from nemo_aligner.log import log
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, load_tokenizer
 
 Template = str | dict[str, str]  # several have names, such as "default" and "tool_use"
 _FLAG = "--chat-template"
@@ -104,6 +106,16 @@ def _set_template_(tokenizer: Any, given: str) -> None:
     if QUESTION["content"] not in text:
         raise ConfigError(
             f"{_FLAG}: {given} does not show a user's message; give a Jinja template that uses `messages`"
+        )
+
+
+def warn_of_new_end(archive: Path, token: int | None) -> None:
+    """For a model that is converted already, and whose embeddings therefore stay as they are."""
+    tokenizer = load_tokenizer(archive)
+    if token is not None and token not in model_end_ids(tokenizer):
+        log.warning(
+            f"this model does not yet stop at {tokenizer.ids_to_tokens([token])[0]}, which ends the template's turns. "
+            "If it was never trained on that token, it will hardly learn to; start from the Hugging Face model then"
         )
 
 

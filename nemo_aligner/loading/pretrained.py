@@ -249,13 +249,15 @@ def _convert(source: Path, archive: Path, precision: str | None, options: ModelO
         _convert_weights(source, archive, precision, Changes(_base_path(source, options)))
         return
     from nemo_aligner.chat.end_of_turn import end_of_turn
-    from nemo_aligner.loading.chat_template import starting_tokenizer, write_with_template
+    from nemo_aligner.loading.chat_template import starting_tokenizer, warn_of_new_end, write_with_template
 
     changes = Changes(_base_path(source, options), end_of_turn(starting_tokenizer(source, options)))
     with tempfile.TemporaryDirectory(dir=archive.parent, prefix=".") as folder:
         plain = source if is_archive(source) else Path(folder, archive.name)
         if plain != source:
             _convert_weights(source, plain, precision, changes)
+        if is_archive(source) or is_checkpoint(source):
+            warn_of_new_end(plain, changes.end_of_turn)
         write_with_template(plain, archive, options.chat_template)
 
 

@@ -14,7 +14,7 @@ from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.generation.settings import LengthSettings
 from nemo_aligner.literal_text import unprotected
-from nemo_aligner.loading.options import ModelOptions
+from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.offline.settings import OfflineSettings, Rewards
 from nemo_aligner.resolver.config_file import fill_null_sections, read_file
 from nemo_aligner.resolver.reward_flags import check_environment_weight, implied_limits, reward_options
@@ -61,10 +61,11 @@ def _with_prompting(settings: OfflineSettings, flags: Flags, cfg: DictConfig) ->
     form = unless_given(settings.form, **{name: (name, getattr(form, name)) for name in names})
     lengths = LengthSettings.of(cfg.model.rs.length_params, "model.rs.length_params")
     end_strings = unprotected(value_at(cfg, "model.rs.sampling_params.end_strings")) or []
+    options = ModelOptions.of(cfg)
     return replace(
         settings,
         form=replace(form, allow_empty_prompts=form.allow_empty_prompts or bool(tools.target)),
-        of_run=(str(cfg.pretrained_checkpoint.restore_from_path), ModelOptions.of(cfg)),
+        of_run=None if options == NO_OPTIONS else (str(cfg.pretrained_checkpoint.restore_from_path), options),
         sampling=unless_given(
             settings.sampling, max_length=("max_length", lengths.max_length), end=("end_strings", end_strings)
         ),

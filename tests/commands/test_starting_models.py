@@ -177,3 +177,10 @@ def test_an_end_of_turn_that_was_never_trained_starts_as_the_eos_token(base, is_
     assert ("never trained on <|turn|>" in base("convert base model.nemo --chat-template chat.jinja")) != is_trained
     base("convert model.nemo export")
     assert torch.equal(AutoModelForCausalLM.from_pretrained("export").get_input_embeddings().weight, expected)
+    assert "never trained" not in base("convert export again.nemo --chat-template chat.jinja")
+
+
+def test_an_archive_keeps_its_embeddings_and_says_so(base):
+    base("convert base model.nemo")
+    assert "does not yet stop at <|turn|>" in base("convert model.nemo chat.nemo --chat-template chat.jinja")
+    assert "warning" not in base("convert chat.nemo again.nemo --chat-template chat.jinja")

@@ -158,6 +158,16 @@ def test_an_adapter_that_does_not_fit_is_refused(tiny_hf, tmp_path, settings, pr
         convert(tmp_path / "adapter", tmp_path / "merged.nemo")
 
 
+def test_adapters_need_the_new_embedding_that_they_were_trained_with(tiny_hf, tiny_nemo, tmp_path):
+    model = AutoModelForCausalLM.from_pretrained(base := shutil.copytree(tiny_hf, tmp_path / "base"))
+    model.get_input_embeddings().weight.data[7] = 0
+    model.save_pretrained(base)
+    convert(base, tmp_path / "changed.nemo", end_of_turn=7)
+    adapted(tmp_path / "changed.nemo").save_to(str(tmp_path / "lora.nemo"))
+    with pytest.raises(ConfigError, match="gave a new embedding"):
+        export(tiny_nemo, tmp_path / "wrong", lora_path=tmp_path / "lora.nemo")
+
+
 def test_a_missing_tensor_is_never_left_random(tiny_hf, tmp_path):
     save_adapter(tiny_hf, tmp_path / "adapter")
     tensors = load_file(file := tmp_path / "adapter/adapter_model.safetensors")
@@ -167,10 +177,11 @@ def test_a_missing_tensor_is_never_left_random(tiny_hf, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_adapter_of_a_vision_language_model(tiny_hf, tmp_path):
+def test_an_adapter_of_a_vision_language_model(tmp_path, log_lines):
     text = transformers.AutoConfig.from_pretrained(save_tiny_llama(tmp_path / "base", **family("gemma3_text")))
     vision = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = transformers.Gemma3Config(text_config=text.to_dict(), vision_config={**vision, "image_size": 32})
     transformers.Gemma3ForConditionalGeneration(config).save_pretrained(tmp_path / "base")
     expected = save_adapter(tmp_path / "base", tmp_path / "adapter", target_modules=["q_proj", "v_proj"])
     assert_same_logits(merged(tmp_path / "adapter", tmp_path), expected)
+    assert any("also changes the vision encoder" in line for line in log_lines)

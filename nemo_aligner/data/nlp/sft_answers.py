@@ -75,7 +75,7 @@ def chosen_target(value: object, column: str, form: RecordForm) -> str:
         part, entries = "text.0", value["text"]
     else:
         return as_json(value)
-    if not is_response and entries and entries[0] is not None and (len(entries) == 1 or form.accepted_answers):
+    if not is_response and entries and entries[0] not in (None, "") and (len(entries) == 1 or form.accepted_answers):
         if not form.accepted_answers:
             whole = as_one_response(column, form)
             warn_once(f'where "{column}" is a list with one entry, SFT learns that entry without brackets; {whole}')
