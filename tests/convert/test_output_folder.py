@@ -10,7 +10,6 @@ from transformers import AutoModelForCausalLM
 from typer.testing import CliRunner
 
 from nemo_aligner.commands.main import app
-from nemo_aligner.convert.hf_source import HFFolder
 from nemo_aligner.convert.output_folder import appearing_at
 from tests.support.renames import wrap_renames
 
@@ -58,7 +57,7 @@ def test_an_archive_that_names_no_source_is_replaced_only_by_the_same_model(
 ):
     archive, source = tmp_path / "model.nemo", shutil.copytree(tiny_hf, tmp_path / "source")
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(HFFolder, "origin", lambda _: None)
+        earlier_release.setattr("nemo_aligner.convert.hf_to_nemo.origin_of", lambda _: None)
         assert convert(source, archive) == 0
     if change == "weights":
         other = AutoModelForCausalLM.from_pretrained(tiny_hf)
