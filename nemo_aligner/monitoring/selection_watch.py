@@ -72,10 +72,14 @@ class SelectionWatch:
         parts = [name for name in table if name.startswith(PART_PREFIX)]
         for column in parts or ["reward"]:
             count = int((trained[column] == 0).sum())
-            if count and table[column].dropna().isin((0, 1)).all():
+            rewards = table[column].dropna()
+            is_binary = rewards.isin((0, 1)).all()
+            # A part with partial credit, such as a length penalty, is often 0 in a good response.
+            if count and (is_binary or (not parts and rewards.between(0, 1).all())):
                 self._may_warn_of_wrong = self._may_warn_of_lowest = False
                 name = column.removeprefix(PART_PREFIX)
-                of_which, flag = (f" for {name}", f"{name}=1") if parts else ("", "1")
+                least = "1" if is_binary else "with the lowest acceptable reward"
+                of_which, flag = (f" for {name}", f"{name}={least}") if parts else ("", least)
                 log.warning(
                     f"{count} of the {len(trained)} responses that {step} trained on have a reward of 0"
                     f"{of_which}, as there is no threshold; if that means wrong, pass --min-reward {flag} (shown once)"

@@ -53,3 +53,9 @@ def test_a_failed_environment_is_not_taken_for_the_length_limit():
     watch = SelectionWatch(None, has_tools=True)
     watch.look(0, pd.DataFrame([{**columns, "environment_failed": 1}] * 4), [], "model")
     assert watch.cause.startswith("the environment failed in 4 of 4") and "--max-length" not in watch.cause
+
+
+def test_partial_credit_does_not_hide_wrong_answers(log_lines):
+    table = pd.DataFrame({"reward": [0, 0.5, 1], "kept": 1, "fit": 1})
+    SelectionWatch(None).look(0, table, [], "model")
+    assert log_lines[0].startswith("1 of the 3 responses") and "--min-reward with the lowest" in log_lines[0]
