@@ -152,8 +152,9 @@ def hf_tensors(
     """
     cfg, updates = archive.config(), {}
     if lora_path is not None:
-        for check in (check_same_model, _check_changed_base):
-            check(stored_lora_config(lora_path, key="--lora"), cfg, f"--lora: {lora_path}")
+        trained, where = stored_lora_config(lora_path, key="--lora"), f"--lora: {lora_path}"
+        check_same_model(trained, cfg, where)
+        _check_changed_base(trained, cfg, where)
         updates = lora_updates(lora_path, key="--lora")
     return _tensors(StoredTensors(archive.folder, cfg.num_layers, archive.where), cfg, vocab_size, family, updates)
 
