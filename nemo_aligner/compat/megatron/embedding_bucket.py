@@ -22,20 +22,23 @@ def apply() -> None:
 
     @functools.wraps(construct)
     def construct_aligned(
-        self: Any, ddp_config: Any, param_dtype: Any, grad_dtype: Any, params: list[torch.nn.Parameter], *args: Any,
-        **kwargs: Any,
+        self: Any, ddp_config: Any, param_dtype: Any, grad_dtype: Any, params: list[torch.nn.Parameter],
+        data_parallel_group: Any, bucket_size: int | None, *args: Any, **kwargs: Any,
     ) -> None:  # fmt: skip
-        ordered = _aligned_order(params) if ddp_config.use_distributed_optimizer else params
-        construct(self, ddp_config, param_dtype, grad_dtype, ordered, *args, **kwargs)
+        ordered = _aligned_order(params, bucket_size) if ddp_config.use_distributed_optimizer else params
+        construct(self, ddp_config, param_dtype, grad_dtype, ordered, data_parallel_group, bucket_size, *args, **kwargs)
 
     _ParamAndGradBuffer.__init__ = construct_aligned
 
 
-def _aligned_order(parameters: list[torch.nn.Parameter]) -> list[torch.nn.Parameter]:
+def _aligned_order(parameters: list[torch.nn.Parameter], bucket_size: int | None) -> list[torch.nn.Parameter]:
     """The buffer is filled from the last parameter, so an embedding that would be misaligned moves there."""
-    for place, parameter in enumerate(parameters):
-        if getattr(parameter, "shared_embedding", False):
-            before, after = parameters[:place], parameters[place + 1 :]
-            start = sum(-(-each.numel() // _PARAMETER_ALIGNMENT) * _PARAMETER_ALIGNMENT for each in after)
-            return [*before, *after, parameter] if start % _BUCKET_ALIGNMENT else parameters
+    filled = 0  # of the current bucket, which begins at an aligned place
+    for parameter in reversed(parameters):
+        filled += -filled % _PARAMETER_ALIGNMENT
+        if getattr(parameter, "shared_embedding", False) and filled % _BUCKET_ALIGNMENT:
+            return [*(each for each in parameters if each is not parameter), parameter]
+        filled += parameter.numel()
+        if bucket_size is not None and filled >= bucket_size:
+            filled = 0
     return parameters
