@@ -120,13 +120,24 @@ def _check_parallel_sizes(model: DictConfig, run: RunSettings) -> None:
         check_multiple(num_layers, recomputed | chunks)
 
 
+def split_sizes(model: Mapping) -> list[tuple[str, int]]:
+    """The sizes of a model that tensor parallelism must divide, each with its name for a message."""
+    keys = "num_attention_heads", "num_query_groups", "ffn_hidden_size", "expert_ffn_size", "shared_expert_size"
+    sizes = [
+        (f"model.{key}" if size == model.get(key) else f"some layers' {key}", size)
+        for key in (*keys, "override_vocab_size")
+        for size in all_values(model, key)
+    ]
+    if recurrence := model.get("recurrence"):
+        sizes.append(("model.recurrence.num_groups", recurrence["num_groups"]))
+    return sizes
+
+
 def _check_tensor_size(model: Mapping, tensor_size: int) -> None:
-    keys = "num_attention_heads", "num_query_groups", "ffn_hidden_size", "override_vocab_size"
-    sizes = [(key, size) for key in keys for size in all_values(model, key)]
-    for key, size in sizes:
+    sizes = split_sizes(model)
+    for name, size in sizes:
         if size % tensor_size:
-            name = f"model.{key}" if size == model.get(key) else f"some layers' {key}"
-            meaning = " (these are the key-value heads)" * (key == "num_query_groups")
+            meaning = " (these are the key-value heads)" * name.endswith("num_query_groups")
             common = math.gcd(*(size for _, size in sizes))
             valid = ", ".join(str(each) for each in range(1, common + 1) if common % each == 0)
             raise ConfigError(

@@ -8,10 +8,10 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from nemo_aligner.configuration.combinations import EP, PP, TP
+from nemo_aligner.configuration.combinations import EP, PP, TP, split_sizes
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned, named
-from nemo_aligner.layers.overrides import all_values, pipeline_problem
+from nemo_aligner.layers.overrides import pipeline_problem
 from nemo_aligner.log import log
 from nemo_aligner.memory import estimates as memory
 from nemo_aligner.memory.estimates import (
@@ -53,10 +53,8 @@ def layouts(model: Mapping, per_node: int, num_nodes: int) -> list[tuple[int, in
 
     Tensor parallelism stays within a node.
     """
-    keys = "num_attention_heads", "num_query_groups", "ffn_hidden_size", "expert_ffn_size", "shared_expert_size"
-    sizes = [size for key in (*keys, "override_vocab_size") for size in all_values(model, key)]
-    sizes += [(model.get("recurrence") or {}).get("num_groups"), per_node]
-    tensor = [size for size in range(1, per_node + 1) if all((each or 0) % size == 0 for each in sizes)]
+    common = math.gcd(per_node, *(size for _, size in split_sizes(model)))
+    tensor = [size for size in range(1, common + 1) if common % size == 0]
     stages = [size for size in range(1, model["num_layers"] + 1) if model["num_layers"] % size == 0]
     stages = [size for size in stages if pipeline_problem(model, size) is None]
     found = [(tp, pp) for tp in tensor for pp in stages if per_node * num_nodes % (tp * pp) == 0]

@@ -29,6 +29,9 @@ RECOMPUTE = "++model.activations_checkpoint_granularity=full"
             f"some layers' num_query_groups=1 must be a multiple of {TP}=2 (these are the key-value heads); for this "
             "model, these tensor-parallel sizes work: 1",
         ),
+        ([f"{TP}=2", "++model.expert_ffn_size=33"], f"model.expert_ffn_size=33 must be a multiple of {TP}=2"),
+        ([f"{TP}=2", "++model.shared_expert_size=33"], f"model.shared_expert_size=33 must be a multiple of {TP}=2"),
+        ([f"{TP}=2", "++model.recurrence={num_groups:3}"], f"recurrence.num_groups=3 must be a multiple of {TP}=2"),
         (
             [f"{PP}=2", "++model.num_layers=2", "++model.layer_overrides=[{},{kv_source:0}]"],
             f"{PP}=2 is not possible: layer 1 uses the keys and values of layer 0",
