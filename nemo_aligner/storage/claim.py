@@ -84,7 +84,7 @@ class Claim:
     def claim_output(self, path: Path, is_resumed: bool = False) -> None:
         """As `Outputs.claim`, with a warning if the output will go beside its place."""
         if is_first_process() and not self.outputs.claim(path, is_resumed=is_resumed):
-            log.warning(f"something else has taken the place of {path}; the result will be written beside it")
+            log.warning(f"{path} was changed or replaced, so it is kept; the new result will be written beside it")
 
     def accept(self) -> None:
         """All checks have passed: from here on, the command may change files."""
