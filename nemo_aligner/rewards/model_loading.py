@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 import transformers
+from huggingface_hub import snapshot_download
 from transformers.utils import cached_file
 
 from nemo_aligner.compat.transformers.tokenizers import from_pretrained
@@ -30,6 +31,7 @@ _LEFT_OVER = re.compile(
     r"vocab_(transform|layer_norm|projector))\.|(position_ids|token_type_ids|inv_freq|(attn|attention)\.(masked_)?bias)$"
 )
 _OUTPUT_LAYER = re.compile(r"(^|\.)(score|classifier|out_proj|logits_proj)\.weight$")
+_TOKENIZER_FILES = ["*.json", "*.jinja", "*.model", "*.txt"]
 _QUANTIZATION = "quantization_config"
 _OWN_FUNCTION = "load it in a reward function of your own, and give that as path/to/file.py:function"
 
@@ -93,6 +95,8 @@ class RewardModelFiles:
         """A decoder's is read as `megatron-rs serve` and the policy read theirs."""
         source = self._source if self._adapter is None or self._has("tokenizer_config.json") else self._base
         with self._loading():
+            if self._revision_of(source) and not Path(source).is_dir():
+                source = snapshot_download(source, revision=self._revision, allow_patterns=_TOKENIZER_FILES)
             tokenizer = transformers.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
             return from_pretrained(source) if tokenizer.cls_token is None else tokenizer
 

@@ -22,6 +22,7 @@ from nemo_aligner.rewards.graders.classifier import RewardModel
 from nemo_aligner.rewards.model_inputs import InputOptions, ModelInputs
 from nemo_aligner.rewards.model_server import RewardModelServer
 from nemo_aligner.run import serving
+from tests.support import hub_server
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
 from tests.support.tiny import END, _tiny_tokenizer, convert_on_cpu, save_tiny_llama
 
@@ -298,6 +299,19 @@ def test_an_adapter_scores_as_it_was_trained(tmp_path, pad_of_base):
     edit(tmp_path / "base/config.json", pad_token_id=pad_of_base)
     expected = by_transformers(tmp_path / "base", without_template_bos, trained)
     assert_only_rounding(by_name(tmp_path / "adapter"), expected, TINY_FORWARD)
+
+
+def test_an_adapter_takes_the_tokenizer_of_its_base_revision(tmp_path, monkeypatch):
+    def files(folder):
+        return {file.name: file.read_bytes() for file in folder.iterdir()}
+
+    trained = save_adapter(tmp_path, task_type="SEQ_CLS")
+    expected = by_transformers(tmp_path / "base", without_template_bos, trained)
+    later = save_decoder(tmp_path / "later", "a new template " + TURNS, END, transformers.LlamaForCausalLM)
+    edit(tmp_path / "adapter/adapter_config.json", base_model_name_or_path="org/base", revision="v1")
+    branches = {"main": files(later), "v1": files(tmp_path / "base")}
+    with hub_server.serving({"org/base": branches}, tmp_path / "cache", monkeypatch):
+        assert_only_rounding(by_name(tmp_path / "adapter"), expected, TINY_FORWARD)
 
 
 @pytest.mark.parametrize(("task", "message"), [(None, "without a head"), ("FEATURE_EXTRACTION", "SEQ_CLS")])
