@@ -221,8 +221,8 @@ model: # keys that are not listed here come from the checkpoint's own config
       max_turns: 8 # maximum assistant turns per episode, including tool calls
       max_tokens: null # maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length
       reward_weight: 1.0 # weight of get_reward in the sum of rewards; 0 leaves it out
-      # whether get_reward is added to the reward functions; null: yes if reward_weight is given, otherwise as in the
-      # resumed run, otherwise unless a reward function calls it; auto_0.5: by the last alone
+      # whether get_reward is added to the reward functions. With null, it is added if reward_weight is given or no
+      # reward function calls it, and a resumed run keeps its choice. auto_0.5 ignores reward_weight
       add_reward: null
       timeout_s: 60.0 # timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward
       first_timeout_s: 1200.0 # timeout in seconds for importing the code and creating the first instance
@@ -236,8 +236,8 @@ model: # keys that are not listed here come from the checkpoint's own config
 
     retry: # further samples for unsolved prompts with short responses, such as labels
       rounds: 0 # further rounds of samples for an unsolved prompt, each as large as the first; 0: off
-      # retry only prompts whose responses have at most this many tokens on average. If another prompt of the step has
-      # one of the same responses, duplicates count as 0; null: 8, or 6 with accept
+      # retry only prompts whose responses have at most this many tokens on average. If another prompt of the step got
+      # one of these responses too, repeated responses count as 0 tokens; null: 8, or 6 with a threshold
       max_tokens: null
       # multiplies the temperature, with top_k at most 16, if at least half of the prompt's responses are duplicates; 1:
       # off
@@ -247,8 +247,8 @@ model: # keys that are not listed here come from the checkpoint's own config
       distinct: false # with top_n_rollouts > 1: deduplicate the responses to a prompt
       # with accept: skip prompts whose responses are all correct, as in DAPO; not with max_rollouts_per_prompt
       skip_always_solved: false
-      # without accept: skip prompts whose responses all tie below the step's highest reward, and train on no more
-      # prompts with a low partial credit than on better ones
+      # without a threshold: skip prompts whose responses all tie below the step's highest reward. Prompts with low
+      # partial credit are also skipped as far as they outnumber the better ones
       skip_unsolved: false
       # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false

@@ -36,7 +36,8 @@ class RetrySettings(Section):
         None,
         gt=0,
         description="retry only prompts whose responses have at most this many tokens on average. If another prompt "
-        "of the step has one of the same responses, duplicates count as 0; null: 8, or 6 with accept",
+        "of the step got one of these responses too, repeated responses count as 0 tokens; null: 8, or 6 with a "
+        "threshold",
     )
     temperature_factor: float = Field(
         3.0,
@@ -58,8 +59,8 @@ class SelectionSettings(Section):
     )
     skip_unsolved: bool = Field(
         False,
-        description="without accept: skip prompts whose responses all tie below the step's highest reward, and train "
-        "on no more prompts with a low partial credit than on better ones",
+        description="without a threshold: skip prompts whose responses all tie below the step's highest reward. "
+        "Prompts with low partial credit are also skipped as far as they outnumber the better ones",
     )
     at_random: bool = Field(
         False,
