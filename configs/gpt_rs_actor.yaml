@@ -247,8 +247,8 @@ model: # keys that are not listed here come from the checkpoint's own config
       distinct: false # with top_n_rollouts > 1: deduplicate the responses to a prompt
       # with accept: skip prompts whose responses are all correct, as in DAPO; not with max_rollouts_per_prompt
       skip_always_solved: false
-      # without a threshold: skip prompts whose responses all tie below the step's highest reward. Prompts with low
-      # partial credit are also skipped as far as they outnumber the better ones
+      # without a threshold: skip prompts whose responses all tie below the step's highest reward. If 6 prompts have low
+      # partial credit and 4 do better, the lowest 2 are skipped too
       skip_unsolved: false
       # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false

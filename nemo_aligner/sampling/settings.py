@@ -60,7 +60,7 @@ class SelectionSettings(Section):
     skip_unsolved: bool = Field(
         False,
         description="without a threshold: skip prompts whose responses all tie below the step's highest reward. "
-        "Prompts with low partial credit are also skipped as far as they outnumber the better ones",
+        "If 6 prompts have low partial credit and 4 do better, the lowest 2 are skipped too",
     )
     at_random: bool = Field(
         False,
