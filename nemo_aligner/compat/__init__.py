@@ -22,6 +22,7 @@ def apply() -> None:
         checkpoint_writer,
         communicators,
         embedding_bucket,
+        gather_order,
         gradient_fusion,
         mcore_optimizer,
     )
@@ -44,7 +45,7 @@ def apply() -> None:
     for each in (
         torch_version, gradient_fusion, numpy_version, adapters, checkpoint_writer, resume, adam_step, virtual_stages,
         mcore_optimizer, communicators, log_noise, token_ids, warm_up, lightning_version, tokenizers, seed_zero,
-        generation_strategy, embedding_bucket,
+        generation_strategy, embedding_bucket, gather_order,
     ):  # fmt: skip
         each.apply()
     cpu.follow_trainers()

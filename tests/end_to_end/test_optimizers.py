@@ -26,6 +26,7 @@ FIRST_LAYOUT = ("trainer.devices=4", "model.tensor_model_parallel_size=2", *OVER
 LAYOUTS = {
     "one": (),
     "dp2_overlap": ("trainer.devices=2", *OVERLAP),
+    "dp2_small_buckets": ("trainer.devices=2", *OVERLAP, "+model.optim.ddp_bucket_size=999"),
     "tp2": ("trainer.devices=2", "model.tensor_model_parallel_size=2"),
     "pp2": ("trainer.devices=2", "model.pipeline_model_parallel_size=2"),
     "pp2_vpp2": (
