@@ -11,7 +11,7 @@ from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned, named
-from nemo_aligner.layers.overrides import all_values, pipeline_problem
+from nemo_aligner.layers.overrides import all_values, has_recurrent_layers, pipeline_problem
 from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.settings import check_multiple, check_needs
@@ -128,8 +128,8 @@ def split_sizes(model: Mapping) -> list[tuple[str, int]]:
         for key in (*keys, "override_vocab_size")
         for size in all_values(model, key)
     ]
-    if recurrence := model.get("recurrence"):
-        sizes.append(("model.recurrence.num_groups", recurrence["num_groups"]))
+    if has_recurrent_layers(model.get("sublayers")):
+        sizes.append(("model.recurrence.num_groups", model["recurrence"]["num_groups"]))
     return sizes
 
 

@@ -1,6 +1,6 @@
 """The settings of single layers, given a model's config as archives have it; see `GPTConfig.layer_overrides`."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 
@@ -8,6 +8,11 @@ def settings_of_layer(model: Mapping[str, Any], layer: int) -> Mapping[str, Any]
     """The model's settings as they apply to a layer, counted from 0."""
     overrides = model.get("layer_overrides")
     return {**model, **overrides[layer]} if overrides and overrides[layer] else model
+
+
+def has_recurrent_layers(sublayers: Iterable[str] | None) -> bool:
+    """Given `GPTConfig.sublayers`. A hybrid family has the sizes of `recurrence` even if no layer uses them."""
+    return any("recurrent" in each for each in sublayers or ())
 
 
 def all_values(model: Mapping[str, Any], key: str) -> list[Any]:

@@ -11,6 +11,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.layers.adapters import with_adapter
+from nemo_aligner.layers.overrides import has_recurrent_layers
 from nemo_aligner.layers.packed_attention import PackedSequences
 from nemo_aligner.layers.recurrence import GatedDeltaNet, Mamba2, Recurrence, ShortConvolution, StateSpec, num_projected
 from nemo_aligner.layers.recurrent import recur_over_pack
@@ -25,7 +26,7 @@ def state_spec(config: TransformerConfig) -> StateSpec | None:
         ValueError: if tensor parallelism cannot split the groups evenly.
     """
     sizes, num_ranks = getattr(config, "recurrence", None), config.tensor_model_parallel_size
-    if sizes is None:
+    if sizes is None or not has_recurrent_layers(getattr(config, "sublayers", None)):
         return None
     if sizes["num_groups"] % num_ranks:
         raise ValueError(

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 import torch
 
+from nemo_aligner.configuration.combinations import split_sizes
 from nemo_aligner.device import gpu_memory, lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import started_layout
@@ -49,12 +50,15 @@ def parallel_sizes(
     every = layouts(model, per_node * num_nodes, 1) if tensor else layouts(model, per_node, num_nodes)
     possible = [(tp, pp) for tp, pp in every if tensor in (None, tp) and stages in (None, pp)]
     if not possible:
-        heads = math.gcd(*all_values(model, "num_query_groups")) or model["num_attention_heads"]
         valid = ", ".join(f"TP={tp} with PP={pp}" for tp, pp in every)
         if stages and model["num_layers"] % stages == 0 and (problem := pipeline_problem(model, stages)):
             raise ConfigError(
                 f"--pipeline-parallel {stages} is not possible: {problem}; on this machine, these work: {valid}"
             )
+        heads = math.gcd(*all_values(model, "num_query_groups")) or model["num_attention_heads"]
+        undivided = [f"{name}={size}" for name, size in split_sizes(model) if size % (tensor or 1)]
+        if undivided and heads % (tensor or 1) == 0:
+            raise ConfigError(f"--tensor-parallel has to divide {undivided[0]}; on this machine, these work: {valid}")
         raise ConfigError(
             f"--tensor-parallel has to divide the model's {heads} key-value heads, and --pipeline-parallel its "
             f"{model['num_layers']} layers; on this machine, these do: {valid}"

@@ -31,7 +31,10 @@ RECOMPUTE = "++model.activations_checkpoint_granularity=full"
         ),
         ([f"{TP}=2", "++model.expert_ffn_size=33"], f"model.expert_ffn_size=33 must be a multiple of {TP}=2"),
         ([f"{TP}=2", "++model.shared_expert_size=33"], f"model.shared_expert_size=33 must be a multiple of {TP}=2"),
-        ([f"{TP}=2", "++model.recurrence={num_groups:3}"], f"recurrence.num_groups=3 must be a multiple of {TP}=2"),
+        (
+            [f"{TP}=2", "++model.recurrence={num_groups:3}", "++model.sublayers=[recurrent,attention]"],
+            f"recurrence.num_groups=3 must be a multiple of {TP}=2",
+        ),
         (
             [f"{PP}=2", "++model.num_layers=2", "++model.layer_overrides=[{},{kv_source:0}]"],
             f"{PP}=2 is not possible: layer 1 uses the keys and values of layer 0",
@@ -78,6 +81,10 @@ def test_layouts_that_work_pass(files, monkeypatch):
     sizes = ["++model.num_layers=8", "++model.num_attention_heads=4", "++model.num_query_groups=2"]
     for layout in ([f"{PP}=2", VPP], [f"{PP}=2", VPP, "++model.batch_p2p_comm=False"], [f"{TP}=2"]):
         check_rs_config(config(*sizes, *layout))
+
+
+def test_recurrent_groups_that_no_layer_has_need_not_be_divided(files):
+    check_rs_config(config(f"{TP}=2", "++model.recurrence={num_groups:3}", "++model.sublayers=[attention,mlp]"))
 
 
 def test_virtual_stages_in_bf16_need_O2(files, monkeypatch):

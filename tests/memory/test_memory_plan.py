@@ -181,6 +181,8 @@ def test_sampling_uses_stages_where_the_heads_cannot_be_split(machine):
     assert layout.parallel_sizes(stored, Resources(), 256) == (2, 2)
     with pytest.raises(ConfigError, match="2 key-value heads"):
         layout.parallel_sizes(stored, Resources(tensor_parallel=4), 256)
+    with pytest.raises(ConfigError, match="shared_expert_size=33; on this machine, these work: TP=1 "):
+        layout.parallel_sizes({**stored, "shared_expert_size": 33}, Resources(tensor_parallel=2), 256)
     with pytest.raises(ConfigError, match="leave out --tensor-parallel"):
         layout.parallel_sizes(stored, Resources(pipeline_parallel=1), 256)
 
