@@ -167,7 +167,8 @@ class RewardModelFiles:
         except Refused as error:
             raise ValueError(f"model={self._name} {error}") from None
         except Exception as error:  # safetensors, torch and the hub each have their own classes
-            base = "" if self._base == self._source else f", an adapter of {self._base},"
+            revision = f" at revision {self._revision}" if self._revision else ""
+            base = "" if self._base == self._source else f", an adapter of {self._base}{revision},"
             moved = "; if its base model has moved, name it with --kwargs '{base_model: NAME}'" if base else ""
             raise ValueError(
                 f"model={self._name}{base} cannot be loaded as a reward model ({one_line(str(error), 200)}); give a "

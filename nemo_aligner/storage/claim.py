@@ -47,9 +47,7 @@ def report_displaced(outputs: Outputs) -> None:
     """Raise OutputDisplaced if an output is not where the user asked for it."""
     moves = [f"{path} is left as it is, and the result is in {place}" for path, place in outputs.displaced.items()]
     if moves:
-        raise OutputDisplaced(
-            f"the work is finished, but something else has taken the output's place: {'; '.join(moves)}"
-        )
+        raise OutputDisplaced(f"the work is finished, but the output was changed or replaced: {'; '.join(moves)}")
 
 
 class Claim:
