@@ -11,20 +11,28 @@ from collections.abc import Iterator, Mapping, Sequence
 import pandas as pd
 
 from nemo_aligner.chat.reasoning import SFT_ENDS_REASONING
+from nemo_aligner.errors import one_line
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.references import MOST_LABELS
+from nemo_aligner.report.run_files import texts_of
 from nemo_aligner.report.scores import PASSES, SURE, by_prompt, first_and_last, with_error
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted
 
 _REMEDY = (
-    "start another run with more prompts of the rare answers, or with --sft-epochs 1, which first teaches the "
-    "references; it reads them from the column `answer`, or from the one in --columns '{answer: NAME}'"
+    "start another run with --sft-epochs 1, which first teaches the references (from the column `answer`, or from the "
+    "one in --columns '{answer: NAME}'); if an answer is rare, also add prompts for it"
+)
+_STRICTER_REWARD = (
+    "read them in the report; if the reward accepts wrong ones, start another run with a reward function that compares "
+    "the whole response with the reference, and with --sft-epochs 1"
 )
 _NEARLY_ALL = 0.9
 _MOST = 0.75  # by which the shares of responses with a word differ, if it tells two labels apart
 _SOME = 0.2  # of the responses mention a label, if labels are what a model has to say
 _FEWEST_PROMPTS = 3  # of other references, before a model is said to have one answer
+_MANY = 0.25  # of the rewarded responses name several labels, if a model is said to do so
+_WORD = re.compile(r"[^\W\d_]{3}")  # labels without one, such as "a", "no" or "2", occur in any sentence
 _FEWEST_OF_A_LABEL = 5  # before a model is said to fail on it
 _LEAST_GAP = 0.25  # between the median rewards of two labels, relative to their size; a length penalty makes less
 
@@ -69,6 +77,28 @@ def collapse(rollouts: pd.DataFrame) -> str | None:
     return None if is_always_right else _one_answer(known) or _one_label(known) or _failed_labels(known)
 
 
+def several_labels(rollouts: pd.DataFrame) -> str | None:
+    """In words that follow a model's name, how often it gets the full reward for naming several labels; None if seldom.
+
+    A reward that looks for the reference within a sentence also accepts a response that tries several labels.
+    """
+    counts = _label_counts(rollouts)
+    labels = [] if counts is None else sorted(filter(_WORD.search, counts.index), key=len, reverse=True)
+    rewarded = rollouts[rollouts.reward >= max(PASSES, rollouts.reward.max())]
+    if len(labels) < 2 or rewarded.empty:
+        return None
+    # The longest label matches first, so "not spam" does not also count as "spam".
+    pattern = re.compile(rf"(?<!\w)(?:{'|'.join(map(re.escape, labels))})(?!\w)")
+    responses = (str(response) for _, response, *_ in texts_of(rewarded))
+    found = [each for each in responses if len(set(pattern.findall(each.lower()))) > 1]
+    if len(found) < max(_FEWEST_OF_A_LABEL, _MANY * len(rewarded)):
+        return None
+    return (
+        f"names several labels in {len(found):,} of its {len(rewarded):,} responses with the full reward, such as "
+        f"{one_line(min(found, key=len), limit=120)!r}"
+    )
+
+
 def remedy(model_reasons: bool) -> str:
     """What to do about a `collapse`."""
     return _REMEDY + SFT_ENDS_REASONING * model_reasons
@@ -79,12 +109,13 @@ def has_reasoning(rollouts: pd.DataFrame) -> bool:
 
 
 def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
-    """Lines with the remedy if the last validation shows a `collapse`."""
-    last = before_and_after(heldout).get("after")
-    found = None if last is None else collapse(last)
-    if last is None or found is None:
+    """Lines with the remedy if the last validation shows `several_labels` or a `collapse`."""
+    if (last := before_and_after(heldout).get("after")) is None:
         return []
-    return [f"caution    the last step's model {found}", f"{INDENT}{remedy(has_reasoning(last))}"]
+    lines = []
+    for found, advice in ((several_labels(last), _STRICTER_REWARD), (collapse(last), remedy(has_reasoning(last)))):
+        lines += [f"caution    the last step's model {found}", f"{INDENT}{advice}"] if found else []
+    return lines
 
 
 def no_gain(heldout: pd.DataFrame) -> list[str]:
@@ -99,7 +130,10 @@ def no_gain(heldout: pd.DataFrame) -> list[str]:
 
 
 def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:
-    """A line for each model of an evaluation that shows a `collapse`, and then the remedy."""
+    """A line for each model of an evaluation that shows `several_labels` or a `collapse`, and then the remedy."""
+    for name, rollouts in models.items():
+        if words := several_labels(rollouts):
+            yield f"caution    {name} {words}; read them in the report, as the reward may accept wrong ones"
     found = {name: words for name, rollouts in models.items() if (words := collapse(rollouts))}
     yield from (f"caution    {name} {words}" for name, words in found.items())
     if found:

@@ -177,3 +177,39 @@ def test_the_baseline_of_a_graded_reward_is_measured_or_left_out(tmp_path, respo
     stars = [3] * 8 + [1, 2, 2, 4, 4, 5] * 2
     table = heldout(tmp_path, stars, responses, reward=lambda said, right: 1 - abs(int(said) - right) / 4)
     assert verdict.label_scores({"after": table})[0].endswith(ending)
+
+
+KINDS = ["animal", "fruit", "tool"] * 10
+
+
+def mentions(response, right):
+    return float(right in response.lower())
+
+
+def test_a_model_that_is_rewarded_for_trying_several_labels_gets_a_caution(tmp_path):
+    responses = [f"This is an Animal, {'as one might well say, ' * 5}and a {kind} {'of sorts ' * 9}" for kind in KINDS]
+    table = heldout(tmp_path, KINDS, ["?"] * 30, ["An animal, a fruit", *responses[1:]], reward=mentions)
+    finding = "names several labels in 21 of its 30 responses with the full reward, such as 'An animal, a fruit'"
+    caution, advice = verdict.collapse_of_run(table)
+    assert finding in caution and "compares the whole response" in advice
+    assert finding in next(verdict.collapses_of_models({"trained": table[table.step > 0]}))
+
+
+@pytest.mark.parametrize(
+    "references, responses",
+    [
+        (KINDS, [f"A {kind}; yes, a {kind}." for kind in KINDS]),
+        (KINDS, ["animal or fruit or tool"] * 5 + KINDS[5:]),
+        (["spam", "not spam"] * 10, ["It is spam.", "It is not spam."] * 10),
+        (["a", "b"] * 10, ["a, not b", "b is a good choice"] * 10),
+        (["12", "7"] * 10, ["7 + 5 = 12", "12 - 5 = 7"] * 10),
+    ],
+)
+def test_no_false_alarm_of_several_labels(tmp_path, references, responses):
+    assert verdict.several_labels(heldout(tmp_path, references, responses, reward=mentions)) is None
+
+
+def test_several_labels_without_a_reward_get_no_caution(tmp_path):
+    responses = ["animal or fruit"] * 20 + KINDS[20:]
+    table = heldout(tmp_path, KINDS, responses, reward=lambda response, right: float(response == right))
+    assert verdict.several_labels(table) is None
