@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import pandas as pd
 
-from nemo_aligner.chat.reasoning import SFT_ENDS_REASONING
+from nemo_aligner.chat.reasoning import SFT_ENDS_REASONING, without_reasoning
 from nemo_aligner.errors import one_line
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.references import MOST_LABELS
@@ -24,15 +24,15 @@ _REMEDY = (
     "one in --columns '{answer: NAME}'); if an answer is rare, also add prompts for it"
 )
 _STRICTER_REWARD = (
-    "read them in the report; if the reward accepts wrong ones, start another run with a reward function that compares "
-    "the whole response with the reference, and with --sft-epochs 1"
+    "read its answers; if the reward accepts wrong ones, start another run with a reward function that compares "
+    "the whole answer with the reference, and with --sft-epochs 1"
 )
 _NEARLY_ALL = 0.9
 _MOST = 0.75  # by which the shares of responses with a word differ, if it tells two labels apart
 _SOME = 0.2  # of the responses mention a label, if labels are what a model has to say
 _FEWEST_PROMPTS = 3  # of other references, before a model is said to have one answer
 _MANY = 0.25  # of the rewarded responses name several labels, if a model is said to do so
-_WORD = re.compile(r"[^\W\d_]{3}")  # labels without one, such as "a", "no" or "2", occur in any sentence
+_WORD = re.compile(r"[a-z]{3}|[^\x00-\x7f]{2}")  # labels without one, such as "a", "no" or "2", occur in any sentence
 _FEWEST_OF_A_LABEL = 5  # before a model is said to fail on it
 _LEAST_GAP = 0.25  # between the median rewards of two labels, relative to their size; a length penalty makes less
 
@@ -78,23 +78,23 @@ def collapse(rollouts: pd.DataFrame) -> str | None:
 
 
 def several_labels(rollouts: pd.DataFrame) -> str | None:
-    """In words that follow a model's name, how often it gets the full reward for naming several labels; None if seldom.
+    """In words that follow a model's name, how often it is rewarded for naming several labels; None if seldom.
 
     A reward that looks for the reference within a sentence also accepts a response that tries several labels.
     """
     counts = _label_counts(rollouts)
     labels = [] if counts is None else sorted(filter(_WORD.search, counts.index), key=len, reverse=True)
-    rewarded = rollouts[rollouts.reward >= max(PASSES, rollouts.reward.max())]
+    rewarded = rollouts[rollouts.reward >= PASSES]
     if len(labels) < 2 or rewarded.empty:
         return None
-    # The longest label matches first, so "not spam" does not also count as "spam".
-    pattern = re.compile(rf"(?<!\w)(?:{'|'.join(map(re.escape, labels))})(?!\w)")
-    responses = (str(response) for _, response, *_ in texts_of(rewarded))
-    found = [each for each in responses if len(set(pattern.findall(each.lower()))) > 1]
+    # The longest label matches first, so "not spam" does not also count as "spam". Some scripts have no word breaks.
+    pattern = re.compile(rf"(?<![a-z0-9])(?:{'|'.join(map(re.escape, labels))})(?![a-z0-9])")
+    answers = (without_reasoning(str(response)) for _, response, *_ in texts_of(rewarded))
+    found = [each for each in answers if len(set(pattern.findall(each.lower()))) > 1]
     if len(found) < max(_FEWEST_OF_A_LABEL, _MANY * len(rewarded)):
         return None
     return (
-        f"names several labels in {len(found):,} of its {len(rewarded):,} responses with the full reward, such as "
+        f"names several labels in {len(found):,} of its {len(rewarded):,} answers with a reward of 1 or more, such as "
         f"{one_line(min(found, key=len), limit=120)!r}"
     )
 
@@ -112,9 +112,9 @@ def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
     """Lines with the remedy if the last validation shows `several_labels` or a `collapse`."""
     if (last := before_and_after(heldout).get("after")) is None:
         return []
-    lines = []
-    for found, advice in ((several_labels(last), _STRICTER_REWARD), (collapse(last), remedy(has_reasoning(last)))):
-        lines += [f"caution    the last step's model {found}", f"{INDENT}{advice}"] if found else []
+    lines, of_reasoning = [], SFT_ENDS_REASONING * has_reasoning(last)
+    for found, advice in ((several_labels(last), _STRICTER_REWARD), (collapse(last), _REMEDY)):
+        lines += [f"caution    the last step's model {found}", f"{INDENT}{advice}{of_reasoning}"] if found else []
     return lines
 
 
@@ -133,7 +133,7 @@ def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:
     """A line for each model of an evaluation that shows `several_labels` or a `collapse`, and then the remedy."""
     for name, rollouts in models.items():
         if words := several_labels(rollouts):
-            yield f"caution    {name} {words}; read them in the report, as the reward may accept wrong ones"
+            yield f"caution    {name} {words}; read its answers, as the reward may accept wrong ones"
     found = {name: words for name, rollouts in models.items() if (words := collapse(rollouts))}
     yield from (f"caution    {name} {words}" for name, words in found.items())
     if found:
