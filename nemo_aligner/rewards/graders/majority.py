@@ -45,6 +45,8 @@ class MajorityVote(Grader):
     All responses to a prompt must arrive in one call. See self-consistency (arXiv 2203.11171) and TTRL (2504.16084).
     """
 
+    version = 2
+
     min_share: float = Field(0.0, ge=0, le=1, description="minimum share of a prompt's responses that must agree")
 
     def __post_init__(self) -> None:

@@ -42,6 +42,7 @@ class MathAnswer(Grader):
     repeated question.
     """
 
+    version = 2
     check_record = staticmethod(check_solution)
 
     def __post_init__(self):

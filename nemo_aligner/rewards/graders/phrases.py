@@ -13,6 +13,7 @@ _YES_OR_NO = re.compile(
     rf"(?:\b(?:yes|true|false|ja|nein|oui|non|sí|no(?! (?!{AND}|{OR}|(?:but|in|if|for|yes)\b)\w))|不?是)\b"
 )
 _ADVERB = re.compile(r"^(?:However|[A-Z][a-z]+ally), ")  # capitalized, but not a name
+_DENIAL = r"(?i:\bnot|n't) [\"'*]*(?:(?:an?|the) [\"'*]*)?"
 _OFFER = re.compile(r"\b(?:\w+, )*\w+,? or \w+")
 _REVISION = re.compile(
     rf"{prose.THEREFORE.pattern}|{prose.CORRECTION.pattern}|if\b.*, (?-i:[A-Z]|it)|(?:it )?{HEDGE.pattern}",
@@ -91,7 +92,7 @@ class PhraseMatcher:
     def is_correct(self, text: str) -> bool:
         if self.equals(text):
             return True
-        if text.strip(" .'\"") in self._question:
+        if text.strip(" .'\"") in self._question or self._is_denied(text):
             return False
         masked = self._masked(text)
         if _MATCH not in masked or re.fullmatch(rf"(?i:an?|the) {_MATCH}\W*", masked):
@@ -104,6 +105,13 @@ class PhraseMatcher:
         is_contradicted = _MATCH not in clause and _RIVAL_ANSWERS.search(clause)
         is_predicate = re.search(rf", (?:is|was) {_FILLER}{_MATCH}", masked)  # after an inserted clause
         return not (is_word_list or _CONTRAST.search(masked) or (is_contradicted and not is_predicate))
+
+    def _is_denied(self, text: str) -> bool:
+        """Whether every mention of the reference answer directly follows a negation, as in "It is not spam"."""
+        if not (mentions := "|".join(map(re.escape, self._find(text)))):
+            return False
+        denials = re.findall(rf"(?<![A-Za-z])(?:{mentions})|({_DENIAL})(?:{mentions})", text)
+        return bool(denials) and all(denials)
 
     def _forms(self, text: str) -> set[str]:
         """If hyphens are ignored, "ice-cream" equals both "icecream" and "ice cream"."""

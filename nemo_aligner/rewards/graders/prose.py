@@ -154,6 +154,10 @@ def is_tentative(sentence: str) -> bool:
     return any(hedge[0] != "or" for hedge in HEDGE.finditer(sentence))
 
 
+def is_negated(text: str) -> bool:
+    return _NEGATION.search(text) is not None
+
+
 def content_words(text: str) -> set[str]:
     return {word[:_STEM] for word in re.findall(r"\w+", text.lower()) if word not in STOP_WORDS}
 
@@ -181,7 +185,7 @@ def _narrow(sentence: str, part: str, has_candidate: Callable[[str], bool]) -> s
 def _affirmed(sentence: str, question: str) -> str:
     """Drop negated clauses, unless the question is negated too: "How many do not play?"."""
     affirmed = _NEGATION.sub("", sentence)
-    return sentence if affirmed != sentence and _NEGATION.search(question) else affirmed
+    return sentence if affirmed != sentence and is_negated(question) else affirmed
 
 
 def _is_alternative(earlier: str, later: str) -> bool:
