@@ -33,6 +33,7 @@ _SOME = 0.2  # of the responses mention a label, if labels are what a model has 
 _FEWEST_PROMPTS = 3  # of other references, before a model is said to have one answer
 _MANY = 0.25  # of the rewarded responses name several labels, if a model is said to do so
 _WORD = re.compile(r"[a-z]{3}|[^\x00-\x7f]{2}")  # labels without one, such as "a", "no" or "2", occur in any sentence
+_WITHIN_WORD = r"[^\W\u3040-\u30ff\u4e00-\u9fff]"  # Chinese and Japanese have no word breaks
 _FEWEST_OF_A_LABEL = 5  # before a model is said to fail on it
 _LEAST_GAP = 0.25  # between the median rewards of two labels, relative to their size; a length penalty makes less
 
@@ -84,17 +85,17 @@ def several_labels(rollouts: pd.DataFrame) -> str | None:
     """
     counts = _label_counts(rollouts)
     labels = [] if counts is None else sorted(filter(_WORD.search, counts.index), key=len, reverse=True)
-    rewarded = rollouts[rollouts.reward >= PASSES]
+    rewarded = rollouts[rollouts.reward > PASSES / 2]  # a length penalty may have been subtracted
     if len(labels) < 2 or rewarded.empty:
         return None
-    # The longest label matches first, so "not spam" does not also count as "spam". Some scripts have no word breaks.
-    pattern = re.compile(rf"(?<![a-z0-9])(?:{'|'.join(map(re.escape, labels))})(?![a-z0-9])")
+    # The longest label matches first, so "not spam" does not also count as "spam".
+    pattern = re.compile(rf"(?<!{_WITHIN_WORD})(?:{'|'.join(map(re.escape, labels))})(?!{_WITHIN_WORD})")
     answers = (without_reasoning(str(response)) for _, response, *_ in texts_of(rewarded))
     found = [each for each in answers if len(set(pattern.findall(each.lower()))) > 1]
     if len(found) < max(_FEWEST_OF_A_LABEL, _MANY * len(rewarded)):
         return None
     return (
-        f"names several labels in {len(found):,} of its {len(rewarded):,} answers with a reward of 1 or more, such as "
+        f"names several labels in {len(found):,} of its {len(rewarded):,} answers with a reward above 0.5, such as "
         f"{one_line(min(found, key=len), limit=120)!r}"
     )
 

@@ -189,7 +189,7 @@ def mentions(response, right):
 def test_a_model_that_is_rewarded_for_trying_several_labels_gets_a_caution(tmp_path):
     responses = [f"This is an Animal, {'as one might well say, ' * 5}and a {kind} {'of sorts ' * 9}" for kind in KINDS]
     table = heldout(tmp_path, KINDS, ["?"] * 30, ["An animal, a fruit", *responses[1:]], reward=mentions)
-    finding = "names several labels in 21 of its 30 answers with a reward of 1 or more, such as 'An animal, a fruit'"
+    finding = "names several labels in 21 of its 30 answers with a reward above 0.5, such as 'An animal, a fruit'"
     caution, advice = verdict.collapse_of_run(table)
     assert finding in caution and "compares the whole answer" in advice
     assert finding in next(verdict.collapses_of_models({"trained": table[table.step > 0]}))
@@ -202,6 +202,7 @@ def test_a_model_that_is_rewarded_for_trying_several_labels_gets_a_caution(tmp_p
         (KINDS, ["animal or fruit or tool"] * 5 + KINDS[5:]),
         (KINDS, [f"<think>An animal or a tool?</think>{kind}" for kind in KINDS]),
         (["spam", "not spam"] * 10, ["It is spam.", "It is not spam."] * 10),
+        (["спам", "норма"] * 10, ["спам, проверено нормально", "норма"] * 10),
         (["a", "b"] * 10, ["a, not b", "b is a good choice"] * 10),
         (["12", "7"] * 10, ["7 + 5 = 12", "12 - 5 = 7"] * 10),
     ],
@@ -213,7 +214,7 @@ def test_no_false_alarm_of_several_labels(tmp_path, references, responses):
 @pytest.mark.parametrize("labels", [["good", "bad"], ["正面", "负面"], ["सकारात्मक", "तटस्थ"]])
 def test_several_labels_are_found_in_any_script_and_beside_a_length_penalty(tmp_path, labels):
     responses = [labels[0], *["或".join(labels)] * 19]
-    table = heldout(tmp_path, labels * 10, responses, reward=lambda response, right: 1.2 - len(response) / 1000)
+    table = heldout(tmp_path, labels * 10, responses, reward=lambda response, right: 1 - len(response) / 1000)
     assert "in 19 of its 20 answers" in verdict.several_labels(table)
 
 
