@@ -10,7 +10,9 @@ from nemo_aligner.sampling.journal import Journal
 
 
 def description() -> str:
-    return load_function(Source("reward", "nemo_aligner.rewards.graders.maths.MathAnswer"), {}).description
+    return load_function(
+        Source("reward", "nemo_aligner.rewards.graders.constraints.Constraints"), {"max_words": 5}
+    ).description
 
 
 @pytest.mark.parametrize("release", [None, "0.5", "0.6"])

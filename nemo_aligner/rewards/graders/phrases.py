@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 
 from nemo_aligner.rewards.graders import prose
-from nemo_aligner.rewards.graders.prose import AND, CJK, HEDGE, OR, content_words
+from nemo_aligner.rewards.graders.prose import AND, CJK, HEDGE, JOINER, OR, content_words
 
 _TOKEN = re.compile(rf"{CJK}|(?:(?<!\w)[-.])?\d+(?:[-.,/:]\d+)*\w*|\w+")
 _DROPPED_TOKENS = 3  # that normalization may remove from an answer, such as articles
@@ -13,7 +13,8 @@ _YES_OR_NO = re.compile(
     rf"(?:\b(?:yes|true|false|ja|nein|oui|non|sí|no(?! (?!{AND}|{OR}|(?:but|in|if|for|yes)\b)\w))|不?是)\b"
 )
 _ADVERB = re.compile(r"^(?:However|[A-Z][a-z]+ally), ")  # capitalized, but not a name
-_DENIAL = r"(?i:\bnot|n't) [\"'*]*(?:(?:an?|the) [\"'*]*)?"
+_DENIAL = r"(?i:(?:^|: |(?:\b(?:is|are|was)|'s) )\**not\**|\b(?:is|are|was)n't) [\"'*`]*(?:(?:an?|the) [\"'*`]*)?"
+_ASKS_WHAT_IS_NOT = re.compile(r"\b(?:what|which|who\w*|where|when|why)\b[^.?!\n]*(?:(?<!or )not|n't)\b", re.IGNORECASE)
 _OFFER = re.compile(r"\b(?:\w+, )*\w+,? or \w+")
 _REVISION = re.compile(
     rf"{prose.THEREFORE.pattern}|{prose.CORRECTION.pattern}|if\b.*, (?-i:[A-Z]|it)|(?:it )?{HEDGE.pattern}",
@@ -50,7 +51,7 @@ class PhraseMatcher:
     def __init__(self, references: Sequence[str], normalize: Callable[[str], str], question: str):
         self._normalize, self._question, self._given = normalize, question, content_words(question)
         self._references = {form for text in references for form in self._forms(prose.with_plain_punctuation(text))}
-        self._punctuated = [text for text in references if re.search(r"[.!?] | \(", text)]
+        self._to_join = [text for text in references if re.search(r"[.!?] | \(|^[Nn]ot ", text)]
         self._offered = set(_TOKEN.findall(" ".join(_OFFER.findall(question)))) - prose.STOP_WORDS
         self._is_common_noun = any(text.islower() for text in references[:2])
         self._is_yes_or_no = all(_YES_OR_NO.fullmatch(text.lower()) for text in references)
@@ -60,15 +61,15 @@ class PhraseMatcher:
         return any(self._forms(each) & self._references for each in forms)
 
     def join_references(self, response: str) -> str:
-        """Put en spaces into a reference answer such as "Yahoo! Mail", so that it is not split into two sentences."""
-        for reference in self._punctuated:
-            response = re.sub(re.escape(reference), lambda found: found[0].replace(" ", "\u2002"), response, flags=re.I)
+        """Put `JOINER` into reference answers, so that "Yahoo! Mail" is one sentence and "not spam" is no negation."""
+        for reference in self._to_join:
+            response = re.sub(re.escape(reference), lambda found: found[0].replace(" ", JOINER), response, flags=re.I)
         return response
 
     def without_elaboration(self, response: str) -> str:
         """Drop sentences that only repeat an answer which the first sentence has given."""
         first, *rest = prose.sentences(response) or [""]
-        if self._is_yes_or_no or not self._find(first):
+        if self._is_yes_or_no or not self._find(first) or self._is_denied(first):
             return response
         return "\n".join([first, *(part for part in rest if _REVISION.match(part) or not self._find(part))])
 
@@ -107,8 +108,9 @@ class PhraseMatcher:
         return not (is_word_list or _CONTRAST.search(masked) or (is_contradicted and not is_predicate))
 
     def _is_denied(self, text: str) -> bool:
-        """Whether every mention of the reference answer directly follows a negation, as in "It is not spam"."""
-        if not (mentions := "|".join(map(re.escape, self._find(text)))):
+        """Whether every mention of the reference answer is like "It is not spam", unless the question asks for that."""
+        mentions = "|".join(map(re.escape, self._find(text)))
+        if not mentions or _ASKS_WHAT_IS_NOT.search(self._question):
             return False
         denials = re.findall(rf"(?<![A-Za-z])(?:{mentions})|({_DENIAL})(?:{mentions})", text)
         return bool(denials) and all(denials)

@@ -14,6 +14,7 @@ _PUNCTUATION = str.maketrans(
 )
 CJK = "[\u3040-\u30ff\u4e00-\u9fff\uac00-\ud7af]"
 _CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-}}])|(?<=[!-}}])(?={CJK})")  # "~" joins words
+JOINER = "\u2002"  # an en space; it holds the words of a reference answer together within a response
 _STRUCK_OUT = re.compile(r"~~[^~\n]+~~")
 _STEP_NUMBER = re.compile(r"^[ \t#*]*(?:step \d+\b[.:]?|\d{1,2}[.)](?= .*\w)|[-\u2022] )", re.IGNORECASE | re.MULTILINE)
 _ABBREVIATION = r"(?<!\b[A-Z]\.)(?<!\.[a-z]\.)(?<!\b(?:Mr|Ms|Dr|St|Mt|Jr|vs)\.)(?<!\bMrs\.)"
@@ -39,7 +40,7 @@ _CLAUSE = (
 _NEGATION = re.compile(
     r"(?:(?:\S+ (?:is|are|was)(?: not|n't| wrong| incorrect| too)|n't)\b|\u2260|\\neq?\b"
     r"|\b(?:not|neither|nor|instead of|rather than|except|(?:all|\w+thing) but|unlike"
-    rf"|nicht|weder|pas|no es|no son)\b){_CLAUSE}",
+    rf"|nicht|weder|pas|no es|no son)\b)(?!{JOINER}){_CLAUSE}",
     re.IGNORECASE,
 )
 _REASON = re.compile(
@@ -154,10 +155,6 @@ def is_tentative(sentence: str) -> bool:
     return any(hedge[0] != "or" for hedge in HEDGE.finditer(sentence))
 
 
-def is_negated(text: str) -> bool:
-    return _NEGATION.search(text) is not None
-
-
 def content_words(text: str) -> set[str]:
     return {word[:_STEM] for word in re.findall(r"\w+", text.lower()) if word not in STOP_WORDS}
 
@@ -185,7 +182,7 @@ def _narrow(sentence: str, part: str, has_candidate: Callable[[str], bool]) -> s
 def _affirmed(sentence: str, question: str) -> str:
     """Drop negated clauses, unless the question is negated too: "How many do not play?"."""
     affirmed = _NEGATION.sub("", sentence)
-    return sentence if affirmed != sentence and is_negated(question) else affirmed
+    return sentence if affirmed != sentence and _NEGATION.search(question) else affirmed
 
 
 def _is_alternative(earlier: str, later: str) -> bool:

@@ -20,7 +20,7 @@ from nemo_aligner.rewards.graders.choices import ChoiceMatcher
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.graders.phrases import PhraseMatcher
-from nemo_aligner.rewards.graders.prose import asserts, concludes, is_negated
+from nemo_aligner.rewards.graders.prose import asserts, concludes
 from nemo_aligner.rewards.graders.restatements import all_agree, is_value_of
 from nemo_aligner.rewards.graders.right_answers import (
     check_answer,
@@ -57,11 +57,9 @@ class ExactMatch(Grader):
         references = right_answers(answer)
         matcher = PhraseMatcher(references, self._form, reply.question)
         said = matcher.join_references(reply.said)
-        # Negated clauses count if the question is negated, and so they must for a reference such as "not spam".
-        question = "\n".join([reply.question, *filter(is_negated, references)])
 
         def is_correct(text: str) -> bool:
-            return matcher.equals(text) or asserts(text, matcher, question)
+            return matcher.equals(text) or asserts(text, matcher, reply.question)
 
         if stated := stated_answers(said, matcher.has_candidate):
             # Equal numbers can be different texts, such as the versions 3.1 and 3.10, so offering both is guessing.
@@ -72,7 +70,7 @@ class ExactMatch(Grader):
             return float(all_agree(stated, references, offered_options(reply.record, reply.question), is_correct))
         if not reply.is_finished:
             return 0.0
-        return float(matcher.equals(said) or concludes(matcher.without_elaboration(said), matcher, question))
+        return float(matcher.equals(said) or concludes(matcher.without_elaboration(said), matcher, reply.question))
 
     def _form(self, text: str) -> str:
         """See https://arxiv.org/abs/1606.05250, section 6.1, for what is normalized."""

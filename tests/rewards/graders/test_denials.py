@@ -22,6 +22,18 @@ def test_a_denied_reference_is_wrong(grader):
     assert grader(responses=responses, answer=["prime"] * 4, prompts=prompts) == [1, 0, 0, 0]
 
 
-def test_a_negated_question_keeps_its_negated_answer():
-    question = "Which of the whale and the crocodile is not a mammal?"
-    assert ExactMatch()(["The crocodile is not a mammal."], ["crocodile"], [question]) == [1]
+@pytest.mark.parametrize(
+    "question, answer, response, expected",
+    [
+        ("Which of the whale and the crocodile is not a mammal?", "crocodile", "The crocodile is not a mammal.", 1),
+        ("What is a tomato not, botanically?", "vegetable", "A tomato is not a vegetable.", 1),
+        ("Name a drink that Ann does not like.", "coffee", "She likes tea but not coffee.", 1),
+        ("Which is it, spam or not spam?", "spam", "It is **not** spam.", 0),
+        (QUESTIONS[1], "spam", "At first I thought it is not spam. But it is spam.", 1),
+        (QUESTIONS[0], "not spam", "I don't think it is not spam.", 0),
+        (QUESTIONS[0], ["ham", "not spam"], "It is ham, not junk.", 1),
+        (QUESTIONS[0], ["ham", "not spam"], "It is spam instead of ham.", 0),
+    ],
+)
+def test_other_negations_keep_their_meaning(question, answer, response, expected):
+    assert ExactMatch()([response], [answer], [question]) == [expected]
