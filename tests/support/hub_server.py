@@ -38,6 +38,9 @@ def serving(
             if refuse(path):
                 self.answer(429, {})
                 return
+            if re.fullmatch(r"api/.+/tree/\w+/.+", path):  # no repository has subfolders
+                self.answer(404, {"X-Error-Code": "EntryNotFound"})
+                return
             if tree := re.fullmatch(r"api/(?:models/)?(.+)/tree/(\w+)", path):
                 self.list_tree(*tree.groups())
                 return
@@ -50,9 +53,12 @@ def serving(
             if name == gated:
                 self.answer(403, {"X-Error-Code": "GatedRepo"})
                 return
-            content = next(files for branch, files in repositories[name].items() if commit(branch) == revision)[file]
+            branch = next(branch for branch in repositories[name] if revision in (branch, commit(branch)))
+            if (content := repositories[name][branch].get(file)) is None:
+                self.answer(404, {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": commit(branch)})
+                return
             etag = hashlib.sha256(content).hexdigest()
-            self.answer(200, {"ETag": f'"{etag}"', "X-Repo-Commit": revision}, content)
+            self.answer(200, {"ETag": f'"{etag}"', "X-Repo-Commit": commit(branch)}, content)
 
         do_HEAD = do_GET
 
@@ -93,6 +99,7 @@ def serving(
     monkeypatch.setattr(constants, "ENDPOINT", url)
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(cache))
+    monkeypatch.setattr("transformers.utils.hub._hf_api", None)  # this shared client keeps its first endpoint
     try:
         yield fetched
     finally:
