@@ -42,7 +42,8 @@ def load_model(auto_class: Any, source: str, config: Any, dtype: torch.dtype | s
     options |= {"config": config, "dtype": dtype, "output_loading_info": True}
     if quantization_of(raw := config.to_dict()) is None:
         return auto_class.from_pretrained(source, trust_remote_code=False, **options)
-    files = open_weights(_folder_of(source, options.pop("revision", None)), raw)
+    patterns = ["model*.safetensors", "model.safetensors.index.json"]
+    files = open_weights(folder_of(source, options.pop("revision", None), patterns), raw)
     weights = {name: files.read(name).to(x.dtype if dtype == "auto" else dtype) for name, x in files.tensors.items()}
     for section in (config, config.get_text_config()):
         for key in CONFIG_KEYS:
@@ -53,10 +54,10 @@ def load_model(auto_class: Any, source: str, config: Any, dtype: torch.dtype | s
     return model_class.from_pretrained(None, state_dict=weights, **options)
 
 
-def _folder_of(source: str, revision: str | None) -> Path:
+def folder_of(source: str, revision: str | None, patterns: list[str]) -> Path:
+    """A local folder as it is, or the cache's folder with a Hub model's matching files. Raises the Hub's errors."""
     from huggingface_hub import snapshot_download
 
-    patterns = ["model*.safetensors", "model.safetensors.index.json"]
     return Path(
         source if Path(source).is_dir() else snapshot_download(source, revision=revision, allow_patterns=patterns)
     )

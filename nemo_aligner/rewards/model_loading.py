@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 import transformers
-from huggingface_hub import snapshot_download
 from transformers.utils import cached_file
 
 from nemo_aligner.compat.transformers.tokenizers import from_pretrained
@@ -18,12 +17,14 @@ from nemo_aligner.hf_weights.adapter_files import ADAPTER_CONFIG
 from nemo_aligner.hf_weights.models import (
     Refused,
     classifier_pad_id,
+    folder_of,
     load_model,
     quiet_transformers,
     read_adapter,
     with_adapter,
 )
 from nemo_aligner.hf_weights.quantization import quantization_of
+from nemo_aligner.log import log
 
 # Checkpoints often keep these from pretraining, or as tables. No classification head reads them.
 _LEFT_OVER = re.compile(
@@ -95,8 +96,8 @@ class RewardModelFiles:
         """A decoder's is read as `megatron-rs serve` and the policy read theirs."""
         source = self._source if self._adapter is None or self._has("tokenizer_config.json") else self._base
         with self._loading():
-            if self._revision_of(source) and not Path(source).is_dir():
-                source = snapshot_download(source, revision=self._revision, allow_patterns=_TOKENIZER_FILES)
+            if self._revision_of(source):
+                source = str(folder_of(source, self._revision, _TOKENIZER_FILES))
             tokenizer = transformers.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
             return from_pretrained(source) if tokenizer.cls_token is None else tokenizer
 
@@ -131,12 +132,23 @@ class RewardModelFiles:
     def _is_classifier(self) -> bool:
         return any(name.endswith("ForSequenceClassification") for name in self.config.architectures or ())
 
-    def _has(self, file: str) -> bool:
+    def _has(self, file: str, source: str | None = None, revision: str | None = None) -> bool:
         lenient = {"_raise_exceptions_for_missing_entries": False, "_raise_exceptions_for_connection_errors": False}
-        return cached_file(self._source, file, **lenient) is not None
+        return cached_file(source or self._source, file, revision=revision, **lenient) is not None
 
     def _revision_of(self, source: str) -> dict[str, str]:
         return {"revision": self._revision} if self._revision and source == self._base else {}
+
+    def _drop_unavailable_revision(self) -> None:
+        """Offline, a cache may have only `main` of the base model. A revision that the Hub lacks stays an error."""
+        if not self._revision or self._has("config.json", self._base, self._revision):
+            return
+        if self._has("config.json", self._base):
+            log.warning(
+                f"revision {self._revision} of {self._base} cannot be fetched and is not cached, so the cached main "
+                "branch is used; the rewards are wrong if the two differ. Run the command once online to fetch it"
+            )
+            self._revision = None
 
     def _read_adapter(self, base_model: str | None) -> None:
         config, weights = read_adapter(self._source)
@@ -150,6 +162,7 @@ class RewardModelFiles:
             )
         self._base, self._revision = str(Path(config.base_model_name_or_path).expanduser()), config.revision
         self._adapter = config, weights
+        self._drop_unavailable_revision()
 
     def _fit_labels_to_adapter(self, weights: Mapping[str, torch.Tensor]) -> None:
         """The base model's config knows nothing of a head that is stored in the adapter."""

@@ -53,7 +53,10 @@ def serving(
             if name == gated:
                 self.answer(403, {"X-Error-Code": "GatedRepo"})
                 return
-            branch = next(branch for branch in repositories[name] if revision in (branch, commit(branch)))
+            branch = next((branch for branch in repositories[name] if revision in (branch, commit(branch))), None)
+            if branch is None:
+                self.answer(404, {"X-Error-Code": "RevisionNotFound"})
+                return
             if (content := repositories[name][branch].get(file)) is None:
                 self.answer(404, {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": commit(branch)})
                 return
