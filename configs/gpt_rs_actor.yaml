@@ -11,7 +11,7 @@ defaults:
 trainer: # hardware and the training loop
   num_nodes: 8 # number of nodes
   devices: 8 # GPUs per node, or CPU processes
-  accelerator: gpu # cpu: run on the CPU; training there needs precision 32 and optim.name adamw
+  accelerator: gpu # gpu or cpu
   precision: bf16 # bf16 or 32
   logger: false # must be false: exp_manager creates the loggers
   enable_checkpointing: false # must be false: exp_manager handles checkpoints
@@ -189,6 +189,9 @@ model: # keys that are not listed here come from the checkpoint's own config
     offload_adam_states: true # keep a distributed optimizer's state in host memory while generating
     # global_batch: mean over all response tokens; micro_batch: mean of the micro-batch means
     loss_normalization: global_batch
+    # how weights are rounded to bf16 when they are loaded, updated and exported. stochastic keeps small updates, and is
+    # the default of megatron-rs train and load_policy; nearest loses them
+    rounding: nearest
     # instead of reward, a weighted sum of several, each logged under its name: {<name>: {weight: 1.0, target: ...,
     # kwargs: ...}, <name>: {weight: 0.5, remote_rm: {...}}}. A remote_rm here is a section like the one above, or
     # "${remote_rm}" itself

@@ -8,6 +8,7 @@ from pydantic.dataclasses import dataclass
 from nemo_aligner.environments.settings import EnvironmentSettings
 from nemo_aligner.generation.settings import GenerationSettings, LengthSettings, SamplingParams, SamplingSettings
 from nemo_aligner.models.settings import LossNormalization, TrainingSettings
+from nemo_aligner.precision import Rounding
 from nemo_aligner.rewards.settings import RewardFunction, WeightedReward
 from nemo_aligner.sampling.settings import AcceptSettings, RetrySettings, SelectionSettings
 from nemo_aligner.settings import NULL_IS_EMPTY, OpenSection, Section, check_multiple, check_needs
@@ -148,6 +149,11 @@ class RSSettings(OpenSection):
     loss_normalization: LossNormalization = Field(
         "global_batch",
         description="global_batch: mean over all response tokens; micro_batch: mean of the micro-batch means",
+    )
+    rounding: Rounding = Field(
+        "nearest",
+        description="how weights are rounded to bf16 when they are loaded, updated and exported. stochastic keeps "
+        "small updates, and is the default of megatron-rs train and load_policy; nearest loses them",
     )
     reward: Annotated[RewardFunction, NULL_IS_EMPTY] = Field(
         RewardFunction(),

@@ -52,14 +52,37 @@ class StoredTensors:
 
     def read(self, name: str) -> torch.Tensor:
         """The whole tensor, in the dtype that it is stored in."""
-        key = _PREFIX + name
         if self._format is None:
-            return self._file[key]
+            return self._file[_PREFIX + name]
         read = self._read_zarr if self._format == "zarr" else self._read_torch_dist
+        return read(*self._key_and_layer(name))
+
+    def is_in_bf16(self, name: str) -> bool:
+        """Return whether a tensor of a distributed checkpoint is stored in bf16, without reading it."""
+        key, _ = self._key_and_layer(name)
+        if self._format == "zarr":
+            return open_ts_array(self._folder / key).dtype.name == "bfloat16"
+        dtype, *_ = self._metadata.state_dict_metadata[key].properties.state  # `read_pickle` gives a class of its name
+        return dtype.__name__ == "bfloat16"
+
+    @staticmethod
+    def locate(key: str, index: tuple[int, ...]) -> tuple[str, tuple[int, ...]]:
+        """Return the name for `read` of a checkpoint's key at this index of its stacked layers and experts.
+
+        The second result is the expert's index within that tensor, and is empty if there are no experts.
+        """
+        name = key.removeprefix(_PREFIX)
+        if _LAYERS not in name or re.search(r"\.layers\.\d+\.", name):
+            return name, index
+        return name.replace(_LAYERS, f"{_LAYERS}{index[0]}."), index[1:]
+
+    def _key_and_layer(self, name: str) -> tuple[str, int | None]:
+        """Return the checkpoint's key of a tensor, and its layer if that key has all layers."""
+        key = _PREFIX + name
         if key in self._shapes:
-            return read(key, None)
+            return key, None
         number = int(name.partition(_LAYERS)[2].partition(".")[0])
-        return read(key.replace(f"{_LAYERS}{number}.", _LAYERS), number)
+        return key.replace(f"{_LAYERS}{number}.", _LAYERS), number
 
     def _read_zarr(self, key: str, layer: int | None) -> torch.Tensor:
         array = open_ts_array(self._folder / key)

@@ -16,6 +16,7 @@ from nemo_aligner.chat.end_of_turn import end_of_turn
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
+from nemo_aligner.convert.export_precision import mention_precision
 from nemo_aligner.convert.export_sampling import mention_sampling
 from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
 from nemo_aligner.convert.into_original import export_into_original
@@ -30,6 +31,7 @@ from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.loading.trained import base_and_adapters
 from nemo_aligner.log import note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
+from nemo_aligner.precision import Rounding, is_bf16
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.claim import explaining_a_full_disk, report_displaced
 from nemo_aligner.storage.outputs import Outputs
@@ -47,6 +49,7 @@ class Conversion:
     original: Path | None
     all_stop_strings: bool
     options: ModelOptions = NO_OPTIONS
+    rounding: Rounding = "stochastic"
 
 
 @exit_on_config_error()
@@ -63,7 +66,7 @@ def convert(job: Conversion, target: Path) -> None:
             raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
     precisions = nemo_to_hf.PRECISIONS if is_export else hf_to_nemo.PRECISIONS
     if precision not in precisions:
-        raise ConfigError(f"--precision={precision} must be one of {', '.join(precisions)}")
+        raise ConfigError(f"--precision={precision} must be one of {', '.join(precisions)}, float32")
     outputs = Outputs(None)
     if not is_export and _is_conversion_of(source, target):
         outputs.adopt(target)
@@ -96,6 +99,7 @@ def _import(job: Conversion, target: Path) -> None:
             tokenizer_path=job.tokenizer,
             base_model=options.base_model,
             end_of_turn=token,
+            rounding=job.rounding,
         )
     except ValueError as error:
         raise ConfigError(str(error)) from error
@@ -104,10 +108,10 @@ def _import(job: Conversion, target: Path) -> None:
 
 
 def _export(job: Conversion, target: Path) -> None:
-    original, all_stop_strings = job.original, job.all_stop_strings
+    original, all_stop_strings, rounding = job.original, job.all_stop_strings, job.rounding
     if job.tokenizer is not None and job.options.chat_template is not None:
         raise ConfigError("--tokenizer brings its own chat template to an export; give it or --chat-template")
-    with _as_archives(job.source, job.lora, job.options) as (archive, lora):
+    with _as_archives(job.source, job.lora, job.options, is_bf16(job.precision)) as (archive, lora):
         are_adapters = lora is None and holds_adapters(archive)
         if original is not None and are_adapters:
             if nemo_to_hf.has_other_template(cfg := stored_config(archive)) or nemo_to_hf.merged_from(cfg):
@@ -116,28 +120,30 @@ def _export(job: Conversion, target: Path) -> None:
                     "--original lacks; give the run's folder in its place"
                 )
             with as_archive(original) as base:
-                export_into_original(base, target, original, archive, all_stop_strings)
+                export_into_original(base, target, original, archive, all_stop_strings, rounding)
         elif original is not None:
-            export_into_original(archive, target, original, lora, all_stop_strings)
+            export_into_original(archive, target, original, lora, all_stop_strings, rounding)
         elif are_adapters:
             export_adapters(archive, target, job.precision)
         else:
-            nemo_to_hf.export(archive, target, job.precision, lora and str(lora), job.tokenizer, all_stop_strings)
+            nemo_to_hf.export(archive, target, job.precision, lora, job.tokenizer, all_stop_strings, rounding)
             nemo_to_hf.mention_omitted(stored_config(archive))
         if original is not None or not are_adapters:
             mention_sampling(target, trained := stored_config(lora or archive))
-            nemo_to_hf.mention_rounding(target, trained)
+            mention_precision(target, trained, rounding, original)
 
 
 @contextlib.contextmanager
-def _as_archives(source: Path, lora: Path | None, options: ModelOptions) -> Iterator[tuple[Path, Path | None]]:
+def _as_archives(
+    source: Path, lora: Path | None, options: ModelOptions, for_bf16: bool
+) -> Iterator[tuple[Path, Path | None]]:
     """The model and the adapters to merge into it. Those of a run stay apart, as they have its stop strings."""
     path = locate(source)
     if lora is None and is_checkpoint(path):
         with base_and_adapters(path) as (whole, adapters), as_archive(whole, options) as archive:
             yield archive, adapters
     else:
-        with as_archive(path, options) as archive:
+        with as_archive(path, options, for_bf16) as archive:
             yield archive, lora
 
 

@@ -275,6 +275,7 @@ def _notes(settings: OfflineSettings, samples: bool) -> dict[str, object]:
         sampling, tools = settings.sampling, settings.tools
         notes |= {"n": settings.selection.num_samples, "max_length": sampling.max_length, "seed": sampling.seed}
         notes |= {name: value for name, value in asdict(settings.options).items() if value}
+        notes |= {name: value for name in ("precision", "rounding") if (value := getattr(settings, name))}
         notes |= {"extra_body": sampling.extra_body} if sampling.extra_body else {}
         notes |= {**sampling.params, **(asdict(tools) if tools.environment or tools.tools else {})}
     return notes

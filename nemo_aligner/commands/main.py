@@ -350,7 +350,7 @@ def convert(
     source: Annotated[str, typer.Argument(callback=_check_model, help=_MODEL)],
     target: Annotated[Path, typer.Argument(help="Where to write it: NAME.nemo, or a Hugging Face folder")],
     precision: Annotated[
-        str, typer.Option(metavar="32|bf16", help="Precision of the written weights: 32 or bf16")
+        str, typer.Option(metavar="bf16|float32", help="Precision of the written weights; 32 also means float32")
     ] = "32",
     tokenizer: Annotated[
         str | None, typer.Option(metavar="NAME", help=f"For a model without a tokenizer: {_TOKENIZER}")
@@ -379,7 +379,8 @@ def convert(
         from nemo_aligner.commands.convert import Conversion, convert
 
     base = _fetch(original) if original else None
-    convert(Conversion(model, precision, of_tokenizer, lora, base, flags.all_stop_strings, options), target)
+    precision, rounding = "32" if precision == "float32" else precision, flags.rounding or "stochastic"
+    convert(Conversion(model, precision, of_tokenizer, lora, base, flags.all_stop_strings, options, rounding), target)
 
 
 @command()
@@ -494,4 +495,7 @@ def _prepare_sources(models: list[str], flags: Flags) -> None:
                 raise typer.BadParameter("a URL must have no credentials or query; pass the key with --api-key-env")
         elif not is_data_file(model):
             _fetch(model, needs_weights=False)
-    _checked_options([each for each in models if not (is_endpoint(each) or is_data_file(each))], flags)
+    local = [each for each in models if not (is_endpoint(each) or is_data_file(each))]
+    for name in () if local else sorted(flags.given & {"precision", "rounding"}):
+        raise typer.BadParameter(f"--{name} applies only to a model that is loaded here, not to a server or a file")
+    _checked_options(local, flags)

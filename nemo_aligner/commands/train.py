@@ -18,6 +18,7 @@ from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.convert import nemo_to_hf
+from nemo_aligner.convert.export_precision import mention_precision
 from nemo_aligner.convert.export_sampling import mention_sampling
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import CommandFailed, ConfigError
@@ -131,7 +132,8 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
     if place is not None:
         is_folder = place.suffix != ".nemo"
         if is_folder:
-            mention_sampling(place, load_checkpoint_model_config(str(folder.archive)))
+            mention_sampling(place, trained := load_checkpoint_model_config(str(folder.archive)))
+            mention_precision(place, trained, settings.model.rs.rounding)
         show(f"written    {place} (the trained model{', as a Hugging Face folder' if is_folder else ''})")
     elif folder.output is not None and folder.output.resolve() != folder.archive.resolve():
         show(f"output     {folder.output} is up to date")
@@ -143,7 +145,7 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
 def _write_folder(trained: Path, settings: RunSettings, base: Path, all_stop_strings: bool, folder: Path) -> None:
     whole, lora = (base, str(trained)) if has_adapters(settings.model) else (trained, None)
     precision = "bf16" if "bf16" in str(settings.trainer.precision) else "32"
-    nemo_to_hf.export(str(whole), str(folder), precision, lora, all_stop_strings=all_stop_strings)
+    nemo_to_hf.export(str(whole), str(folder), precision, lora, None, all_stop_strings, settings.model.rs.rounding)
     nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
 
 

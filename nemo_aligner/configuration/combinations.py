@@ -12,7 +12,7 @@ from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned, named
 from nemo_aligner.layers.overrides import all_values, has_recurrent_layers, pipeline_problem
-from nemo_aligner.optim.settings import kind_of
+from nemo_aligner.optim.settings import check_rounding, kind_of
 from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.settings import check_multiple, check_needs
 
@@ -203,6 +203,7 @@ def _check_rollouts(model: DictConfig, run: RunSettings) -> None:
     streams, stream = rs.training.stream_adam_states, "model.rs.training.stream_adam_states=True"
     has_apex, kind = has_package(APEX), kind_of(optim.name)
     has_wandb = has_package("wandb")
+    check_rounding(rs.rounding, run.trainer.precision, run.model.megatron_amp_O2, optim.name)
     for key, source in (("model_gbs", "global_batch_size"), ("model_mbs", "micro_batch_size")):
         given, size = getattr(run.trainer.rs, key), getattr(run.model, source)
         check_needs((f"trainer.rs.{key}={given}", given is not None, f"to be model.{source}={size}", given == size))

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Literal
 
+from nemo_aligner.precision import O2, PRECISION, ROUNDING, Rounding
 from nemo_aligner.rewards.names import GRADERS
 
 FUNCTION = "path/to/file.py:function or package.module.function"
@@ -255,6 +256,15 @@ class Flags:
         commands=_SAMPLING, key="model.rs.environment.timeout_s", min=0.1, metavar="SECONDS",
     )
 
+    precision: Literal["bf16", "float32", "32"] | None = flag(
+        None, "Hardware", "Precision of the model's weights (default: bf16 on GPUs that support it, otherwise float32)",
+        commands=_SAMPLING, key=PRECISION, replaces=(O2, "model.rs.training.stream_adam_states"),
+        metavar="bf16|float32",
+    )
+    rounding: Rounding | None = flag(
+        None, "Hardware", "How weights are rounded to bf16; nearest loses small updates (default: stochastic)",
+        commands=(*_SAMPLING, "convert"), key=ROUNDING, metavar="stochastic|nearest",
+    )
     devices: int | None = flag(
         None, "Hardware", "GPUs per node, or CPU processes (default: all GPUs, or 1)",
         commands=_SAMPLING, key="trainer.devices", min=1,

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from nemo_aligner.configuration.flags import RETRY_ROUNDS, SKIP_UNSOLVED
+from nemo_aligner.precision import ROUNDING
 from nemo_aligner.settings import value_at
 
 SYSTEM_COLUMN, LEGACY_READING = "model.data.system_column", "model.data.legacy_reading"
@@ -25,9 +26,9 @@ def with_implicit_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
     Until version 0.2.0, the last that did not store the precision, a column `system` was ordinary data. Version 0.3.0,
     whose environment section has no weight, did not add `get_reward` to the reward. Before 0.9.0, no run retried
-    prompts or skipped ties.
+    prompts or skipped ties. Before 0.10.0, all runs rounded to nearest.
     """
-    implicit: dict[str, object] = {RETRY_ROUNDS: 0, SKIP_UNSOLVED: False} if stored else {}
+    implicit: dict[str, object] = {RETRY_ROUNDS: 0, SKIP_UNSOLVED: False, ROUNDING: "nearest"} if stored else {}
     if stored and "trainer.precision" not in stored:
         implicit[SYSTEM_COLUMN] = False
     if stored.get(f"{_ENVIRONMENT}.target") and f"{_ENVIRONMENT}.num_at_once" in stored:

@@ -1,6 +1,7 @@
 """The settings that determine a run's results: stored in checkpoints, and compared when a run resumes."""
 
 import re
+from collections.abc import Mapping
 from dataclasses import is_dataclass
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from nemo_aligner.models.settings import (
     LoraSettings,
     OptimizerSettings,
 )
+from nemo_aligner.precision import PRECISION, ROUNDING, is_bf16
 from nemo_aligner.rewards.reasoning_view import UNDECIDED
 from nemo_aligner.settings import leaves, sections
 
@@ -136,6 +138,17 @@ def check_immutable(stored: dict, own: dict, ckpt_path: str | Path) -> None:
             f"be continued with another; set it back, or start anew in another folder ({run_folder_setting()}) "
             f"({ckpt_path})"
         )
+    if is_dithered(stored) and is_bf16(own.get(PRECISION)) and not is_dithered(own):
+        raise ConfigError(
+            f"{assigned(ROUNDING, 'nearest')}: the checkpoint to resume from rounds stochastically, and its master "
+            f"weights keep that noise; set {assigned(ROUNDING, 'stochastic')}, or start anew in another folder "
+            f"({run_folder_setting()}) ({ckpt_path})"
+        )
+
+
+def is_dithered(settings: Mapping[str, object]) -> bool:
+    """Return whether a run with these tracked settings has dithered master weights, for stochastic rounding."""
+    return settings.get(ROUNDING) == "stochastic" and is_bf16(settings.get(PRECISION))
 
 
 def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:

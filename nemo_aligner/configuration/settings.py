@@ -24,9 +24,7 @@ class MachineSettings(OpenSection):
 
     num_nodes: PositiveInt = Field(examples=[8], description="number of nodes")
     devices: PositiveInt = Field(examples=[8], description="GPUs per node, or CPU processes")
-    accelerator: Literal["gpu", "cpu"] = Field(
-        examples=["gpu"], description="cpu: run on the CPU; training there needs precision 32 and optim.name adamw"
-    )
+    accelerator: Literal["gpu", "cpu"] = Field(examples=["gpu"], description="gpu or cpu")
 
 
 @dataclass(frozen=True, kw_only=True)

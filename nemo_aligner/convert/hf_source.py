@@ -2,6 +2,7 @@
 
 import functools
 import re
+from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from nemo_aligner.errors import one_line
 from nemo_aligner.hf_weights.adapter_files import is_adapter
 from nemo_aligner.hf_weights.dequantized import UNQUANTIZED, open_weights
 from nemo_aligner.hf_weights.files import Index, read_json
+from nemo_aligner.hf_weights.quantization import quantization_in
 from nemo_aligner.hub import check_is_fetched
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
@@ -110,6 +112,12 @@ class HFFolder:
     def is_mxfp4(self) -> bool:
         return bool(self._scales_of)
 
+    @property
+    def quantization(self) -> str | None:
+        """The name of the quantized format of its weights; None if they are not quantized."""
+        found = quantization_in(self.path)
+        return "MXFP4" if self.is_mxfp4 else None if found is None else found.name
+
     def place_of(self, name: str) -> tuple[str, Index] | None:
         """The stored tensor that holds the one of this Hugging Face name, and the index within it, if it is a part."""
         name = name.removeprefix(self._prefix)
@@ -167,6 +175,15 @@ class GGUFFile:
         self.generation_config = {"eos_token_id": sorted(ends)} if len(ends) > 1 else None
         # llama.cpp rotates neighbouring channels of a Llama, and the halves of a head of other models
         self._is_interleaved = self._metadata["general.architecture"] == "llama"
+
+    @property
+    def quantization(self) -> str | None:
+        """The name of the format that has most of its weights; None if that is a floating-point type."""
+        sizes = Counter[str]()
+        for tensor in self._tensors.values():
+            sizes[tensor.tensor_type.name] += int(tensor.n_elements)
+        name = max(sizes, key=sizes.__getitem__)
+        return None if name in ("F64", "F32", "F16", "BF16") else f"GGUF's {name}"
 
     def tokenizer(self) -> PreTrainedTokenizerFast:
         return tokenizer_of(self._metadata, self.path)

@@ -35,9 +35,12 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, build_packed_tokeniz
 from nemo_aligner.models.nlp.gpt.inference_mode import OFF_IN_INFERENCE
 from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import MegatronGPTRewardModel
 from nemo_aligner.models.nlp.gpt.reward_model_classes import RewardModelType
+from nemo_aligner.precision import Rounding
+from nemo_aligner.rounding import rounded
 from nemo_aligner.terminal import counting
 
 NEW_EMBEDDING = "hf_original.has_new_embedding"  # in an archive's config; see `replace_if_untrained_`
+QUANTIZED_FROM = "hf_original.quantization"  # in an archive's config: the format that its weights were dequantized from
 PRECISIONS = {"32": torch.float32, "bf16": torch.bfloat16}
 
 
@@ -56,6 +59,7 @@ def convert(
     tokenizer_path: str | Path | None = None,
     base_model: str | None = None,
     end_of_turn: int | None = None,
+    rounding: Rounding = "stochastic",
 ):
     """Convert the model at `source_path` (a folder or a GGUF file) to the archive `output_path`.
 
@@ -63,7 +67,8 @@ def convert(
     Megatron model, so memory holds one copy of the weights. `precision` ("32" or "bf16") is the dtype they are stored
     in, None that of the source's weights; a reward model's head stays in float32. `tokenizer_path` is a folder
     whose tokenizer replaces the source's. A PEFT adapter is merged into the model that it names, or into `base_model`.
-    `end_of_turn` is a token that the model is to learn to stop with; see `replace_if_untrained_`.
+    `end_of_turn` is a token that the model is to learn to stop with; see `replace_if_untrained_`. `rounding` applies if
+    the source has a higher precision than the archive.
 
     Raises:
         ValueError: one line, if the source is broken or cannot be represented, naming the file and the setting, or if
@@ -72,15 +77,17 @@ def convert(
     output_path = Path(output_path)
     if output_path.is_dir():
         raise ValueError(f"{output_path}: the output is a folder; give a file name ending in .nemo")
+    options = (output_path, precision, dist_ckpt_format, tokenizer_path, end_of_turn, rounding)
     if (base := base_of(Path(source_path), base_model)) is None:
-        _convert(open_source(source_path), output_path, precision, dist_ckpt_format, tokenizer_path, end_of_turn)
+        source = open_source(source_path)
+        _convert(source, *options, source.quantization)
         return
     output_path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=output_path.parent) as merged:
         merge(Path(source_path), base.path, Path(merged))
         gc.collect()  # the model of transformers has reference cycles
         parts = {"adapter": origin_of(Path(source_path))["name"], "base": origin_of(base.path)["name"]}
-        _convert(open_source(merged), output_path, precision, dist_ckpt_format, tokenizer_path, end_of_turn, parts)
+        _convert(open_source(merged), *options, open_source(base.path, warns=False).quantization, parts)
 
 
 def _convert(
@@ -90,6 +97,8 @@ def _convert(
     dist_ckpt_format: str,
     tokenizer_path: str | Path | None,
     end_of_turn: int | None,
+    rounding: Rounding,
+    quantization: str | None,
     merged_from: dict | None = None,
 ) -> None:
     """A merged model has no name, so adapters that are trained on top of it name no base model."""
@@ -109,10 +118,13 @@ def _convert(
                 cfg.hf_original.has_misread_rope = True
             if merged_from:
                 cfg.hf_original.merged_from = merged_from
+        if quantization is not None:
+            OmegaConf.update(cfg, QUANTIZED_FROM, quantization)
         destroy_num_microbatches_calculator()  # NeMo would enforce an earlier model's batch sizes
         model_class = MegatronGPTRewardModel if source.config.is_reward_model else ConvertedGPTModel
         model = model_class(cfg, cpu_trainer())
-        _copy_weights(source, model.get_model_module_list()[0])
+        # A model in bf16 has no update to lose, so its dequantized weights get the values that transformers gives them.
+        _copy_weights(source, model.get_model_module_list()[0], "nearest" if source.precision() == "bf16" else rounding)
         with open_dict(model.cfg):
             if end_of_turn is not None and _prepare_end_of_turn(model, tokenizer, end_of_turn):
                 model.cfg.hf_base_model = {"name": None, "revision": None}  # it is no longer that model
@@ -267,7 +279,7 @@ def _head_config(source: SourceConfig) -> dict:
 
 
 @torch.no_grad()
-def _copy_weights(source: HFFolder | GGUFFile, gpt_model: torch.nn.Module) -> None:
+def _copy_weights(source: HFFolder | GGUFFile, gpt_model: torch.nn.Module, rounding: Rounding) -> None:
     hf, tensor_map = source.config.hf, TensorMap(source.config.family, source.config.settings())
     in_model = (*gpt_model.named_parameters(), *gpt_model.decoder.named_buffers("decoder"))
     parameters = [(name, tensor_map.hf_names(name), parameter) for name, parameter in in_model]
@@ -280,6 +292,8 @@ def _copy_weights(source: HFFolder | GGUFFile, gpt_model: torch.nn.Module) -> No
             if not all(bound.isfinite() for bound in tensor.aminmax()):  # no temporary of the tensor's size
                 raise ValueError(f"{source.path}: the tensor {hf_name!r} has values that are NaN or infinite")
         packed = tensor_map.pack(name, tensors) if tensors else torch.zeros_like(parameter)
+        if parameter.dtype != torch.float32:  # otherwise the copy casts it, without a temporary
+            packed = rounded(packed, parameter.dtype, rounding)
         if has_rows_of_tokens(name):
             _check_shape(source, taken[0], packed, (hf.vocab_size, *parameter.shape[1:]))
             parameter[: len(packed)], parameter[len(packed) :] = packed, 0

@@ -17,7 +17,14 @@ from nemo_aligner.convert.export_tokenizer import OF_MISTRAL_COMMON, restore_tok
 from nemo_aligner.convert.fused_experts import joined
 from nemo_aligner.convert.hf_source import HFFolder, open_source
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
-from nemo_aligner.convert.nemo_to_hf import check_is_new, differing_settings, family_of, hf_tensors, stored_tokenizer
+from nemo_aligner.convert.nemo_to_hf import (
+    Cast,
+    check_is_new,
+    differing_settings,
+    family_of,
+    hf_tensors,
+    stored_tokenizer,
+)
 from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, is_tokenizer_file, json_object
 from nemo_aligner.convert.output_folder import appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
@@ -26,6 +33,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.hf_weights.files import Index
 from nemo_aligner.hf_weights.quantization import CONFIG_KEYS, quantization_of
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_config
+from nemo_aligner.precision import Rounding
 
 _HEAD = "lm_head.weight"
 # Any other copy of the weights would be outdated, and some programs would prefer it.
@@ -38,6 +46,7 @@ def export_into_original(
     original: Path,
     lora_path: str | Path | None = None,
     all_stop_strings: bool = False,
+    rounding: Rounding = "stochastic",
 ) -> None:
     """Write the `original` folder with the archive's language model in place of its own.
 
@@ -48,6 +57,7 @@ def export_into_original(
     Args:
         lora_path: an archive of adapters to merge.
         all_stop_strings: see `add_stop_strings`.
+        rounding: of trained weights that have a higher precision than the original's.
 
     Raises:
         ConfigError: if the original is another model, in MXFP4 or a GGUF file, or as `nemo_to_hf.export`.
@@ -76,7 +86,8 @@ def export_into_original(
         add_stop_strings(folder, of_run, tokenizer, all_stop_strings)
         stored = source.files.tensors
         shapes, dtypes = ({name: getattr(each, part) for name, each in stored.items()} for part in ("shape", "dtype"))
-        trained = hf_tensors(archive, family, source.config.hf.vocab_size, lora_path)
+        cast = Cast(lambda name: dtypes[_place_of(source, name)[0]], rounding)
+        trained = hf_tensors(archive, family, source.config.hf.vocab_size, lora_path, cast)
         write_sharded(folder, shapes, dtypes, _replaced(source, stored, _with_tied_head(source, trained)))
 
 
@@ -118,6 +129,13 @@ def _with_tied_head(
             yield _HEAD, tensor
 
 
+def _place_of(source: HFFolder, name: str) -> tuple[str, Index]:
+    """Return `source.place_of(name)`. Raises ConfigError if the original has no such tensor."""
+    if (place := source.place_of(name)) is None:
+        raise ConfigError(f"--original: {source.path} is another model: it has no tensor {name}")
+    return place
+
+
 def _replaced(
     source: HFFolder, stored: dict[str, torch.Tensor], trained: Iterable[tuple[str, torch.Tensor]]
 ) -> Iterator[tuple[str, torch.Tensor]]:
@@ -125,8 +143,7 @@ def _replaced(
     untouched = dict.fromkeys(stored)
 
     def place_of(name: str) -> tuple[str, Index]:
-        if (place := source.place_of(name)) is None:
-            raise ConfigError(f"--original: {source.path} is another model: it has no tensor {name}")
+        place = _place_of(source, name)
         untouched.pop(place[0], None)
         return place
 

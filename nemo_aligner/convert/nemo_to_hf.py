@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from omegaconf import DictConfig, OmegaConf
@@ -41,10 +41,19 @@ from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, fix_tokenizer_files, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.lora_settings import check_same_model, stored_lora_config
+from nemo_aligner.precision import Rounding
+from nemo_aligner.rounding import rounded
 
 # Settings of a reward model's head that a Hugging Face head lacks, and their values without effect.
 _PLAIN_HEAD = {"output_sequence": False, "use_avg_pool": False, "reward_standardization.enable": False}
 _EXPERTS = ".experts.experts."
+
+
+class Cast(NamedTuple):
+    """How an export's weights get their dtypes. `dtype_of` takes a tensor's name, as in `hf_names`."""
+
+    dtype_of: Callable[[str], torch.dtype]
+    rounding: Rounding
 
 
 def export(
@@ -54,6 +63,7 @@ def export(
     lora_path: str | Path | None = None,
     tokenizer_path: str | Path | None = None,
     all_stop_strings: bool = False,
+    rounding: Rounding = "stochastic",
 ) -> None:
     """Write the model in a `.nemo` archive, or the folder it was extracted to, as a Hugging Face folder.
 
@@ -62,7 +72,7 @@ def export(
     The other files are the original model's, as far as the archive has them; `docs/trained_model.md` has the changes.
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
-    For `all_stop_strings`, see `add_stop_strings`.
+    For `all_stop_strings`, see `add_stop_strings`. `rounding` applies to float32 and merged weights in a bf16 export.
 
     Raises:
         ConfigError: the input is not a complete archive of a supported model with its tokenizer, the adapters do not
@@ -104,7 +114,8 @@ def export(
         if not _is_reward_model(cfg):
             trained = cfg if lora_path is None else stored_lora_config(lora_path, "--lora")
             add_stop_strings(folder, trained, tokenizer, all_stop_strings)
-        _write_weights(folder, config, family, hf_tensors(archive, family, config.vocab_size, lora_path))
+        cast = Cast(functools.partial(_dtype_of, config), rounding)
+        _write_weights(folder, config, family, hf_tensors(archive, family, config.vocab_size, lora_path, cast))
 
 
 def _original_files(archive: Checkpoint, cfg: DictConfig, tokenizer_path: str | Path | None) -> OriginalFiles:
@@ -129,21 +140,12 @@ def mention_omitted(cfg: DictConfig) -> None:
         )
 
 
-def mention_rounding(folder: Path, trained: DictConfig) -> None:
-    """Warn if an export is in bf16, given the model config of a run that has trained in float32."""
-    config = json.loads((folder / CONFIG).read_bytes())
-    is_bf16 = "bfloat16" in (config.get("dtype"), config.get("torch_dtype"))
-    if is_bf16 and "rs" in trained and str(trained.get("precision")).startswith("32"):
-        log.warning(
-            "the model was trained in float32 and is exported in bf16, which can round away most of a short run's "
-            "updates; evaluate the export, or write it in float32, without --precision and --original"
-        )
-
-
 def hf_tensors(
-    archive: Any, family: Family, vocab_size: int, lora_path: str | Path | None
+    archive: Any, family: Family, vocab_size: int, lora_path: str | Path | None, cast: Cast | None = None
 ) -> Iterator[tuple[str, torch.Tensor]]:
     """The tensors of an `opened` archive by their names in `hf_names`, with the adapters at `lora_path` merged.
+
+    Without a `cast`, they have their stored dtypes, or float32 if they are merged.
 
     Raises:
         ConfigError: if the adapters do not belong to this model.
@@ -154,7 +156,8 @@ def hf_tensors(
         check_same_model(trained, cfg, where)
         _check_changed_base(trained, cfg, where)
         updates = lora_updates(lora_path, key="--lora")
-    return _tensors(StoredTensors(archive.folder, cfg.num_layers, archive.where), cfg, vocab_size, family, updates)
+    stored = StoredTensors(archive.folder, cfg.num_layers, archive.where)
+    return _tensors(stored, cfg, vocab_size, family, updates, cast)
 
 
 def merged_from(cfg: DictConfig) -> str | None:
@@ -347,12 +350,16 @@ def _expected(config: PretrainedConfig, family: Family) -> dict[str, torch.Tenso
         model = (AutoModelForSequenceClassification if is_reward_model else AutoModelForCausalLM).from_config(config)
     expected = {}
     for name, tensor in model.state_dict().items():
-        dtype = torch.float32 if name.endswith(".e_score_correction_bias") else config.dtype
         for part, index in [(name, ())] if family.has_fused_experts else unfused(name, tensor.shape, family):
-            expected[with_published_root(part, family)] = tensor[index].to(dtype)
+            expected[with_published_root(part, family)] = tensor[index].to(_dtype_of(config, name))
     if config.tie_word_embeddings:
         expected.pop("lm_head.weight", None)
     return expected
+
+
+def _dtype_of(config: Any, name: str) -> torch.dtype:
+    """Return the dtype in which an export with this Hugging Face config has a tensor."""
+    return torch.float32 if name.endswith(".e_score_correction_bias") else config.dtype
 
 
 def _tensors(
@@ -361,9 +368,10 @@ def _tensors(
     vocab_size: int,
     family: Family,
     updates: Mapping[str, Callable[[], torch.Tensor]],
+    cast: Cast | None,
 ) -> Iterator[tuple[str, torch.Tensor]]:
     """Every Hugging Face tensor and its name, in the order of the layers. One parameter is in memory at a time."""
-    parts_of = functools.partial(_unpacked, TensorMap(family, cfg), updates, vocab_size)
+    parts_of = functools.partial(_unpacked, TensorMap(family, cfg), updates, cast, vocab_size)
     for name in stored.names:
         packed = stored.read(name)
         if _EXPERTS not in name:
@@ -377,12 +385,16 @@ def _tensors(
 def _unpacked(
     tensor_map: TensorMap,
     updates: Mapping[str, Callable[[], torch.Tensor]],
+    cast: Cast | None,
     vocab_size: int,
     name: str,
     packed: torch.Tensor,
 ) -> Iterator[tuple[str, torch.Tensor]]:
     if name in updates:
         packed = packed.float() + updates[name]()
+    if cast is not None and (hf_names := tensor_map.hf_names(name)):
+        # Before it is split, so that it gets the same noise as when a policy in bf16 loads the archive.
+        packed = rounded(packed, cast.dtype_of(hf_names[0]), cast.rounding)
     parts = tensor_map.unpack(name, packed)
     if not parts and packed.any():
         log.warning(

@@ -46,8 +46,10 @@ def is_run(path: Path) -> bool:
 
 
 @contextlib.contextmanager
-def as_archive(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Iterator[Path]:
+def as_archive(model: str | Path, options: ModelOptions = NO_OPTIONS, for_bf16: bool = False) -> Iterator[Path]:
     """Context manager: a model of any format, or on the hub, as an archive, which a conversion writes for so long.
+
+    The conversion writes float32. With `for_bf16`, a model in bf16 stays so, as it does for a run.
 
     Raises:
         ConfigError: one line, if there is no such model, or it cannot be converted.
@@ -60,7 +62,7 @@ def as_archive(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Iterato
     with tempfile.TemporaryDirectory() as folder:
         archive = Path(folder) / "model.nemo"
         with waiting(f"converting {model}"):
-            _convert(path, archive, "32", options)
+            _convert(path, archive, None if for_bf16 else "32", options)
         yield archive
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from nemo_aligner.configuration.combinations import EP, PP, TP, uses_transformer_engine
+from nemo_aligner.precision import ROUNDING
 from nemo_aligner.settings import value_at
 
 Settings = dict[str, Any]  # by their full keys
@@ -31,6 +32,7 @@ class Sizing:
 
     accelerator: str = _at("trainer.accelerator")
     precision: str | int = _at("trainer.precision")
+    rounding: str | None = _at(ROUNDING)
     devices: int = _at("trainer.devices")
     num_nodes: int = _at("trainer.num_nodes")
     tensor_parallel: int | None = _at(TP, OF_THE_MODEL)

@@ -6,6 +6,7 @@ import inspect
 import os
 from pathlib import Path, PurePosixPath
 
+import torch
 from megatron.core import parallel_state
 from megatron.core.num_microbatches_calculator import destroy_num_microbatches_calculator
 from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy, NLPFSDPStrategy, NLPSaveRestoreConnector
@@ -13,6 +14,8 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from torch.distributed.checkpoint.api import CheckpointException
 
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, extract, naming, opened
+from nemo_aligner.checkpoint.rounded_weights import reload_stochastically_
+from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.checkpoint.weights import check_model, read_weights, reason_of
 from nemo_aligner.compat.megatron import extra_states
 from nemo_aligner.errors import ConfigError
@@ -73,6 +76,9 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
                 model = super().restore_from(
                     building, restore_path, cfg, map_location, strict, False, trainer, validate_access_integrity
                 )
+                in_bf16 = any(each.dtype == torch.bfloat16 for each in model.parameters())
+                if in_bf16 and weights.format and OmegaConf.select(cfg, "rs.rounding") == "stochastic":
+                    reload_stochastically_(model, StoredTensors(checkpoint.folder, cfg.num_layers, checkpoint.where))
             except (CheckpointException, RuntimeError, ValueError) as error:
                 if not building.is_done:
                     raise

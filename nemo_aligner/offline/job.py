@@ -31,6 +31,7 @@ from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.work_folder import WorkFolder
+from nemo_aligner.precision import Rounding
 from nemo_aligner.rewards.arguments import OF_TOOLS
 from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import is_judge
@@ -188,29 +189,36 @@ class Job(contextlib.ExitStack):
                 longest_prompt(self.prompts.files, model, config.encoder_seq_length, settings.options_of(model)) or 0
             )
             reserved = max(reward_model_bytes(settings.rewards.sources.values()), used_by_others())
-        return parallel_sizes(config, settings.resources, settings.sampling.max_length, longest, reserved)
+        max_length = settings.sampling.max_length
+        return parallel_sizes(config, settings.resources, max_length, longest, reserved, settings.precision)
 
     def check(self, model: str, folder: Path) -> None:
         """Raise ConfigError if the work folder has responses of another job. For the first process only."""
-        self._work(folder).check(self._sampled_with(model))
+        work = self._work(folder)
+        work.check(self._sampled_with(model, work))
 
     def sampler(self, model: str, folder: Path) -> Sampler:
         """The job of one model in a work folder. For a local model, collective within `all_ranks`."""
         if is_endpoint(model):
             work_alone()
         work, selection = self._work(folder), self.settings.selection
-        return Sampler(work, self.prompts, selection, self.rewards.scorer, self._sampled_with(model))
+        return Sampler(work, self.prompts, selection, self.rewards.scorer, self._sampled_with(model, work))
 
-    def _sampled_with(self, model: str) -> dict[str, object]:
+    def _sampled_with(self, model: str, work: WorkFolder) -> dict[str, object]:
         settings, tools, form = self.settings, self.tools, self.settings.form.identity()
         return {
             "prompt file": [file.fingerprint for file in self.prompts.files],
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
             **({} if is_endpoint(model) else _versions_of_parts(model, settings.options_of(model))),
+            **({} if is_endpoint(model) else {"--precision": settings.precision, "--rounding": self._rounding(work)}),
             **{name.replace("_", " "): value for name, value in form.items()},
             **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
             "environment": tools and [tools.description, tools.max_turns],
         }
+
+    def _rounding(self, work: WorkFolder) -> Rounding:
+        """Return the rounding of the flag, or else that of the folder's saved responses."""
+        return self.settings.rounding or (work.sampled_with()["--rounding"] if work.has_responses else "stochastic")
 
     def _work(self, folder: Path) -> WorkFolder:
         selection, is_vote = self.settings.selection, self.settings.rewards.is_vote
@@ -230,7 +238,7 @@ class Job(contextlib.ExitStack):
             self._sample_from_endpoint(self._endpoints[model], sampler)
             return
         with contextlib.ExitStack() as stack:
-            sampler.run(self._load(model, sampler.work.path, stack))
+            sampler.run(self._load(model, sampler.work, stack))
         if is_first_process() and not sampler.pending:
             shutil.rmtree(sampler.work.path / "model_pretrained", ignore_errors=True)
 
@@ -248,12 +256,12 @@ class Job(contextlib.ExitStack):
                     f"tokens     {usage['prompt_tokens']:,} prompt and {usage['completion_tokens']:,} completion tokens"
                 )
 
-    def _load(self, model: str, folder: Path, stack: contextlib.ExitStack) -> RolloutSource:
+    def _load(self, model: str, work: WorkFolder, stack: contextlib.ExitStack) -> RolloutSource:
         from nemo_aligner.loading.pretrained import archive_for_run
         from nemo_aligner.models.restore import load_checkpoint_model_config
         from nemo_aligner.offline.local_model import local_model
 
-        archive, settings = archive_for_run(model, folder / "model", self.settings.options_of(model)), self.settings
+        archive, settings = archive_for_run(model, work.path / "model", self.settings.options_of(model)), self.settings
         with waiting(f"loading {model}"):
             trained_with = value_at(load_checkpoint_model_config(str(archive)), "data.chat_template_kwargs")
             if trained_with and not settings.form.chat_template_kwargs:
@@ -267,6 +275,8 @@ class Job(contextlib.ExitStack):
                 may_speculate,
                 self._layouts[model],
                 settings.form.legacy_reading,
+                settings.precision,
+                self._rounding(work),
             )
             source = stack.enter_context(loaded)
             if is_replica_source() and not is_first_process():  # before the KV cache takes the memory

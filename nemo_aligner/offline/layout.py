@@ -15,6 +15,7 @@ from nemo_aligner.memory.model_size import num_parameters
 from nemo_aligner.memory.plan import gpus_for_sampling, layouts, plan_sampling
 from nemo_aligner.offline.settings import Resources
 from nemo_aligner.optim.host_buffer import host_memory
+from nemo_aligner.precision import is_bf16
 from nemo_aligner.settings import check_multiple
 
 
@@ -34,13 +35,19 @@ def layout_of(resources: Resources) -> tuple[int, int]:
 
 
 def parallel_sizes(
-    model: Mapping, resources: Resources, max_length: int, longest_prompt: int = 0, reserved: int = 0
+    model: Mapping,
+    resources: Resources,
+    max_length: int,
+    longest_prompt: int = 0,
+    reserved: int = 0,
+    precision: str | int | None = None,
 ) -> tuple[int, int]:
     """The tensor- and pipeline-parallel size for a model with this config: as given, or as its weights need.
 
     Args:
         longest_prompt: in tokens.
         reserved: bytes of each GPU that other processes use.
+        precision: of the weights, as `trainer.precision`; None is the machine's default.
 
     Raises:
         ConfigError: if a given size does not divide the model, or the model does not fit; with the fix.
@@ -64,7 +71,8 @@ def parallel_sizes(
             f"{model['num_layers']} layers; on this machine, these do: {valid}"
         )
     on_gpu = torch.cuda.device_count() > 0
-    weight_bytes = 2 if on_gpu and not lacks_bf16() else 4
+    in_bf16 = on_gpu and not lacks_bf16() if precision is None else is_bf16(precision)
+    weight_bytes = 2 if in_bf16 else 4
     there = (
         max(0, gpu_memory(0) - reserved) if on_gpu else host_memory() // per_node + REST
     )  # a CPU has no CUDA context
@@ -74,6 +82,8 @@ def parallel_sizes(
     fix = "use a smaller model, or an endpoint"
     if plan_sampling(model, every, weight_bytes, there, longest_prompt + max_length):
         fix = "leave out --tensor-parallel and --pipeline-parallel"
+    elif precision and not in_bf16 and plan_sampling(model, every, 2, there, longest_prompt + max_length):
+        fix = "use --precision bf16"
     elif plan_sampling(model, every, weight_bytes, there, num_tokens=longest_prompt + 1):
         fix = f"lower --max-length {max_length}"
     elif on_gpu and (count := gpus_for_sampling(model, weight_bytes, there, longest_prompt + max_length)):

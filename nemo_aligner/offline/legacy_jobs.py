@@ -38,6 +38,11 @@ def rules_today(stored: dict[str, Any], version: str | None) -> dict[str, Any]:
     return {"legacy_reading": True, **stored}  # 0.6.0 had no such key
 
 
+def job_today(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the content of a `job.json` in today's form. Before 0.10.0, weights were rounded to nearest."""
+    return {"--rounding": "nearest", **stored}
+
+
 def version_of_jobs(job_files: Iterable[Path]) -> str | None:
     """For `rules_today`, from the `job.json` of sampled models; None if none has begun."""
     return next(("0.5" if "--extra-body" in job else "0.4" for job in map(read_record, job_files) if job), None)

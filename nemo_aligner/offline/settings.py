@@ -8,6 +8,7 @@ from typing import Any, Literal
 from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
+from nemo_aligner.precision import Rounding
 from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.rewards.sources import RewardSource
@@ -123,6 +124,7 @@ class OfflineSettings:
     Attributes:
         options: of the flags, for all models.
         of_run: the model that the run of `--config` started from, and the options that it had there.
+        precision, rounding: of local models, as `trainer.precision` and `model.rs.rounding`; None is automatic.
     """
 
     prompts: Sequence[str]
@@ -134,6 +136,8 @@ class OfflineSettings:
     resources: Resources = Resources()
     options: ModelOptions = NO_OPTIONS
     of_run: tuple[str, ModelOptions] | None = None
+    precision: str | int | None = None
+    rounding: Rounding | None = None
 
     def options_of(self, model: str) -> ModelOptions:
         """A run's options belong to its own starting model; what it has trained includes them already."""

@@ -18,6 +18,7 @@ from typing import Any
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
+from nemo_aligner.offline.legacy_jobs import job_today
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, digest_of_text
@@ -48,12 +49,16 @@ class WorkFolder:
         """Raise ConfigError if the folder has responses that were sampled with other `settings`."""
         if not self.has_responses:
             return
-        earlier, settings = read_record(self.path / JOB), json.loads(json.dumps(settings))
+        earlier, settings = self.sampled_with(), json.loads(json.dumps(settings))
         for name in (name for name in settings if earlier.get(name) != settings[name]):
             raise ConfigError(
                 f"{self.path} has responses of an unfinished job with a different {name} ({earlier.get(name)}, now "
                 f"{settings[name]}); restore it, give another --output, or delete that folder to start over"
             )
+
+    def sampled_with(self) -> dict[str, Any]:
+        """Return the settings with which the job in the folder was opened."""
+        return job_today(read_record(self.path / JOB))
 
     def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
         """Start a job, or continue the one in the folder; returns its chunk size. For one process only.

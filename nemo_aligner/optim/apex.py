@@ -9,6 +9,7 @@ import torch
 
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs, is_counted_here
+from nemo_aligner.rounding import dither_
 
 SHARDS = ("params_shard", "param_remainders_shard", "exp_avg_shard", "exp_avg_sq_shard")
 
@@ -46,6 +47,25 @@ class ApexOptimizer(PlainOptimizer):
     def state_tensors(self) -> Iterator[torch.Tensor]:
         for bucket in self.optimizer.state["buckets"]:
             yield from _tensors_of(bucket)
+
+    def dither(self, seed: int) -> None:
+        """Dither the master weights. A bucket has them in float32, or has only the 16 bits that its weights lack.
+
+        Apex rebuilds a master weight by adding this signed remainder to the bits of the bf16 weight. The remainders
+        must still be zero, since dithering others would also change the weights.
+        """
+        for bucket in self.optimizer.state["buckets"]:
+            for fragment in bucket.fragments:
+                weight = self.optimizer.parameter(fragment).detach()
+                if not fragment.in_local_shard or weight.dtype != torch.bfloat16:
+                    continue
+                (start, end), in_shard = fragment.shard_param_range, slice(*fragment.shard_range)
+                if bucket.params_shard is not None and bucket.params_shard.dtype == torch.float32:
+                    dither_(bucket.params_shard[in_shard], weight, seed, start)
+                elif bucket.param_remainders_shard is not None:
+                    master = weight.view(-1)[start:end].float()
+                    dither_(master, weight, seed, start)
+                    bucket.param_remainders_shard[in_shard] = master.view(torch.int16)[::2]  # little-endian
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
         if streams_state:

@@ -13,6 +13,7 @@ from megatron.core.distributed import finalize_model_grads
 from nemo_aligner import device
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs, norm_over_ranks
+from nemo_aligner.rounding import dither_
 
 _PART_SIZE = 1 << 26  # parameters; a larger tensor is a part of its own
 
@@ -69,6 +70,13 @@ class McoreOptimizer(PlainOptimizer):
                 yield from (state[key] for key in ("exp_avg", "exp_avg_sq") if key in state)
             for group in distributed.shard_fp32_from_float16_groups:
                 yield from group
+
+    def dither(self, seed: int) -> None:
+        for distributed in self.optimizer.distributed_optimizers:
+            groups = zip(distributed.shard_fp32_from_float16_groups, distributed.model_float16_groups, strict=True)
+            for masters, weights in groups:
+                for master, weight in zip(masters, weights, strict=True):
+                    dither_(master, weight, seed, distributed._get_model_param_range_map(weight)["param"].start)
 
     @contextmanager
     def being_built(self, streams_state: bool) -> Iterator[None]:

@@ -10,6 +10,7 @@ from megatron.core.tensor_parallel.layers import param_is_not_tensor_parallel_du
 
 from nemo_aligner.layers.mixture_layer import is_of_parallel_expert
 from nemo_aligner.optim.offload import OptimizerOffload
+from nemo_aligner.rounding import dither_
 
 # One function, or one for each chunk of the model.
 _Sync = Callable | Sequence[Callable] | None
@@ -78,6 +79,13 @@ class PlainOptimizer:
     def state_tensors(self) -> Iterator[torch.Tensor]:
         """The moments and master weights that can leave the GPU, which have their own storage."""
         return iter(())
+
+    def dither(self, seed: int) -> None:
+        """Dither the master weights of the bf16 parameters, so that every later step rounds stochastically."""
+        groups = zip(self.optimizer.fp32_from_float16_groups, self.optimizer.float16_groups, strict=True)
+        for masters, weights in groups:
+            for master, weight in zip(masters, weights, strict=True):
+                dither_(master, weight, seed)
 
     def being_built(self, streams_state: bool) -> AbstractContextManager:
         """Context manager in which it is created, and then `complete`d."""

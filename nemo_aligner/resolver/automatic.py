@@ -34,6 +34,7 @@ from nemo_aligner.memory.sizing import LONGEST_PROMPT, OPTIMIZER, RESERVED, TARG
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_settings
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.report.scores import TARGET_ERROR
+from nemo_aligner.resolver.precision import for_precision, optimizer_for_rounding, possible_rounding
 from nemo_aligner.resolver.train_request import SAMPLES_PER_KEPT, Data
 from nemo_aligner.rewards.function_workers import default_num_workers
 from nemo_aligner.rewards.names import built_in_threshold, calls_a_model, is_judge, is_majority_vote
@@ -60,9 +61,9 @@ _LR, _PROMPTS, _ROWS = "model.optim.lr", "model.rs.num_rollout_samples", "model.
 _SAMPLES, _FILES = "model.rs.num_rollouts_per_prompt", "model.data.data_prefix"
 
 
-def choices(stored: DictConfig, data: Data, draft: Draft) -> Iterator[Choice]:
-    """For a model with the config `stored`."""
-    yield from for_hardware(stored, draft, data)
+def choices(stored: DictConfig, data: Data, draft: Draft, earlier: DictConfig | None = None) -> Iterator[Choice]:
+    """For a model with the config `stored`. `earlier` has the saved settings of the run that is resumed."""
+    yield from for_hardware(stored, draft, data, earlier)
     yield _learning_rate(stored, draft)
     if data.validation:
         _warn_of_trained_prompts(data, draft)
@@ -130,9 +131,12 @@ def scaled_learning_rate(draft: Draft, stored: Mapping | None) -> Iterator[Choic
 # The machine
 
 
-def for_hardware(stored: DictConfig, draft: Draft, data: Data | None = None) -> Iterator[Choice]:
+def for_hardware(
+    stored: DictConfig, draft: Draft, data: Data | None = None, earlier: DictConfig | None = None
+) -> Iterator[Choice]:
     """Those of the `choices` that decide whether the run fits; without `data`, for no reward and usual prompts."""
     yield from for_machine(stored)
+    yield from for_precision(draft, earlier)
     if has_adapters(draft.settings.model):
         yield from _for_lora(draft["model.peft.restore_from_path"])
     if draft.settings.trainer.accelerator == "gpu":
@@ -141,8 +145,10 @@ def for_hardware(stored: DictConfig, draft: Draft, data: Data | None = None) -> 
         yield Choice(RESERVED, round(reserved / GIB, 1), "what reward models and other processes take")
         if data is not None and not draft.is_given(LONGEST_PROMPT):
             yield Choice(LONGEST_PROMPT, _longest_prompt(data, draft), "counted in the data")
+    yield from optimizer_for_rounding(stored, draft)
     plan = plan_training(stored, Sizing.of(draft.values), lambda key: draft.origin(key) > Origin.AUTOMATIC)
     yield from _each(plan or {}, "so that the run fits in memory")
+    yield from possible_rounding(draft)
 
 
 def for_spare_memory(stored: DictConfig, draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:

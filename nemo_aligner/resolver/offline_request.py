@@ -10,6 +10,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.offline.settings import DatasetSettings, Format, OfflineSettings, Resources, Rewards, Sampling, Tools
+from nemo_aligner.precision import trainer_precision
 from nemo_aligner.resolver.evaluation_config import with_run_settings
 from nemo_aligner.resolver.reward_flags import (
     check_environment_weight,
@@ -96,6 +97,8 @@ def _settings(flags: Flags, rewards: Rewards, selection: DatasetSettings) -> Off
         tools=Tools(flags.environment, list(flags.tools or ()), flags.max_turns, flags.tools_timeout),
         resources=Resources(**{name: getattr(flags, name) for name in of_resources}),
         options=ModelOptions(flags.base_model, flags.chat_template),
+        precision=flags.precision and trainer_precision(flags.precision),
+        rounding=flags.rounding,
     )
 
 

@@ -76,7 +76,7 @@ def resolve(request: TrainRequest, stored: DictConfig) -> Resolution:
     if earlier is not None:
         _keep_validation_set(draft, earlier, bool(data.validation))
         draft.choose(_same_adapters(earlier))
-    draft.choose(automatic.choices(stored, data, draft))
+    draft.choose(automatic.choices(stored, data, draft, earlier))
     if draft.settings.exp_manager.create_wandb_logger:
         draft.set("exp_manager.wandb_logger_kwargs.name", folder.name, Origin.AUTOMATIC, "the run's name")
     if resume(draft, own_keys=KIND_OF_RUN):
@@ -108,6 +108,6 @@ def check_fits(request: TrainRequest, model: Path) -> None:
     """Raise ConfigError if no plan fits the machine. `model` need not have its weights yet."""
     draft, stored = request.draft.copy(), stored_config(model)
     draft.overwrite(PRETRAINED, request.model, Origin.COMMAND_LINE)
-    draft.choose(automatic.for_hardware(stored, draft, request.data))
+    draft.choose(automatic.for_hardware(stored, draft, request.data, request.earlier))
     if (problem := training_problem(stored, Sizing.of(draft.values))) is not None:
         raise ConfigError(problem)

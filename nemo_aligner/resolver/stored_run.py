@@ -30,6 +30,7 @@ from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
 from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, logged_validations
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
 from nemo_aligner.report.run_files import PAGE, read_rollouts
+from nemo_aligner.resolver.precision import check_resumed_precision
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
@@ -115,6 +116,8 @@ class StoredRun:
             if earlier is not None and _identity(earlier, key) != _identity(self._cfg, key):
                 raise _another_run(self._folder, key, earlier)
         if self.has_work_left:
+            if earlier is not None and self._state:
+                check_resumed_precision(earlier, self._cfg, self._folder)
             return
         try:
             self._check_unchanged()

@@ -22,6 +22,7 @@ from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import protected
 from nemo_aligner.loading.options import BASE_MODEL, CHAT_TEMPLATE, ModelOptions
+from nemo_aligner.precision import trainer_precision
 from nemo_aligner.resolver.config_file import (
     fill_null_sections,
     read_file,
@@ -219,10 +220,13 @@ def _apply_file(draft: Draft, of_file: dict, flags: Flags, typed: Sequence[str])
 def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
     """Each given flag with a key that it sets, and the value."""
     form = form_of(flags)  # checks the YAML, which may have values that a config cannot hold
-    of_yaml = {"chat_template_kwargs": json.loads(form.chat_template_kwargs or "null")}
+    converted = {
+        "chat_template_kwargs": json.loads(form.chat_template_kwargs or "null"),
+        "precision": flags.precision and trainer_precision(flags.precision),
+    }
     for name, flag in DECLARED.items():
         if flag.key is not None and name in flags.given:
-            yield name, flag.key, of_yaml.get(name, getattr(flags, name))
+            yield name, flag.key, converted.get(name, getattr(flags, name))
     if "n" in flags.given:
         if flags.keep is not None and flags.n < flags.keep and not flags.rollouts:
             raise ConfigError(f"--keep {flags.keep} needs at least as many samples per prompt, not -n {flags.n}")

@@ -21,6 +21,7 @@ from nemo_aligner.memory.plan import plan_in_words
 from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.monitoring.example_watch import first_example
 from nemo_aligner.overrides import is_overridden
+from nemo_aligner.precision import ROUNDING
 from nemo_aligner.rewards.formula import RewardLines
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted, step_name
@@ -64,6 +65,10 @@ def model_lines(name: str, num_parameters: int, num_adapted: int, run: Sizing, i
     place += f" ({run.num_ranks} processes)" if run.num_ranks > 1 and not run.on_gpu else ""
     dtype = "bf16" if run.in_bf16 else "fp16" if "16" in str(run.precision) else "float32"
     yield f"model      {name}, {'' if is_exact else 'about '}{_size(num_parameters)} parameters, {dtype} on {place}"
+    if run.in_bf16 and run.rounding == "stochastic":
+        yield "rounding   stochastic, so that bf16 keeps small updates"
+    elif run.in_bf16:
+        yield f"rounding   to nearest, so bf16 loses small updates; {assigned(ROUNDING, 'stochastic')} keeps them"
     if run.has_lora:
         targets = ", ".join("all linear layers" if each == "all" else each for each in run.lora_targets or ())
         yield f"LoRA       rank {run.lora_rank} on {targets}; {_size(num_adapted)} trainable parameters"

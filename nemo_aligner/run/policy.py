@@ -4,6 +4,7 @@ import contextlib
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import get_args
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
@@ -13,17 +14,22 @@ from omegaconf import DictConfig
 from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.device import current_device, lacks_bf16
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.origin import check_options
 from nemo_aligner.loading.pretrained import as_archive, drop_weights, locate
+from nemo_aligner.log import log
 from nemo_aligner.memory.plan import affordable_pack
 from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
 from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
+from nemo_aligner.optim.settings import rounding_obstacle
+from nemo_aligner.precision import O2, ROUNDING, Rounding, is_bf16
 from nemo_aligner.run.setup import create_trainer, drop_distributed_optimizer_keys, init_distributed, init_peft
+from nemo_aligner.settings import value_at
 
 IN_FLOAT32 = {"trainer.precision": 32, "model.megatron_amp_O2": False}
 ON_A_CPU = {"trainer.accelerator": "cpu", **IN_FLOAT32}
@@ -65,10 +71,12 @@ def restore_policy(
         machine |= ON_A_CPU
     elif lacks_bf16():
         machine |= IN_FLOAT32
-    _configuration(machine, overrides)  # a mistake in it is said before a conversion, which takes long
+    precision = _configuration(machine, overrides).trainer.precision  # a mistake is said before a long conversion
+    machine[O2] = is_bf16(precision)
+    machine[ROUNDING] = _default_rounding(_configuration(machine, overrides))
     path = locate(path)
     with contextlib.ExitStack() as stack:
-        archive = stack.enter_context(as_archive(path, options))
+        archive = stack.enter_context(as_archive(path, options, for_bf16=is_bf16(precision)))
         check_whole_model(archive)
         machine |= context_of(load_checkpoint_model_config(str(archive)))
         policy = _load(archive, _configuration(machine, overrides))
@@ -76,6 +84,15 @@ def restore_policy(
             drop_weights(archive)
             weakref.finalize(policy, stack.pop_all().close)
         return policy
+
+
+def _default_rounding(cfg: DictConfig) -> Rounding:
+    """Return stochastic rounding if the config allows it. Raises ConfigError if `model.rs.rounding` is unknown."""
+    if (given := value_at(cfg, ROUNDING, "nearest")) not in get_args(Rounding):
+        raise ConfigError(f"{ROUNDING}: {given!r} is neither stochastic nor nearest")
+    if obstacle := rounding_obstacle(cfg.trainer.precision, value_at(cfg, O2), cfg.model.optim.name):
+        log.warning(f"bf16 rounds to nearest, which loses small updates; stochastic rounding needs {obstacle}")
+    return "nearest" if obstacle else "stochastic"
 
 
 def context_of(stored: DictConfig) -> dict[str, int]:

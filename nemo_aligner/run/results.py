@@ -18,6 +18,7 @@ from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.log import note
 from nemo_aligner.models.settings import has_adapters
+from nemo_aligner.precision import is_bf16
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue, warm_up_in_words
 from nemo_aligner.report.evaluation import first_examples
 from nemo_aligner.report.run_files import PAGE, read_rollouts
@@ -124,6 +125,8 @@ def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, mod
     arguments.append(log_dir / "hugging_face")
     if value_at(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
         arguments += ["--original", value_at(trainer.model.cfg, "hf_base_model.name") or "MODEL"]
+    elif is_bf16(settings.trainer.precision):
+        arguments += ["--precision", "bf16"]
     return shlex.join([_command(), "convert", *map(str, arguments)])
 
 

@@ -24,7 +24,7 @@ from nemo_aligner.checkpoint.saving import custom_save_ckpt_func, write_missing_
 from nemo_aligner.compat.megatron import adam_step
 from nemo_aligner.configuration.config import resolve_in_place
 from nemo_aligner.configuration.interpolations import resolve_interpolations
-from nemo_aligner.configuration.run_settings import TRACKED_TRAINER_KEYS, check_resumed, tracked_settings
+from nemo_aligner.configuration.run_settings import TRACKED_TRAINER_KEYS, check_resumed, is_dithered, tracked_settings
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora import add_adapters_
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, PeftSettings
@@ -150,6 +150,9 @@ def init_using_ptl(ptl_trainer: Trainer, ptl_model, train_dataloader, train_ds) 
         ptl_trainer._checkpoint_connector._restore_modules_and_callbacks(ptl_trainer.ckpt_path)
         ptl_trainer._checkpoint_connector.restore_training_state()
         ptl_trainer._checkpoint_connector.resume_end()
+    stored = None if resumed_state is None else resumed_state.get("settings") or {}
+    if stored is not None and is_dithered(ptl_model.rs_settings) and not is_dithered(stored):
+        ptl_model.dither_master_weights()  # the checkpoint has replaced the dithered ones
     for config in ptl_trainer.lr_scheduler_configs:
         log_learning_rates(config.scheduler, num_steps)
 

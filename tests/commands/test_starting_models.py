@@ -71,8 +71,7 @@ def test_a_base_model_learns_a_template_and_its_export_stops(base):
     assert answer_of("export") == "dog<|turn|>"
     assert len(AutoTokenizer.from_pretrained("export")) == len(AutoTokenizer.from_pretrained("base"))
     assert "another --chat-template, chat.jinja" in base(*train, "20 --chat-template export", code=2)
-    assert "exported in bf16" not in base("convert run copy --original base")
-    assert "exported in bf16, which can round away" in base("convert run rounded --precision bf16")
+    base("convert run copy --original base")
     assert answer_of("copy") == "dog<|turn|>"
     base("generate run --prompts chats.jsonl --temperature 0 --max-length 8 --output responses.jsonl")
     assert json.loads(Path("responses.jsonl").read_text().splitlines()[0])["prompt"] == "user: q0<|turn|>assistant: "

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from nemo_aligner.commands import doctor
 from nemo_aligner.commands.main import app
-from nemo_aligner.configuration import command_line
+from nemo_aligner.configuration import combinations, command_line
 from nemo_aligner.configuration.config import resolve_config
 from nemo_aligner.convert import hub
 from nemo_aligner.convert.families import FAMILIES
@@ -27,6 +27,7 @@ from nemo_aligner.memory.plan import check_room, plan_in_words
 from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.offline import layout
 from nemo_aligner.offline.settings import Resources
+from nemo_aligner.resolver import automatic
 from nemo_aligner.resolver.resolve import resolve
 from tests.support.published import PUBLISHED
 from tests.support.resolving import request_of
@@ -328,3 +329,35 @@ def test_cuda_graphs_are_planned_for_as_many_sequences_as_the_engine_runs(machin
         memory.memory_of_run(cfg.model, Sizing.of(cfg)).graphs
         > 2 * memory.memory_of_run(few.model, Sizing.of(few)).graphs
     )
+
+
+@pytest.fixture
+def with_apex(monkeypatch):
+    for module in (automatic, combinations):
+        monkeypatch.setattr(module, "has_package", lambda name: name == combinations.APEX)
+
+
+def optimizer_and_rounding(*settings, **flags):
+    cfg = planned("gemma-2-9b", *settings, **flags)
+    return cfg.model.optim.name, cfg.model.rs.rounding
+
+
+def test_apex_gives_way_to_an_optimizer_that_rounds_stochastically_if_the_model_fits(machine, with_apex, monkeypatch):
+    machine(1, 141)
+    assert optimizer_and_rounding() == ("mcore_distributed_optim", "stochastic")
+    assert optimizer_and_rounding(rounding="nearest") == ("distributed_fused_adam", "nearest")
+    assert optimizer_and_rounding("model.optim.name=distributed_fused_adam") == ("distributed_fused_adam", "nearest")
+    monkeypatch.setattr(memory, "host_memory", lambda: 64 * GIB)  # too little for megatron-core's state
+    assert optimizer_and_rounding() == ("distributed_fused_adam", "nearest")
+    with pytest.raises(ConfigError, match="rounding=stochastic needs mcore_distributed_optim or adamw"):
+        optimizer_and_rounding(rounding="stochastic")
+
+
+def test_float32_on_a_gpu_is_planned_for_its_own_memory(machine):
+    machine(1, 80)
+    assert planned("Llama-3.1-8B").model.rs.training.stream_adam_states
+    with pytest.raises(ConfigError, match="GiB of memory per GPU in training"):
+        planned("Llama-3.1-8B", precision="float32")
+    machine(1, 24)
+    with pytest.raises(ConfigError, match="use --precision bf16"):
+        layout.parallel_sizes(stored_config(folder_of("Llama-3.1-8B")), Resources(), 256, precision=32)

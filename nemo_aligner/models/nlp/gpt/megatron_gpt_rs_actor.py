@@ -52,9 +52,11 @@ from nemo_aligner.models.settings import ModelSettings, TrainingSettings
 from nemo_aligner.optim import gradients
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.placement import LOADING_WARNING, StatePlacement
+from nemo_aligner.optim.settings import check_rounding
 from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.overrides import is_overridden, overridable
 from nemo_aligner.package_info import __version__
+from nemo_aligner.precision import is_bf16
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 
 
@@ -464,11 +466,23 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
                 self.cfg.async_grad_allreduce = False
         with self._adam_state.building_optimizer():
             optimizers = super().configure_optimizers()
+            self.dither_master_weights()
         if self._adam_state.copies.num_bytes_away:  # the state was created on the host
             self.offload_adam_states()
         if self._adam_state.is_enabled:
             self._adam_state.copies.pin_in_background()
         return optimizers
+
+    def dither_master_weights(self) -> None:
+        """With `rs.rounding=stochastic` in bf16, have a new optimizer round stochastically. Its checkpoints keep that.
+
+        Raises:
+            ConfigError: if the optimizer or the precision settings allow only rounding to nearest.
+        """
+        if self.cfg.rs.get("rounding") == "stochastic" and is_bf16(self.cfg.precision):
+            check_rounding("stochastic", self.cfg.precision, self.megatron_amp_O2, self.cfg.optim.name)
+            with self._adam_state.copies.on_host():
+                gradients.optimizer_of(self).dither(ModelSettings.view(self.cfg).seed)
 
     def on_save_checkpoint(self, checkpoint: dict) -> None:
         """Add the trainer's counters and extra state, and the settings that determine the run's results."""

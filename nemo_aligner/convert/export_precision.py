@@ -1,0 +1,44 @@
+"""What a user has to know so that an export keeps its training when it is loaded or quantized."""
+
+import json
+from pathlib import Path
+
+from omegaconf import DictConfig
+
+from nemo_aligner.convert.hf_to_nemo import QUANTIZED_FROM
+from nemo_aligner.convert.nemo_to_hf import merged_from
+from nemo_aligner.convert.original_files import CONFIG
+from nemo_aligner.hf_weights.quantization import quantization_in
+from nemo_aligner.log import log, note
+from nemo_aligner.precision import Rounding, is_bf16
+from nemo_aligner.settings import value_at
+
+
+def mention_precision(folder: Path, trained: DictConfig, rounding: Rounding, original: Path | None = None) -> None:
+    """Say how the export in `folder` has lost a part of its training, or could. Says nothing of an untrained model.
+
+    Args:
+        trained: the config of the exported archive, or that of the adapters which were merged into it.
+        original: the folder of `--original`.
+    """
+    is_merged = value_at(trained, "peft.peft_scheme") == "lora" or merged_from(trained) is not None
+    if "rs" not in trained and not is_merged:
+        return
+    of_original = None if original is None else quantization_in(original)
+    if quantization := value_at(trained, QUANTIZED_FROM) if of_original is None else of_original.name:
+        log.warning(
+            f"the model began as {quantization}, and quantizing the export to that format again can erase the "
+            "training, as most weights round back to their starting values; serve it unquantized, or evaluate the "
+            "quantized copy"
+        )
+    in_float32 = not is_bf16(trained.get("precision"))
+    if not (in_float32 or value_at(trained, "peft.peft_scheme") == "lora"):
+        return  # the weights are bf16 values already
+    config = json.loads((folder / CONFIG).read_bytes())
+    if "float32" in (config.get("dtype"), config.get("torch_dtype")):
+        note("precision  float32; loading it in bf16 would lose small updates, which `convert --precision bf16` keeps")
+    elif rounding == "nearest":
+        log.warning(
+            "the export is rounded to nearest, which loses small updates; `megatron-rs convert` keeps them with "
+            "--rounding stochastic, its default"
+        )

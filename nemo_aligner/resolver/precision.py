@@ -1,0 +1,75 @@
+"""The automatic settings of `megatron-rs train` that concern its precision and its rounding to bf16."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from omegaconf import DictConfig
+
+from nemo_aligner.configuration.continuing import AS_BEFORE
+from nemo_aligner.configuration.draft import Choice, Draft, Origin
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned
+from nemo_aligner.memory.estimates import memory_of_run, memory_there, tokens_at_a_time
+from nemo_aligner.memory.plan import plan_training
+from nemo_aligner.memory.sizing import OPTIMIZER, Sizing
+from nemo_aligner.optim.settings import kind_of, rounding_obstacle
+from nemo_aligner.precision import O2, PRECISION, ROUNDING, is_bf16
+from nemo_aligner.settings import value_at
+
+_MCORE = "mcore_distributed_optim"
+
+
+def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
+    """Choose the settings that follow from the precision. A resumed run keeps those in its `earlier` settings."""
+    if earlier is not None and is_bf16(before := value_at(earlier, PRECISION)) != is_bf16(draft[PRECISION]):
+        yield Choice(PRECISION, before, AS_BEFORE, Origin.RESUMED)
+    in_bf16 = is_bf16(draft[PRECISION])
+    if earlier is not None and in_bf16 and is_bf16(value_at(earlier, PRECISION)) and not value_at(earlier, O2):
+        yield Choice(O2, False, AS_BEFORE, Origin.RESUMED)
+    elif draft[O2] != in_bf16:
+        yield Choice(O2, in_bf16, "bf16 weights need master weights, and float32 weights do not")
+    if earlier is None:
+        yield Choice(ROUNDING, "stochastic", "so that bf16 keeps small updates")
+    else:
+        yield Choice(ROUNDING, value_at(earlier, ROUNDING, "nearest"), AS_BEFORE)
+
+
+def optimizer_for_rounding(stored: DictConfig, draft: Draft) -> Iterator[Choice]:
+    """Replace an optimizer that cannot round stochastically, unless only it fits the model with the config `stored`."""
+    needs_dither = draft[ROUNDING] == "stochastic" and _has_bf16_weights(draft.values)
+    is_unable = needs_dither and not kind_of(draft[OPTIMIZER]).can_dither
+    if is_unable and _fit(stored, draft, _MCORE) >= _fit(stored, draft, draft[OPTIMIZER]):
+        yield Choice(OPTIMIZER, _MCORE, "Apex's optimizer does not round stochastically")
+
+
+def _fit(stored: DictConfig, draft: Draft, optimizer: str) -> int:
+    """Return how well a run fits in memory with this optimizer: 0 not at all, 1 with short sequences, 2 with all."""
+    run = Sizing.of(draft.values).with_settings({OPTIMIZER: optimizer})
+    if (plan := plan_training(stored, run, lambda key: draft.origin(key) > Origin.AUTOMATIC)) is None:
+        return 0
+    run = run.with_settings(plan)
+    return 2 if memory_of_run(stored, run).in_training(tokens_at_a_time(run), run.streams) <= memory_there(run) else 1
+
+
+def possible_rounding(draft: Draft) -> Iterator[Choice]:
+    """Fall back to rounding to nearest if the final choice of the optimizer and the precision allows no other."""
+    if obstacle := rounding_obstacle(draft[PRECISION], draft[O2], draft[OPTIMIZER]):
+        yield Choice(ROUNDING, "nearest", f"stochastic rounding needs {obstacle}")
+
+
+def check_resumed_precision(earlier: DictConfig, cfg: DictConfig, folder: Path) -> None:
+    """Raise ConfigError if the optimizer state of the run in `folder` does not fit the precision in `cfg`.
+
+    A distributed optimizer's state has one form. That of any other has master weights only for weights in bf16.
+    """
+    optimizer, before = value_at(earlier, OPTIMIZER), value_at(earlier, PRECISION)
+    if not kind_of(optimizer).is_distributed and _has_bf16_weights(earlier) != _has_bf16_weights(cfg):
+        raise ConfigError(
+            f"{folder} holds a run with {'bf16' if _has_bf16_weights(earlier) else 'float32'} weights, and {optimizer} "
+            f"cannot resume it in another precision; use {assigned(PRECISION, before)}, or give {folder} as the model "
+            "of another --run"
+        )
+
+
+def _has_bf16_weights(cfg: DictConfig) -> bool:
+    return is_bf16(value_at(cfg, PRECISION)) and bool(value_at(cfg, O2))

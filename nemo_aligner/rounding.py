@@ -1,0 +1,87 @@
+"""Stochastic rounding of weights to 16 bits, for single casts and for an optimizer's master weights.
+
+Fine-tuning moves most weights by less than half the spacing of bf16, so rounding to nearest returns them to their
+starting values. Stochastic rounding keeps the update on average.
+
+The noise is a hash of a weight's position and of its tensor's checksum, and uses no random generator. Copies of a
+tensor therefore get the same noise on every rank and device, and a tensor that has been trained since gets new noise.
+"""
+
+from collections.abc import Iterator
+
+import torch
+
+from nemo_aligner.precision import Rounding
+
+# The low bits of a float32 number that each dtype lacks.
+_DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}
+# Elements at a time. A CPU keeps the temporary tensors in its cache, and a GPU needs few kernel launches.
+_CPU_CHUNK, _GPU_CHUNK = 1 << 17, 1 << 22
+_MULTIPLIERS = (0x7FEB352D, 0x46CA68B5, 0x2C1B3C6D)  # odd, and with well-mixed bits
+_LARGEST_OFFSET = 0x7FFF  # 0x8000 would be a tie between two bf16 values
+
+
+@torch.no_grad()
+def rounded(weight: torch.Tensor, dtype: torch.dtype, rounding: Rounding) -> torch.Tensor:
+    """Cast a floating-point tensor of any shape to `dtype`.
+
+    Stochastic rounding applies to bf16 and float16. It chooses one of the two neighboring values, with probabilities
+    such that the mean is the original value. A value that `dtype` can represent never changes, and neither do the
+    results if rows of zeros are appended to the tensor.
+    """
+    if rounding == "nearest" or dtype not in _DROPPED_BITS or weight.dtype == dtype:
+        return weight.to(dtype)
+    values, low_bits, largest = weight.reshape(-1), (1 << _DROPPED_BITS[dtype]) - 1, torch.finfo(dtype).max
+    result, key = torch.empty_like(values, dtype=dtype), _checksum(values)
+    for chunk in _chunks(values):
+        exact = values[chunk].float()
+        bits = exact.view(torch.int32)
+        if (bits & low_bits).max() == 0:  # nothing to round, as in a float32 copy of a bf16 model
+            result[chunk] = exact
+            continue
+        noise = _hashes(key + chunk.start, exact).bitwise_and_(low_bits)
+        result[chunk] = noise.add_(bits).bitwise_and_(~low_bits).view(torch.float32)
+        if not exact.abs().max() < largest:  # NaN must stay NaN, and a finite value must not overflow
+            result[chunk] = torch.where(exact.abs() < largest, result[chunk], exact.to(dtype))
+    return result.view(weight.shape)
+
+
+@torch.no_grad()
+def dither_(master: torch.Tensor, weight: torch.Tensor, seed: int, start: int = 0) -> None:
+    """Move master weights, in place, by a random amount of less than half the spacing of bf16.
+
+    A master weight that equals a bf16 value still rounds to it. From then on, an optimizer that rounds to nearest
+    rounds stochastically, with the same noise at every step. Zeros stay zero, as they lose no update.
+
+    Args:
+        master: float32, contiguous. It belongs to the flattened `weight` from the position `start` on.
+        weight: this rank's whole bf16 parameter, on any device.
+        seed: the run's seed.
+    """
+    values = master.view(-1)
+    key = _checksum(weight.reshape(-1)) + seed * _MULTIPLIERS[0] + start
+    for chunk in _chunks(values):
+        exact = values[chunk]
+        offsets = _hashes(key + chunk.start, exact).bitwise_right_shift_(16).clamp_(min=-_LARGEST_OFFSET)
+        is_normal = exact.abs() >= torch.finfo(torch.float32).tiny
+        exact.view(torch.int32).add_(offsets.mul_(is_normal))
+
+
+def _chunks(values: torch.Tensor) -> Iterator[slice]:
+    size = _CPU_CHUNK if values.is_cpu else _GPU_CHUNK
+    return (slice(start, start + size) for start in range(0, len(values), size))
+
+
+def _checksum(values: torch.Tensor) -> int:
+    """Return a number that depends on the values of a flat tensor, but not on their dtype or on appended zeros."""
+    total = int(sum(values[chunk].float().view(torch.int32).sum() for chunk in _chunks(values)))
+    return total ^ (total >> 16) ^ (total >> 32)  # the low 16 bits of bf16 values are zero
+
+
+def _hashes(first: int, like: torch.Tensor) -> torch.Tensor:
+    """Return the hashes of `first`, `first + 1` and so on: uniform int32, with the length and device of `like`."""
+    hashes = torch.arange(len(like), dtype=torch.int32, device=like.device).add_((first + 2**31) % 2**32 - 2**31)
+    for multiplier in _MULTIPLIERS:
+        hashes.mul_(multiplier)
+        hashes.bitwise_xor_((hashes >> 16).bitwise_and_(0xFFFF))
+    return hashes

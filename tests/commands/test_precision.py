@@ -1,0 +1,134 @@
+"""`--precision` and `--rounding` in the commands: what is chosen, resumed, exported and said."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from omegaconf import OmegaConf
+from safetensors.torch import load_file
+from transformers import LlamaForCausalLM
+
+from nemo_aligner.offline import local_model
+from tests.support.commands import DATA, cli, dry_run, in_a_process, invoke  # noqa: F401
+from tests.support.files import write
+from tests.support.kept_update import kept_share
+from tests.support.quantized import save_fp8
+from tests.support.tiny import save_tiny_llama
+
+FILE = "model.safetensors"
+BF16 = "--precision bf16"
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory):
+    """A model in bf16, with a file of responses in its parent folder."""
+    folder = save_tiny_llama(tmp_path_factory.mktemp("precision") / "base", num_hidden_layers=2)
+    LlamaForCausalLM.from_pretrained(folder).bfloat16().save_pretrained(folder)
+    write(folder.parent / "rows.jsonl", [{"text": f"{n} + 1?", "response": f"It is {n + 1}."} for n in range(32)])
+    return folder
+
+
+def arguments(base: Path, name: str, flags: str, model: Path | str | None = None) -> list[str]:
+    own = f"--batch-size 8 --run runs/{name} --output {name} trainer.rs.report=False {flags}"
+    return ["train", str(model or base), "--rollouts", str(base.parent / "rows.jsonl"), *own.split()]
+
+
+def train(*given, **named) -> str:
+    return in_a_process(*arguments(*given, **named))
+
+
+def share(base: Path, reference: str, result: str) -> float:
+    return kept_share(*(load_file(Path(folder, FILE)) for folder in (base, reference, result)))
+
+
+def test_the_flag_brings_the_settings_that_depend_on_it(base, dry_run):  # noqa: F811
+    def chosen(*more):
+        cfg, text = dry_run(*more, *DATA)
+        return (cfg.trainer.precision, cfg.model.megatron_amp_O2, cfg.model.rs.rounding), text
+
+    values, text = chosen(base, "--precision", "bf16")
+    assert values == ("bf16", True, "stochastic")
+    assert chosen(base, "trainer.precision=bf16", "--rounding", "nearest")[0] == ("bf16", True, "nearest")
+    saved = OmegaConf.create(text)
+    del saved.automatic
+    OmegaConf.save(saved, "bf16.yaml")
+    assert chosen("--config", "bf16.yaml", "--precision", "float32")[0][:2] == (32, False)
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("train BASE --rollouts chats.jsonl --precision bf16 trainer.precision=32", "set the same thing"),
+        ("train BASE --rollouts chats.jsonl --precision fp16", "'fp16' is not one of 'bf16', 'float32'"),
+        ("generate http://127.0.0.1:1/v1 --prompts chats.jsonl --output x.jsonl --precision bf16", "loaded here"),
+    ],
+)
+def test_mistakes(base, cli, words, error):  # noqa: F811
+    assert error in cli(words.replace("BASE", str(base)), code=2)
+
+
+def test_a_run_in_bf16_resumes_exactly_without_its_flags(base, cli):  # noqa: F811
+    assert "rounding   stochastic" in train(base, "whole", f"{BF16} --max-steps 2")
+    train(base, "halves", f"{BF16} --max-steps 1")
+    train(base, "halves", "--max-steps 2")
+    assert Path("halves", FILE).read_bytes() == Path("whole", FILE).read_bytes()
+    cli("convert runs/whole exact --precision float32")
+    exact, export = load_file(f"exact/{FILE}"), load_file(f"whole/{FILE}")
+    assert all(x.dtype == torch.bfloat16 and torch.equal(x.float(), exact[name]) for name, x in export.items())
+    for flag, error in (("--rounding nearest", "keep that noise"), ("--precision float32", "another precision")):
+        with pytest.raises(AssertionError, match=error):
+            train(base, "halves", f"--max-steps 3 {flag}")
+
+
+@pytest.mark.slow
+def test_a_resumed_run_keeps_rounding_to_nearest_until_it_is_told_otherwise(base, cli):  # noqa: F811
+    assert "precision  float32; loading it in bf16" in train(base, "float32", "--lr 2e-5 --max-steps 4")
+    train(base, "bf16", f"--lr 2e-5 --max-steps 1 {BF16} --rounding nearest")
+    assert "rounding   to nearest, so bf16 loses small updates" in train(base, "bf16", "--max-steps 2")
+    assert share(base, "float32", "bf16") < 0.3
+    train(base, "bf16", "--max-steps 3 --rounding stochastic")
+    assert "rounding   stochastic" in train(base, "bf16", "--max-steps 4")
+    assert 0.9 < share(base, "float32", "bf16") < 1.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", ["adamw", pytest.param("mcore_distributed_optim", marks=pytest.mark.exhaustive)])
+def test_merged_lora_keeps_the_update(base, cli, optimizer):  # noqa: F811
+    flags = f"--lora --lr 2e-5 --max-steps 4 model.optim.name={optimizer}"
+    train(base, "float32", flags)
+    train(base, "bf16", f"{flags} {BF16}")
+    assert "rounded to nearest, which loses" in cli(f"convert runs/bf16 nearest {BF16} --rounding nearest")
+    assert share(base, "float32", "nearest") < 0.7 and 0.9 < share(base, "float32", "bf16") < 1.1
+    cli(f"convert runs/bf16 copy --original {base}")
+    assert share(base, "bf16", "copy") == pytest.approx(1, abs=1e-9)
+
+
+@pytest.mark.slow
+def test_the_export_of_a_quantized_model_warns_against_quantizing_it_again(base, cli):  # noqa: F811
+    save_fp8(base, Path("fp8"))
+    warning = "the model began as FP8, and quantizing the export to that format again can erase the training"
+    assert warning in train(base, "trained", "--lora --max-steps 1", model="fp8")
+    assert warning in cli("convert runs/trained merged") and warning in cli("convert runs/trained copy --original fp8")
+    assert warning not in cli("convert fp8 untrained") + cli("convert runs/trained/checkpoints/trained.nemo adapters")
+
+
+def test_a_job_loads_the_model_in_its_precision_and_keeps_its_rounding(tiny_nemo, cli, monkeypatch):  # noqa: F811
+    loaded, restore_policy = [], local_model.restore_policy
+
+    def noting_precision(*given):
+        policy = restore_policy(*given)
+        loaded.append((next(policy.parameters()).dtype, policy.cfg.rs.rounding))
+        return policy
+
+    monkeypatch.setattr(local_model, "restore_policy", noting_precision)
+    write("texts.jsonl", [{"text": f"fox {number}", "answer": number} for number in range(6)])
+    job = f"{tiny_nemo} --prompts texts.jsonl --reward mine.py:even --max-length 4 --output out"
+    Path("broken").touch()
+    cli(f"evaluate {job} {BF16}", code=1)
+    assert "with a different --precision (bf16, now 32)" in cli(f"evaluate {job} --precision float32", code=2)
+    (saved,) = Path("out").rglob("job.json")
+    saved.write_text(json.dumps({k: v for k, v in json.loads(saved.read_text()).items() if k != "--rounding"}))
+    Path("broken").unlink()
+    cli(f"evaluate {job} {BF16}")  # as a job of 0.9.0, which stored no rounding
+    assert loaded == [(torch.bfloat16, "stochastic"), (torch.bfloat16, "nearest")]
