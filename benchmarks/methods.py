@@ -31,6 +31,7 @@ MAXRL = [*OF_0_4, "model.rs.selection.method=maxrl"]
 LORA = ["model.peft.peft_scheme=lora", "model.optim.lr=5e-4"]
 METHODS = {
     "default": [],
+    "bf16": ["--precision", "bf16"],
     "budget_32": BUDGET_32,
     "budget_8": [*OF_0_4, "model.rs.max_rollouts_per_prompt=8"],
     "budget_4": [*BUDGET_4, "model.optim.lr=5e-5"],
@@ -51,6 +52,8 @@ def train(folder: Path, run: str, *arguments: str, method: str = "") -> None:
     program = [str(Path(sys.executable).with_name("megatron-rs"))]
     if method in ("raft++", "reinforce_rej"):
         program = [sys.executable, str(Path(__file__).with_name("other_methods.py")), method]
+    elif method == "bf16":
+        program = [sys.executable, str(Path(__file__).with_name("emulated_bf16.py"))]
     command = [*program, "train", *arguments, "--run", run]
     subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
 

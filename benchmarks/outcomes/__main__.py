@@ -19,6 +19,7 @@ import pandas as pd
 from benchmarks.outcomes import rewards
 from benchmarks.outcomes.tasks import MODEL, TASKS, held_out, scores
 
+COMMAND = Path(sys.executable).with_name("megatron-rs")
 VALIDATION = (
     "model.rs.val_sampling_params.use_greedy=True", "trainer.rs.val_check_interval=20", "trainer.rs.val_at_start=False",
 )  # fmt: skip
@@ -31,8 +32,9 @@ def train(args: argparse.Namespace, flags: list[str], run: Path) -> dict[str, ob
     source = ["--rollouts" if args.method == "sft" else "--prompts", data / "train.csv"]
     source += ["--max-steps", "20"] if args.method == "sft" else []  # as many rows as the other methods get prompts
     held_out(data).to_json(prompts := Path(f"{run}.jsonl"), orient="records", lines=True)
+    program = [sys.executable, "-m", "benchmarks.emulated_bf16"] if args.emulate_bf16 else [COMMAND]
     command = [
-        Path(sys.executable).with_name("megatron-rs"), "train", MODEL, *source, "--validation", prompts,
+        *program, "train", MODEL, *source, "--validation", prompts,
         "--reward", reward, "--max-length", task.max_length, "--seed", args.seed, "--run", run, *flags, *VALIDATION,
     ]  # fmt: skip
     with open(f"{run}.log", "w") as log:
@@ -48,6 +50,7 @@ def main() -> None:
     parser.add_argument("--method", choices=("function", "exact_match", "sft"), default="function")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--test", action="store_true")
+    parser.add_argument("--emulate-bf16", action="store_true", help="train through benchmarks.emulated_bf16")
     args, flags = parser.parse_known_args()
     args.folder.mkdir(parents=True, exist_ok=True)
     run = args.folder / f"{args.task}_{args.method}_{args.seed}"

@@ -1,7 +1,7 @@
 """Pretraining, one fine-tuning run, and their evaluation."""
 
 import copy
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
@@ -41,7 +41,7 @@ def _update(model: Model, optimizer: torch.optim.Optimizer, loss: Tensor) -> Non
     optimizer.step()
 
 
-def _adamw(model: Model, lr: float) -> torch.optim.Optimizer:
+def adamw(model: Model, lr: float) -> torch.optim.Optimizer:
     """With the library's defaults."""
     return torch.optim.AdamW(model.parameters(), lr, betas=(0.9, 0.98), weight_decay=0.1, fused=True)
 
@@ -50,7 +50,7 @@ def pretrain(pass_rate: float) -> Model:
     """The model as it is when it first reaches this pass rate, a key of `SLIPS`, on the validation problems."""
     torch.manual_seed(0)
     model, dice = Model(), _dice(1000)
-    optimizer, (held_out, answers, _) = _adamw(model, 3e-3), problems(NUM_EVALUATED, _dice(SPLITS["validation"]))
+    optimizer, (held_out, answers, _) = adamw(model, 3e-3), problems(NUM_EVALUATED, _dice(SPLITS["validation"]))
     while is_correct(model.sample(held_out, dice), answers).float().mean() < pass_rate:
         for _ in range(20):
             prompts, _, solutions = problems(64, dice, SLIPS[pass_rate])
@@ -83,13 +83,18 @@ def _batches(dice: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
             yield prompts[rows], answers[rows]
 
 
-def fine_tune(model: Model, run: Run, shares: Sequence[float] = QUARTERS) -> list[dict[str, float]]:
+def fine_tune(
+    model: Model,
+    run: Run,
+    shares: Sequence[float] = QUARTERS,
+    make_optimizer: Callable[[Model, float], torch.optim.Optimizer] = adamw,
+) -> list[dict[str, float]]:
     """An evaluation after each of these ascending multiples of `NUM_TOKENS`.
 
     `lucky` is the percentage of the positive loss weight so far that went to responses with a wrong or missing step.
     """
     model, dice, method = copy.deepcopy(model), _dice(run.seed), METHODS[run.method]
-    optimizer, batches, step, num_tokens, curve = _adamw(model, run.lr), _batches(dice), 0, 0, []
+    optimizer, batches, step, num_tokens, curve = make_optimizer(model, run.lr), _batches(dice), 0, 0, []
     lucky, reinforced = 0.0, 0.0
     phase: list[tuple[Tensor, Samples]] = []
     for share in shares:
