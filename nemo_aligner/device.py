@@ -44,6 +44,11 @@ def free_gpu_memory(index: int) -> int:
     return min(torch.cuda.mem_get_info(index)[0], gpu_memory(index) - torch.cuda.memory_reserved(index))
 
 
+def defaults_to_bf16() -> bool:
+    """Return whether a model on this machine is in bf16 unless the user chooses its precision."""
+    return torch.cuda.device_count() > 0 and not lacks_bf16()
+
+
 def lacks_bf16() -> bool:
     """Whether a visible GPU is older than Ampere, and so can only emulate bf16."""
     return any(torch.cuda.get_device_capability(index)[0] < 8 for index in range(torch.cuda.device_count()))

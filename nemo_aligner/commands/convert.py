@@ -66,7 +66,7 @@ def convert(job: Conversion, target: Path) -> None:
             raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
     precisions = nemo_to_hf.PRECISIONS if is_export else hf_to_nemo.PRECISIONS
     if precision not in precisions:
-        raise ConfigError(f"--precision={precision} must be one of {', '.join(precisions)}, float32")
+        raise ConfigError(f"--precision={precision} must be bf16 or float32")
     outputs = Outputs(None)
     if not is_export and _is_conversion_of(source, target):
         outputs.adopt(target)
@@ -84,7 +84,9 @@ def convert(job: Conversion, target: Path) -> None:
 
 def _import(job: Conversion, target: Path) -> None:
     source, options = job.source, job.options
-    if options.chat_template is not None and (is_run(source) or is_checkpoint(source) or is_archive(source)):
+    if is_run(source) or is_checkpoint(source) or is_archive(source):
+        if options.chat_template is None:
+            raise ConfigError(f"{source} is in Megatron's format already; to export it, give a folder as the target")
         with as_archive(source, options) as archive:
             shutil.copyfile(archive, target)
         return

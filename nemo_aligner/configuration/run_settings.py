@@ -127,7 +127,8 @@ def _has_no_schedule(settings: dict) -> bool:
 
 
 def changes_in_words(keys: list[str], stored: dict, own: dict) -> str:
-    return ", ".join(f"{assigned(key, own.get(key))} (was {stored.get(key)})" for key in keys)
+    before = with_implicit_settings(stored)
+    return ", ".join(f"{assigned(key, own.get(key))} (was {before.get(key)})" for key in keys)
 
 
 def check_immutable(stored: dict, own: dict, ckpt_path: str | Path) -> None:

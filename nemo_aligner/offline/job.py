@@ -14,6 +14,7 @@ import torch
 from nemo_aligner.convert import hub
 from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.data.nlp.in_words import prompts_in_words
+from nemo_aligner.device import defaults_to_bf16
 from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.environments.pool import having_tools
@@ -24,6 +25,7 @@ from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.log import log
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.job_rules import JobRules
+from nemo_aligner.offline.legacy_jobs import DEFAULT_PRECISION
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
@@ -31,7 +33,7 @@ from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.work_folder import WorkFolder
-from nemo_aligner.precision import Rounding
+from nemo_aligner.precision import Rounding, is_bf16
 from nemo_aligner.rewards.arguments import OF_TOOLS
 from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import is_judge
@@ -210,11 +212,18 @@ class Job(contextlib.ExitStack):
             "prompt file": [file.fingerprint for file in self.prompts.files],
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
             **({} if is_endpoint(model) else _versions_of_parts(model, settings.options_of(model))),
-            **({} if is_endpoint(model) else {"--precision": settings.precision, "--rounding": self._rounding(work)}),
+            **({} if is_endpoint(model) else {"--precision": self._precision(), "--rounding": self._rounding(work)}),
             **{name.replace("_", " "): value for name, value in form.items()},
             **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
             "environment": tools and [tools.description, tools.max_turns],
         }
+
+    def _precision(self) -> str:
+        """Return the precision in words. A job with the default one can continue on another kind of machine."""
+        given = self.settings.precision
+        if given is None or is_bf16(given) == defaults_to_bf16():
+            return DEFAULT_PRECISION
+        return "bf16" if is_bf16(given) else "float32"
 
     def _rounding(self, work: WorkFolder) -> Rounding:
         """Return the rounding of the flag, or else that of the folder's saved responses."""

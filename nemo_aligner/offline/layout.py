@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import torch
 
 from nemo_aligner.configuration.combinations import split_sizes
-from nemo_aligner.device import gpu_memory, lacks_bf16
+from nemo_aligner.device import defaults_to_bf16, gpu_memory
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import started_layout
 from nemo_aligner.layers.overrides import all_values, pipeline_problem
@@ -71,7 +71,7 @@ def parallel_sizes(
             f"{model['num_layers']} layers; on this machine, these do: {valid}"
         )
     on_gpu = torch.cuda.device_count() > 0
-    in_bf16 = on_gpu and not lacks_bf16() if precision is None else is_bf16(precision)
+    in_bf16 = defaults_to_bf16() if precision is None else is_bf16(precision)
     weight_bytes = 2 if in_bf16 else 4
     there = (
         max(0, gpu_memory(0) - reserved) if on_gpu else host_memory() // per_node + REST

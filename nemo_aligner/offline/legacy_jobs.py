@@ -8,6 +8,8 @@ from typing import Any
 from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.stored_files import read_record
 
+DEFAULT_PRECISION = "the machine's default"  # in a `job.json`
+
 
 @dataclass(frozen=True)
 class ReleaseRules:
@@ -39,8 +41,8 @@ def rules_today(stored: dict[str, Any], version: str | None) -> dict[str, Any]:
 
 
 def job_today(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return the content of a `job.json` in today's form. Before 0.10.0, weights were rounded to nearest."""
-    return {"--rounding": "nearest", **stored}
+    """Return the content of a `job.json` in today's form. Before 0.10.0, a job could not choose these two settings."""
+    return {"--precision": DEFAULT_PRECISION, "--rounding": "nearest", **stored}
 
 
 def version_of_jobs(job_files: Iterable[Path]) -> str | None:

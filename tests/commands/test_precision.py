@@ -62,6 +62,7 @@ def test_the_flag_brings_the_settings_that_depend_on_it(base, dry_run):  # noqa:
         ("train BASE --rollouts chats.jsonl --precision bf16 trainer.precision=32", "set the same thing"),
         ("train BASE --rollouts chats.jsonl --precision fp16", "'fp16' is not one of 'bf16', 'float32'"),
         ("generate http://127.0.0.1:1/v1 --prompts chats.jsonl --output x.jsonl --precision bf16", "loaded here"),
+        ("convert BASE export --precision fp16", "must be bf16 or float32"),
     ],
 )
 def test_mistakes(base, cli, words, error):  # noqa: F811
@@ -76,6 +77,7 @@ def test_a_run_in_bf16_resumes_exactly_without_its_flags(base, cli):  # noqa: F8
     cli("convert runs/whole exact --precision float32")
     exact, export = load_file(f"exact/{FILE}"), load_file(f"whole/{FILE}")
     assert all(x.dtype == torch.bfloat16 and torch.equal(x.float(), exact[name]) for name, x in export.items())
+    assert "in Megatron's format already" in cli(f"convert runs/whole whole.nemo {BF16}", code=2)
     for flag, error in (("--rounding nearest", "keep that noise"), ("--precision float32", "another precision")):
         with pytest.raises(AssertionError, match=error):
             train(base, "halves", f"--max-steps 3 {flag}")
@@ -126,9 +128,13 @@ def test_a_job_loads_the_model_in_its_precision_and_keeps_its_rounding(tiny_nemo
     job = f"{tiny_nemo} --prompts texts.jsonl --reward mine.py:even --max-length 4 --output out"
     Path("broken").touch()
     cli(f"evaluate {job} {BF16}", code=1)
-    assert "with a different --precision (bf16, now 32)" in cli(f"evaluate {job} --precision float32", code=2)
+    assert "with a different --precision (bf16, now the machine's default)" in cli(f"evaluate {job}", code=2)
     (saved,) = Path("out").rglob("job.json")
     saved.write_text(json.dumps({k: v for k, v in json.loads(saved.read_text()).items() if k != "--rounding"}))
     Path("broken").unlink()
     cli(f"evaluate {job} {BF16}")  # as a job of 0.9.0, which stored no rounding
     assert loaded == [(torch.bfloat16, "stochastic"), (torch.bfloat16, "nearest")]
+    Path("broken").touch()
+    cli(f"evaluate {job}2", code=1)
+    Path("broken").unlink()
+    cli(f"evaluate {job}2 --precision float32")  # which a CPU has used anyway
