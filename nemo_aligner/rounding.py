@@ -26,8 +26,8 @@ def rounded(weight: torch.Tensor, dtype: torch.dtype, rounding: Rounding) -> tor
     """Cast a floating-point tensor of any shape to `dtype`.
 
     Stochastic rounding applies to bf16 and float16. It chooses one of the two neighboring values, with probabilities
-    such that the mean is the original value. A value that `dtype` can represent never changes, and neither do the
-    results if rows of zeros are appended to the tensor.
+    such that the mean is the original value. Values below float16's normal range are rounded to nearest in float16.
+    A value that `dtype` can represent never changes. Padding the tensor with rows of zeros does not change the noise.
     """
     if rounding == "nearest" or dtype not in _DROPPED_BITS or weight.dtype == dtype:
         return weight.to(dtype)
@@ -50,8 +50,8 @@ def rounded(weight: torch.Tensor, dtype: torch.dtype, rounding: Rounding) -> tor
 def dither_(master: torch.Tensor, weight: torch.Tensor, seed: int, start: int = 0) -> None:
     """Move master weights, in place, by a random amount of less than half the spacing of bf16.
 
-    A master weight that equals a bf16 value still rounds to it. From then on, an optimizer that rounds to nearest
-    rounds stochastically, with the same noise at every step. Zeros stay zero, as they lose no update.
+    A master weight that equals a bf16 value still rounds to it. The optimizer's usual cast to the nearest bf16 value
+    then acts as stochastic rounding, with the same noise at every step. Zeros stay zero, as they lose no update.
 
     Args:
         master: float32, contiguous. It belongs to the flattened `weight` from the position `start` on.

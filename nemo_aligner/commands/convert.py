@@ -29,7 +29,7 @@ from nemo_aligner.loading.origin import origin_in_words
 from nemo_aligner.loading.pretrained import as_archive, is_archive, is_checkpoint, is_run, locate
 from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.loading.trained import base_and_adapters
-from nemo_aligner.log import note
+from nemo_aligner.log import log, note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.precision import Rounding, is_bf16
 from nemo_aligner.settings import value_at
@@ -89,6 +89,8 @@ def _import(job: Conversion, target: Path) -> None:
             raise ConfigError(f"{source} is in Megatron's format already; to export it, give a folder as the target")
         with as_archive(source, options) as archive:
             shutil.copyfile(archive, target)
+            if is_bf16(job.precision) and not is_bf16(stored_config(archive).get("precision")):
+                log.warning(f"--precision bf16 has no effect on a copy of {source}; export it to a folder for bf16")
         return
     for line in origin_in_words(source, options):
         note(line)

@@ -8,7 +8,7 @@ from typing import Any
 from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.stored_files import read_record
 
-DEFAULT_PRECISION = "the machine's default"  # in a `job.json`
+DEFAULT_PRECISION = "the default without that flag"  # in a `job.json`
 
 
 @dataclass(frozen=True)

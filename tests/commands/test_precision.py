@@ -128,7 +128,7 @@ def test_a_job_loads_the_model_in_its_precision_and_keeps_its_rounding(tiny_nemo
     job = f"{tiny_nemo} --prompts texts.jsonl --reward mine.py:even --max-length 4 --output out"
     Path("broken").touch()
     cli(f"evaluate {job} {BF16}", code=1)
-    assert "with a different --precision (bf16, now the machine's default)" in cli(f"evaluate {job}", code=2)
+    assert "with a different --precision (bf16, now the default without that flag)" in cli(f"evaluate {job}", code=2)
     (saved,) = Path("out").rglob("job.json")
     saved.write_text(json.dumps({k: v for k, v in json.loads(saved.read_text()).items() if k != "--rounding"}))
     Path("broken").unlink()
