@@ -44,9 +44,9 @@ def free_gpu_memory(index: int) -> int:
     return min(torch.cuda.mem_get_info(index)[0], gpu_memory(index) - torch.cuda.memory_reserved(index))
 
 
-def defaults_to_bf16() -> bool:
-    """Return whether a model on this machine is in bf16 unless the user chooses its precision."""
-    return torch.cuda.device_count() > 0 and not lacks_bf16()
+def default_precision() -> str:
+    """Return the precision of a model on this machine unless the user chooses one: "bf16" or "float32"."""
+    return "bf16" if torch.cuda.device_count() > 0 and not lacks_bf16() else "float32"
 
 
 def lacks_bf16() -> bool:

@@ -14,7 +14,7 @@ import torch
 from nemo_aligner.convert import hub
 from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.data.nlp.in_words import prompts_in_words
-from nemo_aligner.device import defaults_to_bf16
+from nemo_aligner.device import default_precision
 from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.environments.pool import having_tools
@@ -25,7 +25,6 @@ from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.log import log
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.job_rules import JobRules
-from nemo_aligner.offline.legacy_jobs import DEFAULT_PRECISION
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
@@ -33,7 +32,6 @@ from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.work_folder import WorkFolder
-from nemo_aligner.precision import Rounding, is_bf16
 from nemo_aligner.rewards.arguments import OF_TOOLS
 from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import is_judge
@@ -212,22 +210,18 @@ class Job(contextlib.ExitStack):
             "prompt file": [file.fingerprint for file in self.prompts.files],
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
             **({} if is_endpoint(model) else _versions_of_parts(model, settings.options_of(model))),
-            **({} if is_endpoint(model) else {"--precision": self._precision(), "--rounding": self._rounding(work)}),
+            **({} if is_endpoint(model) else self._precision_flags(work)),
             **{name.replace("_", " "): value for name, value in form.items()},
             **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
             "environment": tools and [tools.description, tools.max_turns],
         }
 
-    def _precision(self) -> str:
-        """Return the precision in words. A job with the default one can continue on another kind of machine."""
-        given = self.settings.precision
-        if given is None or is_bf16(given) == defaults_to_bf16():
-            return DEFAULT_PRECISION
-        return "bf16" if is_bf16(given) else "float32"
-
-    def _rounding(self, work: WorkFolder) -> Rounding:
-        """Return the rounding of the flag, or else that of the folder's saved responses."""
-        return self.settings.rounding or (work.sampled_with()["--rounding"] if work.has_responses else "stochastic")
+    def _precision_flags(self, work: WorkFolder) -> dict[str, Any]:
+        """Return the values of --precision and --rounding: as given, or else those of the folder's saved responses."""
+        defaults = {"--precision": default_precision(), "--rounding": "stochastic"}
+        otherwise = work.sampled_with() if work.has_responses else defaults
+        given = {"--precision": self.settings.precision, "--rounding": self.settings.rounding}
+        return {flag: value or otherwise[flag] for flag, value in given.items()}
 
     def _work(self, folder: Path) -> WorkFolder:
         selection, is_vote = self.settings.selection, self.settings.rewards.is_vote
@@ -276,6 +270,7 @@ class Job(contextlib.ExitStack):
             if trained_with and not settings.form.chat_template_kwargs:
                 log.warning(f"{model} was trained with --chat-template-kwargs {trained_with}, which is not given here")
             may_speculate = not any(map(is_judge, settings.rewards.targets))
+            flags = self._precision_flags(work)
             loaded = local_model(
                 archive,
                 settings.sampling,
@@ -284,8 +279,8 @@ class Job(contextlib.ExitStack):
                 may_speculate,
                 self._layouts[model],
                 settings.form.legacy_reading,
-                settings.precision,
-                self._rounding(work),
+                flags["--precision"],
+                flags["--rounding"],
             )
             source = stack.enter_context(loaded)
             if is_replica_source() and not is_first_process():  # before the KV cache takes the memory

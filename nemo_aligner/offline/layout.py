@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import torch
 
 from nemo_aligner.configuration.combinations import split_sizes
-from nemo_aligner.device import defaults_to_bf16, gpu_memory
+from nemo_aligner.device import default_precision, gpu_memory
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import started_layout
 from nemo_aligner.layers.overrides import all_values, pipeline_problem
@@ -40,14 +40,14 @@ def parallel_sizes(
     max_length: int,
     longest_prompt: int = 0,
     reserved: int = 0,
-    precision: str | int | None = None,
+    precision: str | None = None,
 ) -> tuple[int, int]:
     """The tensor- and pipeline-parallel size for a model with this config: as given, or as its weights need.
 
     Args:
         longest_prompt: in tokens.
         reserved: bytes of each GPU that other processes use.
-        precision: of the weights, as `trainer.precision`; None is the machine's default.
+        precision: of the weights, "bf16" or "float32"; None is the machine's default.
 
     Raises:
         ConfigError: if a given size does not divide the model, or the model does not fit; with the fix.
@@ -71,7 +71,7 @@ def parallel_sizes(
             f"{model['num_layers']} layers; on this machine, these do: {valid}"
         )
     on_gpu = torch.cuda.device_count() > 0
-    in_bf16 = defaults_to_bf16() if precision is None else is_bf16(precision)
+    in_bf16 = is_bf16(precision or default_precision())
     weight_bytes = 2 if in_bf16 else 4
     there = (
         max(0, gpu_memory(0) - reserved) if on_gpu else host_memory() // per_node + REST

@@ -5,10 +5,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from nemo_aligner.device import default_precision
 from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.stored_files import read_record
-
-DEFAULT_PRECISION = "the default without that flag"  # in a `job.json`
 
 
 @dataclass(frozen=True)
@@ -42,7 +41,7 @@ def rules_today(stored: dict[str, Any], version: str | None) -> dict[str, Any]:
 
 def job_today(stored: dict[str, Any]) -> dict[str, Any]:
     """Return the content of a `job.json` in today's form. Before 0.10.0, a job could not choose these two settings."""
-    return {"--precision": DEFAULT_PRECISION, "--rounding": "nearest", **stored}
+    return {"--precision": default_precision(), "--rounding": "nearest", **stored}
 
 
 def version_of_jobs(job_files: Iterable[Path]) -> str | None:

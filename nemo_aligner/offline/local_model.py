@@ -24,7 +24,7 @@ from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.offline.layout import layout_of
 from nemo_aligner.offline.settings import Resources, Sampling
-from nemo_aligner.precision import PRECISION, ROUNDING, Rounding
+from nemo_aligner.precision import PRECISION, ROUNDING, Rounding, trainer_precision
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.run.policy import restore_policy
 
@@ -53,7 +53,7 @@ def local_model(
     may_speculate: bool,
     sizes: tuple[int, int],
     legacy_reading: bool = False,
-    precision: str | int | None = None,
+    precision: str | None = None,
     rounding: Rounding = "stochastic",
 ) -> Iterator["LocalModel"]:
     """Context manager in which the model is loaded and ready to sample. Collective over the job.
@@ -61,7 +61,7 @@ def local_model(
     Args:
         sizes: from `parallel_sizes`.
         legacy_reading: see `DataSettings`.
-        precision, rounding: as `trainer.precision`, where None is the machine's default, and `model.rs.rounding`.
+        precision, rounding: as the flags of these names; None is the machine's default precision.
     """
     num_nodes, per_node = layout_of(resources)
     if parallel_state.is_initialized() and sizes != (
@@ -77,7 +77,7 @@ def local_model(
         f"model.global_batch_size={num_nodes * per_node}",
         f"model.rs.generation.speculative_samples={may_speculate}",
         f"{ROUNDING}={rounding}",
-        *([] if precision is None else [f"{PRECISION}={precision}"]),
+        *([] if precision is None else [f"{PRECISION}={trainer_precision(precision)}"]),
     )
     with uninitialized_weights():
         policy = restore_policy(archive, overrides)

@@ -124,7 +124,7 @@ class OfflineSettings:
     Attributes:
         options: of the flags, for all models.
         of_run: the model that the run of `--config` started from, and the options that it had there.
-        precision, rounding: of local models, as `trainer.precision` and `model.rs.rounding`; None is automatic.
+        precision, rounding: of local models, "bf16" or "float32", and as `model.rs.rounding`; None is automatic.
     """
 
     prompts: Sequence[str]
@@ -136,7 +136,7 @@ class OfflineSettings:
     resources: Resources = Resources()
     options: ModelOptions = NO_OPTIONS
     of_run: tuple[str, ModelOptions] | None = None
-    precision: str | int | None = None
+    precision: str | None = None
     rounding: Rounding | None = None
 
     def options_of(self, model: str) -> ModelOptions:

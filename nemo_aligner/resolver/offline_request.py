@@ -10,7 +10,6 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.offline.settings import DatasetSettings, Format, OfflineSettings, Resources, Rewards, Sampling, Tools
-from nemo_aligner.precision import trainer_precision
 from nemo_aligner.resolver.evaluation_config import with_run_settings
 from nemo_aligner.resolver.reward_flags import (
     check_environment_weight,
@@ -97,7 +96,7 @@ def _settings(flags: Flags, rewards: Rewards, selection: DatasetSettings) -> Off
         tools=Tools(flags.environment, list(flags.tools or ()), flags.max_turns, flags.tools_timeout),
         resources=Resources(**{name: getattr(flags, name) for name in of_resources}),
         options=ModelOptions(flags.base_model, flags.chat_template),
-        precision=flags.precision and trainer_precision(flags.precision),
+        precision="float32" if flags.precision == "32" else flags.precision,
         rounding=flags.rounding,
     )
 

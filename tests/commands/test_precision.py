@@ -115,7 +115,7 @@ def test_the_export_of_a_quantized_model_warns_against_quantizing_it_again(base,
     assert warning not in cli("convert fp8 untrained") + cli("convert runs/trained/checkpoints/trained.nemo adapters")
 
 
-def test_a_job_loads_the_model_in_its_precision_and_keeps_its_rounding(tiny_nemo, cli, monkeypatch):  # noqa: F811
+def test_a_job_loads_the_model_in_its_precision_and_keeps_it_with_its_rounding(tiny_nemo, cli, monkeypatch):  # noqa: F811
     loaded, restore_policy = [], local_model.restore_policy
 
     def noting_precision(*given):
@@ -128,11 +128,11 @@ def test_a_job_loads_the_model_in_its_precision_and_keeps_its_rounding(tiny_nemo
     job = f"{tiny_nemo} --prompts texts.jsonl --reward mine.py:even --max-length 4 --output out"
     Path("broken").touch()
     cli(f"evaluate {job} {BF16}", code=1)
-    assert "with a different --precision (bf16, now the default without that flag)" in cli(f"evaluate {job}", code=2)
+    assert "with a different --precision (bf16, now float32)" in cli(f"evaluate {job} --precision 32", code=2)
     (saved,) = Path("out").rglob("job.json")
     saved.write_text(json.dumps({k: v for k, v in json.loads(saved.read_text()).items() if k != "--rounding"}))
     Path("broken").unlink()
-    cli(f"evaluate {job} {BF16}")  # as a job of 0.9.0, which stored no rounding
+    cli(f"evaluate {job}")  # as a job of 0.9.0, which stored no rounding
     assert loaded == [(torch.bfloat16, "stochastic"), (torch.bfloat16, "nearest")]
     Path("broken").touch()
     cli(f"evaluate {job}2", code=1)

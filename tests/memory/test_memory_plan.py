@@ -360,4 +360,4 @@ def test_float32_on_a_gpu_is_planned_for_its_own_memory(machine):
         planned("Llama-3.1-8B", precision="float32")
     machine(1, 24)
     with pytest.raises(ConfigError, match="use --precision bf16"):
-        layout.parallel_sizes(stored_config(folder_of("Llama-3.1-8B")), Resources(), 256, precision=32)
+        layout.parallel_sizes(stored_config(folder_of("Llama-3.1-8B")), Resources(), 256, precision="float32")

@@ -7,6 +7,7 @@ import torch
 from megatron.core import parallel_state
 from transformers import LlamaForCausalLM
 
+from nemo_aligner import load_policy
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim.apex import ApexOptimizer
 from nemo_aligner.rounding import dither_
@@ -43,6 +44,20 @@ def test_stochastic_rounding_keeps_the_update_that_nearest_loses(archive, in_flo
 def test_weights_without_an_update_stay(archive, in_float32, optimizer):
     result = trained(with_optimizer(archive, optimizer, "stochastic", lr=0.0), num_steps=1)
     assert all(torch.equal(weight, in_float32[0][name]) for name, weight in result.items())
+
+
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+def test_learn_keeps_the_update(archive, optimizer):
+    def start_and_end(*overrides):
+        policy = load_policy(archive, *overrides)
+        start = weights_of(policy)
+        for _ in range(4):
+            policy.learn(["one two", "the quick"], [" three", " brown fox"], lr=3e-5)
+        assert policy.respond(["one two"], max_length=2)
+        return start, weights_of(policy)
+
+    _, in_bf16 = start_and_end("trainer.precision=bf16", f"model.optim.name={optimizer}")
+    assert 0.9 < kept_share(*start_and_end(), in_bf16) < 1.1
 
 
 def test_the_seed_decides_the_noise(archive):

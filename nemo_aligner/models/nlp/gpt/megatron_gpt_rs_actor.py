@@ -417,6 +417,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         size, num_replicas = self.cfg.micro_batch_size, parallel_state.get_data_parallel_world_size()
         batch = direct_use.training_batch(prompts, responses, self.tokenizer, self.direct_settings.form, size)
         if self._optimizer is None:
+            if self.use_mcore_dist_optim:  # it needs the gradient buffers, which in a run Lightning's strategy creates
+                self.setup_mcore_distributed_parallel()
             self.configure_optimizers()
         for group in self._optimizer.param_groups:
             group["lr"] = group["lr"] if lr is None else lr
