@@ -134,7 +134,7 @@ def _export(job: Conversion, target: Path) -> None:
             nemo_to_hf.mention_omitted(stored_config(archive))
         if original is not None or not are_adapters:
             mention_sampling(target, trained := stored_config(lora or archive))
-            mention_precision(target, trained, rounding, original)
+            mention_precision(trained, job.precision, rounding, original)
 
 
 @contextlib.contextmanager

@@ -133,7 +133,7 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
         is_folder = place.suffix != ".nemo"
         if is_folder:
             mention_sampling(place, trained := load_checkpoint_model_config(str(folder.archive)))
-            mention_precision(place, trained, settings.model.rs.rounding)
+            mention_precision(trained, settings.trainer.precision, settings.model.rs.rounding)
         show(f"written    {place} (the trained model{', as a Hugging Face folder' if is_folder else ''})")
     elif folder.output is not None and folder.output.resolve() != folder.archive.resolve():
         show(f"output     {folder.output} is up to date")

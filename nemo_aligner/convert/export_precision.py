@@ -14,12 +14,13 @@ from nemo_aligner.precision import Rounding, is_bf16
 from nemo_aligner.settings import value_at
 
 
-def mention_precision(folder: Path, trained: DictConfig, rounding: Rounding, original: Path | None = None) -> None:
-    """Say how the export in `folder` has lost a part of its training, or could. Says nothing of an untrained model.
+def mention_precision(trained: DictConfig, precision: object, rounding: Rounding, original: Path | None = None) -> None:
+    """Say how an export has lost a part of its training, or could. Says nothing of an untrained model.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which were merged into it.
-        original: the folder of `--original`.
+        precision: of the export, as `trainer.precision`.
+        original: the folder of `--original`, whose precision then applies.
     """
     is_merged = value_at(trained, "peft.peft_scheme") == "lora" or merged_from(trained) is not None
     if "rs" not in trained and not is_merged:
@@ -34,11 +35,16 @@ def mention_precision(folder: Path, trained: DictConfig, rounding: Rounding, ori
     in_float32 = not is_bf16(trained.get("precision"))
     if not (in_float32 or value_at(trained, "peft.peft_scheme") == "lora"):
         return  # the weights are bf16 values already
-    config = json.loads((folder / CONFIG).read_bytes())
-    if "float32" in (config.get("dtype"), config.get("torch_dtype")):
+    is_float32_export = not is_bf16(precision) if original is None else _is_in_float32(original)
+    if is_float32_export:
         note("precision  float32; loading it in bf16 would lose small updates, which `convert --precision bf16` keeps")
     elif rounding == "nearest":
         log.warning(
             "the export is rounded to nearest, which loses small updates; `megatron-rs convert` keeps them with "
             "--rounding stochastic, its default"
         )
+
+
+def _is_in_float32(folder: Path) -> bool:
+    config = json.loads((folder / CONFIG).read_bytes())
+    return "float32" in (config.get("dtype"), config.get("torch_dtype"))
