@@ -59,7 +59,7 @@ def convert(
     tokenizer_path: str | Path | None = None,
     base_model: str | None = None,
     end_of_turn: int | None = None,
-    rounding: Rounding = "stochastic",
+    rounding: Rounding | None = None,
 ):
     """Convert the model at `source_path` (a folder or a GGUF file) to the archive `output_path`.
 
@@ -68,7 +68,8 @@ def convert(
     in, None that of the source's weights; a reward model's head stays in float32. `tokenizer_path` is a folder
     whose tokenizer replaces the source's. A PEFT adapter is merged into the model that it names, or into `base_model`.
     `end_of_turn` is a token that the model is to learn to stop with; see `replace_if_untrained_`. `rounding` applies if
-    the source has a higher precision than the archive.
+    the source has a higher precision than the archive. None is "stochastic" for a merged adapter and otherwise
+    "nearest", so pass "stochastic" for a model that was fine-tuned in float32.
 
     Raises:
         ValueError: one line, if the source is broken or cannot be represented, naming the file and the setting, or if
@@ -77,17 +78,18 @@ def convert(
     output_path = Path(output_path)
     if output_path.is_dir():
         raise ValueError(f"{output_path}: the output is a folder; give a file name ending in .nemo")
-    options = (output_path, precision, dist_ckpt_format, tokenizer_path, end_of_turn, rounding)
+    options = (output_path, precision, dist_ckpt_format, tokenizer_path, end_of_turn)
     if (base := base_of(Path(source_path), base_model)) is None:
         source = open_source(source_path)
-        _convert(source, *options, source.quantization)
+        _convert(source, *options, rounding or "nearest", source.quantization)
         return
     output_path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=output_path.parent) as merged:
         merge(Path(source_path), base.path, Path(merged))
         gc.collect()  # the model of transformers has reference cycles
         parts = {"adapter": origin_of(Path(source_path))["name"], "base": origin_of(base.path)["name"]}
-        _convert(open_source(merged), *options, open_source(base.path, warns=False).quantization, parts)
+        quantization = open_source(base.path, warns=False).quantization
+        _convert(open_source(merged), *options, rounding or "stochastic", quantization, parts)
 
 
 def _convert(

@@ -63,7 +63,7 @@ def export(
     lora_path: str | Path | None = None,
     tokenizer_path: str | Path | None = None,
     all_stop_strings: bool = False,
-    rounding: Rounding = "stochastic",
+    rounding: Rounding | None = None,
 ) -> None:
     """Write the model in a `.nemo` archive, or the folder it was extracted to, as a Hugging Face folder.
 
@@ -72,7 +72,8 @@ def export(
     The other files are the original model's, as far as the archive has them; `docs/trained_model.md` has the changes.
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
-    For `all_stop_strings`, see `add_stop_strings`. `rounding` applies to float32 and merged weights in a bf16 export.
+    For `all_stop_strings`, see `add_stop_strings`. `rounding` applies to float32 and merged weights in a bf16 export;
+    None is the `default_rounding`.
 
     Raises:
         ConfigError: the input is not a complete archive of a supported model with its tokenizer, the adapters do not
@@ -114,7 +115,7 @@ def export(
         if not _is_reward_model(cfg):
             trained = cfg if lora_path is None else stored_lora_config(lora_path, "--lora")
             add_stop_strings(folder, trained, tokenizer, all_stop_strings)
-        cast = Cast(functools.partial(_dtype_of, config), rounding)
+        cast = Cast(functools.partial(_dtype_of, config), rounding or default_rounding(cfg, lora_path))
         _write_weights(folder, config, family, hf_tensors(archive, family, config.vocab_size, lora_path, cast))
 
 
@@ -164,6 +165,11 @@ def merged_from(cfg: DictConfig) -> str | None:
     """In words, the PEFT adapter and the base that an archive's model was merged from; None if it was not."""
     parts = OmegaConf.select(cfg, "hf_original.merged_from")
     return None if parts is None else f"{parts.adapter} merged into {parts.base}"
+
+
+def default_rounding(cfg: DictConfig, lora_path: str | Path | None) -> Rounding:
+    """Return "stochastic" if an export has a known update to keep, from a run or an adapter; otherwise "nearest"."""
+    return "stochastic" if "rs" in cfg or lora_path is not None or merged_from(cfg) else "nearest"
 
 
 def _check_changed_base(of_adapters: DictConfig, cfg: DictConfig, where: str) -> None:

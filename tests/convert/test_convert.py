@@ -98,7 +98,7 @@ def test_a_converted_model_gives_the_same_logits(tmp_path, config, layout):
 
 
 def test_bf16_archives_hold_rounded_weights(tiny_hf, tmp_path):
-    convert(tiny_hf, tmp_path / "bf16.nemo", precision="bf16", rounding="nearest")
+    convert(tiny_hf, tmp_path / "bf16.nemo", precision="bf16")
     actor = load_actor(tmp_path / "bf16.nemo", megatron_amp_O2=False, precision=32)
     embedding = LlamaForCausalLM.from_pretrained(tiny_hf).model.embed_tokens.weight
     assert torch.equal(actor.model.embedding.word_embeddings.weight, embedding.bfloat16().float())

@@ -138,7 +138,7 @@ def test_a_bias_that_hugging_face_s_head_lacks_is_said(tmp_path, log_lines):
 
 def test_bf16_rounds_everything_but_the_head(tmp_path):
     folder = save_classifier(tmp_path / "hf", num_labels=1, num_hidden_layers=1)
-    convert(folder, tmp_path / "reward.nemo", precision="bf16", rounding="nearest")
+    convert(folder, tmp_path / "reward.nemo", precision="bf16")
     (module,) = serve(tmp_path / "reward.nemo", precision="bf16").get_model_module_list()
     theirs = LlamaForSequenceClassification.from_pretrained(folder)
     assert torch.equal(module.embedding.word_embeddings.weight, theirs.model.embed_tokens.weight.bfloat16())

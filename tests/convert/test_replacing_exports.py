@@ -153,7 +153,7 @@ def test_a_stored_copy_of_tied_embeddings_and_other_dtypes(tiny_hf, tiny_nemo, t
     embedding = tensors["model.embed_tokens.weight"]
     stale = {name: torch.zeros_like(each).half() for name, each in {**tensors, "lm_head.weight": embedding}.items()}
     save_file({**stale, "mtp.steps": torch.tensor(3)}, original / "model.safetensors")
-    export_into_original(tiny_nemo, tmp_path / "out", original, rounding="nearest")
+    export_into_original(tiny_nemo, tmp_path / "out", original)
     found = load_file(tmp_path / "out/model.safetensors")
     assert torch.equal(found["lm_head.weight"], embedding.half()) and found["mtp.steps"] == 3
     config = json.loads((original / "config.json").read_text())

@@ -56,10 +56,10 @@ def loaded_in_bf16(archive, rounding="stochastic", world_size=1, **layout):
 
 
 def test_exports_and_imports_keep_the_update_and_agree(models, tmp_path):
-    nemo_to_hf.export(models / "trained.nemo", tmp_path / "plain", "bf16")
+    nemo_to_hf.export(models / "trained.nemo", tmp_path / "plain", "bf16", rounding="stochastic")
     assert 0.95 < share_in(tmp_path / "plain", models) < 1.05
-    export_into_original(models / "trained.nemo", tmp_path / "original", models / "base")
-    hf_to_nemo.convert(models / "trained", tmp_path / "bf16.nemo", "bf16")
+    export_into_original(models / "trained.nemo", tmp_path / "original", models / "base", rounding="stochastic")
+    hf_to_nemo.convert(models / "trained", tmp_path / "bf16.nemo", "bf16", rounding="stochastic")
     nemo_to_hf.export(tmp_path / "bf16.nemo", tmp_path / "imported", "bf16")
     for route in ("original", "imported"):
         assert_equal(load_file(tmp_path / route / FILE), load_file(tmp_path / "plain" / FILE))
@@ -67,13 +67,13 @@ def test_exports_and_imports_keep_the_update_and_agree(models, tmp_path):
 
 def test_an_original_in_float16_keeps_the_update(models, tmp_path):
     half = with_weights(models / "base", tmp_path / "half", torch.Tensor.half)
-    export_into_original(models / "trained.nemo", tmp_path / "export", half)
+    export_into_original(models / "trained.nemo", tmp_path / "export", half, rounding="stochastic")
     assert 0.98 < share_in(tmp_path / "export", models) < 1.02
 
 
-def test_rounding_to_nearest_is_torchs_cast(models, tmp_path):
+def test_a_model_without_recorded_training_gets_torchs_cast(models, tmp_path):
     expected = {name: x.bfloat16() for name, x in load_file(models / "trained" / FILE).items()}
-    nemo_to_hf.export(models / "trained.nemo", tmp_path / "export", "bf16", rounding="nearest")
+    nemo_to_hf.export(models / "trained.nemo", tmp_path / "export", "bf16")
     assert_equal(load_file(tmp_path / "export" / FILE), expected)
     exact = weights_of(load_actor(models / "trained.nemo"))
     assert_equal(
@@ -105,7 +105,7 @@ def test_a_merged_peft_adapter_keeps_its_update(models, tmp_path):
 
 
 def assert_loads_as_exported(archive: Path, folder: Path):
-    nemo_to_hf.export(archive, folder / "export", "bf16")
+    nemo_to_hf.export(archive, folder / "export", "bf16", rounding="stochastic")
     hf_to_nemo.convert(folder / "export", folder / "export.nemo", "bf16")
     assert_equal(loaded_in_bf16(archive), loaded_in_bf16(folder / "export.nemo"))
 
@@ -139,5 +139,5 @@ def compare_in_each_layout(rank, trained, rounded):
 
 @pytest.mark.slow
 def test_the_layout_does_not_change_the_loaded_weights(models, tmp_path):
-    hf_to_nemo.convert(models / "trained", tmp_path / "bf16.nemo", "bf16")
+    hf_to_nemo.convert(models / "trained", tmp_path / "bf16.nemo", "bf16", rounding="stochastic")
     run_ranks(compare_in_each_layout, 2, models / "trained.nemo", tmp_path / "bf16.nemo")
