@@ -28,6 +28,7 @@ nav:
   - Reference:
       - training.md
       - rewards.md
+      - classification.md
       - prompts.md
       - tools.md
       - datasets.md

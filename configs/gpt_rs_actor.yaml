@@ -114,6 +114,12 @@ model: # keys that are not listed here come from the checkpoint's own config
     seq_length: ${model.encoder_seq_length} # maximum tokens of prompt and response together
     in_order: null # train in file order instead of shuffling, as for a curriculum
     columns: null # dataset column mapping, such as {messages: question, answer: solution}
+    # the labels of a classification dataset, as in --labels, or none; null: megatron-rs train finds them in the data
+    labels: null
+    label_set: null # written by megatron-rs train: the labels that it has found, with their column and counts
+    # true: SFT learns the name of each row's label, not its number; null: true with the grader label, or if --labels
+    # gives names to numbers
+    sft_on_labels: null
     system_prompt: null # system message for chats that have none
     # variables of the chat template, such as {enable_thinking: false}; a row's own column wins
     chat_template_kwargs: null

@@ -20,6 +20,7 @@ from benchmarks.outcomes import rewards
 from benchmarks.outcomes.tasks import MODEL, TASKS, held_out, scores
 
 COMMAND = Path(sys.executable).with_name("megatron-rs")
+GRADERS = ("exact_match", "label")
 VALIDATION = (
     "model.rs.val_sampling_params.use_greedy=True", "trainer.rs.val_check_interval=20", "trainer.rs.val_at_start=False",
 )  # fmt: skip
@@ -28,7 +29,7 @@ VALIDATION = (
 def train(args: argparse.Namespace, flags: list[str], run: Path) -> dict[str, object]:
     """Returns the run's flags and the CPU time of its processes."""
     task, data = TASKS[args.task], args.data / args.task
-    reward = "exact_match" if args.method == "exact_match" else f"{rewards.__file__}:{task.reward.__name__}"
+    reward = args.method if args.method in GRADERS else f"{rewards.__file__}:{task.reward.__name__}"
     source = ["--rollouts" if args.method == "sft" else "--prompts", data / "train.csv"]
     source += ["--max-steps", "20"] if args.method == "sft" else []  # as many rows as the other methods get prompts
     held_out(data).to_json(prompts := Path(f"{run}.jsonl"), orient="records", lines=True)
@@ -47,7 +48,7 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("task", choices=TASKS)
     parser.add_argument("folder", type=Path, help="for the run; one that is finished is only scored again")
-    parser.add_argument("--method", choices=("function", "exact_match", "sft"), default="function")
+    parser.add_argument("--method", choices=("function", *GRADERS, "sft"), default="function")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--test", action="store_true")
     parser.add_argument("--emulate-bf16", action="store_true", help="train through benchmarks.emulated_bf16")

@@ -42,7 +42,7 @@ from nemo_aligner.resolver.config_file import as_yaml, referenced_numbers
 from nemo_aligner.resolver.resolve import resolve
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
-from nemo_aligner.run.header import method_lines, model_lines
+from nemo_aligner.run.header import label_lines, method_lines, model_lines
 from nemo_aligner.run.left_out import warn_of_left_out
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.user_code import UserCode
@@ -77,7 +77,8 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
         write(line)
     check_user_code(config, user_code, str(model))
     reward_lines = user_code.reward_in_words(user_code.reward_sources(config.scoring), tools)
-    for line in reward_lines(may_reason(tokenizer, example.text)):
+    reasons = may_reason(tokenizer, example.text)
+    for line in chain(label_lines(config, reasons), reward_lines(reasons)):
         write(line)
     check_responses(request, Draft(config.values), model)
     check_room(config.values)

@@ -34,7 +34,15 @@ from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.writing import writing
-from nemo_aligner.report.evaluation import REWARD_COLUMNS, THRESHOLD, print_evaluation, read_notes, responses_file
+from nemo_aligner.report.evaluation import (
+    LABEL_SET,
+    REWARD_COLUMNS,
+    THRESHOLD,
+    print_evaluation,
+    read_evaluation,
+    read_notes,
+    responses_file,
+)
 from nemo_aligner.report.page import write_page
 from nemo_aligner.report.references import candidate_columns
 from nemo_aligner.report.run_files import PAGE
@@ -83,8 +91,14 @@ def evaluate(
             read = {key for each in job.rewards.functions.values() for key in each.signature.record_keys}
             if columns := candidate_columns(read):
                 results.notes = {**results.notes, REWARD_COLUMNS: columns}
+            if job.rewards.labels is not None:
+                results.notes = {**results.notes, LABEL_SET: job.rewards.labels.saved()}
             files = {name: Path(given) for name, given in named.items() if name not in sampled}
-            kept = {name: _KeptResponses(path, job, bool(sampled), len(named) == 1) for name, path in files.items()}
+            records = enumerate(job.prompts.with_places() if files else ())
+            prompts = [Prompt(NO_TOKENS, row, record) for row, (_, record) in records]
+            kept = {
+                name: _KeptResponses(path, job, prompts, bool(sampled), len(named) == 1) for name, path in files.items()
+            }
             with job.all_ranks():
                 results.folder = from_first_process(lambda: results.checked(job, sampled))
                 stack.enter_context(owner.working(rules, job.rewards.settings))
@@ -98,9 +112,10 @@ def evaluate(
                     tallies.append(_sample(job, name, results))
             worst = max(tallies, key=lambda tally: tally.outcomes["failed"], default=Tally())
             if not owner.outputs.displaced:  # or the report would be of someone else's file
+                tables = read_evaluation(folder)
                 with owner.outputs.writing(folder / PAGE) as staged:
-                    write_page(folder, into=staged.parent)
-                print_evaluation(folder)
+                    write_page(folder, staged.parent, tables)
+                print_evaluation(folder, tables)
                 print(f"report     {owner.outputs.place_of(folder / PAGE)}")
             if not worst.outcomes["failed"]:
                 results.remove_work(sampled)
@@ -146,7 +161,7 @@ def _short_name(model: str) -> str:
 class _KeptResponses:
     """The responses of a file that answer one of the job's prompts. Raises ConfigError if it cannot be used."""
 
-    def __init__(self, path: Path, job: Job, others_are_sampled: bool, is_alone: bool):
+    def __init__(self, path: Path, job: Job, prompts: list[Prompt], others_are_sampled: bool, is_alone: bool):
         settings, self._rewards = job.settings, job.rewards
         if any(each.signature.is_environment_reward for each in job.rewards.functions.values()):
             raise ConfigError(
@@ -154,16 +169,19 @@ class _KeptResponses:
                 "`megatron-rs score --environment-weight`"
             )
         self._file = ResponseFile(str(path), _form_of_responses(path, settings.form))
-        self._prompts = [Prompt(NO_TOKENS, row, record) for row, (_, record) in enumerate(job.prompts.with_places())]
-        prompts = counting(self._prompts, "indexing the prompts", len(self._prompts))
-        self._contents = [_content(prompt.record) for prompt in prompts]
+        self._prompts = prompts
+        self._contents = [_content(each.record) for each in counting(prompts, "indexing the prompts", len(prompts))]
         self._rows = {
             content: row for row, content in reversed([*enumerate(self._contents)])
         }  # the first of equal ones
         for prompt in self._prompts:  # a file's responses may have been sampled with other variables of the template
-            self._rows.setdefault(_content({**prompt.record, "chat_template_kwargs": None}), prompt.index)
+            if prompt.record.get("chat_template_kwargs") is not None:
+                self._rows.setdefault(_content({**prompt.record, "chat_template_kwargs": None}), prompt.index)
         self._path, self._failed = path, set[int]()  # the prompts with a response on which the reward failed
         check, counts, num_null = FileCheck(path, settings.rewards.is_vote), Counter[int](), 0
+        self._kept: list[tuple[Row, int]] | None = None  # the matches of a small file, which is then parsed only once
+        if self._file.records.is_small:
+            self._kept = list(self._read_matches("matching"))
         for row, prompt in self._matches("matching"):
             check.add(row)
             num_null += row.response["response"] is None
@@ -227,6 +245,13 @@ class _KeptResponses:
                 numbers[prompt.index] += 1
 
     def _matches(self, activity: str) -> Iterator[tuple[Row, Prompt]]:
+        if self._kept is None:
+            matches = self._read_matches(activity)
+        else:
+            matches = counting(self._kept, f"{activity} {self._path}", len(self._kept))
+        return ((row, self._prompts[index]) for row, index in matches)
+
+    def _read_matches(self, activity: str) -> Iterator[tuple[Row, int]]:
         for row in self._file.rows(activity):
             content, index = _content(row.record), row.fields.get("prompt_index")
             if not (isinstance(index, int) and 0 <= index < len(self._contents) and self._contents[index] == content):
@@ -234,7 +259,7 @@ class _KeptResponses:
             if index is None:
                 index = self._rows.get(_content({**row.record, "chat_template_kwargs": None}))
             if index is not None:
-                yield row, self._prompts[index]
+                yield row, index
 
 
 def _form_of_responses(path: Path, form: RecordForm) -> RecordForm:

@@ -121,6 +121,7 @@ def _check_and_train(
         is_run,
         preparing_for_run,
     )
+    from nemo_aligner.resolver.labels import choose_labels
     from nemo_aligner.resolver.train_request import run_folder, train_request
     from nemo_aligner.run.first_checks import check_files_and_rewards
     from nemo_aligner.run.user_code import UserCode
@@ -140,6 +141,7 @@ def _check_and_train(
         check_options_for_run(model, run, request.options)
         data = request.data
         with waiting("checking the data and the reward"):
+            choose_labels(request, user_code)
             check_files_and_rewards(request.draft, user_code, data.trained, data.validation, data.sft_epochs > 0)
         if folder is None:
             with _starting():
@@ -393,6 +395,7 @@ def report(
     from nemo_aligner.configuration.command_line import exit_on_config_error
     from nemo_aligner.report import verdict
     from nemo_aligner.report.best_step import best_in_words, sft_steps_of
+    from nemo_aligner.report.confusion import labels_in_words
     from nemo_aligner.report.evaluation import print_evaluation
     from nemo_aligner.report.page import write_page
     from nemo_aligner.report.run_files import read_rollouts
@@ -407,7 +410,7 @@ def report(
         *changes_in_words(heldout, num_sft),
         *best_in_words(run, heldout, num_sft),
         *losses_in_words(read_losses(run / "rollouts")),
-        *verdict.labels_in_words(verdict.before_and_after(heldout)),
+        *labels_in_words(verdict.before_and_after(heldout)),
         *verdict.no_gain(heldout),
         *verdict.collapse_of_run(heldout),
         f"report     {page}",

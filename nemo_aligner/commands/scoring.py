@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import shutil
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import pandas as pd
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
@@ -31,6 +33,7 @@ from nemo_aligner.offline.writing import rewriter, text_digest
 from nemo_aligner.report.scores import by_prompt, with_error
 from nemo_aligner.rewards.arguments import OF_A_RUN
 from nemo_aligner.rollout import PART_PREFIX
+from nemo_aligner.run.label_search import find_labels, labels_line
 from nemo_aligner.sampling.journal import DISCARDED, Journal
 from nemo_aligner.storage.claim import report_displaced
 from nemo_aligner.terminal import show
@@ -56,7 +59,8 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
         file = ResponseFile(str(path), form, default_reward=1.0)
         survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
         given = OF_A_RUN if "step" in file.records.columns else ()
-        with running_rewards(rewards, survey.records(), given) as running:
+        search = partial(find_labels, rewards.labels, [str(path)], form, read_row=_record_of_response)
+        with running_rewards(rewards, survey.records(), given, find_labels=search) as running:
             survey.check.check_columns(running)
             if survey.num_null == len(file):
                 raise ConfigError(
@@ -64,6 +68,8 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                 )
             file.warn_of_copies()
             environment = SavedEnvironmentReward(file, running)
+            if running.labels:
+                show(labels_line(running.labels))
             for line in environment.in_words():
                 show(line)
             with owner.working(rules, running.settings):
@@ -91,6 +97,10 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
         show(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
     report_failures(num_failed, len(file), "responses", "their reward is null, and the same command retries only these")
     report_displaced(owner.outputs)
+
+
+def _record_of_response(fields: dict[str, Any], form: RecordForm) -> dict[str, Any]:
+    return read_response(fields, form, has_copies=False)[0]
 
 
 def _identity(environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm) -> tuple:

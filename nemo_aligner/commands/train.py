@@ -151,6 +151,6 @@ def _write_folder(trained: Path, settings: RunSettings, base: Path, all_stop_str
 
 def check_responses(request: TrainRequest, draft: Draft, model: Path) -> None:
     """Raise ConfigError for an SFT target that the model's chat template cannot express."""
-    if request.data.sft_epochs or draft.settings.model.data.data_impl == "rollouts":
+    if draft.settings.model.rs.sft_steps or draft.settings.model.data.data_impl == "rollouts":
         validation = request.data.validation if draft.settings.model.data.validation_impl == "rollouts" else ()
         check_targets(model, [*request.data.trained, *validation], draft.values.model.data)

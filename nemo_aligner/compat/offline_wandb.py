@@ -6,19 +6,16 @@ wandb that resumes runs offline (https://github.com/wandb/wandb/issues/4624).
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
-from pathlib import Path
-
-from nemo_aligner.report.run_files import read_metrics
+from collections.abc import Callable, Sequence
 
 
-def repeat_curves(loggers: Sequence, log_dir: Path) -> None:
-    """Log what an earlier start of the run in `log_dir` has logged, where it would be lost. For rank 0."""
+def repeat_curves(loggers: Sequence, read_metrics: Callable[[], dict]) -> None:
+    """Log the curves of earlier starts, which `read_metrics` returns, where they would be lost. For rank 0."""
     for logger in loggers:
         is_offline = type(logger).__name__ == "WandbLogger" and getattr(logger.experiment, "offline", False)
         if is_offline and logger.experiment.step == 0:  # it may be a later version, which has resumed it
             by_step = defaultdict(dict)
-            for name, values in read_metrics(log_dir).items():
+            for name, values in read_metrics().items():
                 for step, value in values.items():
                     by_step[step][name] = value
             for step, metrics in sorted(by_step.items()):

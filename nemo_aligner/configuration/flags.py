@@ -106,6 +106,11 @@ class Flags:
         None, "Data", "Dataset column mapping, as YAML: '{messages: question, answer: label}'",
         commands=_ALL, replaces=("model.data.columns",), metavar="YAML",
     )
+    labels: str | None = flag(
+        None, "Data",
+        "Labels of a classification dataset, as yes,no or 0=no,1=yes; none turns them off (default: found in the data)",
+        commands=_ALL, key="model.data.labels", replaces=("model.data.sft_on_labels",), metavar="LIST",
+    )
     system_prompt: str | None = flag(
         None, "Data", "System prompt for chats that have none",
         commands=_SAMPLING, key="model.data.system_prompt", metavar="TEXT",
@@ -204,7 +209,7 @@ class Flags:
         key="model.optim.lr", names=("--lr", "--learning-rate"), min=0, metavar="NUMBER",
     )
     max_steps: int | None = flag(
-        None, "Training", "Number of sample-and-train steps (default: 20, or as --epochs needs)",
+        None, "Training", "Number of sample-and-train steps (default: 20; 10 after the warm-up of --reward label)",
         key=MAX_STEPS, replaces=(MAX_EPOCHS,), min=-1,
     )
     epochs: int | None = flag(None, "Training", "Passes over the training set", replaces=(MAX_STEPS,), min=1)
@@ -231,6 +236,7 @@ class Flags:
     )
     sft_epochs: int = flag(
         0, "Training", "Epochs of SFT on the reference answers, before rejection sampling",
+        default_in_train="0, or a short warm-up with --reward label",
         replaces=("model.rs.sft_steps", MAX_EPOCHS), min=0,
     )
     lora: bool = flag(False, "Training", "Train LoRA adapters instead of all weights")

@@ -1,11 +1,16 @@
 """The section `model.data`: where the prompts are, and how they are read."""
 
+from collections.abc import Mapping
 from typing import Any, Literal
 
 from pydantic import Field, NonNegativeInt, PositiveInt
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.settings import OpenSection, without_effect
+from nemo_aligner.labels import LabelSet, given_labels
+from nemo_aligner.literal_text import unprotected
+from nemo_aligner.settings import OpenSection, value_at, without_effect
+
+LABELS, LABEL_SET, SFT_ON_LABELS = (f"model.data.{name}" for name in ("labels", "label_set", "sft_on_labels"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +43,19 @@ class DataSettings(OpenSection):
     in_order: bool | None = Field(None, description="train in file order instead of shuffling, as for a curriculum")
     columns: dict[str, str] | None = Field(
         None, description="dataset column mapping, such as {messages: question, answer: solution}"
+    )
+    labels: Any = Field(
+        None,
+        description="the labels of a classification dataset, as in --labels, or none; null: megatron-rs train finds "
+        "them in the data",
+    )
+    label_set: dict[str, Any] | None = Field(
+        None, description="written by megatron-rs train: the labels that it has found, with their column and counts"
+    )
+    sft_on_labels: bool | None = Field(
+        None,
+        description="true: SFT learns the name of each row's label, not its number; null: true with the grader label, "
+        "or if --labels gives names to numbers",
     )
     system_prompt: str | None = Field(None, description="system message for chats that have none")
     chat_template_kwargs: dict[str, Any] | None = Field(
@@ -74,3 +92,11 @@ class DataSettings(OpenSection):
     skip_warmup: Any = without_effect(True)
     dataloader_type: Any = without_effect("single")
     index_mapping_dir: Any = without_effect(None)
+
+
+def saved_labels(data: Mapping[str, Any] | None) -> LabelSet | None:
+    """Return the label set in the section `model.data`: the one that was found, or else the given one, or None."""
+    if (saved := value_at(data, "label_set")) is not None:
+        return LabelSet.from_saved(unprotected(saved))
+    given = given_labels(unprotected(value_at(data, "labels")))
+    return None if given is None else LabelSet.from_entries(given)

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 import torch
 
+from nemo_aligner.data.settings import saved_labels
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.log import log, note
@@ -83,8 +84,9 @@ class Monitor:
         has_tools = getattr(model, "environments", None) is not None
         self.profile = StepProfile(loop.profile, None if log_dir is None else log_dir / "profile")
         self.report = StepReport(logger, timer, self.profile)
+        labels, end_strings = saved_labels(model.cfg.get("data")), model.sampling_params["end_strings"]
         self.rollout_log = RolloutLog(
-            folder, model.tokenizer, model.sampling_params["end_strings"], get_model_parallel_src_rank(), record_keys
+            folder, model.tokenizer, end_strings, get_model_parallel_src_rank(), record_keys, labels
         )
         self.page = BackgroundPage(log_dir if is_first and loop.report else None)
         self.progress = RunProgress(num_sft_steps, is_shown=is_first)
@@ -92,7 +94,7 @@ class Monitor:
         self.selection = SelectionWatch(
             self._acceptance, has_tools, selection.at_random, num_sft_steps, selection.skip_unsolved
         )
-        self.labels = LabelWatch(self.rollout_log.reward_columns, num_sft_steps)
+        self.labels = LabelWatch(labels, self.rollout_log.reward_columns, num_sft_steps)
         self.example = ExampleWatch(model.tokenizer, folder)
         self.held_out = HeldOutWatch(loop.stop_at_reward, loop.patience, num_sft_steps)
         remedy = remedy_for_hacking(accept.at_least, bool(reward_names), selection.kl_penalty)

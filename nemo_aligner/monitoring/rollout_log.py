@@ -13,9 +13,10 @@ from nemo_aligner.data.nlp.original_columns import ORIGINAL
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, TASK_INDEX
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.generation.completions import Detokenizer
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.log import log
 from nemo_aligner.report import validation_loss
-from nemo_aligner.report.references import candidate_columns, save_candidate_columns
+from nemo_aligner.report.references import candidate_columns, save_references
 from nemo_aligner.report.run_files import rollout_table
 from nemo_aligner.rollout import Prompt, Rollout
 
@@ -49,19 +50,26 @@ class RolloutLog:
     """
 
     def __init__(
-        self, folder: str | Path | None, tokenizer, end_strings=(), rank: int = 0, record_keys: Collection[str] = ()
+        self,
+        folder: str | Path | None,
+        tokenizer,
+        end_strings=(),
+        rank: int = 0,
+        record_keys: Collection[str] = (),
+        labels: LabelSet | None = None,
     ):
         """
         Args:
             folder: None disables the log.
             record_keys: what the reward asks for of the prompts' records.
+            labels: saved for the readers of the folder.
         """
         self.folder = None if folder is None else Path(folder)
         self.tokenizer = tokenizer
         self.end_strings = end_strings
         self.rank = rank
         self._record_keys = {*record_keys, ORIGINAL, TASK_INDEX}
-        self.reward_columns = candidate_columns(record_keys)
+        self.reward_columns, self.labels = candidate_columns(record_keys), labels
 
     def write(self, split: str, step: int, rollouts: Sequence[Rollout], kept: Collection[Rollout] = ()) -> None:
         """Append rollouts and flush them to disk. A failure, such as a full disk, is only a warning.
@@ -76,7 +84,7 @@ class RolloutLog:
             lines = self._lines(step, rollouts, set(kept))
             self._append(split, lines)
             if split == "val" and self.rank == 0:
-                save_candidate_columns(self.folder, self.reward_columns)
+                save_references(self.folder, self.reward_columns, self.labels)
             learned = [each for each, line in zip(rollouts, lines, strict=True) if line["trained_on"] and each.is_end]
             if learned:
                 self._append(

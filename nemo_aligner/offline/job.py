@@ -5,6 +5,7 @@ import shutil
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,7 @@ from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import is_judge
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.rewards.weighted_sum import WeightedSum
+from nemo_aligner.run.label_search import find_labels, labels_line
 from nemo_aligner.run.user_code import Signatures
 from nemo_aligner.sampling.journal import DISCARDED
 from nemo_aligner.settings import check_needs, value_at
@@ -85,8 +87,11 @@ class Job(contextlib.ExitStack):
             ruled = rules.applied_to(settings.rewards, has_environment=self.tools is not None)
             # Which of the other ranks score is known only once a model is loaded.
             signatures = self._join(None) if self._local_models and not is_first_process() else None
-            rewards = running_rewards(ruled, records, given, bool(self._local_models), self.tools, signatures)
+            search = partial(find_labels, ruled.labels, settings.prompts, settings.form)
+            rewards = running_rewards(ruled, records, given, bool(self._local_models), self.tools, signatures, search)
             self.rewards = stack.enter_context(rewards)
+            if self.rewards.labels:
+                say(labels_line(self.rewards.labels))
             self._resolve_threshold()
             if models:
                 self._try_user_code()

@@ -2,8 +2,10 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.original_columns import user_columns
+from nemo_aligner.data.nlp.prompt_forms import RESPONSES, is_implicit_reference
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.references import repeats
 from nemo_aligner.errors import ConfigError
@@ -36,6 +38,8 @@ def other_references(
     Raises:
         ConfigError: if it does, and the prompt files hold a response without another reference answer.
     """
+    if _have_explicit_references(paths, form):
+        return {}
     given, answered, repeated = set[bytes](), set[int](), set[int]()
     for row, prompt in matches:
         if (text := row.response["response"]) is not None:
@@ -66,6 +70,16 @@ def other_references(
             f"add one, or {NAME_THE_REFERENCE}"
         )
     return records
+
+
+def _have_explicit_references(paths: Sequence[str], form: RecordForm) -> bool:
+    """Return whether every row has its reference answer in a column that cannot be read as its response."""
+    names = dict(form.columns)
+    column = names.get("answer", "answer")
+    if is_implicit_reference(column) or names.keys() & {*RESPONSES}:
+        return False
+    files = (RecordFile(path, form.encoding, form.delimiter).only([column]) for path in paths)
+    return all(row.get(column) is not None for file in files for row in file)
 
 
 def _identity(row: Row, prompt: Prompt) -> bytes:

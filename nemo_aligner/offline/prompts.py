@@ -12,6 +12,7 @@ class PromptSet:
 
     def __init__(self, paths: Sequence[str], form: RecordForm):
         self.files = [PromptFile(path, form) for path in paths]
+        self._records: dict[PromptFile, list[dict]] = {}  # of small files, once they have been read whole
 
     def __len__(self) -> int:
         return sum(map(len, self.files))
@@ -36,5 +37,8 @@ class PromptSet:
     def with_places(self) -> Iterator[tuple[str, dict]]:
         """All records, each with its place for messages."""
         for file in self.files:
-            for row, record in enumerate(counting(file, f"reading {file.path}", len(file))):
+            records = self._records.get(file) or counting(file, f"reading {file.path}", len(file))
+            if file.is_small and file not in self._records:
+                records = self._records[file] = list(records)
+            for row, record in enumerate(records):
                 yield file.place(row), record

@@ -1,11 +1,12 @@
 """Starts the rewards that the flags of `generate`, `evaluate` and `score` name."""
 
 import contextlib
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
 from nemo_aligner.environments.pool import EnvironmentPool
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.rewards.arguments import check_records
 from nemo_aligner.rewards.build import build_scorer
@@ -29,6 +30,7 @@ class RunningRewards:
         in_words: returns the lines that tell the user what the reward is.
         signatures: for the other ranks.
         processes: all of them, including those that are not started yet.
+        labels: the label set of the prompts; None if they have none.
     """
 
     scorer: Scorer | None
@@ -38,6 +40,7 @@ class RunningRewards:
     in_words: RewardLines
     signatures: Signatures
     processes: list[FunctionProcess]
+    labels: LabelSet | None
 
 
 @contextlib.contextmanager
@@ -48,6 +51,7 @@ def running_rewards(
     has_local_model: bool = False,
     tools: EnvironmentPool | None = None,
     signatures: Signatures | None = None,
+    find_labels: Callable[[Callable[[dict], list[str]]], LabelSet | None] = lambda _: None,
 ) -> Iterator[RunningRewards]:
     """Context manager in which each reward function runs in its own processes.
 
@@ -57,6 +61,7 @@ def running_rewards(
         has_local_model: see `default_num_workers`.
         tools: their environment's reward may be added, under the name "environment".
         signatures: as the first rank has found them; no process is started then until it is loaded or called.
+        find_labels: the function of that name, with all arguments but `reward_columns`.
 
     Raises:
         ConfigError: if a function cannot be loaded, or could not score the responses to one of the prompts.
@@ -64,9 +69,9 @@ def running_rewards(
     with UserCode(signatures) as user_code:
         weight = rewards.environment_weight
         is_added = None if weight is None else True
-        sources = user_code.with_environment_reward(
-            dict(rewards.sources), tools, 1.0 if weight is None else weight, is_added
-        )
+        labels = find_labels(partial(user_code.reward_columns, rewards.sources.values()))
+        sources = {name: source.with_labels(labels) for name, source in rewards.sources.items()}
+        sources = user_code.with_environment_reward(sources, tools, 1.0 if weight is None else weight, is_added)
         functions = {name: user_code.function(source) for name, source in sources.items()}
         all_processes: list[FunctionProcess] = []
 
@@ -94,4 +99,6 @@ def running_rewards(
         decided = replace(rewards.seeing(sees), environment_weight=weight)
         identity += [weights] if is_weighted else []
         in_words = user_code.reward_in_words(sources, tools)
-        yield RunningRewards(scorer, functions, identity, decided, in_words, user_code.signatures, all_processes)
+        yield RunningRewards(
+            scorer, functions, identity, decided, in_words, user_code.signatures, all_processes, labels
+        )

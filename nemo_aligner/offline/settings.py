@@ -68,12 +68,14 @@ class Rewards:
         sources: by name, in the order of `--reward`. Their `sees` is "auto" unless it is given or decided.
         environment_weight, num_workers: None is automatic.
         has_weights: `--weight` was given.
+        labels: from `given_labels`.
     """
 
     sources: Mapping[str, RewardSource] = field(default_factory=dict)
     environment_weight: float | None = None
     num_workers: int | None = None
     has_weights: bool = False
+    labels: Sequence[str] | None = None
 
     @property
     def targets(self) -> list[str]:

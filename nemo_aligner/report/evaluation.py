@@ -12,10 +12,12 @@ from rich.console import Console
 from rich.table import Column, Table
 from rich.text import Text
 
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.report.chats import question_of
-from nemo_aligner.report.run_files import rollout_table, texts_of
+from nemo_aligner.report.confusion import MODELS_SIDE_BY_SIDE, labels_in_words
+from nemo_aligner.report.run_files import rollout_table, texts_of, with_labels
 from nemo_aligner.report.scores import LEGEND, PASSES, comparison, count_in_words, first_and_last
-from nemo_aligner.report.verdict import collapses_of_models, labels_in_words
+from nemo_aligner.report.verdict import collapses_of_models
 from nemo_aligner.stored_files import FORMAT_KEY, check_format
 from nemo_aligner.terminal import show
 from nemo_aligner.words import counted, shortened
@@ -23,6 +25,7 @@ from nemo_aligner.words import counted, shortened
 NOTES = "evaluation.yaml"
 THRESHOLD = "min_reward"  # its key in the notes, unless it is `PASSES`
 REWARD_COLUMNS = "reward_columns"  # the key of the `candidate_columns`, if there are any
+LABEL_SET = "label_set"  # the key of `LabelSet.saved`, if the prompts have labels or these are turned off
 _NUM_EXAMPLES, _WIDTH = 3, 100
 
 
@@ -55,7 +58,8 @@ def read_evaluation(folder: Path) -> dict[str, pd.DataFrame]:
     files = {name: responses_file(folder, name) for name in notes.get("models", ())}
     columns = notes.get(REWARD_COLUMNS, ())
     tables = {name: rollout_table([path], columns) for name, path in files.items() if path.exists()}
-    return {name: table for name, table in tables.items() if len(table)}
+    labels = LabelSet.from_saved(notes.get(LABEL_SET))
+    return {name: with_labels(table, labels) for name, table in tables.items() if len(table)}
 
 
 def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.DataFrame]:
@@ -71,16 +75,22 @@ def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.
     return title, comparison(models, "difference", threshold)
 
 
-def print_evaluation(folder: Path) -> None:
-    """Scores, differences, and a few of the responses that differ most; nothing of another folder."""
-    models, console = read_evaluation(folder), Console(highlight=False, markup=False)
+def print_evaluation(folder: Path, models: Mapping[str, pd.DataFrame] | None = None) -> None:
+    """Print scores, differences, and a few of the responses that differ most; nothing of another folder.
+
+    Args:
+        models: from `read_evaluation`, if the caller has read them already.
+    """
+    models, console = models or read_evaluation(folder), Console(highlight=False, markup=False)
     if not models:
         return
     title, cells = scores(models, read_notes(folder))
     is_repeated = {"reward", "pass@1"} <= set(cells.index) and cells.loc["reward"].equals(cells.loc["pass@1"])
     if is_repeated and console.is_terminal:  # a script may read either row
         title, cells = f"{title}; the mean reward equals pass@1", cells.drop("pass@1")
-    table = Table("", *(Column(Text(name), overflow="fold") for name in cells), box=None)
+    if len(models) > MODELS_SIDE_BY_SIDE:
+        cells = cells.T
+    table = Table(Column(overflow="fold"), *(Column(Text(name), overflow="fold") for name in cells), box=None)
     for row in cells.itertuples():
         table.add_row(*map(Text, row))
     show(f"\n{title}", console)
@@ -89,9 +99,9 @@ def print_evaluation(folder: Path) -> None:
     for paragraph in filter(None, [labels_in_words(models), [*collapses_of_models(models)]]):
         for line in ["", *paragraph]:
             show(line, console)
-    first, *others = models
+    (first, *others), num_examples = models, _NUM_EXAMPLES if len(models) <= MODELS_SIDE_BY_SIDE else 0
     for name in others:
-        for line in _changed(first, models[first], name, models[name]):
+        for line in _changed(first, models[first], name, models[name], num_examples):
             show(line, console)
     console.print()
 
@@ -109,14 +119,17 @@ def first_examples(heldout: pd.DataFrame) -> Iterator[str]:
             yield f"  {name:9}{_short(response)}   {'unscored' if pd.isna(reward) else f'reward {reward:.3g}'}"
 
 
-def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame) -> Iterator[str]:
+def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame, num_examples: int) -> Iterator[str]:
     """On how many prompts the second model is better, and worse, with the largest differences as examples."""
     gains = (after.groupby("prompt").reward.mean() - before.groupby("prompt").reward.mean()).dropna().round(9)
     for word, sign in (("better", 1), ("worse", -1)):
         largest = (sign * gains)[sign * gains > 0].sort_values(ascending=False, kind="stable")
         if len(largest):
-            yield f"\n{second} is {word} than {first} on {len(largest)} of {counted(len(gains), 'prompt')}"
-        for prompt in largest.index[:_NUM_EXAMPLES]:
+            yield (
+                "\n" * bool(num_examples)
+                + f"{second} is {word} than {first} on {len(largest)} of {counted(len(gains), 'prompt')}"
+            )
+        for prompt in largest.index[:num_examples]:
             of_both = [of[of.prompt == prompt] for of in (before, after)]
             # the responses that show it: the worst of the one, and the best of the other
             rows = [of.loc[(way * of.reward).idxmax()] for of, way in zip(of_both, (-sign, sign), strict=True)]

@@ -11,26 +11,28 @@ from plotly.offline import get_plotlyjs
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.report.best_step import best_in_words
+from nemo_aligner.report.confusion import label_sections
 from nemo_aligner.report.curves import curves, shared_template
-from nemo_aligner.report.evaluation import read_evaluation, read_notes, scores
+from nemo_aligner.report.evaluation import LABEL_SET, read_evaluation, read_notes, scores
 from nemo_aligner.report.example import Example
 from nemo_aligner.report.run_files import PAGE, read_metrics, read_rollouts, unfinished_page
 from nemo_aligner.report.scores import changes
 from nemo_aligner.report.shown import shown_prompts, validations
 from nemo_aligner.report.validation_loss import losses_in_words, read_losses
-from nemo_aligner.report.verdict import before_and_after, collapse_of_run, collapses_of_models, label_scores, no_gain
+from nemo_aligner.report.verdict import before_and_after, collapse_of_run, collapses_of_models, no_gain
 
 
-def write_page(folder: Path, into: Path | None = None) -> Path:
+def write_page(folder: Path, into: Path | None = None, models: dict[str, pd.DataFrame] | None = None) -> Path:
     """Write the page of a run or an evaluation into its folder, in place of an earlier one, and return its path.
 
     Args:
         into: the folder for the page, if it is another one.
+        models: from `read_evaluation`, if the caller has read them already.
 
     Raises:
         ConfigError: if the folder has no rollouts.
     """
-    contents = _of_evaluation(folder) if read_notes(folder) else _of_run(folder)
+    contents = _of_evaluation(folder, models or read_evaluation(folder)) if read_notes(folder) else _of_run(folder)
     kinds = dict.fromkeys(kind for prompt in contents["prompts"] for kind in prompt["kinds"])
     templates = Environment(loader=PackageLoader("nemo_aligner.report", "."), autoescape=select_autoescape())
     page = templates.get_template("page.html").render(
@@ -64,7 +66,7 @@ def _of_run(run: Path) -> dict:
         "example": Example.read(run / "rollouts"),
         "scores": changes(heldout),
         "best": best_in_words(run, heldout),
-        "labels": label_scores(before_and_after(heldout)),
+        "labels": label_sections(before_and_after(heldout)),
         "verdict": [*collapse_of_run(heldout), *no_gain(heldout), *losses_in_words(losses)],
         "figures": [(*texts, figure.to_json()) for *texts, figure in drawn],
         "figure_template": shared_template(),
@@ -76,8 +78,9 @@ def _of_run(run: Path) -> dict:
     }
 
 
-def _of_evaluation(folder: Path) -> dict:
-    models, notes = read_evaluation(folder), read_notes(folder)
+def _of_evaluation(folder: Path, models: dict[str, pd.DataFrame]) -> dict:
+    notes = read_notes(folder)
+    notes.pop(LABEL_SET, None)
     if not models:
         raise ConfigError(f"{folder} has no responses yet")
     prompts, rule = shown_prompts(pd.DataFrame(), models, place="")
@@ -86,7 +89,7 @@ def _of_evaluation(folder: Path) -> dict:
         "is_evaluation": True,
         "settings": {name: value for name, value in settings.items() if name != "models" and value not in ("", None)},
         "scores": scores(models, notes),
-        "labels": label_scores(models),
+        "labels": label_sections(models),
         "verdict": [*collapses_of_models(models)],
         "prompts": prompts,
         "rule": rule,

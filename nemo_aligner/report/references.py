@@ -1,14 +1,13 @@
 """The reference answer of a prompt, and short forms in which references and responses are compared."""
 
-import json
 import zlib
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
+from nemo_aligner.labels import LabelSet, value_text
 from nemo_aligner.stored_files import read_record, write_record
 
 _USUAL = ("answer", "label")
-MOST_LABELS = 12  # references with more distinct values are not labels
 _NO_REFERENCES = {"prompt", "question", "text", "messages", "reward_model"}
 _FILE = "reward_columns.json"
 _LONGEST = 60  # characters
@@ -20,16 +19,16 @@ def candidate_columns(read: Collection[str]) -> list[str]:
     return [] if _USUAL[0] in read else sorted({*read} - _NO_REFERENCES)
 
 
-def reference_text(record: Mapping[str, object], columns: Collection[str]) -> str | None:
-    """The record's value in the only one of the `candidate_columns` that it has, or else in `answer` or `label`.
-
-    Data is written as JSON. None if there is no value.
-    """
+def reference_column(record: Mapping[str, object], columns: Collection[str]) -> str | None:
+    """Return the only one of the `candidate_columns` that a record has, or else `answer` or `label`; None if null."""
     present = [name for name in columns if name in record]
-    values = (record.get(name) for name in (present if len(present) == 1 else _USUAL))
-    value = next((each for each in values if each is not None and each == each), None)  # NaN differs from itself
-    value = int(value) if isinstance(value, float) and value.is_integer() else value
-    return value if isinstance(value, str | None) else json.dumps(value, ensure_ascii=False, default=str)
+    names = present if len(present) == 1 else _USUAL
+    return next((name for name in names if value_text(record.get(name)) is not None), None)
+
+
+def reference_text(record: Mapping[str, object], columns: Collection[str]) -> str | None:
+    """Return the `value_text` of a record's `reference_column`."""
+    return value_text(record.get(reference_column(record, columns) or ""))
 
 
 def reference_of(record: Mapping[str, object], columns: Collection[str]) -> str | None:
@@ -47,11 +46,18 @@ def short_form(text: str) -> str:
     return f"{plain[: _LONGEST // 2]} … {plain[-_LONGEST // 2 :]} #{zlib.crc32(plain.encode()):08x}"
 
 
-def save_candidate_columns(rollouts: Path, columns: list[str]) -> None:
-    """Tell the readers of a run's folder `rollouts`, which do not load the reward. Raises OSError."""
-    if columns != read_candidate_columns(rollouts):
-        write_record(rollouts / _FILE, {"columns": columns})
+def is_shortened(short: str) -> bool:
+    """Return whether a result of `short_form` lacks the middle of its text."""
+    return len(short) > _LONGEST
 
 
-def read_candidate_columns(rollouts: Path) -> list[str]:
-    return read_record(rollouts / _FILE).get("columns", [])
+def save_references(rollouts: Path, columns: list[str], labels: LabelSet | None) -> None:
+    """Save the `candidate_columns` and the label set in a run's folder `rollouts`, for its readers. Raises OSError."""
+    if (columns, labels) != read_references(rollouts):
+        write_record(rollouts / _FILE, {"columns": columns, "label_set": None if labels is None else labels.saved()})
+
+
+def read_references(rollouts: Path) -> tuple[list[str], LabelSet | None]:
+    """Return what `save_references` has saved. Versions before 0.10.0 saved no label set."""
+    record = read_record(rollouts / _FILE)
+    return record.get("columns", []), LabelSet.from_saved(record.get("label_set"))

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pandas as pd
 
-from nemo_aligner.chat.reasoning import mentions_reasoning
+from nemo_aligner.chat.reasoning import mentions_reasoning, without_reasoning
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.report.legacy_logs import add_missing_columns
-from nemo_aligner.report.references import read_candidate_columns, reference_of, short_form
+from nemo_aligner.report.references import is_shortened, read_references, reference_of, short_form
+from nemo_aligner.rewards.graders.labels import deciding_text
 from nemo_aligner.terminal import counting
 
 PAGE = "report.html"
@@ -54,14 +56,39 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     """The rollouts of all replicas in the order of steps, prompts and numbers, as `RolloutLog` has written them.
 
     Columns are the names in a line of the log; `prompt` is the prompt's index. Texts are left out, as they may be
-    large; `texts_of` fetches them.
+    large; `texts_of` fetches them. The split "val" also has the columns of `with_labels`.
     """
     folder = run / "rollouts"
-    rollouts = rollout_table(sorted(folder.glob(f"{split}_rank*.jsonl")), read_candidate_columns(folder))
+    columns, labels = read_references(folder)
+    rollouts = rollout_table(sorted(folder.glob(f"{split}_rank*.jsonl")), columns)
     if rollouts.empty:
         return rollouts
     add_missing_columns(rollouts)
-    return rollouts.sort_values(["step", "prompt", "number"], ignore_index=True)
+    rollouts = rollouts.sort_values(["step", "prompt", "number"], ignore_index=True)
+    return with_labels(rollouts, labels) if split == "val" else rollouts
+
+
+def with_labels(rollouts: pd.DataFrame, labels: LabelSet | None) -> pd.DataFrame:
+    """Return a `rollout_table` with each reference as its label's name, and with two more columns.
+
+    `answered` is the label that the response names, or null, and `names_several` says whether it names several words
+    of the set. If `labels` is None, they are looked for among the references. Without any, the table is unchanged.
+    """
+    if labels is None:
+        labels = LabelSet.from_references(rollouts.drop_duplicates("prompt").reference.dropna())
+    if not labels:
+        return rollouts
+    distinct = rollouts.drop_duplicates("said")
+    long = distinct[distinct.said.map(is_shortened)]
+    texts = dict(zip(distinct.said, distinct.said, strict=True))
+    texts |= {said: str(response) for said, (_, response, *_) in zip(long.said, texts_of(long), strict=True)}
+    named = {said: labels.named_in(deciding_text(without_reasoning(text), labels)) for said, text in texts.items()}
+    names = {text: labels.label_for(text) or text for text in rollouts.reference.dropna().unique()}
+    return rollouts.assign(
+        reference=rollouts.reference.map(names),
+        answered=rollouts.said.map({said: found[0] for said, found in named.items() if len(found) == 1}).astype(object),
+        names_several=rollouts.said.map({said: labels.has_words and len(found) > 1 for said, found in named.items()}),
+    )
 
 
 def rollout_table(paths: Iterable[Path], reward_columns: Collection[str] = ()) -> pd.DataFrame:

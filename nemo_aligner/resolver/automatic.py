@@ -34,6 +34,7 @@ from nemo_aligner.memory.sizing import LONGEST_PROMPT, OPTIMIZER, RESERVED, TARG
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_settings
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.report.scores import TARGET_ERROR
+from nemo_aligner.resolver import classification
 from nemo_aligner.resolver.precision import for_precision, optimizer_for_rounding, possible_rounding
 from nemo_aligner.resolver.train_request import SAMPLES_PER_KEPT, Data
 from nemo_aligner.rewards.function_workers import default_num_workers
@@ -102,6 +103,8 @@ def _learning_rate(stored: DictConfig, draft: Draft) -> Choice:
     num_parameters = stored.num_layers * hidden_size * (4 * hidden_size + 3 * stored.ffn_hidden_size * num_mlps)
     if num_parameters < 5e8:
         rate, size = (5e-5, "SFT below 0.5") if _has_responses(draft) else (2e-5, "a model below 0.5")
+        if classification.is_classification(draft):
+            rate, size = 5e-5, "a classifier below 0.5"
     else:
         rate, size = (1e-5, "a model of 0.5 to 4") if num_parameters < 4e9 else (2e-6, "a model above 4")
     reason = f"{rate:g} for {size} billion parameters in its layers"
@@ -262,14 +265,16 @@ def _for_prompts(data: Data, draft: Draft) -> Iterator[Choice]:
         reason = "the method weighs correct and wrong responses"
         yield Choice("model.rs.top_n_rollouts", min(_PER_PROMPT, rs.num_rollouts_per_prompt), reason)
     yield from _for_steps(num_trained, draft, data.updates or _num_updates(num_trained, draft), bool(data.updates))
-    sft_steps = data.sft_epochs * (num_trained // rs.num_rollout_samples)
-    yield Choice(
-        "model.rs.sft_steps", sft_steps, "--sft-epochs" if data.sft_epochs else "no --sft-epochs", Origin.DERIVED
-    )
     if draft.settings.trainer.rs.max_minutes is None:
         yield Choice(MAX_STEPS, _STEPS, "the default of --max-steps")
     else:
         yield Choice(MAX_STEPS, _STEPS_OF_A_BUDGET, "the time budget ends the run")
+    steps_per_epoch = num_trained // rs.num_rollout_samples
+    if classification.is_classification(draft) and not data.has_sft_epochs:
+        yield from classification.warm_up(draft, steps_per_epoch)
+    else:
+        reason = "--sft-epochs" if data.sft_epochs else "no --sft-epochs"
+        yield Choice("model.rs.sft_steps", data.sft_epochs * steps_per_epoch, reason, Origin.DERIVED)
 
 
 def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:
@@ -362,6 +367,8 @@ def _num_held_out(paths: Sequence[str], draft: Draft) -> int:
 
 def _prompts_per_update(draft: Draft) -> int:
     """Of a large dataset. A small sampling budget gets more prompts, so that an update has as many responses."""
+    if classification.is_classification(draft):
+        return classification.PROMPTS_PER_UPDATE * _num_replicas(draft)
     budget = min(_PER_PROMPT, draft.settings.model.rs.max_rollouts_per_prompt or _PER_PROMPT)
     return _PER_STEP_AND_REPLICA[draft.settings.trainer.accelerator] * _num_replicas(draft) * (_PER_PROMPT // budget)
 

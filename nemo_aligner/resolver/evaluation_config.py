@@ -10,9 +10,11 @@ from omegaconf.errors import OmegaConfBaseException
 from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.settings import saved_labels
 from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.generation.settings import LengthSettings
+from nemo_aligner.labels import given_labels
 from nemo_aligner.literal_text import unprotected
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.offline.settings import OfflineSettings, Rewards
@@ -39,8 +41,12 @@ def with_run_settings(settings: OfflineSettings, flags: Flags, path: Path, rewar
     except OmegaConfBaseException as error:
         raise ConfigError(f"{path}: {one_line(str(error))}") from None
     rewards = settings.rewards
+    if "labels" in flags.given:
+        rewards = replace(rewards, labels=given_labels(flags.labels))
+    elif (labels := saved_labels(cfg.model.data)) is not None:
+        rewards = replace(rewards, labels=labels.entries)
     check_environment_weight(rewards.environment_weight, settings.tools.environment is not None, rewards.targets)
-    return settings
+    return replace(settings, rewards=rewards)
 
 
 def _read(path: Path) -> DictConfig:

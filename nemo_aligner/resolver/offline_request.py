@@ -8,6 +8,7 @@ from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.labels import given_labels
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.offline.settings import DatasetSettings, Format, OfflineSettings, Resources, Rewards, Sampling, Tools
 from nemo_aligner.resolver.evaluation_config import with_run_settings
@@ -41,7 +42,9 @@ def rewards_of(flags: Flags) -> Rewards:
         name = "environment" if entry["target"] == ENVIRONMENT_REWARD else name
         keys: dict[str, Any] = {"kwargs": {}, **entry, **options, **implied_limits(flags)}
         sources[name] = RewardSource("reward", "", name=name, **keys)
-    return Rewards(sources, flags.environment_weight, flags.reward_workers, bool(flags.weight))
+    return Rewards(
+        sources, flags.environment_weight, flags.reward_workers, bool(flags.weight), given_labels(flags.labels)
+    )
 
 
 def generate_settings(flags: Flags, is_file: bool) -> OfflineSettings:

@@ -61,12 +61,14 @@ class Data:
         validation: of prompts or responses that are all held out; without any, that is a part of `trained`.
         sft_epochs: passes over the prompts in which their own answers are learned first.
         updates: optimizer steps per sampling phase; None is automatic.
+        has_sft_epochs: `--sft-epochs` is given, possibly as 0.
     """
 
     trained: Sequence[str]
     validation: Sequence[str] = ()
     sft_epochs: int = 0
     updates: int | None = None
+    has_sft_epochs: bool = False
 
 
 @dataclass(frozen=True)
@@ -349,7 +351,8 @@ def _data(flags: Flags, of_file: dict, draft: Draft) -> Data:
         if validation == trained and section.get("data_impl") == "rollouts" and not section.get("validation_impl"):
             validation = None  # such a run has no validation set, and repeats its training files there
     own = flags.prompts or flags.rollouts
-    return Data(own or _paths(trained), flags.validation or _paths(validation), flags.sft_epochs, flags.updates)
+    files = own or _paths(trained), flags.validation or _paths(validation)
+    return Data(*files, flags.sft_epochs, flags.updates, "sft_epochs" in flags.given or flags.sft_epochs > 0)
 
 
 def _paths(files: Iterable[object] | str | None) -> list[str]:

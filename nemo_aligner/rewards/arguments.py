@@ -116,6 +116,7 @@ class RewardFunction:
         named: those that its parameters name.
         optional_keys: those of the prompts' keys that it takes, but does not need. A batch without one has None there.
         is_grader: it is one of this library's.
+        advice: that of a grader; see `Grader`.
         in_words: what a reward model says of its input, for the start of a command; otherwise None.
         reads_tokens: what it reads may depend on the model's tokenizer and chat template.
         is_environment_reward: it returns the result of the environments' own `get_reward`.
@@ -147,6 +148,7 @@ class RewardFunction:
         self.in_words = getattr(function, "in_words", None) if self.is_grader else None
         # Raises a ValueError for a record to which the grader could not grade the responses.
         self._check_record = getattr(function, "check_record", None) if self.is_grader else None
+        self.advice = getattr(function, "advice", None) if self.is_grader else None
         parameters = _parameters(source, function, by_name=self._passes_messages)
         named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
         self._takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters)

@@ -12,6 +12,7 @@ PACKAGE = "nemo_aligner.rewards.graders."
 GRADERS = {
     "math": f"{PACKAGE}maths.MathAnswer",
     "exact_match": f"{PACKAGE}texts.ExactMatch",
+    "label": f"{PACKAGE}labels.Label",
     "multiple_choice": f"{PACKAGE}texts.MultipleChoice",
     "pattern": f"{PACKAGE}texts.Pattern",
     "json_schema": f"{PACKAGE}json_schema.ValidJSON",

@@ -156,6 +156,11 @@ def scores_of(
         first = _first_failing_row(function, prompts, responses, columns)
         where = f"; the batch begins with {name_row(0)}" if first is None else f" for {name_row(first)}"
         raise RewardError(problem + where) from cause
+    if advice := getattr(signature, "advice", None):
+        zeros = (row for row, value in enumerate(values) if value == 0 and finished[row])
+        for warning in filter(None, (advice(responses[row], records[row]) for row in zeros)):
+            warn_once(warning)
+            break
     return _read(values, len(prompts), name_row)
 
 

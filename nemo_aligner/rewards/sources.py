@@ -1,10 +1,12 @@
 """The rewards that a configuration names. Imports neither torch nor NeMo: rewards are tried before these are there."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from omegaconf import DictConfig
 
+from nemo_aligner.data.settings import saved_labels
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.find_function import Source
@@ -33,6 +35,7 @@ class RewardSource:
     completions: str = "text"
     sees: Sees = "auto"
     name: str = ""  # tells equal rewards apart, each of which has its own processes
+    labels: tuple[str, ...] = ()  # the entries of the label set, for a grader that reads one
 
     def start(self, signature: RewardFunction | None = None) -> FunctionProcess:
         """A process of the function's own; with `signature`, one that is not started yet (see `FunctionProcess`)."""
@@ -43,6 +46,15 @@ class RewardSource:
         )
 
     @property
+    def reads_labels(self) -> bool:
+        """Whether it is a built-in grader that takes the dataset's label set."""
+        return short_name(str(self.target)) in ("label", "exact_match", "majority_vote")
+
+    def with_labels(self, labels: LabelSet | None) -> "RewardSource":
+        """Return the source with this label set, if it reads one."""
+        return replace(self, labels=tuple(labels.entries)) if labels and self.reads_labels else self
+
+    @property
     def full_target(self) -> str:
         assert self.target is not None
         return full_target(self.target)
@@ -51,7 +63,8 @@ class RewardSource:
     def full_kwargs(self) -> dict:
         """With the options that the target stands for."""
         assert self.target is not None
-        return {**implied_kwargs(self.target), **plain_dict(Source(self.key, self.target), self.kwargs)}
+        labels = {"labels": [*self.labels]} if self.labels else {}
+        return {**implied_kwargs(self.target), **labels, **plain_dict(Source(self.key, self.target), self.kwargs)}
 
 
 def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
@@ -59,11 +72,15 @@ def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
     rs, data = cfg.model.rs, cfg.model.data
     if data.data_impl == "rollouts" and data.get("validation_impl") in (None, "rollouts"):
         return {}
+    labels = saved_labels(data)
     if rs.get("rewards") is None:
         entry = {**(rs.get("reward") or {}), "remote_rm": cfg.get("remote_rm")}
-        return {"": RewardSource(ONLY, "remote_rm", **entry)}
+        return {"": RewardSource(ONLY, "remote_rm", **entry).with_labels(labels)}
     keys = {name: f"model.rs.rewards.{name}" for name in rs.rewards}
-    return {name: RewardSource(key, f"{key}.remote_rm", **rs.rewards[name]) for name, key in keys.items()}
+    return {
+        name: RewardSource(key, f"{key}.remote_rm", **rs.rewards[name]).with_labels(labels)
+        for name, key in keys.items()
+    }
 
 
 def function_sections(rs: DictConfig) -> dict[str, DictConfig]:

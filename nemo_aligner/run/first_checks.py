@@ -40,12 +40,12 @@ def check_files_and_rewards(
             file.check_answers()
     if scored:
         records = list(chain(*(first_records(path, NUM_CHECKED_RECORDS, form) for path in scored)))
-        _check_reward_settings(draft)
         if is_first_process():  # another node's first rank may never score
             user_code.try_out(Scoring.of(draft.values), records)
 
 
-def _check_reward_settings(draft: Draft) -> None:
+def check_reward_settings(draft: Draft) -> None:
+    """Raise ConfigError for a mistake in `model.rs.reward` or `model.rs.rewards`."""
     RewardFunction.of(draft["model.rs.reward"], "model.rs.reward")
     for name, settings in (draft["model.rs.rewards"] or {}).items():
         WeightedReward.of(settings, f"model.rs.rewards.{name}")

@@ -12,7 +12,11 @@ from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.template import may_reason
 from nemo_aligner.configuration.config import RunConfig
 from nemo_aligner.configuration.settings import RunSettings
-from nemo_aligner.data.nlp.data_files import data_in_words
+from nemo_aligner.data.nlp.data_files import data_in_words, paths_of
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.data.settings import SFT_ON_LABELS, saved_labels
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
@@ -23,6 +27,7 @@ from nemo_aligner.monitoring.example_watch import first_example
 from nemo_aligner.overrides import is_overridden
 from nemo_aligner.precision import ROUNDING
 from nemo_aligner.rewards.formula import RewardLines
+from nemo_aligner.run.label_search import labels_line
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted, step_name
 
@@ -36,11 +41,13 @@ def show_header(config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_
     num_adapted = _count(each for each in model.parameters() if each.requires_grad) if sizing.has_lora else 0
     name = Path(settings.pretrained_checkpoint.restore_from_path).stem
     selector = f"what {type(trainer).__name__}.select keeps" if is_overridden(trainer.select) else None
+    reasons = example is None or may_reason(model.tokenizer, example.text)
     for line in [
         *model_lines(name, _count(model.parameters()) - num_adapted, num_adapted, sizing),
         *_prompt_lines(trainer, settings.model.data.in_order),
         *(f"read as    {understood}" for understood in data_in_words(config.values.model.data)),
-        *reward(example is None or may_reason(model.tokenizer, example.text)),
+        *label_lines(config, reasons),
+        *reward(reasons),
         *method_lines(settings, selector),
         f"folder     {log_dir} (full log, responses, checkpoints)",
     ]:
@@ -76,11 +83,36 @@ def model_lines(name: str, num_parameters: int, num_adapted: int, run: Sizing, i
         yield f"memory     {plan}"
 
 
+def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
+    """Yield the label set, and whether SFT learns its names. Warns if SFT learns numbers that have names."""
+    section, model = config.values.model.data, config.settings.model
+    if not (labels := saved_labels(section)):
+        return
+    yield labels_line(labels)
+    has_responses = model.data.data_impl == "rollouts"
+    if not (has_responses or model.rs.sft_steps) or not (labels.values or model.data.sft_on_labels):
+        return
+    path, form = paths_of(section, "train")[0], RecordForm.of(section)
+    if has_responses:
+        target = RolloutFile(path, form)[0]["rollouts"][0]["response"]
+    else:
+        target = PromptFile(path, form).answer(0)["content"]
+    if target in labels.values and not model.data.sft_on_labels:
+        log.warning(
+            f"SFT trains on the labels' numbers, such as {target}, and not on their names, such as "
+            f"{labels.label_for(target)!r}; {SFT_ON_LABELS}=true trains on the names"
+        )
+    elif target in labels.names:
+        ends_reasoning = "; that teaches a reasoning model to answer without reasoning" * may_reason
+        yield f"{INDENT}SFT trains on their names{ends_reasoning}"
+
+
 def method_lines(settings: RunSettings, selector: str | None = None) -> Iterator[str]:
     """What the steps sample and train on. `selector` describes a selection that replaces that of the settings."""
     rs, has_responses = settings.model.rs, settings.model.data.data_impl == "rollouts"
     if rs.sft_steps:
-        yield f"warm-up    {counted(rs.sft_steps, 'step')} of SFT on the reference answers, before step 1"
+        steps = counted(rs.sft_steps, "step")
+        yield f"warm-up    {steps} of SFT on the reference answers, before step 1; --sft-epochs changes that"
     if tools := [*filter(None, [rs.environment.target]), *(rs.environment.tools or ())]:
         yield f"tools      {', '.join(tools)}; up to {counted(rs.environment.max_turns, 'turn')}"
     number = counted(rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt, "response")

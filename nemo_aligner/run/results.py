@@ -20,11 +20,12 @@ from nemo_aligner.log import note
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import is_bf16
 from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue, warm_up_in_words
+from nemo_aligner.report.confusion import labels_in_words
 from nemo_aligner.report.evaluation import first_examples
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.report.validation_loss import best_step, losses_in_words, read_losses, reasons_to_continue_sft
-from nemo_aligner.report.verdict import before_and_after, collapse_of_run, labels_in_words, no_gain
+from nemo_aligner.report.verdict import before_and_after, collapse_of_run, no_gain
 from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.run_folder import saved_settings

@@ -45,6 +45,7 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_from_nemo
 from nemo_aligner.models.settings import has_adapters
+from nemo_aligner.report.run_files import read_metrics
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.header import show_header
@@ -212,7 +213,7 @@ def _set_up(
     ckpt_callback = add_custom_checkpoint_callback(trainer, model, settings.trainer.rs.best_can_resume)
     ckpt_callback.on_saved = lambda: supervisor.saved(model.rs_trainer_state["step"])
     if resumed_state is not None and is_global_rank_zero():
-        repeat_curves(trainer.loggers, log_dir)
+        repeat_curves(trainer.loggers, partial(read_metrics, log_dir))
     logger.log_hyperparams(OmegaConf.to_container(cfg))
 
     sources = user_code.reward_sources(scoring)

@@ -1,7 +1,7 @@
 """The processes that run a training run's reward functions and tools. Imports neither torch nor NeMo."""
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -11,6 +11,7 @@ from nemo_aligner.environments.pool import EnvironmentPool, pool_of
 from nemo_aligner.environments.settings import KEY, AddReward, EnvironmentSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from nemo_aligner.report.references import candidate_columns
 from nemo_aligner.rewards.arguments import RewardFunction
 from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.formula import RewardLines, reward_in_words
@@ -63,6 +64,18 @@ class UserCode(contextlib.ExitStack):
         process = self.enter_context(contextlib.closing(source.start(self._adopted.get(identity))))
         self._functions[identity] = source, process
         return process
+
+    def reward_columns(self, sources: Collection[RewardSource], record: dict) -> list[str]:
+        """Return the `candidate_columns` that these rewards read from a prompt's record.
+
+        Graders that take a label set read the usual columns, and are not started before the set is known.
+        """
+        if any(source.reads_labels for source in sources):
+            return []
+        functions = [self.function(source).signature for source in sources if source.target]
+        for function in functions:
+            function.note_optional_keys(record)
+        return candidate_columns({key for function in functions for key in function.record_keys})
 
     def tools(self, scoring: Scoring) -> EnvironmentPool | None:
         """The pool of the configured tools, if there are any. Raises ConfigError if they cannot be loaded."""

@@ -13,6 +13,7 @@ from torch.utils.tensorboard import SummaryWriter
 
 from nemo_aligner import compat
 from nemo_aligner.compat.offline_wandb import repeat_curves
+from nemo_aligner.report.run_files import read_metrics
 from tests.support.renames import wrap_renames
 
 compat.apply()
@@ -99,7 +100,7 @@ def test_a_resumed_offline_run_begins_with_its_curves(tmp_path):
             self.logged[step] = {*metrics}
 
     offline, online = WandbLogger(offline=True, step=0), WandbLogger(offline=False, step=0)
-    repeat_curves([online, offline], tmp_path)
+    repeat_curves([online, offline], lambda: read_metrics(tmp_path))
     names = {name: [step for step in offline.logged if name in offline.logged[step]] for name in logged_steps(tmp_path)}
     assert names == logged_steps(tmp_path) and online.logged == {}
 

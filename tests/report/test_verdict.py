@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.report import verdict
+from nemo_aligner.report.confusion import label_sections, labels_in_words
 from nemo_aligner.report.run_files import read_rollouts
 from tests.support.commands import cli  # noqa: F401
 from tests.support.files import write
@@ -30,6 +31,10 @@ def heldout(folder: Path, references, *responses_of_steps, reward=None):
     return read_rollouts(folder, "val")
 
 
+def in_words(table) -> str:
+    return "\n".join(labels_in_words({"after": table}))
+
+
 def test_one_answer_to_everything_is_called_that_in_the_terminal_and_the_report(cli):  # noqa: F811
     heldout(Path("run"), SPAM, ["maybe"] * 100, ["No", "no."] * 50)
     printed = cli("report run")
@@ -38,8 +43,12 @@ def test_one_answer_to_everything_is_called_that_in_the_terminal_and_the_report(
     assert [line.split() for line in printed.splitlines() if line.startswith("'")] == [
         ["'no'", "85", "0.000", "1.000"],
         ["'yes'", "15", "0.000", "0.000"],
+        ["'no'", "0", "0", "85"],
+        ["'yes'", "0", "0", "15"],
+        ["'no'", "85", "0", "0"],
+        ["'yes'", "15", "0", "0"],
     ]
-    assert "always answering 'no' is right for 85% of the prompts: reward 0.850" in printed
+    assert "always answering 'no' is right for 85% of the prompts: balanced accuracy 0.500, reward 0.850" in printed
     page = Path("run/report.html").read_text()
     assert finding.replace("'", "&#39;") in page and "Reward by reference answer" in page
 
@@ -48,13 +57,12 @@ def test_varied_wording_and_partial_credit_do_not_hide_a_collapse(tmp_path):
     responses = [f"Message {index} looks fine, so no" for index in range(100)]
     table = heldout(tmp_path, SPAM, responses, reward=lambda _, right: 0.2 + (right == "no"))
     assert verdict.collapse(table) == f"{ONLY_NO}, as if it gave that one answer to every prompt"
-    baseline = verdict.label_scores({"after": table})[0]
-    assert "within sentences like the model's, that would give reward 1.050, if right is 1.2 and wrong 0.2" in baseline
+    assert "balanced accuracy 0.500, reward 1.050" in in_words(table)
 
 
 def test_one_answer_is_found_without_labels(tmp_path):
     table = heldout(tmp_path, [f"name{index}" for index in range(20)], ["Playlist"] * 20)
-    assert "'playlist' in 20 of 20" in verdict.collapse(table) and verdict.label_scores({"after": table}) is None
+    assert "'playlist' in 20 of 20" in verdict.collapse(table) and not in_words(table)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +108,7 @@ def test_an_evaluation_finds_the_references_in_the_column_that_the_reward_reads(
 
 def test_a_label_with_too_few_prompts_for_a_caution_is_named(tmp_path):
     table = heldout(tmp_path, ["no"] * 20 + ["yes"] * 4, ["no"] * 24)
-    assert verdict.label_scores({"after": table})[0].startswith("too few prompts to judge 'yes' (a label needs 5); ")
+    assert "too few prompts to judge 'yes' (a label needs 5)" in in_words(table)
 
 
 def test_a_label_may_earn_less_than_another(tmp_path):
@@ -111,7 +119,7 @@ def test_a_label_may_earn_less_than_another(tmp_path):
 def test_a_penalty_does_not_move_the_baseline_or_hide_a_collapse(tmp_path):
     responses = ["penalty"] + [f"case {index}: no" for index in range(99)]
     table = heldout(tmp_path, SPAM, responses, reward=lambda said, right: -5 if said == "penalty" else right == "no")
-    assert "reward 0.850, if right is 1 and wrong 0" in verdict.label_scores({"after": table})[0]
+    assert "reward 0.850" in in_words(table)
     assert ONLY_NO in verdict.collapse(table)
 
 
@@ -128,12 +136,12 @@ def test_a_length_penalty_is_no_failure(tmp_path):
 @pytest.mark.parametrize("references", [[["red", "blue"], ["red", "green"]] * 6, [3, 5] * 6])
 def test_one_answer_that_is_always_right_is_no_collapse(tmp_path, references):
     table = heldout(tmp_path, references, ["red"] * 12, reward=lambda *_: 1.0)
-    assert verdict.collapse(table) is None and "always answering" not in verdict.label_scores({"after": table})[0]
+    assert verdict.collapse(table) is None
 
 
 def test_equal_numbers_are_one_label_and_nan_is_none(tmp_path):
     table = heldout(tmp_path, [1, 1.0, 0, 0.0, float("nan")] * 3, ["1"] * 15)
-    assert sorted(verdict.label_scores({"after": table})[1].index) == ["'0'", "'1'"]
+    assert sorted(label_sections({"after": table})[0].table.index) == ["'0'", "'1'"]
 
 
 WEIGHTS = {"approve": 0.4, "review": 2.4, "reject": 5.6}
@@ -169,14 +177,14 @@ def test_the_baseline_uses_the_weight_of_the_most_common_label(tmp_path):
     table = heldout(
         tmp_path, SPAM, responses, reward=lambda said, right: said.endswith(right) * (1 + 3 * (right == "yes"))
     )
-    assert verdict.label_scores({"after": table})[0].endswith("reward 0.850, if right is 1 and wrong 0")
+    assert "reward 0.850" in in_words(table)
 
 
-@pytest.mark.parametrize("responses, ending", [(["3"] * 20, ": reward 0.800"), (["2"] * 20, "of the prompts")])
+@pytest.mark.parametrize("responses, ending", [(["3"] * 20, ", reward 0.800"), (["2"] * 20, "accuracy 0.200")])
 def test_the_baseline_of_a_graded_reward_is_measured_or_left_out(tmp_path, responses, ending):
     stars = [3] * 8 + [1, 2, 2, 4, 4, 5] * 2
     table = heldout(tmp_path, stars, responses, reward=lambda said, right: 1 - abs(int(said) - right) / 4)
-    assert verdict.label_scores({"after": table})[0].endswith(ending)
+    assert label_sections({"after": table})[1].note.endswith(ending)
 
 
 KINDS = ["animal", "fruit", "tool"] * 10
@@ -222,3 +230,27 @@ def test_several_labels_without_a_reward_get_no_caution(tmp_path):
     responses = ["animal or fruit"] * 20 + KINDS[20:]
     table = heldout(tmp_path, KINDS, responses, reward=lambda response, right: float(response == right))
     assert verdict.several_labels(table) is None
+
+
+def test_accuracies_and_confusions(tmp_path):
+    said = ["No."] * 80 + ["It may be yes or no"] * 5 + ["no"] * 6 + ["Not no, so the answer is yes."] * 9
+    _, accuracies, confusions = label_sections({"after": heldout(tmp_path, SPAM, said)})
+    assert confusions.table.values.tolist() == [[80, 0, 5], [6, 9, 0]]
+    balanced = (80 / 85 + 9 / 15) / 2
+    assert [cell.split()[0] for cell in accuracies.table.loc["after"]] == ["0.890", f"{balanced:.3f}", "5%"]
+
+
+def test_many_labels_show_the_worst_confusions(tmp_path):
+    references = [f"intent_{index % 77}" for index in range(770)]
+    text = in_words(heldout(tmp_path, references, [each.replace("_5", "_6") for each in references[:-1]] + ["?"]))
+    assert ["after", "'intent_5'", "'intent_6'", "10", "of", "10"] in [line.split() for line in text.splitlines()]
+    assert "12 worst of 77 labels" in text and len(text.splitlines()) < 35
+
+
+@pytest.mark.parametrize("varied", [False, True])
+def test_references_that_the_model_does_not_say_are_judged_by_the_rewards(tmp_path, varied):
+    numbers, said = [0] * 85 + [1] * 15, [f"Fine, {'x' * index * varied}" for index in range(100)]
+    collapsed = heldout(tmp_path, numbers, said[:50] + ["Fine!!?"] * 50, reward=lambda _, right: 1.2 - right)
+    assert "right only where the reference is '0'" in verdict.collapse(collapsed)
+    good = heldout(tmp_path / "good", numbers, SPAM, reward=lambda _, right: 1 + 4 * right)
+    assert verdict.collapse(good) is None

@@ -89,6 +89,11 @@ class RecordFile(Sequence):
         """Size and checksum of each file, which tell a later process whether it has changed."""
         return [[version.status[0], version.checksum] for version, _ in self._files]
 
+    def class_names(self, column: str) -> dict[str, tuple[str, ...]]:
+        """Return the names of a ClassLabel column, by the path of each table that has them."""
+        tables = ((version.path, records) for version, records in self._files if hasattr(records, "class_names"))
+        return {path: names for path, table in tables if (names := table.class_names(column))}
+
     def only(self, names: Iterable[str]) -> "RecordFile":
         """The same rows with these columns alone, of those that there are; the others are not read."""
         chosen = copy.copy(self)
@@ -100,6 +105,11 @@ class RecordFile(Sequence):
         number = bisect_right(self._ends, row)
         version, records = self._files[number]
         return f"{version.path}, {records.place(row - self._ends[number] + len(records))}"
+
+    @property
+    def is_small(self) -> bool:
+        """Whether `sample` has all rows. What is read from such a file may be kept in memory."""
+        return self.sample().step == 1
 
     def sample(self) -> range:
         """Rows that suffice to check the records: all of up to `CHECKED_BYTES`, about as much of larger files."""

@@ -58,6 +58,14 @@ class TableRecords:
             columns = self._blocks.read(block, wanted)
             yield {name: self._readers[name](columns[name][row_in_block]) for name in wanted}
 
+    def class_names(self, column: str) -> tuple[str, ...]:
+        """Return the names of a column that the `datasets` library has saved as a ClassLabel; otherwise nothing."""
+        try:
+            feature = json.loads((self._blocks.schema.metadata or {})[b"huggingface"])["info"]["features"][column]
+            return tuple(map(str, feature["names"])) if feature["_type"] == "ClassLabel" else ()
+        except (KeyError, TypeError, ValueError):
+            return ()
+
     def place(self, row: int) -> str:
         return f"row {row + 1}" if self._numbers is None else f"line {self._numbers[row]}"
 

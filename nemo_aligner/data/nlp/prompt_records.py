@@ -27,8 +27,9 @@ from nemo_aligner.data.nlp.prompt_forms import (
 )
 from nemo_aligner.data.nlp.template_kwargs import checked_defaults, with_defaults
 from nemo_aligner.data.nlp.tool_datasets import with_standard_prompt
-from nemo_aligner.data.settings import DataSettings
+from nemo_aligner.data.settings import DataSettings, saved_labels
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import warn_once
 
@@ -54,6 +55,7 @@ class RecordForm:
             `DataSettings`.
         chat_template_kwargs: the setting of that name as JSON; "" if it has no entries.
         keeps_originals: records have the key `ORIGINAL` where they need it, as in all commands.
+        target_labels: the label set, if SFT learns its names.
     """
 
     columns: tuple[tuple[str, str], ...] = ()
@@ -70,6 +72,7 @@ class RecordForm:
     legacy_targets: bool = field(default=False, repr=False)
     chat_template_kwargs: str = field(default="", repr=False)
     accepted_answers: bool = field(default=False, repr=False)
+    target_labels: LabelSet | None = field(default=None, repr=False)
 
     def identity(self) -> dict[str, object]:
         """What saved responses depend on, by the fields' names, with the values that released versions stored.
@@ -104,6 +107,7 @@ class RecordForm:
             legacy_targets=bool(settings.legacy_targets),
             chat_template_kwargs=checked_defaults(_plain(settings.chat_template_kwargs)),
             accepted_answers=bool(settings.accepted_answers),
+            target_labels=saved_labels(data) if settings.sft_on_labels else None,
         )
 
     def mapped(self, row: dict) -> dict:

@@ -22,6 +22,7 @@ from nemo_aligner.data.nlp.prompt_records import (
 )
 from nemo_aligner.data.nlp.sft_answers import answer_to_learn
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.labels import value_text
 from nemo_aligner.log import log
 
 _NUM_COMPARED = 100  # rows, to see whether all have the same prompt
@@ -89,6 +90,10 @@ class PromptFile:
     def fingerprint(self) -> list[list[int]]:
         return self._records.fingerprint
 
+    @property
+    def is_small(self) -> bool:
+        return self._records.is_small
+
     def prompts_alone(self) -> "PromptFile":
         """The same rows with the columns that may have a part in the prompt; the others are not read."""
         chosen = self.without_default_kwargs()
@@ -149,6 +154,9 @@ def _check_answers(records: RecordFile, form: RecordForm) -> list[int]:
 def _with_answer(record: dict, records: RecordFile, row: int, form: RecordForm) -> tuple[dict, dict]:
     try:
         prompt, reading = read(with_whole_record(record, records, row), form)
+        labels = form.target_labels
+        if labels and (label := labels.label_for(value_text(prompt.get(labels.column or "answer")) or "")):
+            return prompt, {"role": "assistant", "content": label}
         return prompt, answer_to_learn(prompt, reading, form)
     except ValueError as error:
         raise ConfigError(f"{records.place(row)}: {error}") from None

@@ -8,7 +8,8 @@ from nemo_aligner.settings import Section
 class Grader(Section):
     """A reward that is set up by the fields of a dataclass.
 
-    A grader may have `check_record`, which raises a ValueError for a prompt whose responses it could not judge.
+    A grader may have `check_record`, which raises a ValueError for a prompt whose responses it could not judge. It
+    may have `advice`, which returns a warning or None for a response that has scored 0, and its prompt's record.
 
     Attributes:
         reward_if_right: what a right response gets; None if no reward says that a response is right.

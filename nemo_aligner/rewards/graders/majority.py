@@ -4,6 +4,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 from pydantic import Field
@@ -11,13 +12,13 @@ from pydantic.dataclasses import dataclass
 
 from nemo_aligner.rewards.graders.answers import Reply, plain, replies, stated_answers
 from nemo_aligner.rewards.graders.equal_values import is_right, parse_value
-from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.graders.labels import LabelAwareGrader, deciding_text
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.graders.maths import judge_math
 from nemo_aligner.rewards.graders.prose import HEDGE, sentences
 from nemo_aligner.rewards.graders.restatements import stated_label
 from nemo_aligner.rewards.graders.right_answers import offered_options
-from nemo_aligner.rewards.graders.texts import judge_choice
+from nemo_aligner.rewards.graders.texts import ExactMatch, judge_choice
 from nemo_aligner.rewards.graders.values import formulas, has_words
 
 _SHORT_WORDS = 3  # an unmarked response of at most this many words is its own answer
@@ -35,12 +36,13 @@ _LEADING_LABEL = re.compile(r"(?:[Oo]ption |[Cc]hoice )?\(?([A-J])(?:[).:,](?!\w
 
 
 @dataclass(frozen=True)
-class MajorityVote(Grader):
+class MajorityVote(LabelAwareGrader):
     """1 if a response gives the answer that most responses to its prompt give, otherwise 0.
 
     A response votes for the reference answer with which `MultipleChoice` or `MathAnswer` would accept it. Equal values,
     such as 0.5 and 1/2, vote together. Truncated responses do not vote. If two answers tie, or the winner has fewer
-    than two votes, all responses get 0.
+    than two votes, all responses get 0. With a label set, a response that names a label votes for the one that
+    `ExactMatch` accepts.
 
     All responses to a prompt must arrive in one call. See self-consistency (arXiv 2203.11171) and TTRL (2504.16084).
     """
@@ -61,13 +63,25 @@ class MajorityVote(Grader):
             each._replace(question=each.question or "Which?") for each in replies(responses, prompts, records, finished)
         ]
         each_within_limits: Any = judge_each  # it passes on any picklable value, and gives 0 after a timeout
-        answers = each_within_limits(_answer_of, [(reply,) for reply in read])
+        answers = each_within_limits(self._vote, [(reply,) for reply in read])
         ballots = [([(read[row], answers[row] or "") for row in rows],) for rows in groups.values()]
         rewards = [0.0] * len(responses)
         for rows, places in zip(groups.values(), each_within_limits(self._winners, ballots), strict=True):
             for place in places or ():
                 rewards[rows[place]] = 1.0
         return rewards
+
+    @cached_property
+    def _exact_match(self) -> ExactMatch:
+        return ExactMatch.of({"normalize": True, "labels": self.labels}, "kwargs")
+
+    def _vote(self, reply: Reply) -> str:
+        """Return the answer that a reply votes for; empty if it has none of its own."""
+        labels = self.label_set
+        if labels.has_words and reply.is_finished and (named := labels.named_in(deciding_text(reply.said, labels))):
+            return next((label for label in named if self._exact_match.judge(reply, label)), "")
+        answer = _answer_of(reply)
+        return "" if labels.has_words and labels.bare_label(answer) else answer  # that label is only denied
 
     def _winners(self, group: Sequence[tuple[Reply, str]]) -> list[int]:
         """The indices of the replies that give the majority answer."""
@@ -78,6 +92,7 @@ class MajorityVote(Grader):
                 same = answer if answer in votes else next((known for known in votes if _equal(answer, known)), answer)
                 votes.setdefault(same, []).append(index)
         phrases = [answer for answer in votes if not re.search(r"[\d\\]", answer)]
+        phrases = [each for each in phrases if not (self.label_set.has_words and self.label_set.bare_label(each))]
         for index, (reply, answer) in enumerate(group):  # a sentence has no answer of its own, but may assert a phrase
             asserted = [] if answer or not reply.is_finished else [each for each in phrases if _gives(reply, each)]
             if len(asserted) == 1:

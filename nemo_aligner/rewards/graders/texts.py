@@ -3,13 +3,18 @@
 import re
 import string
 import unicodedata
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
 
 import regex
 from pydantic import Field
 from pydantic.dataclasses import dataclass
 
+from nemo_aligner.labels import LabelSet, value_text
 from nemo_aligner.rewards.graders.answers import (
     Reply,
+    after_thinking,
     has_hedged_statements,
     plain,
     repeats_question,
@@ -18,6 +23,12 @@ from nemo_aligner.rewards.graders.answers import (
 )
 from nemo_aligner.rewards.graders.choices import ChoiceMatcher
 from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.graders.labels import (
+    LabelAwareGrader,
+    deciding_text,
+    longer_options,
+    with_false_mentions_hidden,
+)
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.graders.phrases import PhraseMatcher
 from nemo_aligner.rewards.graders.prose import asserts, concludes
@@ -38,28 +49,79 @@ _SECONDS = 5.0  # for the pattern of one response
 
 
 @dataclass(frozen=True)
-class ExactMatch(Grader):
+class ExactMatch(LabelAwareGrader):
     """1 if a response is, or states, the right answer, otherwise 0.
 
     The prompts' key `answer` has it, or several that are all right: a list, or an object of SQuAD or TriviaQA.
-    Responses state theirs in one of the ways of `stated_answers`, or in a sentence.
+    Responses state theirs in one of the ways of `stated_answers`, or in a sentence. With a label set of words, a
+    response is correct for at most one label, and only for one that it mentions; see `LabelSet.mentions`.
     """
 
-    version = 2
+    version = 3
     check_record = staticmethod(check_answer)
 
     normalize: bool = Field(False, description="ignore case, punctuation, articles and repeated spaces, as SQuAD does")
 
     def __call__(self, responses, answer, prompts=None, records=None, finished=None) -> list[float]:
-        return judge_each(self._judge, list(zip(replies(responses, prompts, records, finished), answer, strict=True)))
+        rows = list(zip(replies(responses, prompts, records, finished), answer, strict=True))
+        quick = [self._bare_verdict(*row) for row in rows]
+        others = iter(judge_each(self.judge, [row for row, known in zip(rows, quick, strict=True) if known is None]))
+        return [next(others) if known is None else known for known in quick]
 
-    def _judge(self, reply: Reply, answer) -> float:
-        references = right_answers(answer)
-        matcher = PhraseMatcher(references, self._form, reply.question)
+    def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
+        """Return a warning if a response has scored 0 only because it spells its label in another case."""
+        if self.normalize or not self.label_set.has_words:
+            return None
+        said, label = after_thinking(response), self.label_set.label_for(value_text(record.get("answer")) or "")
+        if label is None or label in said or label.lower() not in said.lower() or self.label_set.read(said) != label:
+            return None
+        return (
+            "exact_match gives 0 to answers that have the correct label in another case; --reward label accepts them, "
+            "and so does --kwargs '{normalize: true}'"
+        )
+
+    def _bare_verdict(self, reply: Reply, answer: object) -> float | None:
+        """Score a response that is a label exactly as the set spells it; None for all others, which need `judge`."""
+        labels = self.label_set
+        if not (labels.has_words and reply.is_finished and reply.said.strip() in labels.names):
+            return None
+        references = self.references(answer)
+        if reply.said.strip() in references:
+            return 1.0
+        own = [*map(labels.label_for, references)]
+        return 0.0 if all(own) and reply.said.strip() not in own else None
+
+    def judge(self, reply: Reply, answer: object) -> float:
+        """Score one response, without a time limit."""
+        known = self.label_set if self.label_set.has_words else LabelSet()
+        references = list(dict.fromkeys([*right_answers(answer), *(self.references(answer) if known else ())]))
+        words = [each for each in references if LabelSet((each,)).has_words]
+        longer = longer_options(words, reply.question)
+        if not (known or longer):
+            return self._states(reply, references, reply.question, self.normalize)
+        added = [each for each in dict.fromkeys([*words, *longer]) if known.bare_label(each) is None]
+        labels = LabelSet((*known.names, *added)) if added else known
+        own = set(filter(None, map(labels.bare_label, references)))
+        if labels.bare_label(reply.said) not in (None, *own):  # `normalize` makes "C++" and "C" equal
+            return 0.0
+        # A negation in the question keeps those of the response, unless these are about labels.
+        question = "" if known.is_denied_in(reply.said) else reply.question
+
+        def states(texts: Sequence[str], normalize: bool) -> float:
+            said = with_false_mentions_hidden(reply.said, set(filter(None, map(labels.bare_label, texts))), labels)
+            return self._states(reply._replace(said=said), texts, question, normalize)
+
+        if not states(references, self.normalize):
+            return 0.0
+        rivals = [each for each in known.named_in(deciding_text(reply.said, known)) if each not in own]
+        return float(not any(states([rival], normalize=True) for rival in rivals))
+
+    def _states(self, reply: Reply, references: Sequence[str], question: str, normalize: bool) -> float:
+        matcher = PhraseMatcher(references, partial(self._form, normalize=normalize), reply.question)
         said = matcher.join_references(reply.said)
 
         def is_correct(text: str) -> bool:
-            return matcher.equals(text) or asserts(text, matcher, reply.question)
+            return matcher.equals(text) or asserts(text, matcher, question)
 
         if stated := stated_answers(said, matcher.has_candidate):
             # Equal numbers can be different texts, such as the versions 3.1 and 3.10, so offering both is guessing.
@@ -70,12 +132,12 @@ class ExactMatch(Grader):
             return float(all_agree(stated, references, offered_options(reply.record, reply.question), is_correct))
         if not reply.is_finished:
             return 0.0
-        return float(matcher.equals(said) or concludes(matcher.without_elaboration(said), matcher, reply.question))
+        return float(matcher.equals(said) or concludes(matcher.without_elaboration(said), matcher, question))
 
-    def _form(self, text: str) -> str:
+    def _form(self, text: str, normalize: bool) -> str:
         """See https://arxiv.org/abs/1606.05250, section 6.1, for what is normalized."""
         text = " ".join(unicodedata.normalize("NFKC", plain(text)).split())
-        if not self.normalize:
+        if not normalize:
             return text
         bare = _PUNCTUATION.sub(lambda found: "" if found[1] else found[0], text.lower())
         return " ".join(_ARTICLES.sub(" ", bare).split()) or text.lower()

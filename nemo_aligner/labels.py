@@ -1,0 +1,214 @@
+"""The labels of a classification dataset, and the label that a text names."""
+
+import functools
+import json
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import regex
+import yaml
+
+from nemo_aligner.errors import ConfigError
+
+MOST_LABELS, LONGEST_LABEL = 200, 60  # the latter in characters
+_FEW_LABELS = 12
+_UNIQUE_SHARE = 0.1
+_QUOTES_AND_EMPHASIS = " \"'`*_\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb\u300c\u300d"
+_FINAL_PUNCTUATION = ".!?,;:\u3002\u0964"
+_VALUE_AND_NAME = re.compile(r"(-?\d+|true|false)=(.+)")
+_LETTER = r"[[\p{L}\p{N}\p{M}]--[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]]"  # these scripts have no word breaks
+_AFTER_DENIAL = regex.compile(r"(?i)(?<=(?:\bnot|n['\u2019]t|\bnon)[*_]* [*_\"'`]*(?:(?:an?|the) [*_\"'`]*)?)")
+_NEXT_WORD = re.compile(r" (?!or\b|and\b)\w")
+
+
+@dataclass(frozen=True)
+class LabelSet:
+    """The labels of a dataset. It is empty, and false, if the dataset has none.
+
+    Attributes:
+        names: the labels as a model should write them.
+        values: what the reference column holds for each name, such as "0"; empty if it holds the names.
+        column: the reference column; None if there is none.
+        counts: the prompts of each label, among those that were read; empty if none were read.
+    """
+
+    names: tuple[str, ...] = ()
+    values: tuple[str, ...] = ()
+    column: str | None = None
+    counts: tuple[int, ...] = ()
+
+    @classmethod
+    def from_entries(cls, entries: Sequence[str]) -> "LabelSet":
+        """Build the set from names, or from entries that all have the form `0=negative`."""
+        pairs = [found for entry in entries if (found := _VALUE_AND_NAME.fullmatch(entry))]
+        if len(pairs) < len(entries):
+            return cls(tuple(entries))
+        return cls(tuple(pair[2].strip() for pair in pairs), tuple(pair[1] for pair in pairs))
+
+    @classmethod
+    def from_references(cls, references: Iterable[str]) -> "LabelSet":
+        """Find the labels among the references of distinct prompts. The set is empty unless they are short and repeat.
+
+        There must be at least two prompts per label on average. More than 12 labels must be words, and at most a tenth
+        of the prompts may have a label of their own. So Banking77's intents are labels, and GSM8K's numbers are not.
+        """
+        spellings = Counter(reference.strip() for reference in references)
+        names: dict[str, str] = {}
+        for spelling, _ in spellings.most_common():
+            names.setdefault(label_key(spelling), spelling)
+        if not 2 <= len(names) <= min(MOST_LABELS, spellings.total() // 2) or not all(map(is_short, spellings)):
+            return cls()
+        labels = cls(tuple(names.values())).counted(spellings.elements())
+        is_closed = labels.has_words and labels.counts.count(1) <= _UNIQUE_SHARE * spellings.total()
+        return labels if len(names) <= _FEW_LABELS or is_closed else cls()
+
+    @classmethod
+    def from_saved(cls, saved: Mapping[str, Any] | None) -> "LabelSet | None":
+        """Build the set from the result of `saved`; None stays None."""
+        if saved is None:
+            return None
+        labels = cls.from_entries(list(map(str, saved.get("labels") or ())))
+        return replace(labels, column=saved.get("column"), counts=tuple(saved.get("counts") or ()))
+
+    def __bool__(self) -> bool:
+        return bool(self.names)
+
+    def saved(self) -> dict[str, Any]:
+        """Return the set as plain values, for JSON or YAML."""
+        return {"labels": self.entries, "column": self.column, "counts": [*self.counts]}
+
+    @property
+    def entries(self) -> list[str]:
+        """The labels in the form that `from_entries` and `--labels` take."""
+        return list(map("{}={}".format, self.values, self.names)) or [*self.names]
+
+    @functools.cached_property
+    def has_words(self) -> bool:
+        """Whether most labels are words, and not numbers or the letters of choices."""
+        return 2 * sum(bool(re.search(r"[^\W\d_]{2}|[^\x00-\x7f]", name)) for name in self.names) > len(self.names)
+
+    def counted(self, references: Iterable[str]) -> "LabelSet":
+        """Return the set with the number of these references that each label has."""
+        counts = Counter(map(self.label_for, references))
+        return replace(self, counts=tuple(counts[name] for name in self.names))
+
+    def label_for(self, reference: str) -> str | None:
+        """Return the label that a value of the reference column stands for; None if it is not in the set."""
+        return self.names[self.values.index(reference)] if reference in self.values else self.bare_label(reference)
+
+    def bare_label(self, text: str) -> str | None:
+        """Return the label if the text is nothing else, apart from case, quotes, emphasis and final punctuation."""
+        return self._by_key.get(label_key(text))
+
+    def read(self, text: str) -> str | None:
+        """Return the label that a text names; None if it names none or several. See `mentions`."""
+        named = self.named_in(text)
+        return named[0] if len(named) == 1 else None
+
+    def named_in(self, text: str) -> list[str]:
+        """Return the different labels that a text names, in order. See `mentions`.
+
+        A label of one or two Latin letters is an ordinary word if another word follows, as in "a dog" or "no doubt".
+        """
+        if label := self.bare_label(text):
+            return [label]
+        named = (
+            label
+            for label, (_, end) in self.mentions(text)
+            if not (len(label) <= 2 and label.isascii() and label.isalpha() and _NEXT_WORD.match(text, end))
+        )
+        return list(dict.fromkeys(named))
+
+    def mentions(self, text: str) -> Iterator[tuple[str, tuple[int, int]]]:
+        """Yield each label in a text with its span, ignoring case and the kind of separator between its words.
+
+        The longest label wins, so "very positive" is no mention of "positive". Nor are "not positive" and
+        "non-positive", whether or not they are labels themselves.
+        """
+        pattern, names = _mention_pattern(self.names)
+        for found in pattern.finditer(text):
+            if not _AFTER_DENIAL.match(text, found.start()):
+                yield names[found.lastindex - 1], found.span()
+
+    def is_denied_in(self, text: str) -> bool:
+        """Return whether a text has one of the labels after "not"."""
+        pattern, _ = _mention_pattern(self.names)
+        return any(_AFTER_DENIAL.match(text, found.start()) for found in pattern.finditer(text))
+
+    @functools.cached_property
+    def _by_key(self) -> dict[str, str]:
+        return {label_key(name): name for name in reversed(self.names)}
+
+
+def given_labels(value: object) -> list[str] | None:
+    """Return the entries of `--labels` or `model.data.labels`: an empty list for `none`, and None if it is not set.
+
+    The value is a list, a text of entries between commas, or the text of a YAML list.
+
+    Raises:
+        ConfigError: unless there are two or more different labels.
+    """
+    if value is None or str(value).lower() == "none":
+        return None if value is None else []
+    entries = value
+    if isinstance(value, str):
+        try:  # BaseLoader keeps yes and no as text
+            entries = yaml.load(value, yaml.BaseLoader) if value.startswith(("[", "{")) else value.split(",")
+        except yaml.YAMLError:
+            entries = None
+    if isinstance(entries, list) and all(type(entry) in (str, int) for entry in entries):
+        labels = LabelSet.from_entries([str(entry).strip() for entry in entries])
+        keys = [*map(label_key, labels.names)]
+        is_mixed = not labels.values and any(map(_VALUE_AND_NAME.fullmatch, labels.names))
+        if (
+            all(keys)
+            and 2 <= len(set(keys)) == len(keys)
+            and len({*labels.values}) == len(labels.values)
+            and not is_mixed
+        ):
+            return labels.entries
+    raise ConfigError(
+        f"--labels (model.data.labels) needs two or more different labels, not {value!r:.200}; write them as yes,no or "
+        "0=no,1=yes, or as a YAML list of quoted texts, or give `none`"
+    )
+
+
+def label_key(text: str) -> str:
+    """Return a text without case, surrounding quotes and emphasis, and final punctuation, to compare it as a label."""
+    return _bare(unicodedata.normalize("NFKC", text)).casefold()
+
+
+def is_short(reference: str) -> bool:
+    """Return whether a reference is short enough to be a label, and is neither a list nor an object."""
+    return len(reference) <= LONGEST_LABEL and not re.search(r"\n|^\s*[\[{]\s*[\"'\d]", reference.strip())
+
+
+def value_text(value: object) -> str | None:
+    """Return a column's value as text, with data as JSON and 1.0 as "1"; None for null and NaN."""
+    if value is None or value != value:
+        return None
+    value = int(value) if isinstance(value, float) and value.is_integer() else value
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
+
+
+def words_pattern(label: str) -> str:
+    """Return a regular expression for a label, in which a space, a hyphen and an underscore are interchangeable."""
+    return "[ _-]".join(map(re.escape, re.split(r"(?<=\w)[ _-](?=\w)", _bare(label))))
+
+
+def _bare(text: str) -> str:
+    text = " ".join(text.split())
+    return text.lstrip(_QUOTES_AND_EMPHASIS).rstrip(_QUOTES_AND_EMPHASIS + _FINAL_PUNCTUATION) or text
+
+
+@functools.lru_cache(maxsize=64)
+def _mention_pattern(names: tuple[str, ...]) -> tuple[Any, list[str]]:
+    """Return a pattern with a group for each label, and the labels in the order of these groups."""
+    longest_first = sorted(names, key=len, reverse=True)
+    labels = "|".join(f"({words_pattern(name)})" for name in longest_first) or "(?!)"
+    pattern = rf"(?<!{_LETTER}[_-]?)(?:{labels})(?!_?{_LETTER})"
+    return regex.compile(pattern, regex.IGNORECASE | regex.V1), longest_first

@@ -1,0 +1,136 @@
+"""The label that each response names, and the tables that compare it with the reference."""
+
+import math
+import shutil
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+import pandas as pd
+
+from nemo_aligner.report.scores import PASSES, by_prompt, with_error
+from nemo_aligner.words import counted
+
+FEWEST_OF_A_LABEL = 5  # prompts, before a model is said to fail on it
+MODELS_SIDE_BY_SIDE = 3
+_NO_LABEL = "no label"
+_LABELS_IN_A_MATRIX, _LABELS_ON_A_TERMINAL, _MOST_NAMED = 8, 12, 5
+_CONFUSIONS_SHOWN = 20  # for all models together
+
+
+class Section(NamedTuple):
+    """A table with its heading, and the line below it."""
+
+    heading: str
+    table: pd.DataFrame
+    note: str = ""
+
+
+def label_sections(models: Mapping[str, pd.DataFrame], most_labels: int | None = None) -> list[Section]:
+    """Return the reward by label, the accuracies and the confusions; nothing without a label set.
+
+    Args:
+        models: the rollouts of each model or validation, from `with_labels`.
+        most_labels: limits the table of rewards to those labels on which the last model is worst.
+    """
+    models = {name: table[table.reference.notna()] for name, table in models.items() if "answered" in table}
+    models = {name: table for name, table in models.items() if len(table)}
+    if not models:
+        return []
+    everything = pd.concat(models.values())
+    counts = everything.drop_duplicates("prompt").reference.value_counts()
+    sections = [] if everything.reward.isna().all() else [_rewards(models, counts, most_labels)]
+    sections.append(_accuracies(models, everything, counts))
+    if (
+        len(models) <= MODELS_SIDE_BY_SIDE
+        and len({*counts.index, *everything.answered.dropna()}) <= _LABELS_IN_A_MATRIX
+    ):
+        return [*sections, *(_matrix(name, table, counts) for name, table in models.items())]
+    return [*sections, *_worst_confusions(models)]
+
+
+def labels_in_words(models: Mapping[str, pd.DataFrame]) -> list[str]:
+    """Return `label_sections` as lines for the terminal."""
+    lines, width = [], shutil.get_terminal_size((120, 0)).columns
+    for heading, table, note in label_sections(models, _LABELS_ON_A_TERMINAL):
+        rows = [row.rstrip(" \\") for row in table.to_string(line_width=width).splitlines()]
+        lines += ["", heading, *rows, *note.splitlines()]
+    return lines[1:]
+
+
+def listed(labels: pd.Index, separator: str = ", ") -> str:
+    """Return the first few labels in quotes, and the number of the others."""
+    others = f" and {len(labels) - _MOST_NAMED} more" if len(labels) > _MOST_NAMED else ""
+    return separator.join(map(repr, labels[:_MOST_NAMED])) + others
+
+
+def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, most_labels: int | None) -> Section:
+    heading, shown = "reward by reference answer", counts.index
+    if most_labels is not None and len(counts) > most_labels:
+        shown = [*models.values()][-1].groupby("reference").reward.mean().nsmallest(most_labels).index
+        heading += f", for the {most_labels} worst of {len(counts)} labels"
+
+    def mean(rows: pd.DataFrame) -> str:
+        value, error = by_prompt(rows, "reward")
+        return "" if pd.isna(value) else with_error(value, error if len(models) <= MODELS_SIDE_BY_SIDE else 0)
+
+    means = {
+        name: {label: mean(rows) for label, rows in table.groupby("reference") if label in shown}
+        for name, table in models.items()
+    }
+    table = pd.concat([counts.astype(str).rename("prompts"), pd.DataFrame(means)], axis=1).reindex(shown)
+    rare = counts.index[counts < FEWEST_OF_A_LABEL]
+    note = f"too few prompts to judge {listed(rare)} (a label needs {FEWEST_OF_A_LABEL})" if len(rare) else ""
+    return Section(heading, table.rename(index=repr).rename_axis(None).fillna(""), note)
+
+
+def _accuracies(models: Mapping[str, pd.DataFrame], everything: pd.DataFrame, counts: pd.Series) -> Section:
+    rows = {}
+    for name, table in models.items():
+        table = table.assign(is_right=(table.answered == table.reference).astype(float))
+        recalls, errors = zip(*(by_prompt(part, "is_right") for _, part in table.groupby("reference")), strict=True)
+        error = math.hypot(*(each for each in errors if pd.notna(each))) / len(recalls)
+        rows[name] = {
+            "accuracy": with_error(*by_prompt(table, "is_right")),
+            "balanced accuracy": with_error(sum(recalls) / len(recalls), error),
+            _NO_LABEL: f"{table.answered.isna().mean():.0%}",
+        }
+    heading = "labels that the answers name; balanced accuracy is the mean of each label's accuracy"
+    return Section(heading, pd.DataFrame(rows).T, "\n".join(_notes(everything, counts)))
+
+
+def _notes(rollouts: pd.DataFrame, counts: pd.Series) -> Iterator[str]:
+    """Yield the score of always giving the most common label, and a line if the reward accepts answers without one."""
+    label, share = counts.index[0], counts.iloc[0] / counts.sum()
+    line = (
+        f"always answering {label!r} is right for {share:.0%} of the prompts: balanced accuracy {1 / len(counts):.3f}"
+    )
+    observed = rollouts[rollouts.answered == label].groupby("reference").reward.median().reindex(counts.index)
+    yield line + (f", reward {(observed * counts).sum() / counts.sum():.3f}" if observed.notna().all() else "")
+    if count := (rollouts.answered.isna() & (rollouts.reward > PASSES / 2)).sum():
+        yield f"the accuracies count as wrong {counted(count, 'answer')} with a reward above 0.5 but no single label"
+
+
+def _matrix(name: str, rollouts: pd.DataFrame, counts: pd.Series) -> Section:
+    answers = dict.fromkeys([*counts.index, *rollouts.answered.dropna()])
+    table = pd.crosstab(rollouts.reference.map(repr), rollouts.answered.map(_column_name))
+    table = table.reindex(index=[*map(repr, counts.index)], columns=[*map(repr, answers), _NO_LABEL], fill_value=0)
+    heading = f"confusion table of {name}: responses by reference (rows) and answer (columns)"
+    return Section(heading, table.rename_axis(index=None, columns=None))
+
+
+def _worst_confusions(models: Mapping[str, pd.DataFrame]) -> Iterator[Section]:
+    names, rows = [], []
+    for name, table in models.items():
+        totals, wrong = table.reference.value_counts(), table[table.answered != table.reference]
+        pairs = wrong.groupby([wrong.reference, wrong.answered.map(_column_name)]).size()
+        for (reference, answer), count in pairs.nlargest(min(8, max(1, _CONFUSIONS_SHOWN // len(models)))).items():
+            names.append(name)
+            rows.append(
+                {"reference": repr(reference), "answer": answer, "responses": f"{count} of {totals[reference]}"}
+            )
+    if rows:
+        yield Section("worst confusions", pd.DataFrame(rows, index=names))
+
+
+def _column_name(answered: object) -> str:
+    return repr(answered) if isinstance(answered, str) else _NO_LABEL

@@ -1,0 +1,39 @@
+"""The recipe of `megatron-rs train --reward label`: an SFT warm-up on the labels, then a few steps of sampling.
+
+`benchmarks/experiments.md` has the measurements behind these values.
+"""
+
+from collections.abc import Iterator
+
+from nemo_aligner.configuration.draft import Choice, Draft
+from nemo_aligner.configuration.flags import MAX_EPOCHS, MAX_STEPS
+from nemo_aligner.data.settings import saved_labels
+from nemo_aligner.rewards.names import short_name
+
+PROMPTS_PER_UPDATE = 16  # of each replica; a classifier needs many updates more than it needs large ones
+_WARM_UP_STEPS, _MOST_WARM_UP_EPOCHS, _STEPS = 40, 3, 10
+_VALIDATION_INTERVAL = 20
+
+
+def is_classification(draft: Draft) -> bool:
+    """Return whether the recipe applies: the only reward is `label`, the prompts have labels, and SFT is possible."""
+    model = draft.settings.model
+    rs, labels = model.rs, saved_labels(draft.values.model.data)
+    has_labels = bool(labels and labels.column) and model.data.data_impl != "rollouts"
+    allows_sft = not (rs.environment.target or rs.environment.tools or rs.selection.kl_penalty)
+    is_plain = rs.selection.method == "raft" and not rs.selection.at_random and rs.reward.weight == 1
+    return short_name(str(rs.reward.target)) == "label" and has_labels and allows_sft and is_plain
+
+
+def warm_up(draft: Draft, steps_per_epoch: int) -> Iterator[Choice]:
+    """Choose the length of both phases. A given number of epochs includes the warm-up."""
+    most = _MOST_WARM_UP_EPOCHS * steps_per_epoch
+    if draft.is_given(MAX_EPOCHS):
+        most = min(most, draft[MAX_EPOCHS] * steps_per_epoch // 2)
+    reason = (
+        f"for --reward label: {_WARM_UP_STEPS} steps, but at most {_MOST_WARM_UP_EPOCHS} epochs or half of --epochs"
+    )
+    yield Choice("model.rs.sft_steps", min(_WARM_UP_STEPS, most), reason)
+    yield Choice("trainer.rs.val_check_interval", _VALIDATION_INTERVAL, "the steps of a classifier are short")
+    if draft.settings.trainer.rs.max_minutes is None and draft.settings.model.rs.sft_steps:
+        yield Choice(MAX_STEPS, _STEPS, "after the warm-up of --reward label")

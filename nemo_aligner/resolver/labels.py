@@ -1,0 +1,50 @@
+"""The label set of `megatron-rs train`. Imports neither torch nor NeMo."""
+
+from functools import partial
+
+from nemo_aligner.configuration.draft import Origin
+from nemo_aligner.configuration.scoring import Scoring
+from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.settings import LABEL_SET, LABELS, SFT_ON_LABELS
+from nemo_aligner.labels import given_labels
+from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.literal_text import protected, unprotected
+from nemo_aligner.resolver.train_request import TrainRequest
+from nemo_aligner.rewards.names import short_name
+from nemo_aligner.run.first_checks import check_reward_settings
+from nemo_aligner.run.label_search import find_labels
+from nemo_aligner.run.user_code import UserCode
+from nemo_aligner.settings import value_at
+
+
+def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
+    """Find the label set, store it in the request's draft, and decide whether SFT learns the labels' names.
+
+    Raises:
+        ConfigError: one line with the flag or file and the fix.
+    """
+    draft, data = request.draft, request.data
+    for key in (LABELS, SFT_ON_LABELS) if request.earlier is not None else ():
+        if draft[key] is None and (value := value_at(request.earlier, key)) is not None:
+            draft.overwrite(key, value, Origin.RESUMED, "as in the resumed run")
+    check_reward_settings(draft)
+    given, sources = given_labels(unprotected(value_at(draft.values, LABELS))), Scoring.of(draft.values).sources
+    has_responses = draft.settings.model.data.data_impl == "rollouts"
+    paths = data.validation if has_responses and sources else [*data.trained, *data.validation]
+    # Only the first process loads the reward functions now. What all ranks train on must not depend on them.
+    may_learn_names = _has_sft(request) and (given or draft[SFT_ON_LABELS])
+    asked = [*sources.values()] if is_first_process() and not may_learn_names else []
+    labels = find_labels(given, paths, RecordForm.of(draft.values.model.data), partial(user_code.reward_columns, asked))
+    saved = None if labels is None else protected(labels.saved())
+    if saved != value_at(draft.values, LABEL_SET):
+        draft.overwrite(LABEL_SET, saved, Origin.AUTOMATIC, "found in the data")
+    if labels and labels.column and draft[SFT_ON_LABELS] is None:
+        if any(short_name(str(source.target)) == "label" for source in sources.values()):
+            draft.overwrite(SFT_ON_LABELS, True, Origin.AUTOMATIC, "the grader accepts only the names")
+        elif given and labels.values and _has_sft(request):
+            draft.overwrite(SFT_ON_LABELS, True, Origin.AUTOMATIC, "--labels names the column's values")
+
+
+def _has_sft(request: TrainRequest) -> bool:
+    model = request.draft.settings.model
+    return bool(request.data.sft_epochs or model.rs.sft_steps) or model.data.data_impl == "rollouts"

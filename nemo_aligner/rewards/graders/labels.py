@@ -1,0 +1,135 @@
+"""The `label` grader, and what a label set means for the other graders."""
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from functools import cached_property
+from typing import Annotated, Any
+
+from pydantic import BeforeValidator, Field
+from pydantic.dataclasses import dataclass
+
+from nemo_aligner.labels import LabelSet, label_key, value_text, words_pattern
+from nemo_aligner.rewards.graders.answers import after_thinking, replies, stated_answers
+from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.graders.prose import CORRECTION, JOINER, THEREFORE, sentences
+from nemo_aligner.rewards.graders.right_answers import right_answers
+
+_CONCLUDES = re.compile(rf"{THEREFORE.pattern}|{CORRECTION.pattern}|but\b", re.IGNORECASE)
+_END_OF_LIST = re.compile(r"[:?.!()\[\]\n]")
+_ALTERNATIVE = re.compile(r",? or |\s*[/|]\s*")
+_WORDS_OF_OPTION = 3
+
+
+@dataclass(frozen=True)
+class LabelAwareGrader(Grader):
+    """Base class of the graders that get the dataset's label set as their option `labels`."""
+
+    labels: list[Annotated[str, BeforeValidator(value_text)]] | None = Field(
+        None, kw_only=True, description="the label set, as in --labels; the commands pass the dataset's"
+    )
+
+    @cached_property
+    def label_set(self) -> LabelSet:
+        return LabelSet.from_entries(self.labels or ())
+
+    def references(self, answer: object) -> list[str]:
+        """Return the accepted texts of a reference answer, with each value of the label set replaced by its name."""
+        names = dict(zip(self.label_set.values, self.label_set.names, strict=False))
+        return [names.get(text, text) for text in right_answers(answer)]
+
+
+@dataclass(frozen=True)
+class Label(LabelAwareGrader):
+    """1 if a response is only the reference label, apart from case, quotes, emphasis and final punctuation.
+
+    The reference is in the column `answer`, or else in `label`. A truncated response gets 0.
+    """
+
+    def __call__(self, responses, answer=None, label=None, prompts=None, records=None, finished=None) -> list[float]:
+        columns = ([None] * len(responses) if column is None else column for column in (answer, label))
+        rows = zip(replies(responses, prompts, records, finished), *columns, strict=True)
+        return [
+            float(reply.is_finished and label_key(reply.said) in self._keys(second if first is None else first))
+            for reply, first, second in rows
+        ]
+
+    def check_record(self, record: Mapping[str, Any]) -> None:
+        """Raise ValueError if a prompt has no reference label, or a number that has no name."""
+        reference = _reference(record)
+        if reference is None:
+            raise ValueError("no label under 'answer' or 'label'; name its column, as in --columns '{answer: NAME}'")
+        if self.label_set.values and not any(map(self.label_set.label_for, self.references(reference))):
+            raise ValueError(f"{reference!r:.60} stands for no label; remove the row, or add it to --labels")
+
+    def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
+        """Return a warning if a response has scored 0 against a number that may stand for a name."""
+        is_number = str(value_text(_reference(record))).isdecimal()
+        if is_number and not self.label_set.values and label_key(after_thinking(response)).isalpha():
+            return (
+                "the references are numbers, so the grader `label` gives 0 to every word; if the numbers stand for "
+                "names, give these, as in --labels 0=negative,1=positive"
+            )
+        return None
+
+    def _keys(self, answer: object) -> set[str]:
+        return set(map(label_key, self.references(answer)))
+
+
+def _reference(record: Mapping[str, Any]) -> object:
+    return record.get("label") if record.get("answer") is None else record["answer"]
+
+
+def deciding_text(said: str, labels: LabelSet) -> str:
+    """Return the part of a response from which its label is read.
+
+    That is its marked answer, as in "The answer is spam", or else a last sentence that concludes with a label, as in
+    "So it is spam.", or else all of it.
+    """
+    if labels.bare_label(said):
+        return said
+    if stated := stated_answers(said, labels.named_in):
+        return "\n".join(stated)
+    last = "".join(sentences(said)[-1:])
+    is_conclusion = _CONCLUDES.match(last) and any(
+        not last[end:].strip(".!*\"'") for _, (_, end) in labels.mentions(last)
+    )
+    return last if is_conclusion else said
+
+
+def with_false_mentions_hidden(said: str, own: Collection[str], labels: LabelSet) -> str:
+    """Replace the `own` labels by another word wherever they are no mention, as "spam" is in "not spam"."""
+    for label in own:
+        spans = {span for named, span in labels.mentions(said) if named == label}
+        # Joined words keep a label such as "card not working" from being read as a negation.
+        space = JOINER if "not" in label.lower().split() else " "
+        for found in reversed([*re.finditer(rf"(?<!\w){words_pattern(label)}(?!\w)", said, re.IGNORECASE)]):
+            is_mention = found.span() in spans
+            said = (
+                said[: found.start()] + (found[0].replace(" ", space) if is_mention else "other") + said[found.end() :]
+            )
+    return said
+
+
+def longer_options(references: Sequence[str], question: str) -> list[str]:
+    """Return the options in a question's list that contain a reference, if the list also offers that reference.
+
+    For the reference "positive" and the question "Is it negative, positive or very positive?", that is "very positive".
+    """
+    found = []
+    for reference in (each for each in references if each.count(" ") < _WORDS_OF_OPTION and each.isprintable()):
+        contains = re.compile(rf"(?<!\w){words_pattern(reference)}(?!\w)", re.IGNORECASE).search
+        for part in filter(contains, _END_OF_LIST.split(question)) if contains(question) else ():
+            first, *others = options = [each.strip(" \"'`*") for each in _ALTERNATIVE.sub(",", part).split(",")]
+            is_list = _ALTERNATIVE.search(part) or (len(others) > 1 and len(first.split()) <= _WORDS_OF_OPTION)
+            if not is_list or any(len(each.split()) > _WORDS_OF_OPTION for each in others):
+                continue
+            # The first option follows the rest of the sentence, so its beginning is not known.
+            if label_key(reference) in map(label_key, options):
+                options[0] = " ".join(first.split()[-len(reference.split()) - 1 :])
+                options += first.split()[-1:]  # as "non-toxic"
+            elif label_key(first).endswith(f" {label_key(reference)}"):
+                del options[0]
+            else:
+                continue
+            found += [each for each in options if contains(each) and label_key(each) != label_key(reference)]
+    return found

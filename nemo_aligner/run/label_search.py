@@ -1,0 +1,138 @@
+"""Finds a dataset's label set, in the same way for all commands. Imports neither torch nor NeMo."""
+
+import contextlib
+import random
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+from nemo_aligner.data.files.records import RecordFile
+from nemo_aligner.data.nlp.prompt_records import RecordForm, columns_to_check, read, with_prompt
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.labels import MOST_LABELS, LabelSet, is_short, label_key, value_text
+from nemo_aligner.report.references import reference_column
+
+Record = dict[str, Any]
+_MOST_READ = 20_000  # rows of each file
+_MOST_SHOWN = 12
+_FIRST_ROWS = 100  # in which the reference column must have a value
+
+
+def find_labels(
+    given: Sequence[str] | None,
+    paths: Sequence[str],
+    form: RecordForm,
+    reward_columns: Callable[[Record], list[str]],
+    read_row: Callable[[Record, RecordForm], Record] = with_prompt,
+) -> LabelSet | None:
+    """Return the labels of `--labels`, the names of a ClassLabel column, or the reference column's repeated values.
+
+    Args:
+        given: from `given_labels`. An empty list gives an empty set.
+        paths: the dataset's files. Of each, a random sample of up to 20,000 rows is read.
+        reward_columns: for a prompt's record, the `candidate_columns` that the rewards read.
+        read_row: makes a prompt's record from a row of a file.
+
+    Returns:
+        None if the dataset has no labels.
+
+    Raises:
+        ConfigError: if a reference is not among the given labels, or two files number their classes differently.
+    """
+    if given is not None and not given:
+        return LabelSet()
+    files = [RecordFile(path, form.encoding, form.delimiter) for path in paths]
+    first = (each for file in files for each in _records(file, range(min(len(file), _FIRST_ROWS)), form, read_row))
+    columns = ((file, row, reference_column(record, reward_columns(record))) for file, row, record in first)
+    file, row, column = next((each for each in columns if each[2]), (None, 0, None))
+    if file is None or column is None:
+        return None if given is None else LabelSet.from_entries(given)
+    source = _source_column(file[row], column, form)
+    references, places = _references([_narrowed(each, column, form) for each in files], column, form, read_row, given)
+    if given is not None:
+        labels = _fitted(LabelSet.from_entries(given), places)
+    else:
+        labels = _classes(files, source, places) or LabelSet.from_references(references)
+    return replace(labels, column=column).counted(references) if labels else None
+
+
+def labels_line(labels: LabelSet) -> str:
+    """Return a command's line on its labels and their counts. Of many, it shows the most and least common ones."""
+    numbers = [f"{value} = " for value in labels.values] or [""] * len(labels.names)
+    counts = labels.counts or (None,) * len(labels.names)
+    rows = sorted(zip(numbers, labels.names, counts, strict=True), key=lambda row: -(row[2] or 0))
+    parts = [f"{number}{name!r}" + ("" if count is None else f" ({count:,})") for number, name, count in rows]
+    if len(parts) > _MOST_SHOWN:
+        parts[4:-3] = ["..."]
+    place = f" in the column {labels.column!r}" if labels.column else ""
+    return f"labels     {len(rows)}{place}: {', '.join(parts)}; --labels changes them"
+
+
+def _records(
+    file: RecordFile, rows: Sequence[int], form: RecordForm, read_row: Callable[[Record, RecordForm], Record]
+) -> Iterator[tuple[RecordFile, int, Record]]:
+    for row, fields in zip(rows, file.read(rows), strict=True):
+        try:
+            yield file, row, read_row(fields, form)
+        except ValueError:  # the command reports this row when it reads the file itself
+            continue
+
+
+def _narrowed(file: RecordFile, column: str, form: RecordForm) -> RecordFile:
+    """Leave out the columns that are neither a part of the prompt nor the reference, since they may be large."""
+    return file.only({column, *columns_to_check(file.columns, form)})
+
+
+def _source_column(fields: Record, column: str, form: RecordForm) -> str:
+    """Return the file's own name for a column of the record that is made from these fields."""
+    with contextlib.suppress(ValueError):  # a row of responses need not be a valid row of prompts
+        column = read(fields, form)[1].answer_column if column == "answer" else column
+    return dict(form.columns).get(column, column)
+
+
+def _references(
+    files: Sequence[RecordFile],
+    column: str,
+    form: RecordForm,
+    read_row: Callable[[Record, RecordForm], Record],
+    given: Sequence[str] | None,
+) -> tuple[list[str], dict[str, str]]:
+    """Return the references of the distinct prompts, and the first place of each. Stops once they cannot be labels."""
+    by_prompt, places = {}, dict[str, str]()
+    for file in files:
+        rows = sorted(random.Random(0).sample(range(len(file)), min(len(file.sample()), _MOST_READ)))
+        for _, row, record in _records(file, rows, form, read_row):
+            if (reference := value_text(record.get(column)) or "").strip():
+                by_prompt[hash(str(record.get("messages") or record.get("text"))), reference] = reference
+                if reference not in places:
+                    places[reference] = file.place(row)
+                    if given is None and (len(places) > 5 * MOST_LABELS or not is_short(reference)):
+                        return [*by_prompt.values()], places
+    return [*by_prompt.values()], places
+
+
+def _fitted(labels: LabelSet, places: dict[str, str]) -> LabelSet:
+    """Check the given labels against the references. If these are 0, 1 and so on, they number the labels in order."""
+    positions = tuple(map(str, range(len(labels.names))))
+    if not labels.values and places.keys() <= {*positions} and not any(map(labels.label_for, places)):
+        return replace(labels, values=positions)
+    for reference in (each for each in places if labels.label_for(each) is None):
+        raise ConfigError(
+            f"{places[reference]}: the reference {reference!r:.80} is not in --labels (model.data.labels); add it, "
+            "or give each number its name, as in --labels 1=negative,2=positive"
+        )
+    return labels
+
+
+def _classes(files: Sequence[RecordFile], source: str, places: dict[str, str]) -> LabelSet:
+    """Return the classes of a ClassLabel column, unless reading has already replaced their numbers, as for choices."""
+    found = {names: path for file in files for path, names in file.class_names(source).items()}
+    if len(found) > 1:
+        raise ConfigError(
+            f"{' and '.join(found.values())} have different class names in the column {source!r}; save them with the "
+            "same ClassLabel, or give --labels"
+        )
+    names = next(iter(found), ())
+    positions = tuple(map(str, range(len(names))))
+    are_distinct = len(set(map(label_key, names))) == len(names)
+    return LabelSet(names, positions) if are_distinct and not places.keys().isdisjoint(positions) else LabelSet()

@@ -1,0 +1,118 @@
+"""The `label` grader, and what a label set changes for `exact_match` and `majority_vote`."""
+
+import pytest
+
+from nemo_aligner.rewards.graders.labels import Label
+from nemo_aligner.rewards.graders.majority import MajorityVote
+from nemo_aligner.rewards.graders.texts import ExactMatch
+
+SPAM, HAM = ["spam", "not spam"], ["spam", "ham"]
+FIVE = ["very negative", "negative", "neutral", "positive", "very positive"]
+QUESTIONS = ["Classify this message: win cash", "Classify this message: why is it not working? I will not come"]
+
+
+def accepted(grader, response: str, labels: list[str], question: str) -> list[str]:
+    rewards = grader([response] * len(labels), labels, prompts=[question] * len(labels))
+    return [label for label, reward in zip(labels, rewards, strict=True) if reward]
+
+
+@pytest.mark.parametrize(
+    "response, expected",
+    [
+        *(
+            (text, ["spam"])
+            for text in ("spam", " Spam.\n", '"SPAM"', "**Spam**!", "_spam_", "\u201cspam.\u201d", "`spam`")
+        ),
+        ("Not spam.", ["not spam"]),
+        ("<think>It may be not spam.</think>spam", ["spam"]),
+        *((text, []) for text in ("It is spam", "Label: spam", "spam, not spam", "not_spam", "spam spam", "", ".")),
+    ],
+)
+def test_label_accepts_only_the_label(response, expected):
+    assert accepted(Label(labels=SPAM), response, SPAM, QUESTIONS[0]) == expected
+
+
+def test_label_reads_numbers_as_their_names_and_rejects_truncated_responses():
+    grader = Label(labels=["0=negative", "1=positive"])
+    responses, finished = ["Positive", "negative", "1", "positive"], [True, True, True, False]
+    assert grader(responses, label=[1, 1, 1, 1.0], finished=finished) == [1, 0, 0, 0]
+    with pytest.raises(ValueError, match="-1 stands for no label"):
+        grader.check_record({"label": -1})
+
+
+@pytest.mark.parametrize("question", QUESTIONS)
+@pytest.mark.parametrize(
+    "labels, response, expected",
+    [
+        (["toxic", "non-toxic"], "Non-toxic.", "non-toxic"),
+        (["toxic", "safe"], "It is non-toxic.", None),
+        (FIVE, "Very positive.", "very positive"),
+        (FIVE, "The message is very negative.", "very negative"),
+        (FIVE, "It is not very positive.", None),
+        (SPAM, "It is definitely not spam.", "not spam"),
+        (HAM, "It is definitely not spam.", None),
+        (HAM, "Spam, not ham.", "spam"),
+        (HAM, "It looks like ham at first, with a friendly tone.\nThe answer is spam.", "spam"),
+        (HAM, "Ham would be polite, and spam would not. <answer>ham</answer>", "ham"),
+        (HAM, "It is spam or ham.", None),
+        (["animal", "fruit"], "This message is an animal, as one might well say, and a fruit", None),
+        (["card", "card not working"], "It is card not working.", "card not working"),
+        (["C", "C++", "Java", "Rust", "Go"], "C++", "C++"),
+        (["yes", "no"], "Yes, there is no doubt.", "yes"),
+        (SPAM, "At first I thought it is not spam. But it is spam.", "spam"),
+        (HAM, "This message is spam. This message is ham.", None),
+        (["car", "travel"], "This message is travel-related.", "travel"),
+        (
+            ["\u6b63\u9762", "\u975e\u5e38\u6b63\u9762"],
+            "\u8fd9\u662f\u975e\u5e38\u6b63\u9762",
+            "\u975e\u5e38\u6b63\u9762",
+        ),
+    ],
+)
+def test_exact_match_accepts_at_most_one_label(question, labels, response, expected):
+    grader = ExactMatch(normalize=True, labels=labels)
+    assert accepted(grader, response, labels, question) == ([expected] if expected else [])
+
+
+@pytest.mark.parametrize(
+    "question, answer, response, expected",
+    [
+        ("Is this comment toxic or non-toxic? Comment: hi", "toxic", "Non-toxic.", 0),
+        ("Is this comment toxic or non-toxic? Comment: hi", "toxic", "I find this comment toxic", 1),
+        ("Is this comment non-toxic or toxic? Comment: hi", "toxic", "Non-toxic.", 0),
+        ("Rate it as very negative, negative, neutral or positive. Soup", "negative", "Very negative.", 0),
+        ("Rate it as very negative, negative, neutral or positive. Soup", "negative", "I rate it as negative.", 1),
+        ("Label the claim: true, mostly true, half true, false. Claim: Cats fly.", "true", "half-true", 0),
+        ("Genre (fiction/science fiction): A robot flies.", "fiction", "The genre is science fiction.", 0),
+        ("Is this spam or not spam? Win cash", "spam", "It is definitely not spam.", 0),
+        ("In 2009, Barack Obama, then 47, spoke. Then, Obama left. Who spoke?", "Obama", "It was Barack Obama.", 1),
+    ],
+)
+def test_a_longer_option_of_the_question_counts_without_a_label_set(question, answer, response, expected):
+    assert ExactMatch(normalize=True)([response], [answer], [question]) == [expected]
+
+
+def test_exact_match_accepts_the_name_or_the_number_of_a_class():
+    grader = ExactMatch(labels=["0=negative", "1=positive"])
+    assert grader(["positive", "1", "It is positive.", "negative", "0", "Positive"], [1] * 6) == [1, 1, 1, 0, 0, 0]
+
+
+@pytest.mark.parametrize("labels, response", [(["5", "7", "12"], "7 + 5 = 12"), (["A", "B"], "A dog is not it, so B")])
+def test_numbers_and_letters_keep_their_verdicts(labels, response):
+    assert accepted(ExactMatch(labels=labels), response, labels, "Which?") == accepted(
+        ExactMatch(), response, labels, "Which?"
+    )
+
+
+@pytest.mark.parametrize("question", QUESTIONS)
+@pytest.mark.parametrize(
+    "labels, responses, expected",
+    [
+        (SPAM, ["spam"] * 2 + ["The answer is not spam."] * 3, [0, 0, 1, 1, 1]),
+        (HAM, ["Spam", "Spam, not ham.", "It is definitely not spam.", "ham", "spam or ham"], [1, 1, 0, 0, 0]),
+        (FIVE, ["Very positive.", "It is very positive", "positive"], [1, 1, 0]),
+        (["true", "false"], ["Yes", "yes.", "No"], [1, 1, 0]),
+    ],
+)
+def test_votes_are_for_labels(question, labels, responses, expected):
+    assert MajorityVote(labels=labels)(responses, [question] * len(responses)) == expected
