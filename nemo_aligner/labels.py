@@ -19,9 +19,11 @@ _FEW_LABELS = 12
 _UNIQUE_SHARE = 0.1
 _QUOTES_AND_EMPHASIS = " \"'`*_\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb\u300c\u300d"
 _FINAL_PUNCTUATION = ".!?,;:\u3002\u0964"
-_VALUE_AND_NAME = re.compile(r"(-?\d+|true|false)=(.+)")
+_VALUE_AND_NAME = re.compile(r"(-?\d+|[Tt]rue|[Ff]alse)=(.+)")
 _LETTER = r"[[\p{L}\p{N}\p{M}]--[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]]"  # these scripts have no word breaks
 _AFTER_DENIAL = regex.compile(r"(?i)(?<=(?:\bnot|n['\u2019]t|\bnon)[*_]* [*_\"'`]*(?:(?:an?|the) [*_\"'`]*)?)")
+_NUMBER_OR_LETTER = re.compile(r"[\W_]*\d[\W\d_]*|\(?[A-Za-z][).]?")
+_HYPHENS = r"_\u2010\u2011\-"
 _NEXT_WORD = re.compile(r" (?!or\b|and\b)\w")
 
 
@@ -89,7 +91,7 @@ class LabelSet:
     @functools.cached_property
     def has_words(self) -> bool:
         """Whether most labels are words, and not numbers or the letters of choices."""
-        return 2 * sum(bool(re.search(r"[^\W\d_]{2}|[^\x00-\x7f]", name)) for name in self.names) > len(self.names)
+        return 2 * sum(not _NUMBER_OR_LETTER.fullmatch(name) for name in self.names) > len(self.names)
 
     def counted(self, references: Iterable[str]) -> "LabelSet":
         """Return the set with the number of these references that each label has."""
@@ -110,17 +112,10 @@ class LabelSet:
         return named[0] if len(named) == 1 else None
 
     def named_in(self, text: str) -> list[str]:
-        """Return the different labels that a text names, in order. See `mentions`.
-
-        A label of one or two Latin letters is an ordinary word if another word follows, as in "a dog" or "no doubt".
-        """
+        """Return the different labels that a text names, in order: its `mentions`, apart from ordinary words."""
         if label := self.bare_label(text):
             return [label]
-        named = (
-            label
-            for label, (_, end) in self.mentions(text)
-            if not (len(label) <= 2 and label.isascii() and label.isalpha() and _NEXT_WORD.match(text, end))
-        )
+        named = (label for label, span in self.mentions(text) if not _is_ordinary_word(label, text, *span))
         return list(dict.fromkeys(named))
 
     def mentions(self, text: str) -> Iterator[tuple[str, tuple[int, int]]]:
@@ -196,8 +191,17 @@ def value_text(value: object) -> str | None:
 
 
 def words_pattern(label: str) -> str:
-    """Return a regular expression for a label, in which a space, a hyphen and an underscore are interchangeable."""
-    return "[ _-]".join(map(re.escape, re.split(r"(?<=\w)[ _-](?=\w)", _bare(label))))
+    """Return a regular expression for a label, with a space, a hyphen, an underscore or an article between words."""
+    words = re.split(rf"(?<=\w)[ {_HYPHENS}](?=\w)", _bare(label))
+    return f"(?:[ {_HYPHENS}]| an? | the )".join(map(re.escape, words))
+
+
+def _is_ordinary_word(label: str, text: str, start: int, end: int) -> bool:
+    """Return whether a short label at this place is a part of a sentence, as in "a dog", "no doubt" or "it is"."""
+    word = text[start:end]
+    is_other_case = len(word) == 2 and label.isupper() and word != label
+    is_common = word in ("a", "no", "I") or (word == "A" and start == 0)
+    return (is_common or is_other_case) and _NEXT_WORD.match(text, end) is not None
 
 
 def _bare(text: str) -> str:
@@ -210,5 +214,5 @@ def _mention_pattern(names: tuple[str, ...]) -> tuple[Any, list[str]]:
     """Return a pattern with a group for each label, and the labels in the order of these groups."""
     longest_first = sorted(names, key=len, reverse=True)
     labels = "|".join(f"({words_pattern(name)})" for name in longest_first) or "(?!)"
-    pattern = rf"(?<!{_LETTER}[_-]?)(?:{labels})(?!_?{_LETTER})"
+    pattern = rf"(?<!{_LETTER}[{_HYPHENS}]?)(?:{labels})(?!_?{_LETTER})"
     return regex.compile(pattern, regex.IGNORECASE | regex.V1), longest_first

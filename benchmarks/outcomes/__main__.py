@@ -33,10 +33,12 @@ def train(args: argparse.Namespace, flags: list[str], run: Path) -> dict[str, ob
     source = ["--rollouts" if args.method == "sft" else "--prompts", data / "train.csv"]
     source += ["--max-steps", "20"] if args.method == "sft" else []  # as many rows as the other methods get prompts
     held_out(data).to_json(prompts := Path(f"{run}.jsonl"), orient="records", lines=True)
+    given = {flag.partition("=")[0] for flag in flags}
+    validation = [setting for setting in VALIDATION if setting.partition("=")[0] not in given]
     program = [sys.executable, "-m", "benchmarks.emulated_bf16"] if args.emulate_bf16 else [COMMAND]
     command = [
         *program, "train", MODEL, *source, "--validation", prompts,
-        "--reward", reward, "--max-length", task.max_length, "--seed", args.seed, "--run", run, *flags, *VALIDATION,
+        "--reward", reward, "--max-length", task.max_length, "--seed", args.seed, "--run", run, *validation, *flags,
     ]  # fmt: skip
     with open(f"{run}.log", "w") as log:
         subprocess.run(list(map(str, command)), check=True, stdout=log, stderr=log)

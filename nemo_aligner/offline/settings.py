@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.precision import Rounding
 from nemo_aligner.rewards.names import is_majority_vote
@@ -69,6 +70,7 @@ class Rewards:
         environment_weight, num_workers: None is automatic.
         has_weights: `--weight` was given.
         labels: from `given_labels`.
+        saved_labels: those of the run of `--config`.
     """
 
     sources: Mapping[str, RewardSource] = field(default_factory=dict)
@@ -76,6 +78,7 @@ class Rewards:
     num_workers: int | None = None
     has_weights: bool = False
     labels: Sequence[str] | None = None
+    saved_labels: LabelSet | None = None
 
     @property
     def targets(self) -> list[str]:

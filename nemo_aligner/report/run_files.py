@@ -16,6 +16,7 @@ from nemo_aligner.terminal import counting
 
 PAGE = "report.html"
 _DETAIL = "reward/"  # as among a run's metrics
+_TRUTH_VALUES = LabelSet.from_entries(["true=yes", "false=no"])
 TEXTS = (
     "prompt",
     "response",
@@ -82,13 +83,22 @@ def with_labels(rollouts: pd.DataFrame, labels: LabelSet | None) -> pd.DataFrame
     long = distinct[distinct.said.map(is_shortened)]
     texts = dict(zip(distinct.said, distinct.said, strict=True))
     texts |= {said: str(response) for said, (_, response, *_) in zip(long.said, texts_of(long), strict=True)}
-    named = {said: labels.named_in(deciding_text(without_reasoning(text), labels)) for said, text in texts.items()}
+    named = {said: _named_labels(without_reasoning(text), labels) for said, text in texts.items()}
     names = {text: labels.label_for(text) or text for text in rollouts.reference.dropna().unique()}
     return rollouts.assign(
         reference=rollouts.reference.map(names),
         answered=rollouts.said.map({said: found[0] for said, found in named.items() if len(found) == 1}).astype(object),
         names_several=rollouts.said.map({said: labels.has_words and len(found) > 1 for said, found in named.items()}),
     )
+
+
+def _named_labels(text: str, labels: LabelSet) -> list[str]:
+    """Return the labels that a response names. For true and false, yes and no count too, as they do for the graders."""
+    named = labels.named_in(deciding_text(text, labels))
+    if named or not all(map(labels.bare_label, _TRUTH_VALUES.values)):
+        return named
+    words = _TRUTH_VALUES.named_in(deciding_text(text, _TRUTH_VALUES))
+    return [str(labels.bare_label(_TRUTH_VALUES.values[_TRUTH_VALUES.names.index(word)])) for word in words]
 
 
 def rollout_table(paths: Iterable[Path], reward_columns: Collection[str] = ()) -> pd.DataFrame:

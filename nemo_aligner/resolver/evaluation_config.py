@@ -10,7 +10,7 @@ from omegaconf.errors import OmegaConfBaseException
 from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.data.settings import saved_labels
+from nemo_aligner.data.settings import LABELS, saved_labels
 from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.generation.settings import LengthSettings
@@ -40,11 +40,8 @@ def with_run_settings(settings: OfflineSettings, flags: Flags, path: Path, rewar
         settings = replace(_with_prompting(settings, flags, cfg), rewards=rewards or _rewards(cfg, flags, path))
     except OmegaConfBaseException as error:
         raise ConfigError(f"{path}: {one_line(str(error))}") from None
-    rewards = settings.rewards
-    if "labels" in flags.given:
-        rewards = replace(rewards, labels=given_labels(flags.labels))
-    elif (labels := saved_labels(cfg.model.data)) is not None:
-        rewards = replace(rewards, labels=labels.entries)
+    given = flags.labels if "labels" in flags.given else unprotected(value_at(cfg, LABELS))
+    rewards = replace(settings.rewards, labels=given_labels(given), saved_labels=saved_labels(cfg.model.data))
     check_environment_weight(rewards.environment_weight, settings.tools.environment is not None, rewards.targets)
     return replace(settings, rewards=rewards)
 

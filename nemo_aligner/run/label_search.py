@@ -24,6 +24,7 @@ def find_labels(
     form: RecordForm,
     reward_columns: Callable[[Record], list[str]],
     read_row: Callable[[Record, RecordForm], Record] = with_prompt,
+    saved: LabelSet | None = None,
 ) -> LabelSet | None:
     """Return the labels of `--labels`, the names of a ClassLabel column, or the reference column's repeated values.
 
@@ -32,6 +33,7 @@ def find_labels(
         paths: the dataset's files. Of each, a random sample of up to 20,000 rows is read.
         reward_columns: for a prompt's record, the `candidate_columns` that the rewards read.
         read_row: makes a prompt's record from a row of a file.
+        saved: the labels of a run. They apply if they cover the references, unless the dataset names its classes.
 
     Returns:
         None if the dataset has no labels.
@@ -49,10 +51,12 @@ def find_labels(
         return None if given is None else LabelSet.from_entries(given)
     source = _source_column(file[row], column, form)
     references, places = _references([_narrowed(each, column, form) for each in files], column, form, read_row, given)
+    classes = _classes(files, source, places)
     if given is not None:
-        labels = _fitted(LabelSet.from_entries(given), places)
+        labels = _fitted(LabelSet.from_entries(given), classes, places)
     else:
-        labels = _classes(files, source, places) or LabelSet.from_references(references)
+        fitting = saved if saved and all(map(saved.label_for, places)) else None
+        labels = classes or fitting or LabelSet.from_references(references)
     return replace(labels, column=column).counted(references) if labels else None
 
 
@@ -111,15 +115,26 @@ def _references(
     return [*by_prompt.values()], places
 
 
-def _fitted(labels: LabelSet, places: dict[str, str]) -> LabelSet:
-    """Check the given labels against the references. If these are 0, 1 and so on, they number the labels in order."""
+def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> LabelSet:
+    """Check the given labels against the references.
+
+    If these are 0, 1 and so on, they number the labels in order, unless the labels are the dataset's own `classes`.
+    """
+    if classes.has_words and all(numbered := [*map(classes.bare_label, labels.names)]):
+        values = tuple(classes.values[classes.names.index(str(name))] for name in numbered)
+        if labels.values not in ((), values):
+            raise ConfigError(
+                f"--labels (model.data.labels) numbers the classes differently from the dataset, which has "
+                f"{','.join(classes.entries):.200}; leave it out"
+            )
+        labels = replace(labels, values=values)
     positions = tuple(map(str, range(len(labels.names))))
     if not labels.values and places.keys() <= {*positions} and not any(map(labels.label_for, places)):
         return replace(labels, values=positions)
     for reference in (each for each in places if labels.label_for(each) is None):
         raise ConfigError(
             f"{places[reference]}: the reference {reference!r:.80} is not in --labels (model.data.labels); add it, "
-            "or give each number its name, as in --labels 1=negative,2=positive"
+            "or give each value its name, as in --labels 1=negative,2=positive or --labels false=no,true=yes"
         )
     return labels
 
@@ -130,7 +145,7 @@ def _classes(files: Sequence[RecordFile], source: str, places: dict[str, str]) -
     if len(found) > 1:
         raise ConfigError(
             f"{' and '.join(found.values())} have different class names in the column {source!r}; save them with the "
-            "same ClassLabel, or give --labels"
+            "same ClassLabel"
         )
     names = next(iter(found), ())
     positions = tuple(map(str, range(len(names))))

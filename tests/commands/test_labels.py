@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 from omegaconf import OmegaConf
 
-from tests.support.commands import cli, dry_run, in_a_process, invoke  # noqa: F401
+from tests.support.commands import cli, command, dry_run, in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
 from tests.support.tiny import save_tiny_llama
 
@@ -42,14 +42,14 @@ def test_the_recipe_and_its_overrides(model, dry_run):  # noqa: F811
         return (rs.sft_steps, cfg.trainer.rs.max_steps, rs.num_rollout_samples, cfg.model.optim.lr), text
 
     write("spam.jsonl", SPAM)
-    command = model, "--prompts", "spam.jsonl", "--reward", "label"
-    values, text = chosen(*command)
+    given = model, "--prompts", "spam.jsonl", "--reward", "label"
+    values, text = chosen(*given)
     assert values == (40, 10, 15, 5e-5)
     assert "labels     2 in the column 'answer': 'not spam' (750), 'spam' (250)" in text
     Path("run.yaml").write_text(text)
     assert chosen("--config", "run.yaml")[0] == values
     assert chosen("--config", "run.yaml", "--sft-epochs", 0, "--lr", 1e-5)[0] == (0, 20, 15, 1e-5)
-    assert chosen(*command, "--epochs", 1)[0][:2] == (29, -1)
+    assert chosen(*given, "--epochs", 1)[0][:2] == (29, -1)
     values, text = chosen("--config", "run.yaml", "--labels", "none")
     assert values[:2] == (0, 20) and "# labels" not in text
 
@@ -72,7 +72,7 @@ def test_sft_says_whether_it_learns_names_or_numbers(model, invoke, log_lines, p
     [
         ("", [1, 0]),
         ("--labels bad,good", [0, 0]),
-        ("--labels 1=negative,0=positive", [0, 1]),
+        ("--labels positive,negative", [1, 0]),
         ("--labels none", [0, 0]),
     ],
 )
@@ -103,6 +103,7 @@ def test_exact_match_gets_the_labels_and_explains_a_wrong_case(cli, log_lines): 
     "words, error",
     [
         ("score spam.jsonl --reward label --labels spam,ham", "line 2: the reference 'not spam' is not in --labels"),
+        ("evaluate spam.jsonl --prompts a.parquet --reward label --labels 0=positive,1=negative", "differently"),
         ("score spam.jsonl --reward label --labels spam", "two or more different labels"),
         ("evaluate spam.jsonl --prompts a.parquet --prompts b.parquet --reward label", "different class names"),
     ],
@@ -112,6 +113,18 @@ def test_mistakes(cli, words, error):  # noqa: F811
     write_classes("a.parquet")
     write_classes("b.parquet", names=NAMES[::-1])
     assert error in cli(words, code=2)
+
+
+def test_a_test_set_keeps_its_own_class_numbers(model, dry_run):  # noqa: F811
+    Path("run.yaml").write_text(dry_run(model, "--prompts", write_classes("a.parquet"), "--reward", "label")[1])
+    write_classes("b.parquet", names=NAMES[::-1], response=NAMES[::-1])
+    write("c.jsonl", [{"text": "Film:", "label": 1, "response": "positive"}])
+    for name in ("b.parquet", "c.jsonl"):
+        command(
+            *f"evaluate {name} --prompts {name} --config run.yaml --output {name[0]} --columns".split(),
+            "{answer: label}",
+        )
+        assert {row["reward"] for row in read(f"{name[0]}/{name[0]}.jsonl")} == {1}
 
 
 def test_ten_models_fit_a_terminal(cli, monkeypatch):  # noqa: F811
@@ -128,12 +141,12 @@ def test_ten_models_fit_a_terminal(cli, monkeypatch):  # noqa: F811
 
 def test_a_run_keeps_its_labels(model, cli):  # noqa: F811
     write("films.jsonl", [{"text": f"Film {n}:", "label": n % 2} for n in range(40)])
-    command = ["train", model, "--prompts", "films.jsonl", "--reward", "label", "--max-length", "8"]
-    command += ["model.rs.sft_steps=2", "trainer.rs.report=False"]
-    printed = in_a_process(*command, "--labels", "bad,good", "--max-steps", "1")
+    words = ["train", model, "--prompts", "films.jsonl", "--reward", "label", "--max-length", "8"]
+    words += ["model.rs.sft_steps=2", "trainer.rs.report=False"]
+    printed = in_a_process(*words, "--labels", "bad,good", "--max-steps", "1")
     assert "confusion table of after" in printed
     assert {row["response"].strip() for row in read("runs/rs/rollouts/sft_rank0.jsonl")} == {"bad", "good"}
-    printed = in_a_process(*command, "--max-steps", "2")
+    printed = in_a_process(*words, "--max-steps", "2")
     assert "0 = 'bad' (20)" in printed and "changed settings" not in printed
     assert OmegaConf.load("runs/rs.yaml").model.data.label_set.labels == ["0=bad", "1=good"]
     write("said.jsonl", [{**row, "response": "good"} for row in read("films.jsonl")])

@@ -254,3 +254,8 @@ def test_references_that_the_model_does_not_say_are_judged_by_the_rewards(tmp_pa
     assert "right only where the reference is '0'" in verdict.collapse(collapsed)
     good = heldout(tmp_path / "good", numbers, SPAM, reward=lambda _, right: 1 + 4 * right)
     assert verdict.collapse(good) is None
+
+
+def test_yes_and_no_name_the_labels_true_and_false(tmp_path):
+    table = heldout(tmp_path, [True, False] * 5, ["Yes, it is.", "No."] * 5)
+    assert label_sections({"after": table})[2].table.values.tolist() == [[5, 0, 0], [0, 5, 0]]

@@ -81,7 +81,11 @@ class MajorityVote(LabelAwareGrader):
         if labels.has_words and reply.is_finished and (named := labels.named_in(deciding_text(reply.said, labels))):
             return next((label for label in named if self._exact_match.judge(reply, label)), "")
         answer = _answer_of(reply)
-        return "" if labels.has_words and labels.bare_label(answer) else answer  # that label is only denied
+        return "" if labels.bare_label(answer) and not self._accepts(reply, answer) else answer
+
+    def _accepts(self, reply: Reply, answer: str) -> bool:
+        is_label = self.label_set.has_words and self.label_set.bare_label(answer)
+        return bool(self._exact_match.judge(reply, answer)) if is_label else _gives(reply, answer)
 
     def _winners(self, group: Sequence[tuple[Reply, str]]) -> list[int]:
         """The indices of the replies that give the majority answer."""
@@ -92,9 +96,9 @@ class MajorityVote(LabelAwareGrader):
                 same = answer if answer in votes else next((known for known in votes if _equal(answer, known)), answer)
                 votes.setdefault(same, []).append(index)
         phrases = [answer for answer in votes if not re.search(r"[\d\\]", answer)]
-        phrases = [each for each in phrases if not (self.label_set.has_words and self.label_set.bare_label(each))]
         for index, (reply, answer) in enumerate(group):  # a sentence has no answer of its own, but may assert a phrase
-            asserted = [] if answer or not reply.is_finished else [each for each in phrases if _gives(reply, each)]
+            candidates = phrases if reply.is_finished and not answer else []
+            asserted = [each for each in candidates if self._accepts(reply, each)]
             if len(asserted) == 1:
                 votes[asserted[0]].append(index)
         ranked: list[list[int]] = [*sorted(votes.values(), key=len, reverse=True), [], []]

@@ -102,7 +102,9 @@ class ExactMatch(LabelAwareGrader):
         added = [each for each in dict.fromkeys([*words, *longer]) if known.bare_label(each) is None]
         labels = LabelSet((*known.names, *added)) if added else known
         own = set(filter(None, map(labels.bare_label, references)))
-        if labels.bare_label(reply.said) not in (None, *own):  # `normalize` makes "C++" and "C" equal
+        # `normalize` would make "C++" and "C#" equal.
+        forms = {self._form(each, normalize=True) for each in own}
+        if any(each not in own and self._form(each, normalize=True) in forms for each in labels.named_in(reply.said)):
             return 0.0
         # A negation in the question keeps those of the response, unless these are about labels.
         question = "" if known.is_denied_in(reply.said) else reply.question

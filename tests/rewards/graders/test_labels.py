@@ -52,6 +52,9 @@ def test_label_reads_numbers_as_their_names_and_rejects_truncated_responses():
         (SPAM, "It is definitely not spam.", "not spam"),
         (HAM, "It is definitely not spam.", None),
         (HAM, "Spam, not ham.", "spam"),
+        (SPAM, "This is not a spam message.", "not spam"),
+        (["toxic", "non-toxic"], "Non\u2011toxic", None),
+        (["C", "C++", "C#", "Java"], "The answer is C++.", "C++"),
         (HAM, "It looks like ham at first, with a friendly tone.\nThe answer is spam.", "spam"),
         (HAM, "Ham would be polite, and spam would not. <answer>ham</answer>", "ham"),
         (HAM, "It is spam or ham.", None),
@@ -111,6 +114,7 @@ def test_numbers_and_letters_keep_their_verdicts(labels, response):
         (SPAM, ["spam"] * 2 + ["The answer is not spam."] * 3, [0, 0, 1, 1, 1]),
         (HAM, ["Spam", "Spam, not ham.", "It is definitely not spam.", "ham", "spam or ham"], [1, 1, 0, 0, 0]),
         (FIVE, ["Very positive.", "It is very positive", "positive"], [1, 1, 0]),
+        (["IT", "HR", "Sales"], ["HR should handle this message.", "HR", "HR"], [1, 1, 1]),
         (["true", "false"], ["Yes", "yes.", "No"], [1, 1, 0]),
     ],
 )
