@@ -235,8 +235,8 @@ class Flags:
         key="model.rs.selection.train_on_truncated",
     )
     sft_epochs: int = flag(
-        0, "Training", "Epochs of SFT on the reference answers, before rejection sampling",
-        default_in_train="0, or a short warm-up with --reward label",
+        0, "Training",
+        "Epochs of SFT on the reference answers, before rejection sampling; without it, only --reward label has SFT",
         replaces=("model.rs.sft_steps", MAX_EPOCHS), min=0,
     )
     lora: bool = flag(False, "Training", "Train LoRA adapters instead of all weights")
