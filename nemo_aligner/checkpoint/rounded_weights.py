@@ -23,13 +23,13 @@ def reload_stochastically_(model: Any, stored: StoredTensors) -> None:
     shards = [each for each in nested_values(sharded) if isinstance(each, ShardedTensor)]
     located = [(*stored.locate(each.key, each.global_offset[: each.prepend_axis_num]), each) for each in shards]
     in_bf16 = sorted((each for each in located if each[2].dtype == torch.bfloat16), key=lambda each: each[:2])
-    for name, of_name in itertools.groupby(in_bf16, key=lambda each: each[0]):
+    for name, tensor_shards in itertools.groupby(in_bf16, key=lambda each: each[0]):
         if stored.is_in_bf16(name):
             continue
         tensor = stored.read(name)
-        for expert, of_expert in itertools.groupby(of_name, key=lambda each: each[1]):
+        for expert, expert_shards in itertools.groupby(tensor_shards, key=lambda each: each[1]):
             weight = rounded(tensor[expert], torch.bfloat16, "stochastic")
-            for *_, shard in of_expert:
+            for *_, shard in expert_shards:
                 _copy_shard(weight, shard)
 
 

@@ -28,6 +28,7 @@ from nemo_aligner.loading.pretrained import archive_for_run
 from nemo_aligner.log import log
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.models.settings import has_adapters
+from nemo_aligner.precision import is_bf16
 from nemo_aligner.resolver.resolve import Resolution, resolve
 from nemo_aligner.resolver.stored_run import StoredRun, check_same_model, inputs_of
 from nemo_aligner.resolver.train_request import TrainRequest
@@ -144,7 +145,7 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
 
 def _write_folder(trained: Path, settings: RunSettings, base: Path, all_stop_strings: bool, folder: Path) -> None:
     whole, lora = (base, str(trained)) if has_adapters(settings.model) else (trained, None)
-    precision = "bf16" if "bf16" in str(settings.trainer.precision) else "32"
+    precision = "bf16" if is_bf16(settings.trainer.precision) else "32"
     nemo_to_hf.export(str(whole), str(folder), precision, lora, None, all_stop_strings, settings.model.rs.rounding)
     nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
 

@@ -1,4 +1,4 @@
-"""What a user has to know so that an export keeps its training when it is loaded or quantized."""
+"""Messages that tell how an export can lose its training when it is loaded or quantized."""
 
 import json
 from pathlib import Path
@@ -25,8 +25,8 @@ def mention_precision(trained: DictConfig, precision: object, rounding: Rounding
     is_merged = value_at(trained, "peft.peft_scheme") == "lora" or merged_from(trained) is not None
     if "rs" not in trained and not is_merged:
         return
-    of_original = None if original is None else quantization_in(original)
-    if quantization := value_at(trained, QUANTIZED_FROM) if of_original is None else of_original.name:
+    original_format = None if original is None else quantization_in(original)
+    if quantization := value_at(trained, QUANTIZED_FROM) if original_format is None else original_format.name:
         log.warning(
             f"the model began as {quantization}, and quantizing the export to that format again can erase the "
             "training, as most weights round back to their starting values; serve it unquantized, or evaluate the "

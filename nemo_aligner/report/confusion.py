@@ -36,10 +36,16 @@ def label_sections(models: Mapping[str, pd.DataFrame], most_labels: int | None =
     models = {name: table for name, table in models.items() if len(table)}
     if not models:
         return []
-    everything = pd.concat(models.values())
+    everything = pd.concat(models.values(), ignore_index=True)
     counts = everything.drop_duplicates("prompt").reference.value_counts()
     sections = [] if everything.reward.isna().all() else [_rewards(models, counts, most_labels)]
-    sections.append(_accuracies(models, everything, counts))
+    is_unread = everything.answered.isna()[everything.reward > PASSES / 2]
+    if sections and is_unread.mean() > 0.5:
+        note = "there is no confusion table, as most answers with a reward above 0.5 name no single label"
+        return [
+            sections[0]._replace(note="\n".join([*sections[0].note.splitlines(), _baseline(everything, counts), note]))
+        ]
+    sections.append(_accuracies(models, everything, counts, is_unread.sum()))
     if (
         len(models) <= MODELS_SIDE_BY_SIDE
         and len({*counts.index, *everything.answered.dropna()}) <= _LABELS_IN_A_MATRIX
@@ -83,7 +89,9 @@ def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, most_labels:
     return Section(heading, table.rename(index=repr).rename_axis(None).fillna(""), note)
 
 
-def _accuracies(models: Mapping[str, pd.DataFrame], everything: pd.DataFrame, counts: pd.Series) -> Section:
+def _accuracies(
+    models: Mapping[str, pd.DataFrame], everything: pd.DataFrame, counts: pd.Series, num_unread: int
+) -> Section:
     rows = {}
     for name, table in models.items():
         table = table.assign(is_right=(table.answered == table.reference).astype(float))
@@ -94,20 +102,22 @@ def _accuracies(models: Mapping[str, pd.DataFrame], everything: pd.DataFrame, co
             "balanced accuracy": with_error(sum(recalls) / len(recalls), error),
             _NO_LABEL: f"{table.answered.isna().mean():.0%}",
         }
-    heading = "labels that the answers name; balanced accuracy is the mean of each label's accuracy"
-    return Section(heading, pd.DataFrame(rows).T, "\n".join(_notes(everything, counts)))
+    heading = "accuracy of the named labels, as a mean over the prompts and, balanced, over the labels"
+    note = _baseline(everything, counts)
+    if num_unread:
+        answers = counted(num_unread, "answer")
+        note += f"\nthe accuracies count as wrong {answers} with a reward above 0.5 but no single label"
+    return Section(heading, pd.DataFrame(rows).T, note)
 
 
-def _notes(rollouts: pd.DataFrame, counts: pd.Series) -> Iterator[str]:
-    """Yield the score of always giving the most common label, and a line if the reward accepts answers without one."""
+def _baseline(rollouts: pd.DataFrame, counts: pd.Series) -> str:
+    """Return the score of always giving the most common label; its reward, if models have given it for every label."""
     label, share = counts.index[0], counts.iloc[0] / counts.sum()
     line = (
         f"always answering {label!r} is right for {share:.0%} of the prompts: balanced accuracy {1 / len(counts):.3f}"
     )
     observed = rollouts[rollouts.answered == label].groupby("reference").reward.median().reindex(counts.index)
-    yield line + (f", reward {(observed * counts).sum() / counts.sum():.3f}" if observed.notna().all() else "")
-    if count := (rollouts.answered.isna() & (rollouts.reward > PASSES / 2)).sum():
-        yield f"the accuracies count as wrong {counted(count, 'answer')} with a reward above 0.5 but no single label"
+    return line + (f", reward {(observed * counts).sum() / counts.sum():.3f}" if observed.notna().all() else "")
 
 
 def _matrix(name: str, rollouts: pd.DataFrame, counts: pd.Series) -> Section:

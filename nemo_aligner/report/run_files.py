@@ -80,11 +80,13 @@ def with_labels(rollouts: pd.DataFrame, labels: LabelSet | None) -> pd.DataFrame
     if not labels:
         return rollouts
     distinct = rollouts.drop_duplicates("said")
-    long = distinct[distinct.said.map(is_shortened)]
-    texts = dict(zip(distinct.said, distinct.said, strict=True))
-    texts |= {said: str(response) for said, (_, response, *_) in zip(long.said, texts_of(long), strict=True)}
-    named = {said: _named_labels(without_reasoning(text), labels) for said, text in texts.items()}
-    names = {text: labels.label_for(text) or text for text in rollouts.reference.dropna().unique()}
+    named = {said: [] if is_shortened(said) else labels.named_in(without_reasoning(said)) for said in distinct.said}
+    unclear = distinct[[len(named[said]) != 1 for said in distinct.said]]  # a short form has lost its case and lines
+    for said, (_, response, *_) in zip(unclear.said, texts_of(unclear), strict=True):
+        named[said] = _named_labels(without_reasoning(str(response)), labels)
+    # A number without a name, such as -1, marks a row that has no label.
+    references = rollouts.reference.dropna().unique()
+    names = {text: labels.label_for(text) or (None if labels.values else text) for text in references}
     return rollouts.assign(
         reference=rollouts.reference.map(names),
         answered=rollouts.said.map({said: found[0] for said, found in named.items() if len(found) == 1}).astype(object),

@@ -145,7 +145,7 @@ def _failed_references(rollouts: pd.DataFrame) -> str | None:
 
 
 def _are_wrong(rollouts: pd.DataFrame, judged: pd.Index) -> pd.Series:
-    """Return for each response whether it names another label than its reference or, if it names none, scores low.
+    """Return for each response whether it names a wrong label, earns nothing, or names no label and scores low.
 
     If the references' median rewards are 0.2, 1.0 and 1.2, then low is at most 0.7. A reward may also weight the
     references differently, so a low but positive reward is no error if that answer is typical of its reference.
@@ -158,4 +158,5 @@ def _are_wrong(rollouts: pd.DataFrame, judged: pd.Index) -> pd.Series:
     by_reward = is_low & ~is_typical & (rollouts.said != rollouts.reference)
     if "answered" not in rollouts:
         return by_reward
-    return (rollouts.answered != rollouts.reference).where(rollouts.answered.notna(), by_reward)
+    by_label = (rollouts.answered != rollouts.reference) | (by_reward & (rollouts.reward <= 0))
+    return by_label.where(rollouts.answered.notna(), by_reward)

@@ -118,14 +118,16 @@ def _references(
 def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> LabelSet:
     """Check the given labels against the references.
 
-    If these are 0, 1 and so on, they number the labels in order, unless the labels are the dataset's own `classes`.
+    If these are 0, 1 and so on, they number the labels in order, unless the dataset names its own `classes`.
     """
-    if classes.has_words and all(numbered := [*map(classes.bare_label, labels.names)]):
-        values = tuple(classes.values[classes.names.index(str(name))] for name in numbered)
-        if labels.values not in ((), values):
+    if classes.has_words and (labels.values or labels.has_words):
+        numbers = dict(zip(classes.names, classes.values, strict=True))
+        own = [numbers.get(str(classes.bare_label(name))) for name in labels.names]
+        values = labels.values or tuple(filter(None, own))
+        if len(values) < len(own) or any(mine not in (None, value) for mine, value in zip(own, values, strict=True)):
             raise ConfigError(
-                f"--labels (model.data.labels) numbers the classes differently from the dataset, which has "
-                f"{','.join(classes.entries):.200}; leave it out"
+                f"--labels (model.data.labels) does not fit the dataset's classes, {','.join(classes.entries):.200}; "
+                "leave it out, or rename each class by its number, as in --labels 0=NAME,1=NAME"
             )
         labels = replace(labels, values=values)
     positions = tuple(map(str, range(len(labels.names))))

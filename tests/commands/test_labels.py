@@ -71,7 +71,7 @@ def test_sft_says_whether_it_learns_names_or_numbers(model, invoke, log_lines, p
     "labels, expected",
     [
         ("", [1, 0]),
-        ("--labels bad,good", [0, 0]),
+        ("--labels 0=bad,1=good", [0, 0]),
         ("--labels positive,negative", [1, 0]),
         ("--labels none", [0, 0]),
     ],
@@ -103,7 +103,8 @@ def test_exact_match_gets_the_labels_and_explains_a_wrong_case(cli, log_lines): 
     "words, error",
     [
         ("score spam.jsonl --reward label --labels spam,ham", "line 2: the reference 'not spam' is not in --labels"),
-        ("evaluate spam.jsonl --prompts a.parquet --reward label --labels 0=positive,1=negative", "differently"),
+        ("evaluate spam.jsonl --prompts a.parquet --reward label --labels 0=positive,1=negative", "does not fit"),
+        ("evaluate spam.jsonl --prompts a.parquet --reward label --labels good,bad", "0=negative,1=positive"),
         ("score spam.jsonl --reward label --labels spam", "two or more different labels"),
         ("evaluate spam.jsonl --prompts a.parquet --prompts b.parquet --reward label", "different class names"),
     ],

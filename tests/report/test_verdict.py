@@ -259,3 +259,18 @@ def test_references_that_the_model_does_not_say_are_judged_by_the_rewards(tmp_pa
 def test_yes_and_no_name_the_labels_true_and_false(tmp_path):
     table = heldout(tmp_path, [True, False] * 5, ["Yes, it is.", "No."] * 5)
     assert label_sections({"after": table})[2].table.values.tolist() == [[5, 0, 0], [0, 5, 0]]
+
+
+def test_a_marked_answer_on_its_own_line_is_read(tmp_path):
+    said = ["Yes or no? Let me think.\n#### yes", "Yes or no?\n#### no"] * 5
+    assert label_sections({"after": heldout(tmp_path, ["yes", "no"] * 5, said)})[2].table.values.trace() == 10
+
+
+def test_answers_that_cannot_be_read_get_no_accuracy(tmp_path):
+    text = in_words(heldout(tmp_path, [2, 4] * 5, ["4 - 2 = 2", "2 + 2 = 4"] * 5))
+    assert "no confusion table" in text and "always answering" in text and "0.000" not in text
+
+
+def test_a_label_that_is_named_but_never_rewarded_gets_a_caution(tmp_path):
+    said = [label if label == "no" else f"Message {index}: yes" for index, label in enumerate(SPAM)]
+    assert ONLY_NO in verdict.collapse(heldout(tmp_path, SPAM, said, reward=lambda said, right: float(said == right)))

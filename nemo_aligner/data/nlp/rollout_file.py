@@ -102,8 +102,11 @@ def _records(file: RecordFile, form: RecordForm) -> list[dict]:
         if rollout["response"] is None:
             num_null += 1
             continue
-        if form.target_labels and rollout["response"] in form.target_labels.values:
-            rollout["response"] = form.target_labels.label_for(rollout["response"])
+        if form.target_labels and form.target_labels.values:
+            name = form.target_labels.label_for(rollout["response"])
+            if name is None and rollout["response"].lstrip("-").isdecimal():
+                raise ConfigError(f"{file.place(row)}: {rollout['response']} stands for no label; remove the row")
+            rollout["response"] = name if rollout["response"] in form.target_labels.values else rollout["response"]
         record |= rollout.pop("opening", None) or {}  # of an episode, beside the record of its prompt
         rollout["place"] = file.place(row)
         if rollout["response_tokens"] and isinstance(fields.get("prompt"), str) and record_of_line(fields) is not None:

@@ -11,10 +11,11 @@ from pydantic.dataclasses import dataclass
 from nemo_aligner.labels import LabelSet, label_key, value_text, words_pattern
 from nemo_aligner.rewards.graders.answers import after_thinking, replies, stated_answers
 from nemo_aligner.rewards.graders.grader import Grader
-from nemo_aligner.rewards.graders.prose import CORRECTION, JOINER, THEREFORE, sentences
+from nemo_aligner.rewards.graders.prose import CORRECTION, JOINER, THEREFORE, is_tentative, sentences
 from nemo_aligner.rewards.graders.right_answers import right_answers
 
 _CONCLUDES = re.compile(rf"{THEREFORE.pattern}|{CORRECTION.pattern}|but\b", re.IGNORECASE)
+_END_OF_FIELD = re.compile(r'\n|(?<=[:.!])\s+|",\s*"|"\s*\}')
 _END_OF_LIST = re.compile(r"[:?.!()\[\]\n]")
 _ALTERNATIVE = re.compile(r",? or |\s*[/|]\s*")
 _WORDS_OF_OPTION = 3
@@ -82,18 +83,22 @@ def _reference(record: Mapping[str, Any]) -> object:
 def deciding_text(said: str, labels: LabelSet) -> str:
     """Return the part of a response from which its label is read.
 
-    That is its marked answer, as in "The answer is spam", or else a last sentence that concludes with a label, as in
-    "So it is spam.", or else all of it.
+    That is the first of these that it has:
+
+    - a marked answer, as in "The answer is spam";
+    - a last sentence that concludes with a label, as in "So it is spam.";
+    - without hedges, the labels that stand alone as a line, a sentence or a field's value, as in "Category: spam";
+    - all of it.
     """
     if labels.bare_label(said):
         return said
     if stated := stated_answers(said, labels.named_in):
         return "\n".join(stated)
     last = "".join(sentences(said)[-1:])
-    is_conclusion = _CONCLUDES.match(last) and any(
-        not last[end:].strip(".!*\"'") for _, (_, end) in labels.mentions(last)
-    )
-    return last if is_conclusion else said
+    if _CONCLUDES.match(last) and any(not last[end:].strip(".!*\"'") for _, (_, end) in labels.mentions(last)):
+        return last
+    alone = [part for part in _END_OF_FIELD.split(said) if not part.endswith(":") and labels.bare_label(part)]
+    return "\n".join(alone) if alone and not (is_tentative(said) or CORRECTION.search(said)) else said
 
 
 def with_false_mentions_hidden(said: str, own: Collection[str], labels: LabelSet) -> str:

@@ -155,6 +155,11 @@ def is_tentative(sentence: str) -> bool:
     return any(hedge[0] != "or" for hedge in HEDGE.finditer(sentence))
 
 
+def without_reasons(text: str) -> str:
+    """Remove the clauses that give a reason, such as "because it is short"."""
+    return _REASON.sub("", text)
+
+
 def content_words(text: str) -> set[str]:
     return {word[:_STEM] for word in re.findall(r"\w+", text.lower()) if word not in STOP_WORDS}
 

@@ -31,7 +31,7 @@ from nemo_aligner.rewards.graders.labels import (
 )
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.graders.phrases import PhraseMatcher
-from nemo_aligner.rewards.graders.prose import asserts, concludes
+from nemo_aligner.rewards.graders.prose import asserts, concludes, without_reasons
 from nemo_aligner.rewards.graders.restatements import all_agree, is_value_of
 from nemo_aligner.rewards.graders.right_answers import (
     check_answer,
@@ -115,7 +115,9 @@ class ExactMatch(LabelAwareGrader):
 
         if not states(references, self.normalize):
             return 0.0
-        rivals = [each for each in known.named_in(deciding_text(reply.said, known)) if each not in own]
+        claim = deciding_text(reply.said, known)
+        named = known.named_in(without_reasons(claim)) or known.named_in(claim)
+        rivals = [each for each in named if each not in own]
         return float(not any(states([rival], normalize=True) for rival in rivals))
 
     def _states(self, reply: Reply, references: Sequence[str], question: str, normalize: bool) -> float:
