@@ -55,8 +55,9 @@ class LabelSet:
     def from_references(cls, references: Iterable[str]) -> "LabelSet":
         """Find the labels among the references of distinct prompts. The set is empty unless they are short and repeat.
 
-        There must be at least two prompts per label on average. More than 12 labels must be words, and at most a tenth
-        of the prompts may have a label of their own. So Banking77's intents are labels, and GSM8K's numbers are not.
+        There must be at least two prompts per label on average. If there are more than 12 labels, they must also be
+        words, and nine in ten prompts must share their label with another.
+        So Banking77's intents are labels, and GSM8K's numbers are not.
         """
         spellings = Counter(reference.strip() for reference in references)
         names: dict[str, str] = {}

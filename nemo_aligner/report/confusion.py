@@ -111,7 +111,10 @@ def _accuracies(
 
 
 def _baseline(rollouts: pd.DataFrame, counts: pd.Series) -> str:
-    """Return the score of always giving the most common label; its reward, if models have given it for every label."""
+    """Return a line on the score of always giving the most common label.
+
+    The line has the reward only if that label was given as the answer to a prompt of every label.
+    """
     label, share = counts.index[0], counts.iloc[0] / counts.sum()
     line = (
         f"always answering {label!r} is right for {share:.0%} of the prompts: balanced accuracy {1 / len(counts):.3f}"

@@ -17,8 +17,8 @@ from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted
 
 _REMEDY = (
-    "start another run with --sft-epochs 1 or more, which first teaches the references (from the column `answer`, or "
-    "from the one in --columns '{answer: NAME}'); if an answer is rare, also add prompts for it"
+    "start another run that first teaches the reference answers, or does so for longer, as with --sft-epochs 1 or 3; "
+    "if an answer is rare, also add prompts for it"
 )
 _STRICTER_REWARD = (
     "read its answers; if the reward accepts wrong ones, start another run with --reward label, which compares the "

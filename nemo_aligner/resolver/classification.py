@@ -12,7 +12,6 @@ from nemo_aligner.rewards.names import short_name
 
 PROMPTS_PER_UPDATE = 16  # of each replica; a classifier needs many updates more than it needs large ones
 _WARM_UP_STEPS, _MOST_WARM_UP_EPOCHS, _STEPS = 40, 3, 10
-_VALIDATION_INTERVAL = 20
 
 
 def is_classification(draft: Draft) -> bool:
@@ -34,6 +33,6 @@ def warm_up(draft: Draft, steps_per_epoch: int) -> Iterator[Choice]:
         f"for --reward label: {_WARM_UP_STEPS} steps, but at most {_MOST_WARM_UP_EPOCHS} epochs or half of --epochs"
     )
     yield Choice("model.rs.sft_steps", min(_WARM_UP_STEPS, most), reason)
-    yield Choice("trainer.rs.val_check_interval", _VALIDATION_INTERVAL, "the steps of a classifier are short")
+    yield Choice("trainer.rs.val_check_interval", _WARM_UP_STEPS, "the steps of a classifier are short")
     if draft.settings.trainer.rs.max_minutes is None and draft.settings.model.rs.sft_steps:
         yield Choice(MAX_STEPS, _STEPS, "after the warm-up of --reward label")

@@ -33,7 +33,7 @@ def find_labels(
         paths: the dataset's files. Of each, a random sample of up to 20,000 rows is read.
         reward_columns: for a prompt's record, the `candidate_columns` that the rewards read.
         read_row: makes a prompt's record from a row of a file.
-        saved: the labels of a run. They apply if they cover the references, unless the dataset names its classes.
+        saved: the labels of a run. They are used if every reference is one of them, and there is no ClassLabel.
 
     Returns:
         None if the dataset has no labels.
@@ -101,7 +101,10 @@ def _references(
     read_row: Callable[[Record, RecordForm], Record],
     given: Sequence[str] | None,
 ) -> tuple[list[str], dict[str, str]]:
-    """Return the references of the distinct prompts, and the first place of each. Stops once they cannot be labels."""
+    """Return the references of the distinct prompts, and the file and line at which each reference first occurs.
+
+    Unless labels are given, it stops at the first sign that the references are no labels.
+    """
     by_prompt, places = {}, dict[str, str]()
     for file in files:
         rows = sorted(random.Random(0).sample(range(len(file)), min(len(file.sample()), _MOST_READ)))
@@ -118,7 +121,7 @@ def _references(
 def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> LabelSet:
     """Check the given labels against the references.
 
-    If these are 0, 1 and so on, they number the labels in order, unless the dataset names its own `classes`.
+    References 0, 1 and so on stand for the first label, the second and so on, unless the dataset has `classes`.
     """
     if classes.has_words and (labels.values or labels.has_words):
         numbers = dict(zip(classes.names, classes.values, strict=True))
@@ -131,12 +134,13 @@ def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> Labe
             )
         labels = replace(labels, values=values)
     positions = tuple(map(str, range(len(labels.names))))
-    if not labels.values and places.keys() <= {*positions} and not any(map(labels.label_for, places)):
-        return replace(labels, values=positions)
+    if not labels.values and "0" in places and not any(map(labels.label_for, places)):
+        labels = replace(labels, values=positions)
     for reference in (each for each in places if labels.label_for(each) is None):
         raise ConfigError(
-            f"{places[reference]}: the reference {reference!r:.80} is not in --labels (model.data.labels); add it, "
-            "or give each value its name, as in --labels 1=negative,2=positive or --labels false=no,true=yes"
+            f"{places[reference]}: the reference {reference!r:.80} is not in --labels (model.data.labels). Add it, "
+            "remove rows without a label, name the labels' column with --columns '{answer: NAME}', or give each value "
+            "its name, as in --labels 1=negative,2=positive or --labels false=no,true=yes"
         )
     return labels
 
@@ -152,4 +156,5 @@ def _classes(files: Sequence[RecordFile], source: str, places: dict[str, str]) -
     names = next(iter(found), ())
     positions = tuple(map(str, range(len(names))))
     are_distinct = len(set(map(label_key, names))) == len(names)
-    return LabelSet(names, positions) if are_distinct and not places.keys().isdisjoint(positions) else LabelSet()
+    are_numbers = all(reference.lstrip("-").isdecimal() for reference in places)
+    return LabelSet(names, positions) if are_distinct and are_numbers else LabelSet()

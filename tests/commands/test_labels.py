@@ -128,6 +128,11 @@ def test_a_test_set_keeps_its_own_class_numbers(model, dry_run):  # noqa: F811
         assert {row["reward"] for row in read(f"{name[0]}/{name[0]}.jsonl")} == {1}
 
 
+def test_a_split_without_labels_is_refused(cli):  # noqa: F811
+    write_classes("test.parquet", label=[-1, -1], response=NAMES)
+    assert "row 1: -1 stands for no label" in cli("score test.parquet --reward label", code=2)
+
+
 def test_ten_models_fit_a_terminal(cli, monkeypatch):  # noqa: F811
     monkeypatch.setenv("COLUMNS", "100")
     write("spam.jsonl", SPAM[:40])

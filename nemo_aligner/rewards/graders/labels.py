@@ -3,6 +3,7 @@
 import re
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
+from itertools import pairwise
 from typing import Annotated, Any
 
 from pydantic import BeforeValidator, Field
@@ -14,7 +15,7 @@ from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.prose import CORRECTION, JOINER, THEREFORE, is_tentative, sentences
 from nemo_aligner.rewards.graders.right_answers import right_answers
 
-_CONCLUDES = re.compile(rf"{THEREFORE.pattern}|{CORRECTION.pattern}|but\b", re.IGNORECASE)
+_CONCLUDES = re.compile(rf"{THEREFORE.pattern}|{CORRECTION.pattern}|but (?:it|this|that)(?: is|'s)\b", re.IGNORECASE)
 _END_OF_FIELD = re.compile(r'\n|(?<=[:.!])\s+|",\s*"|"\s*\}')
 _END_OF_LIST = re.compile(r"[:?.!()\[\]\n]")
 _ALTERNATIVE = re.compile(r",? or |\s*[/|]\s*")
@@ -26,7 +27,7 @@ class LabelAwareGrader(Grader):
     """Base class of the graders that get the dataset's label set as their option `labels`."""
 
     labels: list[Annotated[str, BeforeValidator(value_text)]] | None = Field(
-        None, kw_only=True, description="the label set, as in --labels; the commands pass the dataset's"
+        None, kw_only=True, description="the label set, such as [spam, ham] or [0=bad, 1=good]"
     )
 
     @cached_property
@@ -43,7 +44,8 @@ class LabelAwareGrader(Grader):
 class Label(LabelAwareGrader):
     """1 if a response is only the reference label, apart from case, quotes, emphasis and final punctuation.
 
-    The reference is in the column `answer`, or else in `label`. A truncated response gets 0.
+    The reference is the prompt's `answer`; a prompt without one has it in the column `label`.
+    A truncated response gets 0.
     """
 
     def __call__(self, responses, answer=None, label=None, prompts=None, records=None, finished=None) -> list[float]:
@@ -55,12 +57,23 @@ class Label(LabelAwareGrader):
         ]
 
     def check_record(self, record: Mapping[str, Any]) -> None:
-        """Raise ValueError if a prompt has no reference label, or a number that has no name."""
+        """Raise ValueError unless a prompt has exactly one reference label, which has a name."""
         reference = _reference(record)
         if reference is None:
             raise ValueError("no label under 'answer' or 'label'; name its column, as in --columns '{answer: NAME}'")
-        if self.label_set.values and not any(map(self.label_set.label_for, self.references(reference))):
-            raise ValueError(f"{reference!r:.60} stands for no label; remove the row, or add it to --labels")
+        if isinstance(reference, list) and len(reference) > 1:
+            raise ValueError(
+                f"{reference!r:.60} is a list; the grader takes one label per row, so join them to one text"
+            )
+        if any(map(self.label_set.label_for, self.references(reference))):
+            return
+        if self.label_set.values:
+            raise ValueError(f"{reference!r:.60} stands for no label; remove the rows that have no label")
+        if record.get("label") not in (None, reference):
+            raise ValueError(
+                f"the reference answer is {reference!r:.60}, but the column 'label' has {record['label']!r:.60}; "
+                "grade against that with --columns '{answer: label}', or give --labels for the former"
+            )
 
     def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
         """Return a warning if a response has scored 0 against a number that may stand for a name."""
@@ -95,14 +108,23 @@ def deciding_text(said: str, labels: LabelSet) -> str:
     if stated := stated_answers(said, labels.named_in):
         return "\n".join(stated)
     last = "".join(sentences(said)[-1:])
-    if _CONCLUDES.match(last) and any(not last[end:].strip(".!*\"'") for _, (_, end) in labels.mentions(last)):
+    if _CONCLUDES.match(last) and _ends_with_label(last, labels):
         return last
-    alone = [part for part in _END_OF_FIELD.split(said) if not part.endswith(":") and labels.bare_label(part)]
-    return "\n".join(alone) if alone and not (is_tentative(said) or CORRECTION.search(said)) else said
+    parts = _END_OF_FIELD.split(said)
+    alone = [part for part in parts if not part.endswith(":") and labels.bare_label(part)]
+    if not alone or is_tentative(said) or CORRECTION.search(said):
+        return said
+    # A sentence such as "It is ham." competes with these, but the text of a field such as "Reason:" does not.
+    statements = [part for before, part in pairwise(["", *parts]) if not before.endswith(":")]
+    return "\n".join([*alone, *(part for part in statements if _ends_with_label(part, labels))])
+
+
+def _ends_with_label(sentence: str, labels: LabelSet) -> bool:
+    return any(not sentence[end:].strip(".!*\"'") for _, (_, end) in labels.mentions(sentence))
 
 
 def with_false_mentions_hidden(said: str, own: Collection[str], labels: LabelSet) -> str:
-    """Replace the `own` labels by another word wherever they are no mention, as "spam" is in "not spam"."""
+    """Replace the labels in `own` by the word "other" wherever the response does not mean them, as in "not spam"."""
     for label in own:
         spans = {span for named, span in labels.mentions(said) if named == label}
         # Joined words keep a label such as "card not working" from being read as a negation.

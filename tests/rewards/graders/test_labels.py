@@ -40,6 +40,19 @@ def test_label_reads_numbers_as_their_names_and_rejects_truncated_responses():
         grader.check_record({"label": -1})
 
 
+@pytest.mark.parametrize(
+    "record, error",
+    [
+        ({"answer": "It asks for money.", "label": "spam"}, "--columns"),
+        ({"label": SPAM}, "one label per row"),
+        ({}, "no label"),
+    ],
+)
+def test_label_refuses_an_unclear_reference(record, error):
+    with pytest.raises(ValueError, match=error):
+        Label().check_record(record)
+
+
 @pytest.mark.parametrize("question", QUESTIONS)
 @pytest.mark.parametrize(
     "labels, response, expected",
@@ -57,6 +70,8 @@ def test_label_reads_numbers_as_their_names_and_rejects_truncated_responses():
         (HAM, "This message is ham, as it lacks typical spam features.", "ham"),
         (HAM, "ham\n\nI compared typical spam and ham messages.", "ham"),
         (HAM, "Ham.\nSpam.", None),
+        (HAM, "Ruled out: ham\nThe message is spam.", None),
+        (HAM, "The message is spam. But some would say ham.", None),
         (SPAM, "This is not a spam message.", "not spam"),
         (["toxic", "non-toxic"], "Non\u2011toxic", None),
         (["C", "C++", "C#", "Java"], "The answer is C++.", "C++"),
