@@ -56,8 +56,8 @@ class LabelSet:
         """Find the labels among the references of distinct prompts. The set is empty unless they are short and repeat.
 
         There must be at least two prompts per label on average. If there are more than 12 labels, they must also be
-        words, and nine in ten prompts must share their label with another.
-        So Banking77's intents are labels, and GSM8K's numbers are not.
+        words, and nine in ten prompts must share their label with another. So Banking77's intents are labels, and
+        GSM8K's numbers are not.
         """
         spellings = Counter(reference.strip() for reference in references)
         names: dict[str, str] = {}
