@@ -88,7 +88,7 @@ def print_evaluation(folder: Path, models: Mapping[str, pd.DataFrame] | None = N
     is_repeated = {"reward", "pass@1"} <= set(cells.index) and cells.loc["reward"].equals(cells.loc["pass@1"])
     if is_repeated and console.is_terminal:  # a script may read either row
         title, cells = f"{title}; the mean reward equals pass@1", cells.drop("pass@1")
-    if len(models) > MODELS_SIDE_BY_SIDE:
+    if len(models) > MODELS_SIDE_BY_SIDE and len(cells.to_string().partition("\n")[0]) > console.width:
         cells = cells.T
     table = Table(Column(overflow="fold"), *(Column(Text(name), overflow="fold") for name in cells), box=None)
     for row in cells.itertuples():
