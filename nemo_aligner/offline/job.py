@@ -87,7 +87,15 @@ class Job(contextlib.ExitStack):
             ruled = rules.applied_to(settings.rewards, has_environment=self.tools is not None)
             # Which of the other ranks score is known only once a model is loaded.
             signatures = self._join(None) if self._local_models and not is_first_process() else None
-            search = partial(find_labels, ruled.labels, settings.prompts, settings.form, saved=ruled.saved_labels)
+            needs_names = any(each.is_label_grader for each in ruled.sources.values())
+            search = partial(
+                find_labels,
+                ruled.labels,
+                settings.prompts,
+                settings.form,
+                saved=ruled.saved_labels,
+                needs_names=needs_names,
+            )
             rewards = running_rewards(ruled, records, given, bool(self._local_models), self.tools, signatures, search)
             self.rewards = stack.enter_context(rewards)
             if self.rewards.labels:

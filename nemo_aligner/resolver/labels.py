@@ -10,7 +10,6 @@ from nemo_aligner.labels import given_labels
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.literal_text import protected, unprotected
 from nemo_aligner.resolver.train_request import TrainRequest
-from nemo_aligner.rewards.names import short_name
 from nemo_aligner.run.first_checks import check_reward_settings
 from nemo_aligner.run.label_search import find_labels
 from nemo_aligner.run.user_code import UserCode
@@ -34,12 +33,13 @@ def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
     # Only the first process loads the reward functions now. What all ranks train on must not depend on them.
     may_learn_names = _has_sft(request) and (given or draft[SFT_ON_LABELS])
     asked = [*sources.values()] if is_first_process() and not may_learn_names else []
-    labels = find_labels(given, paths, RecordForm.of(draft.values.model.data), partial(user_code.reward_columns, asked))
+    form, needs_names = RecordForm.of(draft.values.model.data), any(each.is_label_grader for each in sources.values())
+    labels = find_labels(given, paths, form, partial(user_code.reward_columns, asked), needs_names=needs_names)
     saved = None if labels is None else protected(labels.saved())
     if saved != value_at(draft.values, LABEL_SET):
         draft.overwrite(LABEL_SET, saved, Origin.AUTOMATIC, "found in the data")
     if labels and labels.column and draft[SFT_ON_LABELS] is None:
-        if any(short_name(str(source.target)) == "label" for source in sources.values()):
+        if needs_names:
             draft.overwrite(SFT_ON_LABELS, True, Origin.AUTOMATIC, "the grader accepts only the names")
         elif given and labels.values and _has_sft(request):
             draft.overwrite(SFT_ON_LABELS, True, Origin.AUTOMATIC, "--labels names the column's values")

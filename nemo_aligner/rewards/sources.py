@@ -50,6 +50,11 @@ class RewardSource:
         """Whether it is a built-in grader that takes the dataset's label set."""
         return short_name(str(self.target)) in ("label", "exact_match", "majority_vote")
 
+    @property
+    def is_label_grader(self) -> bool:
+        """Whether it is the grader `label`, which accepts only the names of the labels."""
+        return short_name(str(self.target)) == "label"
+
     def with_labels(self, labels: LabelSet | None) -> "RewardSource":
         """Return the source with this label set, if it reads one."""
         return replace(self, labels=tuple(labels.entries)) if labels and self.reads_labels else self

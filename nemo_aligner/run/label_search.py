@@ -10,6 +10,7 @@ from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.prompt_records import RecordForm, columns_to_check, read, with_prompt
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.labels import MOST_LABELS, LabelSet, is_short, label_key, value_text
+from nemo_aligner.log import warn_once
 from nemo_aligner.report.references import reference_column
 
 Record = dict[str, Any]
@@ -25,6 +26,7 @@ def find_labels(
     reward_columns: Callable[[Record], list[str]],
     read_row: Callable[[Record, RecordForm], Record] = with_prompt,
     saved: LabelSet | None = None,
+    needs_names: bool = False,
 ) -> LabelSet | None:
     """Return the labels of `--labels`, the names of a ClassLabel column, or the reference column's repeated values.
 
@@ -34,12 +36,14 @@ def find_labels(
         reward_columns: for a prompt's record, the `candidate_columns` that the rewards read.
         read_row: makes a prompt's record from a row of a file.
         saved: the labels of a run. They are used if every reference is one of them, and there is no ClassLabel.
+        needs_names: a reward is the grader `label`, which cannot do with the numbers of the classes.
 
     Returns:
         None if the dataset has no labels.
 
     Raises:
-        ConfigError: if a reference is not among the given labels, or two files number their classes differently.
+        ConfigError: if a reference is not among the given labels, or if names are given or needed and two files
+            number their classes differently.
     """
     if given is not None and not given:
         return LabelSet()
@@ -51,7 +55,14 @@ def find_labels(
         return None if given is None else LabelSet.from_entries(given)
     source = _source_column(file[row], column, form)
     references, places = _references([_narrowed(each, column, form) for each in files], column, form, read_row, given)
-    classes = _classes(files, source, places)
+    class_names = {names: path for each in files for path, names in each.class_names(source).items()}
+    if len(class_names) > 1:
+        problem = f"{' and '.join(class_names.values())} have different class names in the column {source!r}"
+        if needs_names or given is not None:
+            raise ConfigError(f"{problem}; save them with the same ClassLabel")
+        warn_once(f"{problem}, so the dataset has no label set; save them with the same ClassLabel to get one")
+        return None
+    classes = _classes(next(iter(class_names), ()), places)
     if given is not None:
         labels = _fitted(LabelSet.from_entries(given), classes, places)
     else:
@@ -145,15 +156,8 @@ def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> Labe
     return labels
 
 
-def _classes(files: Sequence[RecordFile], source: str, places: dict[str, str]) -> LabelSet:
+def _classes(names: tuple[str, ...], places: dict[str, str]) -> LabelSet:
     """Return the classes of a ClassLabel column, unless reading has already replaced their numbers, as for choices."""
-    found = {names: path for file in files for path, names in file.class_names(source).items()}
-    if len(found) > 1:
-        raise ConfigError(
-            f"{' and '.join(found.values())} have different class names in the column {source!r}; save them with the "
-            "same ClassLabel"
-        )
-    names = next(iter(found), ())
     positions = tuple(map(str, range(len(names))))
     are_distinct = len(set(map(label_key, names))) == len(names)
     are_numbers = all(reference.lstrip("-").isdecimal() for reference in places)

@@ -133,6 +133,14 @@ def test_a_split_without_labels_is_refused(cli):  # noqa: F811
     assert "row 1: -1 stands for no label" in cli("score test.parquet --reward label", code=2)
 
 
+def test_other_rewards_still_take_files_with_different_classes(cli):  # noqa: F811
+    write_classes("a.parquet")
+    write_classes("b.parquet", names=["ham", "spam"])
+    write("said.jsonl", [{"text": "Film 0:", "response": "fine"}])
+    cli("evaluate said.jsonl --prompts a.parquet --prompts b.parquet --reward mine.py:length")
+    assert [row["reward"] for row in read("runs/evaluation/said.jsonl")] == [0.5]
+
+
 def test_ten_models_fit_a_terminal(cli, monkeypatch):  # noqa: F811
     monkeypatch.setenv("COLUMNS", "100")
     write("spam.jsonl", SPAM[:40])
