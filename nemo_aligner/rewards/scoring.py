@@ -158,9 +158,8 @@ def scores_of(
         raise RewardError(problem + where) from cause
     if advice := getattr(signature, "advice", None):
         zeros = (row for row, value in enumerate(values) if value == 0 and finished[row])
-        for warning in filter(None, (advice(responses[row], records[row]) for row in zeros)):
+        if warning := next(filter(None, (advice(responses[row], records[row]) for row in zeros)), None):
             warn_once(warning)
-            break
     return _read(values, len(prompts), name_row)
 
 

@@ -63,7 +63,7 @@ class Label(LabelAwareGrader):
             raise ValueError("no label under 'answer' or 'label'; name its column, as in --columns '{answer: NAME}'")
         if isinstance(reference, list) and len(reference) > 1:
             raise ValueError(
-                f"{reference!r:.60} is a list; the grader takes one label per row, so join them to one text"
+                f"{reference!r:.60} is a list; the grader takes one label per row, so join its entries into one text"
             )
         if any(map(self.label_set.label_for, self.references(reference))):
             return
@@ -123,13 +123,18 @@ def _ends_with_label(sentence: str, labels: LabelSet) -> bool:
     return any(not sentence[end:].strip(".!*\"'") for _, (_, end) in labels.mentions(sentence))
 
 
+def _occurrences(label: str) -> re.Pattern[str]:
+    """Return a pattern for a label's words, also where they are denied or part of a longer label."""
+    return re.compile(rf"(?<!\w){words_pattern(label)}(?!\w)", re.IGNORECASE)
+
+
 def with_false_mentions_hidden(said: str, own: Collection[str], labels: LabelSet) -> str:
     """Replace the labels in `own` by the word "other" wherever the response does not mean them, as in "not spam"."""
     for label in own:
         spans = {span for named, span in labels.mentions(said) if named == label}
         # Joined words keep a label such as "card not working" from being read as a negation.
         space = JOINER if "not" in label.lower().split() else " "
-        for found in reversed([*re.finditer(rf"(?<!\w){words_pattern(label)}(?!\w)", said, re.IGNORECASE)]):
+        for found in reversed([*_occurrences(label).finditer(said)]):
             is_mention = found.span() in spans
             said = (
                 said[: found.start()] + (found[0].replace(" ", space) if is_mention else "other") + said[found.end() :]
@@ -144,7 +149,7 @@ def longer_options(references: Sequence[str], question: str) -> list[str]:
     """
     found = []
     for reference in (each for each in references if each.count(" ") < _WORDS_OF_OPTION and each.isprintable()):
-        contains = re.compile(rf"(?<!\w){words_pattern(reference)}(?!\w)", re.IGNORECASE).search
+        contains = _occurrences(reference).search
         for part in filter(contains, _END_OF_LIST.split(question)) if contains(question) else ():
             first, *others = options = [each.strip(" \"'`*") for each in _ALTERNATIVE.sub(",", part).split(",")]
             is_list = _ALTERNATIVE.search(part) or (len(others) > 1 and len(first.split()) <= _WORDS_OF_OPTION)
