@@ -1,5 +1,6 @@
 """The settings of a model's precision and of its rounding to bf16. Imports nothing slow."""
 
+from collections.abc import Mapping
 from typing import Literal
 
 Rounding = Literal["stochastic", "nearest"]
@@ -10,6 +11,15 @@ PRECISION, O2, ROUNDING = "trainer.precision", "model.megatron_amp_O2", "model.r
 def is_bf16(precision: object) -> bool:
     """Return whether a value of `trainer.precision` or `--precision` means bf16."""
     return "bf16" in str(precision)
+
+
+def is_only_dequantized(cfg: Mapping) -> bool:
+    """Return whether an archive's config is that of a quantized model without training or a merged adapter.
+
+    Its weights have no small updates to keep, so they are always rounded to nearest, as transformers does.
+    """
+    original = cfg.get("hf_original") or {}
+    return "quantization" in original and "merged_from" not in original and "rs" not in cfg
 
 
 def trainer_precision(flag: str) -> str | int:

@@ -18,6 +18,10 @@ _DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}
 # Elements at a time. A CPU keeps the temporary tensors in its cache, and a GPU needs few kernel launches.
 _CPU_CHUNK, _GPU_CHUNK = 1 << 17, 1 << 22
 _MULTIPLIERS = (0x7FEB352D, 0x46CA68B5, 0x2C1B3C6D)  # odd, and with well-mixed bits
+_BIN_BITS = 6  # of the dropped bits, by which `_is_evenly_spread` counts values
+# The limit of the chi-squared statistic in `_is_uniform`. Chance exceeds the first term once in 10^8 tensors. At the
+# second, which is per value, rounding to nearest would lose about 5 % of an update.
+_CHANCE_LIMIT, _LIMIT_PER_VALUE = 50, 1e-3
 _LARGEST_OFFSET = 0x7FFF  # 0x8000 would be a tie between two bf16 values
 
 
@@ -28,10 +32,13 @@ def rounded(weight: torch.Tensor, dtype: torch.dtype, rounding: Rounding) -> tor
     Stochastic rounding applies to bf16 and float16. It chooses one of the two neighboring values, with probabilities
     such that the mean is the original value. Values below float16's normal range are rounded to nearest in float16.
     A value that `dtype` can represent never changes. Padding the tensor with rows of zeros does not change the noise.
+    A tensor that `_is_evenly_spread` is rounded to nearest in any case, which is as unbiased and has less noise.
     """
     if rounding == "nearest" or dtype not in _DROPPED_BITS or weight.dtype == dtype:
         return weight.to(dtype)
     values, low_bits, largest = weight.reshape(-1), (1 << _DROPPED_BITS[dtype]) - 1, torch.finfo(dtype).max
+    if _is_evenly_spread(values, dtype):
+        return weight.to(dtype)
     result, key = torch.empty_like(values, dtype=dtype), _checksum(values)
     for chunk in _chunks(values):
         exact = values[chunk].float()
@@ -65,6 +72,29 @@ def dither_(master: torch.Tensor, weight: torch.Tensor, seed: int, start: int = 
         offsets = _hashes(key + chunk.start, exact).bitwise_right_shift_(16).clamp_(min=-_LARGEST_OFFSET)
         is_normal = exact.abs() >= torch.finfo(torch.float32).tiny
         exact.view(torch.int32).add_(offsets.mul_(is_normal))
+
+
+def _is_evenly_spread(values: torch.Tensor, dtype: torch.dtype) -> bool:
+    """Return whether the nonzero values of a flat tensor lie evenly between the neighboring values of `dtype`.
+
+    That holds for a model that was pretrained in a higher precision. Its weights are dithered already, so rounding to
+    nearest keeps any update on average. The weights of a fine-tuned bf16 model cluster around their starting values.
+    """
+    counts = torch.zeros(1 << _BIN_BITS, dtype=torch.float64, device=values.device)
+    for chunk in _chunks(values):
+        exact = values[chunk].float()
+        bins = (exact.view(torch.int32) >> (_DROPPED_BITS[dtype] - _BIN_BITS)).bitwise_and_(len(counts) - 1)
+        counts += torch.bincount(bins, minlength=len(counts))
+        counts[0] -= len(exact) - exact.count_nonzero()
+    # A float16 model has eight values per spacing of bf16. Once it is fine-tuned, its weights cluster around these.
+    by_eighth, within_eighth = counts.view(8, -1).sum(1), counts.view(8, -1).sum(0)
+    return _is_uniform(by_eighth) and (_is_uniform(within_eighth) or not within_eighth[1:].any())
+
+
+def _is_uniform(counts: torch.Tensor) -> bool:
+    """Return whether eight counts are equal, up to chance and to a difference that is too small to matter."""
+    expected = counts.mean()
+    return bool((counts - expected).square().sum() <= expected * (_CHANCE_LIMIT + _LIMIT_PER_VALUE * counts.sum()))
 
 
 def _chunks(values: torch.Tensor) -> Iterator[slice]:

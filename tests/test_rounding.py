@@ -38,6 +38,23 @@ def test_a_small_update_is_kept_which_rounding_to_nearest_loses(stored_as):
     assert nearest < 0.5 and stochastic == pytest.approx(1, abs=0.02)
 
 
+@pytest.mark.parametrize("stored_as", [torch.float32, torch.float16])
+@pytest.mark.parametrize("size", [16, 1000, 10 * SIZE])
+def test_weights_pretrained_in_a_higher_precision_are_rounded_as_by_torch(stored_as, size):
+    weight = (0.02 * torch.randn(size, generator=torch.Generator().manual_seed(0))).to(stored_as)
+    padded = torch.cat([weight, torch.zeros_like(weight)])
+    assert torch.equal(rounded(padded, torch.bfloat16, "stochastic"), padded.bfloat16())
+
+
+@pytest.mark.parametrize("began_as", [torch.bfloat16, torch.float16, torch.float32])
+@pytest.mark.parametrize("size", [1e-5, 3e-5, 1e-4, 3e-4, 1e-3])
+def test_an_update_of_any_size_is_kept_whatever_the_model_began_as(began_as, size):
+    start = (0.05 * torch.randn(SIZE, generator=torch.Generator().manual_seed(0))).to(began_as).float()
+    update = size * 20 * weights(1).float()
+    kept = (rounded(start + update, torch.bfloat16, "stochastic") - start) @ update / (update @ update)
+    assert kept == pytest.approx(1, abs=0.06)
+
+
 def test_representable_and_extreme_values_stay():
     largest = torch.finfo(torch.bfloat16).max
     special = torch.tensor([0.0, -0.0, largest, -largest, 1e-40, float("inf"), -float("inf")]).bfloat16()
@@ -49,8 +66,9 @@ def test_representable_and_extreme_values_stay():
 
 
 def test_the_result_depends_on_the_values_alone():
-    weight = torch.randn(600, 500, generator=torch.Generator().manual_seed(0)).half()
+    weight = (weights().float() + 1e-3 * weights(1).float()).half().view(600, 500)
     expected = rounded(weight, torch.bfloat16, "stochastic")
+    assert not torch.equal(expected, weight.bfloat16())
     padded, strided = torch.cat([weight, weight.new_zeros(8, 500)]), weight.t().contiguous().t()
     for same in (weight.float(), padded, strided):
         assert torch.equal(rounded(same, torch.bfloat16, "stochastic")[:600], expected)

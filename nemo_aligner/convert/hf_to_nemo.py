@@ -36,7 +36,7 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, build_packed_tokeniz
 from nemo_aligner.models.nlp.gpt.inference_mode import OFF_IN_INFERENCE
 from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import MegatronGPTRewardModel
 from nemo_aligner.models.nlp.gpt.reward_model_classes import RewardModelType
-from nemo_aligner.precision import Rounding
+from nemo_aligner.precision import Rounding, is_only_dequantized
 from nemo_aligner.rounding import rounded
 from nemo_aligner.terminal import counting
 
@@ -130,8 +130,8 @@ def _convert(
         destroy_num_microbatches_calculator()  # NeMo would enforce an earlier model's batch sizes
         model_class = MegatronGPTRewardModel if source.config.is_reward_model else ConvertedGPTModel
         model = model_class(cfg, cpu_trainer())
-        # A model in bf16 has no update to lose, so its dequantized weights get the values that transformers gives them.
-        _copy_weights(source, model.get_model_module_list()[0], "nearest" if source.precision() == "bf16" else rounding)
+        has_no_update = source.precision() == "bf16" or is_only_dequantized(cfg)
+        _copy_weights(source, model.get_model_module_list()[0], "nearest" if has_no_update else rounding)
         with open_dict(model.cfg):
             if end_of_turn is not None and _prepare_end_of_turn(model, tokenizer, end_of_turn):
                 model.cfg.hf_base_model = {"name": None, "revision": None}  # it is no longer that model

@@ -20,8 +20,8 @@ from nemo_aligner.convert.name_map import EMBEDDING, hf_names
 from nemo_aligner.convert.nemo_to_hf import (
     Cast,
     check_is_new,
-    default_rounding,
     differing_settings,
+    export_rounding,
     family_of,
     hf_tensors,
     stored_tokenizer,
@@ -58,8 +58,7 @@ def export_into_original(
     Args:
         lora_path: an archive of adapters to merge.
         all_stop_strings: see `add_stop_strings`.
-        rounding: of trained weights that have a higher precision than the original's; None is the
-            `default_rounding`.
+        rounding: of trained weights that have a higher precision than the original's; see `export_rounding`.
 
     Raises:
         ConfigError: if the original is another model, in MXFP4 or a GGUF file, or as `nemo_to_hf.export`.
@@ -88,7 +87,7 @@ def export_into_original(
         add_stop_strings(folder, of_run, tokenizer, all_stop_strings)
         stored = source.files.tensors
         shapes, dtypes = ({name: getattr(each, part) for name, each in stored.items()} for part in ("shape", "dtype"))
-        cast = Cast(lambda name: dtypes[_place_of(source, name)[0]], rounding or default_rounding(cfg, lora_path))
+        cast = Cast(lambda name: dtypes[_place_of(source, name)[0]], export_rounding(cfg, lora_path, rounding))
         trained = hf_tensors(archive, family, source.config.hf.vocab_size, lora_path, cast)
         write_sharded(folder, shapes, dtypes, _replaced(source, stored, _with_tied_head(source, trained)))
 

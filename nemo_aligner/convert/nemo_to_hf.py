@@ -41,7 +41,7 @@ from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, fix_tokenizer_files, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.lora_settings import check_same_model, stored_lora_config
-from nemo_aligner.precision import Rounding
+from nemo_aligner.precision import Rounding, is_only_dequantized
 from nemo_aligner.rounding import rounded
 
 # Settings of a reward model's head that a Hugging Face head lacks, and their values without effect.
@@ -73,7 +73,7 @@ def export(
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
     For `all_stop_strings`, see `add_stop_strings`. `rounding` applies to float32 and merged weights in a bf16 export;
-    None is the `default_rounding`.
+    see `export_rounding`.
 
     Raises:
         ConfigError: the input is not a complete archive of a supported model with its tokenizer, the adapters do not
@@ -115,7 +115,7 @@ def export(
         if not _is_reward_model(cfg):
             trained = cfg if lora_path is None else stored_lora_config(lora_path, "--lora")
             add_stop_strings(folder, trained, tokenizer, all_stop_strings)
-        cast = Cast(functools.partial(_dtype_of, config), rounding or default_rounding(cfg, lora_path))
+        cast = Cast(functools.partial(_dtype_of, config), export_rounding(cfg, lora_path, rounding))
         _write_weights(folder, config, family, hf_tensors(archive, family, config.vocab_size, lora_path, cast))
 
 
@@ -169,9 +169,14 @@ def merged_from(cfg: DictConfig) -> str | None:
     return None if parts is None else f"{parts.adapter} merged into {parts.base}"
 
 
-def default_rounding(cfg: DictConfig, lora_path: str | Path | None) -> Rounding:
-    """Return "stochastic" if an export has a known update to keep, from a run or an adapter; otherwise "nearest"."""
-    return "stochastic" if "rs" in cfg or lora_path is not None or merged_from(cfg) else "nearest"
+def export_rounding(cfg: DictConfig, lora_path: str | Path | None, given: Rounding | None) -> Rounding:
+    """Return the rounding of an export: the `given` one, or else stochastic after a run or with an adapter.
+
+    A model that `is_only_dequantized` is rounded to nearest, whatever is given.
+    """
+    if lora_path is None and is_only_dequantized(cfg):
+        return "nearest"
+    return given or ("stochastic" if "rs" in cfg or lora_path is not None or merged_from(cfg) else "nearest")
 
 
 def _check_changed_base(of_adapters: DictConfig, cfg: DictConfig, where: str) -> None:

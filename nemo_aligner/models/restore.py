@@ -23,6 +23,7 @@ from nemo_aligner.log import log
 from nemo_aligner.models.misspelt_keys import warn_of_misspelt_keys
 from nemo_aligner.models.rope_of_archives import check_rope_scaling
 from nemo_aligner.models.settings import ModelSettings
+from nemo_aligner.precision import is_only_dequantized
 
 
 class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
@@ -51,6 +52,7 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
             stored_cfg = checkpoint.config()
             cfg = stored_cfg if override_config_path is None else override_config_path
             check_rope_scaling(stored_cfg, cfg, checkpoint.where)
+            is_dequantized = is_only_dequantized(stored_cfg)
             with naming(checkpoint.where):
                 weights = read_weights(checkpoint.folder)
                 if any("language_model." in name for name in weights.shapes):
@@ -77,7 +79,8 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
                     building, restore_path, cfg, map_location, strict, False, trainer, validate_access_integrity
                 )
                 in_bf16 = any(each.dtype == torch.bfloat16 for each in model.parameters())
-                if in_bf16 and weights.format and OmegaConf.select(cfg, "rs.rounding") == "stochastic":
+                is_stochastic = OmegaConf.select(cfg, "rs.rounding") == "stochastic"
+                if in_bf16 and weights.format and is_stochastic and not is_dequantized:
                     reload_stochastically_(model, StoredTensors(checkpoint.folder, cfg.num_layers, checkpoint.where))
             except (CheckpointException, RuntimeError, ValueError) as error:
                 if not building.is_done:

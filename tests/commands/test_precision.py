@@ -115,6 +115,16 @@ def test_the_export_of_a_quantized_model_warns_against_quantizing_it_again(base,
     assert warning not in cli("convert fp8 untrained") + cli("convert runs/trained/checkpoints/trained.nemo adapters")
 
 
+@pytest.mark.parametrize("source", ["float32", "fp8"])
+def test_an_untrained_model_gets_the_bf16_weights_of_torch(cli, source):  # noqa: F811
+    save_fp8(save_tiny_llama(Path("float32").absolute(), num_hidden_layers=1), Path("fp8"))
+    cli(f"convert {source} exact.nemo --precision float32")
+    cli("convert exact.nemo exact")
+    cli(f"convert exact.nemo rounded {BF16}")
+    exact, result = load_file(f"exact/{FILE}"), load_file(f"rounded/{FILE}")
+    assert all(torch.equal(result[name], weight.bfloat16()) for name, weight in exact.items())
+
+
 def test_a_job_loads_the_model_in_its_precision_and_keeps_it_with_its_rounding(tiny_nemo, cli, monkeypatch):  # noqa: F811
     loaded, restore_policy = [], local_model.restore_policy
 

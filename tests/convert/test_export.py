@@ -178,7 +178,7 @@ def test_a_trained_model_comes_out_whole(trained, tmp_path):
 
 def test_bf16_folders_hold_rounded_weights(trained, tmp_path):
     archive, actor, _ = trained
-    export(archive, tmp_path / "hf", precision="bf16", rounding="nearest")
+    export(archive, tmp_path / "hf", precision="bf16")
     found = load_file(tmp_path / "hf/model.safetensors")
     assert {tensor.dtype for tensor in found.values()} == {torch.bfloat16}
     assert torch.equal(found["lm_head.weight"], actor.model.output_layer.weight.bfloat16())
