@@ -70,10 +70,12 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
 
 
 def _takes_sample_and_item(function: Callable) -> bool:
+    """Return whether a function is an OpenAI grader. If it names a rollout column too, its parameters are columns."""
     try:
-        return [*inspect.signature(function).parameters][:2] == ["sample", "item"]
+        names = [*inspect.signature(function).parameters]
     except ValueError:  # which `RewardFunction` reports
         return False
+    return names[:2] == ["sample", "item"] and {*ROLLOUT_COLUMNS, *TRL_NAMES, *VERL_NAMES, *SINGULAR}.isdisjoint(names)
 
 
 def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Callable:

@@ -12,11 +12,12 @@ from numbers import Real
 from typing import Any, Literal
 
 from nemo_aligner.endpoints.refusals import verdict_on
+from nemo_aligner.rewards.legacy_tag import with_single_tag
 from nemo_aligner.rewards.texts import Answer, opening_tag_of, with_reasoning
 from nemo_aligner.rewards.trl import ChatText
 
 TagForm = Literal["full_with_tag", "full_without_tag"]
-MAX_CALLS = 7  # of the function, for one batch
+MAX_CALLS = 8  # of the function, for one batch
 # A function may show its preference only once the model has learned a format, so only a slow one is spared the search.
 _SLOW_S, _MAX_COMPARED_IF_SLOW = 0.005, 256  # seconds per response; responses
 
@@ -46,22 +47,26 @@ class TagSearch:
             Exception: what the function has raised for that form.
         """
         evidence = {row: each for row, each in enumerate(responses) if isinstance(each, Answer) and _is_regular(each)}
+        if self.form == "full_without_tag":
+            return call([with_reasoning(each, has_tag=False) for each in responses])
         if self.form is not None or not evidence:
-            return call([with_reasoning(each, self.form != "full_without_tag") for each in responses])
+            return call(list(map(with_single_tag, responses)))
         with_tag = _Attempt(call, [with_reasoning(each) for each in responses])
         without_tag = _Attempt(call, [with_reasoning(each, has_tag=False) for each in responses])
         differ = any(with_tag.scores[row] != without_tag.scores[row] for row in evidence)
         if differ and with_tag.scores_after({}) != with_tag.scores:  # it is random or keeps state
             self.form, self.is_unclear = "full_with_tag", True
-        else:
-            self.form = _preferred_form(evidence, with_tag, without_tag, is_penalty)
-            self.is_unclear = differ and self.form is None
+            return with_tag.result()
+        self.form = _preferred_form(evidence, with_tag, without_tag, is_penalty)
+        self.is_unclear = differ and self.form is None
         self._num_compared += len(evidence)
         self._num_timed += len(responses)
         self._seconds += without_tag.seconds
         if self._num_compared >= _MAX_COMPARED_IF_SLOW and self._seconds > _SLOW_S * self._num_timed:
             self.form = self.form or "full_with_tag"
-        return (without_tag if self.form == "full_without_tag" else with_tag).result()
+        if self.form == "full_without_tag":
+            return without_tag.result()
+        return with_tag.result() if with_tag.scores == without_tag.scores else call([*map(with_single_tag, responses)])
 
 
 class _Attempt:
@@ -105,7 +110,7 @@ class _Attempt:
 
 
 def _is_regular(response: Answer) -> bool:
-    """Return whether the prompt opened a response's reasoning, and the response closed it without opening it again.
+    """Return whether the prompt wrote the opening tag, and the response has the closing tag but no opening one.
 
     Other responses mislead: a function that counts the tags prefers a response with a second one without the first.
     """

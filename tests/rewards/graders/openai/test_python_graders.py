@@ -166,6 +166,11 @@ def test_dry_run_finds_a_missing_nested_field_and_real_calls_get_plain_dicts():
     assert scores(python("return type(item['order']) is dict"), ["a"], row) == [1]
 
 
+def test_a_function_of_the_columns_sample_and_item_is_no_openai_grader():
+    Path("columns.py").write_text("def f(sample, item, completions):\n    return [sample[0] + item[0]]\n")
+    assert load_reward_function("columns.py:f")([""], ["a"], records=[{"sample": 1, "item": 2}]) == [3]
+
+
 @pytest.mark.parametrize("prefix", ["", "async "])
 def test_own_function(prefix):
     name = f"own_{prefix.strip()}.py"

@@ -1,0 +1,35 @@
+"""Keeps the promise of version 0.9.0 that `"<think>" + completion` does not double the tag.
+
+`TagSearch` compares ordinary strings. A function that keeps the tag after that search gets these texts, because it may
+add the tag although its scores did not show that, as with a reward for the length of the reasoning.
+"""
+
+from nemo_aligner.rewards.texts import opening_tag_of, with_reasoning
+from nemo_aligner.rewards.trl import ChatText
+
+
+class _TaggedText(ChatText):
+    """A text that begins with `tag`, and drops it if it is appended to a text that ends with the same tag."""
+
+    tag: str
+
+    def __radd__(self, before: str) -> str:
+        adds_tag = before.rstrip().endswith(self.tag.strip())
+        return before + (self.removeprefix(self.tag) if adds_tag else str(self))
+
+
+def with_single_tag(response: str) -> str:
+    """Return `with_reasoning(response)` as a text in which the operator + cannot double the prompt's opening tag."""
+    text, tag = with_reasoning(response), opening_tag_of(response)
+    if not (tag and isinstance(text, ChatText)):
+        return text
+    messages = [{**each, "content": _tagged(each["content"], tag)} for each in text.messages]
+    result = _tagged(text, tag)
+    result.messages = messages
+    return result
+
+
+def _tagged(text: str, tag: str) -> _TaggedText:
+    result = _TaggedText(text)
+    result.tag = tag
+    return result
