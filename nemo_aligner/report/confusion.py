@@ -26,19 +26,26 @@ class Section(NamedTuple):
 
 
 def label_sections(models: Mapping[str, pd.DataFrame], most_labels: int | None = None) -> list[Section]:
-    """Return the reward by label, the accuracies and the confusions; nothing without a label set.
+    """Return the reward by label, the accuracies and the confusions.
+
+    Without a label set, there is only the first table, and only if a few references repeat.
 
     Args:
         models: the rollouts of each model or validation, from `with_labels`.
         most_labels: limits the table of rewards to those labels on which the last model is worst.
     """
-    models = {name: table[table.reference.notna()] for name, table in models.items() if "answered" in table}
+    models = {name: table[table.reference.notna()] for name, table in models.items() if "reference" in table}
     models = {name: table for name, table in models.items() if len(table)}
     if not models:
         return []
     everything = pd.concat(models.values(), ignore_index=True)
     counts = everything.drop_duplicates("prompt").reference.value_counts()
+    has_labels = "answered" in everything
+    if not (has_labels or 2 <= len(counts) <= min(_LABELS_ON_A_TERMINAL, counts.sum() // 2)):
+        return []
     sections = [] if everything.reward.isna().all() else [_rewards(models, counts, most_labels)]
+    if not has_labels:
+        return sections
     is_unread = everything.answered.isna()[everything.reward > PASSES / 2]
     if sections and is_unread.mean() > 0.5:
         note = "there is no confusion table, as most answers with a reward above 0.5 name no single label"

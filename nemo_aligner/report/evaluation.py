@@ -100,8 +100,9 @@ def print_evaluation(folder: Path, models: Mapping[str, pd.DataFrame] | None = N
         for line in ["", *paragraph]:
             show(line, console)
     first, *others = models
-    for name in others if len(models) <= MODELS_SIDE_BY_SIDE else ():
-        for line in _changed(first, models[first], name, models[name]):
+    num_examples = _NUM_EXAMPLES if len(models) <= MODELS_SIDE_BY_SIDE else 0
+    for name in others:
+        for line in _changed(first, models[first], name, models[name], num_examples):
             show(line, console)
     console.print()
 
@@ -127,14 +128,14 @@ def typical_examples(heldout: pd.DataFrame) -> Iterator[str]:
             yield f"  {name:9}{_short(response)}   {'unscored' if pd.isna(reward) else f'reward {reward:.3g}'}"
 
 
-def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame) -> Iterator[str]:
-    """On how many prompts the second model is better, and worse, with the largest differences as examples."""
+def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame, num_examples: int) -> Iterator[str]:
+    """Yield lines that count the prompts on which the second model is better, and worse, each with examples."""
     gains = (after.groupby("prompt").reward.mean() - before.groupby("prompt").reward.mean()).dropna().round(9)
     for word, sign in (("better", 1), ("worse", -1)):
         largest = (sign * gains)[sign * gains > 0].sort_values(ascending=False, kind="stable")
         if len(largest):
             yield f"\n{second} is {word} than {first} on {len(largest)} of {counted(len(gains), 'prompt')}"
-        for prompt in largest.index[:_NUM_EXAMPLES]:
+        for prompt in largest.index[:num_examples]:
             of_both = [of[of.prompt == prompt] for of in (before, after)]
             # the responses that show it: the worst of the one, and the best of the other
             rows = [of.loc[(way * of.reward).idxmax()] for of, way in zip(of_both, (-sign, sign), strict=True)]

@@ -151,6 +151,7 @@ def test_ten_models_fit_a_terminal(cli, monkeypatch):  # noqa: F811
     lines = cli(f"evaluate {files} --prompts spam.jsonl --reward label").partition("standard errors")[2].splitlines()
     assert sum(line.split()[:2] == ["checkpoint_9", "0.825"] for line in lines) == 2  # its reward and its accuracy
     assert max(map(len, lines)) <= 100
+    assert "checkpoint_9 is worse than checkpoint_0 on 7 of 40 prompts" in lines
     monkeypatch.setenv("COLUMNS", "1000")
     assert "\n finished " in cli("report runs/evaluation")  # scripts find a metric in a row of its own
 

@@ -53,6 +53,14 @@ def test_one_answer_to_everything_is_called_that_in_the_terminal_and_the_report(
     assert finding.replace("'", "&#39;") in page and "Reward by reference answer" in page
 
 
+def test_references_that_are_lists_get_their_rewards_without_accuracies(tmp_path):
+    table = heldout(
+        tmp_path, [["a", "b"]] * 6 + [["c"]] * 5, ["b"] * 11, reward=lambda said, right: 1 * (said in right)
+    )
+    (section,) = label_sections({"after": table})
+    assert section.table.to_numpy().tolist() == [["6", "1.000"], ["5", "0.000"]]
+
+
 def test_varied_wording_and_partial_credit_do_not_hide_a_collapse(tmp_path):
     responses = [f"Message {index} looks fine, so no" for index in range(100)]
     table = heldout(tmp_path, SPAM, responses, reward=lambda _, right: 0.2 + (right == "no"))
