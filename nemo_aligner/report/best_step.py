@@ -104,10 +104,10 @@ def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, 
         if of_step[last].reward.mean() < of_step[min(of_step)].reward.mean():
             return []
         middle = max((step for step in of_step if step <= (num_sft_steps + last) / 2), default=0)
-        if middle and best == last:
+        if best == last != middle and middle in of_step and (middle or not num_sft_steps):
             change, error = difference(of_step[middle], of_step[last])
             if change > SURE * error:
-                since = step_name(middle, num_sft_steps)
+                since = step_name(middle, num_sft_steps) if middle else "the start"
                 reasons.append(f"the reward rose by {with_error(change, error)} since {since}")
     if num_seen < num_prompts:
         reasons.append(f"only {num_seen:,} of {num_prompts:,} prompts were used")

@@ -14,9 +14,12 @@ _READ_ANSWERS = GRADERS.keys() - {"pattern"}  # they remove reasoning themselves
 _VIEWS = {
     "answer": ("the answer without reasoning", "full"),
     "full": ("the reasoning and the answer", "answer"),
-    "full_with_tag": ("the reasoning and the answer, with a tag that the prompt opened", "full_without_tag"),
+    "full_with_tag": (
+        "the reasoning and the answer, with the opening tag even if the prompt wrote it",
+        "full_without_tag",
+    ),
     "full_without_tag": (
-        "the reasoning and the answer, without a tag that the prompt opened",
+        "the reasoning and the answer, without the opening tag if the prompt wrote it",
         "full_with_tag",
     ),
     "as_sent": ("the text with any reasoning in it, as in the version that began this job", "answer"),
@@ -44,7 +47,8 @@ def reward_in_words(
         yield from _formula_lines(sources, functions, has_environment_reward, may_reason, num_responses)
     if schema:
         invalid = "; other answers score 0" if sources else ""
-        yield f"format     JSON with a schema, which ends the system message, also at inference{invalid}"
+        yield f"format     JSON that fits the schema{invalid}"
+        yield f"{INDENT}the schema is appended to the system message; do the same at inference"
 
 
 def _formula_lines(

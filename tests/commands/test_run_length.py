@@ -143,7 +143,8 @@ def validations(solved: dict[int, int]) -> pd.DataFrame:
         ({0: 5, 10: 50, 20: 100}, 1260, []),  # nothing is left to gain
         ({0: 20, 10: 19}, 1260, []),  # nothing has been gained
         ({0: 5, 10: 20, 20: 21}, 9000, []),
-        ({0: 5, 10: 20}, 9000, []),  # all of the gain may be from the first step
+        ({0: 5, 5: 20}, 9000, ["the reward rose by 0.150 ± 0.036 since the start"]),  # too short to show a plateau
+        ({0: 5, 5: 6}, 9000, []),
         ({0: 5, 10: 20, 20: 21}, 1260, ["only 1,260 of 7,345 prompts were used"]),
         ({0: 5, 10: 20, 20: 10}, 1260, []),
         ({}, 1260, ["only 1,260 of 7,345 prompts were used"]),
