@@ -31,10 +31,15 @@ PROBES = [
     ["attention"], ["mlp", "all"], "xavier", "normal", "zero", "pre", "post", "global_batch", "micro_batch", "zarr",
     "torch_dist", "rope", "learned_absolute", "selective", "full", "single",
 ]  # fmt: skip
+_DESCRIBED_CLASSES = [
+    ("nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor", "MegatronGPTRSModel"),
+    ("nemo_aligner.algorithms.rs", "RSTrainer"),
+    ("nemo_aligner.rollout", "Rollout"),
+]
 
 
 def table() -> dict:
-    names = sorted({*_contract(), *_imports(), ("nemo_aligner.errors", "ConfigError")})
+    names = sorted({*_contract(), *_imports(), *_of_reference()})
     return {
         "names": {f"{module}:{name}": type(found(f"{module}:{name}")).__name__ for module, name in names},
         "signatures": {place: parameters for place in sorted(_callables(names)) if (parameters := signature(place))},
@@ -66,6 +71,19 @@ def _imports() -> Iterator[tuple[str, str]]:
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("nemo_aligner"):
                 yield from ((node.module, alias.name) for alias in node.names)
+
+
+def _of_reference() -> Iterator[tuple[str, str]]:
+    """The functions, classes and methods that the API reference names outside its code blocks."""
+    text = (REPOSITORY / "docs/reference.md").read_text()
+    for path in re.findall(r"`(?:nemo_aligner\.)?((?:\w+\.)+\w+)[`(]", text):
+        for package in ("nemo_aligner", "nemo_aligner.models.nlp.gpt"):
+            module, _, name = f"{package}.{path}".rpartition(".")
+            if (REPOSITORY / f"{module.replace('.', '/')}.py").exists():
+                yield module, name
+    words = {*re.findall(r"`(\w+)[`(]", text), "save_to"}
+    for module, kind in _DESCRIBED_CLASSES:
+        yield from ((module, f"{kind}.{word}") for word in words if hasattr(found(f"{module}:{kind}"), word))
 
 
 def _sources() -> Iterator[str]:
