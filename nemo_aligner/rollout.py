@@ -69,14 +69,14 @@ class Rollout:
     Attributes:
         response: int64 [L], with the token or tokens that ended it.
         is_end: it ended by itself, within its budget of tokens.
-        is_empty: it consists of its ending alone.
+        is_empty: it has only its EOS token or stop string. `set_text` also sets it for a malformed tool call.
         reward: NaN if it could not be judged, None before it is scored.
         parts: the rewards of which `reward` is a weighted sum, by name; NaN: it does not apply, or there is none.
         details: what the reward said beside its number, by name; under `unjudged`, why there is none; under
             `schema_error`, why the answer does not satisfy the response format, so that it is not trained on.
         number: among the rollouts of its prompt.
         logprob: of the response, when it was sampled, under the model at temperature 1; NaN if it is not known.
-        turns: where the model's own tokens begin and end in the response, behind each other; only these are trained on.
+        turns: the start and end of each span that the model generated, in order; only these spans are trained on.
             None: all are its own.
         episode: if the model had tools; the response then is all that follows its opening.
         weight: factor of its tokens in the loss; a negative one makes the response less likely.

@@ -42,13 +42,13 @@ class Completion:
         prompt: the text that the model read, if it is known; otherwise the last message of the chat.
         answer: the last assistant turn, without `stop_string`.
         turns: all messages after the prompt; None if the response is only its `answer`.
-        opening: `messages` and `tools` with which an episode began, as they do not follow from its prompt.
+        opening: the initial `messages` and `tools` of an episode, which cannot be recovered from `prompt`.
         is_well_formed: False if a tool call could not be parsed.
         raw: the last turn with its special tokens.
         tokens: all after the prompt, if a local model sampled them.
         num_tokens: their number, or an endpoint's count.
         reasoning_field: where the chat template of the model that sampled it takes reasoning; None if it is unknown.
-        error: why there is no response, in words that continue "3 of 10 prompts".
+        error: why there is no response, as a verb phrase that is printed after a count such as "3 of 10 prompts".
         usage: the tokens that an endpoint has counted.
         parsed_response: the answer as an API's message, if a local model has called a tool that only the prompt lists.
             Nothing runs such a call, and `answer` keeps it as text.

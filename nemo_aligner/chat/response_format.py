@@ -19,7 +19,7 @@ _SCHEMA_KEYS = {"type", "properties", "$ref", "anyOf", "oneOf", "allOf", "enum",
 def schema_text(response_format: object) -> str:
     """Return the JSON text of the schema in OpenAI's `response_format`, in its `json_schema`, or of a bare schema.
 
-    The result is empty for the type `text`.
+    The result is empty for the type `text`, and is `{"type": "object"}` for the type `json_object`.
 
     Raises:
         ValueError: if the value is none of these, or its schema is invalid.

@@ -15,11 +15,13 @@ from nemo_aligner.settings import value_at
 
 
 def mention_precision(trained: DictConfig, precision: object, rounding: Rounding, original: Path | None = None) -> None:
-    """Say how an export has lost a part of its training, or could. Says nothing of an untrained model.
+    """Log advice if quantization or rounding can erase the small weight updates in an export.
+
+    Nothing is logged for an untrained model.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which were merged into it.
-        precision: of the export, as `trainer.precision`.
+        precision: the export's precision, as a value of `trainer.precision`.
         original: the folder of `--original`, whose precision then applies.
     """
     is_merged = value_at(trained, "peft.peft_scheme") == "lora" or merged_from(trained) is not None

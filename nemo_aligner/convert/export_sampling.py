@@ -21,7 +21,9 @@ _OF_SAMPLING = {"temperature": 1.0, "top_k": 50, "top_p": 1.0, "min_p": None, "t
 
 
 def mention_sampling(folder: Path, trained: DictConfig) -> None:
-    """Say so if the export's defaults differ from those of validation; nothing for a model without any.
+    """Log a note if the export's generation defaults differ from the sampling settings of the run's validation.
+
+    Nothing is logged for a model whose run sampled no validation responses.
 
     Args:
         trained: the model config of the archive that the run wrote.

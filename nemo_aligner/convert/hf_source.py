@@ -49,7 +49,8 @@ class HFFolder:
         config: a `SourceConfig`.
         generation_config: contents of `generation_config.json`, or the `_generation_settings` of config.json.
         has_vision: its architecture wraps the language model, beside a vision encoder.
-        has_misread_rope: transformers computes another model from this folder; see `with_proportional_rope`.
+        has_misread_rope: transformers would apply RoPE to all of each head, although this model rotates only a part;
+            see `with_proportional_rope`.
         files: its tensors by their stored names; those in FP8 or bitsandbytes' formats are dequantized.
         num_left_out: tensors that are not part of the language model.
     """

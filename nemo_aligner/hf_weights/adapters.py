@@ -27,7 +27,7 @@ _NEED_TRAINING_DATA = ("corda", "astra")  # the same, but PEFT cannot load them 
 
 
 class Unfit(Refused):
-    """An adapter that may have been trained on another base model."""
+    """Raised if an adapter's weights do not match the base model, which suggests that it was trained on another one."""
 
 
 @dataclass(frozen=True)

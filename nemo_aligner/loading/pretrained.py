@@ -43,7 +43,10 @@ def locate(model: str | Path) -> Path:
 
 @contextlib.contextmanager
 def as_archive(model: str | Path, options: ModelOptions = NO_OPTIONS, for_bf16: bool = False) -> Iterator[Path]:
-    """Context manager: a model of any format, or on the hub, as an archive, which a conversion writes for so long.
+    """Yield the path of a `.nemo` archive for a local or Hub model of any supported format.
+
+    An archive is used directly unless its chat template is replaced. Any other model is converted to a temporary
+    archive, which is deleted when the context ends.
 
     The conversion writes float32. With `for_bf16`, a model in bf16 stays so, as it does for a run.
 

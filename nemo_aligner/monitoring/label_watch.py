@@ -19,7 +19,10 @@ _MASTERED = 0.75  # of the responses for another label
 
 
 class LabelWatch:
-    """A label is lost if eight of its prompts in a row get no good response, while another label is mastered.
+    """Warns once if the model stops sampling a label that the dataset needs.
+
+    That is the case if eight consecutive prompts of the label get no good response, while for some label at least 75%
+    of the prompts in the step have a good first response.
 
     A response is good if its reward is nearer to the highest of its step than to the lowest, or if it is the
     label itself: a reward may give less for one label than for another.

@@ -61,7 +61,7 @@ class RolloutLog:
         """
         Args:
             folder: None disables the log.
-            record_keys: what the reward asks for of the prompts' records.
+            record_keys: the dataset columns that the reward reads. They are logged every time that a prompt is logged.
             labels: saved for the readers of the folder.
         """
         self.folder = None if folder is None else Path(folder)

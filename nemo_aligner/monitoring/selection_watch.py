@@ -74,7 +74,10 @@ class SelectionWatch:
                 log.warning(f"{name} {NOTHING_TRAINED}: {self.cause} (shown once)")
 
     def _look_for_failed_grades(self, step: str, rollouts: Sequence[Rollout]) -> None:
-        """Warn with the counts of this replica. Each step's line has the shares of all replicas."""
+        """Warn once for each kind of grader failure or response format violation among the rollouts.
+
+        The counts cover only this replica, whereas the step's summary line covers all replicas.
+        """
         failed = FailedGrades()
         for rollout in rollouts:
             failed.add(rollout.details)

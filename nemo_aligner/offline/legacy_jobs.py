@@ -40,7 +40,7 @@ def rules_today(stored: dict[str, Any], version: str | None) -> dict[str, Any]:
 
 
 def job_today(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return the content of a `job.json` in today's form. Before 0.10.0, a job could not choose these two settings."""
+    """Return the contents of a `job.json`, with defaults for --precision and --rounding if it predates 0.10.0."""
     return {"--precision": default_precision(), "--rounding": "nearest", **stored}
 
 

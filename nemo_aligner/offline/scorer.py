@@ -28,9 +28,9 @@ class RunningRewards:
         scorer: the weighted sum of the functions, for rollouts that have their completions; None without a reward.
         functions: the first process of each, by name.
         identity: changes when saved rewards are no longer valid.
-        settings: those that were given, with what each function sees and the environment's weight decided.
+        settings: the reward settings, with the automatic values of `sees` and `environment_weight` resolved.
         in_words: returns the lines that tell the user what the reward is.
-        signatures: for the other ranks.
+        signatures: the functions' signatures, which the first rank shares with the other ranks.
         processes: all of them, including those that are not started yet.
         labels: the label set of the prompts; None if they have none.
     """
@@ -64,7 +64,7 @@ def running_rewards(
         has_local_model: see `default_num_workers`.
         tools: their environment's reward may be added, under the name "environment".
         signatures: as the first rank has found them; no process is started then until it is loaded or called.
-        find_labels: the function of that name, with all arguments but `reward_columns`.
+        find_labels: `label_search.find_labels`, with every argument except `reward_columns` already bound.
         schema: that of the response format.
 
     Raises:

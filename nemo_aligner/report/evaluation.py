@@ -76,7 +76,9 @@ def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.
 
 
 def print_evaluation(folder: Path, models: Mapping[str, pd.DataFrame] | None = None) -> None:
-    """Print scores, differences, and a few of the responses that differ most; nothing of another folder.
+    """Print an evaluation's scores, the differences between its models, and the responses that differ most.
+
+    Nothing is printed if the folder holds no evaluation.
 
     Args:
         models: from `read_evaluation`, if the caller has read them already.

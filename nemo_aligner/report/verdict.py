@@ -38,7 +38,10 @@ def before_and_after(heldout: pd.DataFrame) -> dict[str, pd.DataFrame]:
 
 
 def collapse(rollouts: pd.DataFrame) -> str | None:
-    """Say how a model ignores differences between the references, in words that follow its name; else None."""
+    """Describe a model's collapse to one answer, or its failure on certain references; otherwise return None.
+
+    The result is a verb phrase to print after the model's name, such as "is almost never right where ...".
+    """
     scored = rollouts[rollouts.reward.notna()]
     known = scored[scored.reference.notna()]
     if known.empty:

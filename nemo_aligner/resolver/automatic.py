@@ -63,7 +63,12 @@ _SAMPLES, _FILES = "model.rs.num_rollouts_per_prompt", "model.data.data_prefix"
 
 
 def choices(stored: DictConfig, data: Data, draft: Draft, earlier: DictConfig | None = None) -> Iterator[Choice]:
-    """For a model with the config `stored`. `earlier` has the saved settings of the run that is resumed."""
+    """Yield the automatic settings of a run: for the hardware, the learning rate, the reward and the dataset.
+
+    Args:
+        stored: the config of the model to train.
+        earlier: the saved settings of the run that is resumed; None for a new run.
+    """
     yield from for_hardware(stored, draft, data, earlier)
     yield _learning_rate(stored, draft)
     if data.validation:

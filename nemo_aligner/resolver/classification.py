@@ -25,7 +25,10 @@ def is_classification(draft: Draft) -> bool:
 
 
 def warm_up(draft: Draft, steps_per_epoch: int) -> Iterator[Choice]:
-    """Choose the length of both phases. A given number of epochs includes the warm-up."""
+    """Yield the classification recipe's SFT warm-up steps, validation interval and rejection-sampling steps.
+
+    If the user gives a number of epochs, the warm-up counts towards it and takes at most half of it.
+    """
     most = _MOST_WARM_UP_EPOCHS * steps_per_epoch
     if draft.is_given(MAX_EPOCHS):
         most = min(most, draft[MAX_EPOCHS] * steps_per_epoch // 2)

@@ -9,7 +9,10 @@ from nemo_aligner.rewards.graders.openai.job_file import is_grader_file, read_do
 
 
 def schema_of(flags: Flags) -> str | None:
-    """Return the value of `model.data.response_format` that the flag or else a `--reward` gives; None if neither does.
+    """Return the value of `model.data.response_format` from --response-format, or else from a job file in --reward.
+
+    The result is the schema as JSON text. It is "none" if the flag disables the response format, and None if neither
+    the flag nor a job file gives a schema.
 
     Raises:
         ConfigError: if the file has no valid schema.

@@ -135,7 +135,8 @@ class RewardFunction:
     Args:
         completions: how `completions` and `prompts` of chats are passed: "text" as strings that can also be indexed
             like a list of messages, "messages" as plain lists of messages.
-        sees, mentions: decide `view`.
+        sees: the part of each response that the function gets, as in --reward-sees.
+        mentions: where the function's source mentions a reasoning tag, which decides `view` if `sees` is automatic.
 
     Attributes:
         columns: the rollout columns that it cannot do without.
@@ -151,7 +152,7 @@ class RewardFunction:
         is_environment_reward: it returns the result of the environments' own `get_reward`.
         reads_environments: it may query the episodes' environments, which must then stay alive until it has returned.
         environment_attributes: the names of the attributes and methods that it may use on them.
-        tag_search: finds the form of the responses if `searches_tag`.
+        tag_search: decides whether responses include the prompt's opening reasoning tag; see `searches_tag`.
         on_error: makes the value of a response from what the function raised for it, if it is called for one response
             at a time; by default, that ends the call.
     """
@@ -285,10 +286,10 @@ class RewardFunction:
         return "full" if reads_tags and not is_apart else "answer"
 
     def __call__(self, prompts: list[str], responses: list[str], *, records: Sequence[dict] = (), **columns):
-        """The function's value for B rollouts; beside `records`, `columns` may lack what is not in `self.columns`.
+        """Call the function on a batch of B rollouts, and return its result.
 
-        `step`, a column as well, may be left out, or have None, where there is no run. For `is_penalty`, which
-        is one truth value, see `TagSearch.value_of`.
+        `columns` must contain the rollout columns in `self.columns`; others are optional. Outside a training run, the
+        column `step` may be missing or contain None. `is_penalty` is a single boolean; see `TagSearch.value_of`.
         """
         columns |= {"prompts": prompts, "responses": responses, "records": records}
         call = functools.partial(self._value_of, columns)

@@ -104,7 +104,7 @@ class FunctionProcess:
         return result
 
     def _report_tag_form(self, tag: str) -> None:
-        """Tell the user which form the function's process has chosen, or that its scores do not show which is right."""
+        """Log whether the function gets responses with the prompt's opening `tag`, or warn if that is undecided."""
         search, name = self._pool.call(self._worker, "tag_search", timeout_s=self.limits.call), self._source.target
         if not isinstance(search, TagSearch):
             return

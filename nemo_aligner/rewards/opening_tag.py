@@ -25,7 +25,9 @@ Call = Callable[[list[str]], Any]  # from an entry of `responses` for each rollo
 
 
 class TagSearch:
-    """Chooses the form for one function. Until it has chosen, the function gets each batch in both forms.
+    """Decides whether a reward function gets responses with or without the opening reasoning tag of the prompt.
+
+    These are the two forms. Until one is chosen, the function is called up to `MAX_CALLS` times for each batch.
 
     Attributes:
         form: None while no response has shown a preference.
@@ -112,7 +114,8 @@ class _Attempt:
 def _is_regular(response: Answer) -> bool:
     """Return whether the prompt wrote the opening tag, and the response has the closing tag but no opening one.
 
-    Other responses mislead: a function that counts the tags prefers a response with a second one without the first.
+    Other responses are misleading evidence. If a response repeats the opening tag, a function that counts the tags
+    scores it higher without the prompt's tag.
     """
     tag = opening_tag_of(response).strip()
     return bool(tag and response.strip()) and tag not in response.source[0].inline
@@ -155,7 +158,7 @@ def _evades_function(better: _Attempt, worse: _Attempt, evidence: Mapping[int, A
 
 
 def _as_word(tag: str) -> tuple[str, str]:
-    """Return the replacement of a tag by a word of the same length."""
+    """Return the pair of a tag and a filler word of the same length, as a replacement for `scores_after`."""
     return tag, "x" * len(tag)
 
 

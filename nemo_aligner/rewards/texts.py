@@ -15,7 +15,7 @@ class Answer(ChatText):
         reasoning: that of all turns.
         source: the last message, and all turns if it has several; see `with_reasoning`.
         opening_tag: the tag that a prompt wrote to open the reasoning, with the white space after it; or empty.
-        sent: the response with its reasoning only where the source had that within the text.
+        sent: the response as it was received. It includes the reasoning only if that was a part of the text.
     """
 
     reasoning: str
@@ -85,7 +85,10 @@ def _response_of(response: Completion) -> str:
 
 
 def with_parsed_turns(response: str, turns: Sequence[Mapping]) -> str:
-    """Return an entry of `responses` whose `assistant_turns` are these; the entry itself if there are none."""
+    """Attach parsed turns to an entry of `responses`, for `assistant_turns` to read, and return the entry.
+
+    A `ChatText` is changed in place, and a plain string is wrapped in one. Without turns, nothing changes.
+    """
     if turns:
         response = completion(response)
         response.parsed = turns

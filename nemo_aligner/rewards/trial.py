@@ -46,12 +46,14 @@ def try_functions(
     begun: Begun | None = None,
     schema: str = "",
 ) -> None:
-    """Reject functions that cannot score the responses to these prompts. Each is called at most once.
+    """Reject functions that cannot score the responses to these prompts.
+
+    An OpenAI grader's code is called on several made-up answers. Other functions score at most one response.
 
     Args:
         functions: by their names in messages.
         num_rewards: including reward servers.
-        begun: if the model has tools.
+        begun: returns the environment's initial state for a prompt's record; None if the model has no tools.
         schema: that of the response format.
 
     Raises:

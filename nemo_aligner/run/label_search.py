@@ -130,7 +130,7 @@ def _references(
 
 
 def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> LabelSet:
-    """Check the given labels against the references.
+    """Return the given labels with the column value that each stands for. Raises ConfigError if they do not fit.
 
     References 0, 1 and so on stand for the first label, the second and so on, unless the dataset has `classes`.
     """
@@ -157,7 +157,11 @@ def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> Labe
 
 
 def _classes(names: tuple[str, ...], places: dict[str, str]) -> LabelSet:
-    """Return the classes of a ClassLabel column, unless reading has already replaced their numbers, as for choices."""
+    """Return the classes of a ClassLabel column as a label set.
+
+    The set is empty if two names are equal as labels, or if the references are not numbers, as when reading has already
+    replaced the numbers of choices.
+    """
     positions = tuple(map(str, range(len(names))))
     are_distinct = len(set(map(label_key, names))) == len(names)
     are_numbers = all(reference.lstrip("-").isdecimal() for reference in places)

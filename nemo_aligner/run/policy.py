@@ -95,7 +95,10 @@ def restore_policy(
 
 
 def _default_rounding(cfg: DictConfig) -> Rounding:
-    """Return stochastic rounding if the config allows it. Raises ConfigError if `model.rs.rounding` is unknown."""
+    """Return "stochastic" if the optimizer and the precision allow it; otherwise warn and return "nearest".
+
+    `model.rs.rounding` does not affect the result, but an unknown value raises ConfigError.
+    """
     if (given := value_at(cfg, ROUNDING, "nearest")) not in get_args(Rounding):
         raise ConfigError(f"{ROUNDING}: {given!r} is neither stochastic nor nearest")
     if obstacle := rounding_obstacle(cfg.trainer.precision, value_at(cfg, O2), cfg.model.optim.name):

@@ -23,7 +23,11 @@ _USED_KEYS = {"role", "content", "tool_calls", "tool_call_id", "weight", *REASON
 
 
 def warn_of_untrained_parts(model: Any, tokenizer: Any) -> None:
-    """Warn once for each training file and kind of part. `model` is that section of a run with SFT steps."""
+    """Warn about the data in each training file that SFT does not train on, such as earlier assistant turns.
+
+    Args:
+        model: the section `model` of the settings of a run with SFT steps.
+    """
     form, has_responses = RecordForm.of(model.data), model.data.data_impl == "rollouts"
     for path in dict.fromkeys(paths_of(model.data, "train")):
         survey = _Survey(RecordFile(path, form.encoding, form.delimiter), form, has_responses)
@@ -46,7 +50,10 @@ def _of_equal_answers(file: RolloutFile, num_kept: int) -> Iterator[str]:
 
 
 class _Survey:
-    """The counts of one file. With `has_responses` it is a file of `--rollouts`, and otherwise of `--prompts`."""
+    """Counts the turns and message keys in one training file that SFT does not train on.
+
+    With `has_responses`, the file is one of `--rollouts`, and otherwise one of `--prompts`.
+    """
 
     def __init__(self, file: RecordFile, form: RecordForm, has_responses: bool):
         self._form, self._has_responses = form, has_responses

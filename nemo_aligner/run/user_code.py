@@ -68,7 +68,8 @@ class UserCode(contextlib.ExitStack):
     def reward_columns(self, sources: Collection[RewardSource], record: dict) -> list[str]:
         """Return the `candidate_columns` that these rewards read from a prompt's record.
 
-        Graders that take a label set read the usual columns, and are not started before the set is known.
+        The result is empty if any reward takes a label set. Such graders read the usual columns, and cannot be started
+        before the set is known.
         """
         if any(source.reads_labels for source in sources):
             return []

@@ -51,11 +51,11 @@ class RecordForm:
         columns: pairs of a key and the name that the file has for it; `model.data.columns`.
         system_prompt: begins chats that have no system message; `model.data.system_prompt`.
         encoding, delimiter: of the file; see `RecordFile`.
-        replaced_system_prompt: one that chats have got before, which gives way to this one.
+        replaced_system_prompt: a system prompt that was added to the chats earlier, and that `system_prompt` replaces.
         system_column, allow_empty_prompts, assistant_turns, accepted_answers, legacy_reading, legacy_targets: see
             `DataSettings`.
         chat_template_kwargs: the setting of that name as JSON; "" if it has no entries.
-        keeps_originals: records have the key `ORIGINAL` where they need it, as in all commands.
+        keeps_originals: whether records keep the original columns of their rows under `ORIGINAL`. All commands set it.
         target_labels: the label set, if SFT learns its names.
         response_format: the JSON Schema that the system message asks for, as text; "" without one.
     """

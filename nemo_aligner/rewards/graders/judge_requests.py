@@ -42,13 +42,21 @@ class JudgeRequests:
         self._unanswered: dict[Hashable, Attempts] = {}
 
     def check(self, chat: list[dict]) -> None:
-        """Send a short request with the roles of this chat. Raises a ValueError that begins with the wrong setting."""
+        """Test the server with a short request that has the roles of this chat.
+
+        Raises:
+            ValueError: if a setting is wrong. The message begins with that setting.
+        """
         self._service.check(chat)
 
     async def for_each(
         self, judge: Callable[[Given], Awaitable[Value]], inputs: Iterable[Given]
     ) -> list[Value | Exception]:
-        """Return `judge` of each input, or the exception that it raised. The calls run concurrently."""
+        """Call `judge` on the inputs concurrently, and return each result or the exception that it raised.
+
+        Once a request fails for a reason other than its own content, the inputs that have not started get that same
+        exception without a call. Unless all inputs fail, "error" failures are returned as "lost"; see `_postponed`.
+        """
         places, of_service = asyncio.Semaphore(self._num_requests), list[RequestFailed]()
 
         async def limited(given: Given) -> Value:

@@ -57,7 +57,11 @@ class Label(LabelAwareGrader):
         ]
 
     def check_record(self, record: Mapping[str, Any]) -> None:
-        """Raise ValueError unless a prompt has exactly one reference label, which has a name."""
+        """Raise ValueError if a prompt has no reference label, or has several.
+
+        A reference outside the label set is an error only if the set maps values to names, or if the column `label`
+        disagrees with the reference.
+        """
         reference = _reference(record)
         if reference is None:
             raise ValueError("no label under 'answer' or 'label'; name its column, as in --columns '{answer: NAME}'")

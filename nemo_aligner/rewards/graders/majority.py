@@ -76,7 +76,7 @@ class MajorityVote(LabelAwareGrader):
         return ExactMatch.of({"normalize": True, "labels": self.labels}, "kwargs")
 
     def _vote(self, reply: Reply) -> str:
-        """Return the answer that a reply votes for; empty if it has none of its own."""
+        """Return the answer that a reply votes for; empty if no acceptable answer can be extracted from it."""
         labels = self.label_set
         if labels.has_words and reply.is_finished and (named := labels.named_in(deciding_text(reply.said, labels))):
             return next((label for label in named if self._exact_match.judge(reply, label)), "")

@@ -99,10 +99,10 @@ class Launcher:
         pass_fds: Sequence[int] = (),
         folders: Folders | None = None,
     ) -> AsyncIterator[asyncio.StreamReader]:
-        """Start a program and yield its standard output. It is killed when the context ends, or if it only waits.
+        """Start a program and yield its standard output. It is killed when the context ends, or if it stays idle.
 
         Args:
-            arguments: plain values, which the program gets after `pass_fds`; the last of `confine` is added.
+            arguments: JSON values. The program gets `pass_fds`, then these, and then `hidden_by` for `confine`.
             may_wait: whether it may do nothing for any length of time.
             folders: of a program that may start others. It may wait for them, and is killed if it has too many.
         """

@@ -57,7 +57,7 @@ def _words(text: str) -> list[str]:
 
 
 def _plain(text: str) -> str:
-    """Clean a text as rapidfuzz's `default_process` does, but keep the marks, which that function drops."""
+    """Normalize a text as rapidfuzz's `default_process` does, but keep Unicode combining marks, which it drops."""
     return _NO_LETTER.sub(" ", text).lower().strip()
 
 

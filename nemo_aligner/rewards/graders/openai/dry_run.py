@@ -20,7 +20,11 @@ _MOST_SHAPES = 3  # rows with different columns on which Python code is tried
 
 
 def check_variables(variables: Iterable[Variable], items: Items, schema: str) -> Iterator[str]:
-    """Check that the rows have the variables of a grader's templates, and that valid answers can have theirs."""
+    """Yield warnings about the variables of a grader's templates, such as a column that some rows lack.
+
+    Raises:
+        ConfigError: if all rows lack a variable, or the schema forbids a field of `sample.output_json` that is read.
+    """
     reads_json = False
     for variable in dict.fromkeys(variables):
         if variable.namespace == "item":
@@ -51,10 +55,13 @@ def check_fields(fields: Iterable[Variable], items: Items) -> Iterator[str]:
 
 
 async def check_code(call: Callable[[Case], Awaitable[Grade | Exception]], items: Items, schema: str) -> list[str]:
-    """Call a Python grader on made-up answers.
+    """Call a Python grader on made-up answers, and return warnings about its failures.
 
     Such a grader may raise an exception for any answer that it cannot parse. Failing on all made-up answers is
     therefore an error only if the answer is not the cause.
+
+    Raises:
+        ConfigError: in that case, or if the sandbox blocks the code.
     """
     shapes: dict[frozenset[str], tuple[str, dict[str, Any]]] = {}
     for place, item in items:
@@ -86,7 +93,7 @@ async def check_code(call: Callable[[Case], Awaitable[Grade | Exception]], items
 
 
 def _is_of_type(failure: Grade) -> bool:
-    """Return whether the error is one that a number in place of an object can cause, too."""
+    """Return whether the failure is a TypeError or AttributeError, which an answer of the wrong type can also cause."""
     return any(kind in failure.error for kind in ("raised TypeError", "raised AttributeError"))
 
 

@@ -132,7 +132,11 @@ def _objects(value: object, depth: int = 8) -> Iterator[dict]:
 
 
 def _standard(grader: dict) -> dict:
-    """Remove the nulls of OpenAI's API, and flatten Azure's form, which has a grader's keys under its type's name."""
+    """Normalize a grader in place, and return it.
+
+    Null values are removed at every level. Azure's form, which nests a grader's keys under the name of its type,
+    is flattened.
+    """
     for each in _objects(grader):
         if each.get("type") in _TYPES and isinstance(each.get(each["type"]), dict):
             each.update(each.pop(each["type"]))

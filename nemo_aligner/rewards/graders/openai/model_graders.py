@@ -82,7 +82,11 @@ class ModelGrader:
 
 
 def _role(message: Mapping[str, Any]) -> str:
-    """Many servers reject the role developer, and all accept system in its place."""
+    """Return the role to send for a message, with "developer" replaced by "system", since many servers reject it.
+
+    Raises:
+        ConfigError: for an unknown role.
+    """
     if str(message.get("role")) not in _ROLES:
         raise ConfigError(
             f"a message of its input has the role {message.get('role')!r}; use one of {', '.join(_ROLES)}"
@@ -128,7 +132,10 @@ def _reply_format(definition: ModelDefinition) -> dict[str, Any]:
 
 
 def _result(reply: str) -> object:
-    """Return the `result` of a JSON reply. From a server that ignores the format, the only line "Score: X" counts."""
+    """Return the value of `result`, `score` or `label` in a JSON reply; None if it has none of these keys.
+
+    For a reply that is no JSON object, return X if exactly one line has the form "Score: X", and otherwise the text.
+    """
     for text in (reply, without_reasoning(reply).strip()):  # JSON may quote a tag of reasoning
         text = fenced[1] if (fenced := _FENCED.fullmatch(text)) else text
         with contextlib.suppress(ValueError, RecursionError):

@@ -13,7 +13,10 @@ OPENAI_URL = "https://api.openai.com/v1"
 
 @dataclass(frozen=True, kw_only=True)
 class Options(Section):
-    """The first group applies to model graders, and the second to Python graders."""
+    """The options of a grader in OpenAI's format.
+
+    The fields from `url` to `token_budget` apply to model graders, and those from `sandbox` on to Python graders.
+    """
 
     file: str = Field(description="JSON or YAML file of the grader or its job, or a Python file with its source")
     timeout_s: float = Field(120.0, gt=0, description="time limit in seconds for one response")

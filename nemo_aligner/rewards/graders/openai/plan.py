@@ -59,7 +59,11 @@ class Plan:
         }
 
     def _total(self, scores: Mapping[str, float], failed: Collection[str]) -> float:
-        """Return the formula's value. A failed part counts as 0, unless that helps, as it would in `1 - toxic`."""
+        """Return the formula's value, in which each failed part has the score 0.
+
+        If another score of a failed part would lower the total, as in `1 - toxic`, the total is capped at 0. If any
+        part has failed and the grader has an `invalid_grade`, that is returned instead.
+        """
         if self.formula is None:
             return scores[""]
         total = self.formula(scores)

@@ -15,7 +15,10 @@ class _MissingField(KeyError):
 
 
 class _Watched(dict):
-    """Raises `_MissingField`, unless the key was computed: it may then be a made-up answer."""
+    """A dict that raises `_MissingField` for a missing key that is a string literal in the calling code.
+
+    A computed key raises a plain KeyError, since it may come from a made-up answer.
+    """
 
     def __init__(self, values: dict, path: list[str]):
         self._path = path
