@@ -67,6 +67,12 @@ def test_sft_learns_the_preferred_output(tmp_path, columns, data_impl):
     assert targets(TOKENIZER, tmp_path, [PAIR], data_impl, columns=columns) == ["BETTER<|e|>"]
 
 
+@pytest.mark.parametrize("answer", [[{"role": "assistant"}], {"role": "assistant", "text": "BETTER"}])
+def test_a_preferred_output_without_content_is_an_error(tmp_path, answer):
+    with pytest.raises(ConfigError, match=r"line 1.*neither content nor tool_calls"):
+        targets(TOKENIZER, tmp_path, [{**PAIR, "preferred_output": answer}])
+
+
 def test_sft_leaves_out_answers_that_break_the_schema(tmp_path):
     rows = [{"messages": [user(answer), assistant(answer)]} for answer in ("1", "one")]
     rollouts = sft_rollouts(TOKENIZER, tmp_path, rows, response_format='{"type": "number"}')
