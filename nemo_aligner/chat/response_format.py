@@ -36,8 +36,14 @@ def schema_text(response_format: object) -> str:
         text = json.dumps(schema, ensure_ascii=False, allow_nan=False)
     except (TypeError, ValueError) as error:
         raise ValueError(f"its schema is not JSON ({error}); put that value in quotes") from None
-    _check_references(schema, validator_of(text))
+    check_schema(text)
     return text
+
+
+def check_schema(schema: str) -> None:
+    """Raise ValueError unless a text is a valid JSON Schema, all of whose references can be resolved."""
+    validator = validator_of(schema)
+    _check_references(validator.schema, validator)
 
 
 def _check_references(part: object, validator: Any) -> None:
@@ -94,6 +100,8 @@ def validator_of(schema: str) -> Any:
         value = json.loads(schema)
     except ValueError as error:
         raise ValueError(f"schema={schema!r:.100} is not valid JSON: {error}") from None
+    if not isinstance(value, dict | bool):
+        raise ValueError(f"schema={schema!r:.100} is not a JSON object")
     kind = jsonschema.validators.validator_for(value, jsonschema.Draft202012Validator)
     try:
         kind.check_schema(value)

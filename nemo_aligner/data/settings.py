@@ -6,7 +6,7 @@ from typing import Any, Literal
 from pydantic import Field, NonNegativeInt, PositiveInt
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.chat.response_format import validator_of
+from nemo_aligner.chat.response_format import check_schema
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.labels import LabelSet, given_labels
 from nemo_aligner.literal_text import unprotected
@@ -108,7 +108,7 @@ def saved_schema(data: Mapping[str, Any] | None) -> str:
     if text in (None, "", "none"):
         return ""
     try:
-        validator_of(str(text))
+        check_schema(str(text))
     except ValueError as error:
         raise ConfigError(f"{RESPONSE_FORMAT}: {error}; to read it from a file, pass --response-format FILE") from None
     return text

@@ -5,6 +5,9 @@ import json
 import pytest
 
 from nemo_aligner.chat.response_format import schema_text, violation
+from nemo_aligner.data.settings import saved_schema
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.graders.openai.made_up import allows_path
 
 SCHEMA = {"type": "object", "properties": {"schema": {"$ref": "#/$defs/n"}}, "$defs": {"n": {"type": "integer"}}}
 NAMED = {"name": "x", "strict": True, "schema": SCHEMA}
@@ -27,6 +30,18 @@ def test_saved_forms(saved):
 def test_a_format_without_a_usable_schema_is_an_error(saved):
     with pytest.raises(ValueError, match=r"[Ss]chema"):
         schema_text(saved)
+
+
+@pytest.mark.parametrize("text", ["5", "null", '{"properties": {"a": {"$ref": "#/$defs/missing"}}}'])
+def test_an_unusable_schema_in_the_setting_is_an_error(text):
+    with pytest.raises(ConfigError, match="response_format"):
+        saved_schema({"response_format": text})
+
+
+def test_a_reference_to_an_anchor_is_not_the_whole_schema():
+    address = {"$anchor": "address", "properties": {"city": {"type": "string"}}}
+    schema = {"properties": {"home": {"$ref": "#address"}}, "additionalProperties": False, "$defs": {"a": address}}
+    assert allows_path(json.dumps(schema), ["home", "city"]) and not allows_path(json.dumps(schema), ["city"])
 
 
 @pytest.mark.parametrize(

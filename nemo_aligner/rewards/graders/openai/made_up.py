@@ -58,8 +58,8 @@ def _example(part: object, whole: object, depth: int = 0) -> object:
 
 
 def _resolved(part: Any, whole: Any) -> Mapping[str, Any]:
-    """Return a part of a schema, or what its `$ref` points to; an empty schema if it is neither."""
-    if isinstance(part, Mapping) and str(part.get("$ref")).startswith("#"):
+    """Return a part of a schema, or what the JSON pointer in its `$ref` points to; otherwise an empty schema."""
+    if isinstance(part, Mapping) and str(part.get("$ref")).partition("/")[0] == "#":
         keys, part = part["$ref"].split("/")[1:], whole
         for key in keys:
             part = part.get(key) if isinstance(part, Mapping) else None
