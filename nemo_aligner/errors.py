@@ -1,5 +1,8 @@
 """Errors whose message tells the user what to do: fix the configuration or its files, or the source of the reward."""
 
+import contextlib
+from collections.abc import Iterator
+
 
 class ConfigError(ValueError):
     """A mistake in the configuration or in a file it names. One line: the key or file, its value and the fix."""
@@ -51,3 +54,12 @@ def quoted(text: str, limit: int = 300) -> str:
 
 def _truncated(text: str, limit: int) -> str:
     return text if len(text) <= limit else text[: limit - 3] + "..."
+
+
+@contextlib.contextmanager
+def naming(where: str) -> Iterator[None]:
+    """Prefix the message of a ConfigError with `where`, such as a config key and a path, unless that is empty."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{where}: {error}" if where else str(error)) from error

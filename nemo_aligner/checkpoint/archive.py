@@ -19,7 +19,7 @@ import yaml
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.errors import ConfigError, naming, one_line
 from nemo_aligner.hub import check_is_fetched
 
 CONFIG_FILE = "model_config.yaml"
@@ -101,15 +101,6 @@ def opened(path: str | Path | None, key: str = KEY, only: set[str] | None = None
         if not {name.partition("/")[0] for name in names} & set(WEIGHTS):
             raise ConfigError(f"{where} has no model weights ({' or '.join(WEIGHTS[:2])})")
         yield Checkpoint(where, folder, names)
-
-
-@contextlib.contextmanager
-def naming(where: str) -> Iterator[None]:
-    """Prefix the message of a ConfigError with `where`, a config key and a path."""
-    try:
-        yield
-    except ConfigError as error:
-        raise ConfigError(f"{where}: {error}") from error
 
 
 def leaves(tree, key: str = "") -> Iterator[tuple[str, object]]:

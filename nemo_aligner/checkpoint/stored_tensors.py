@@ -7,10 +7,9 @@ from pathlib import Path
 import torch
 from megatron.core.dist_checkpointing.strategies.tensorstore import open_ts_array
 
-from nemo_aligner.checkpoint.archive import naming
 from nemo_aligner.checkpoint.weights import FILE, FOLDER, read_weights
 from nemo_aligner.compat.torch.checkpoint_pickles import read_pickle
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, naming
 
 _LAYERS, _PREFIX = ".layers.", "model."
 

@@ -13,14 +13,14 @@ from omegaconf import OmegaConf
 from nemo_aligner.chat.end_of_turn import with_end_of_turn
 from nemo_aligner.chat.template import QUESTION
 from nemo_aligner.chat.tokens import model_end_ids
-from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, naming, opened
+from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, opened
 from nemo_aligner.convert.export_tokenizer import template_setting
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
 from nemo_aligner.convert.hub import local_tokenizer
 from nemo_aligner.convert.nemo_to_hf import stored_tokenizer
 from nemo_aligner.convert.original_files import OriginalFiles
 from nemo_aligner.convert.peft_base import base_of, lone_template
-from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.errors import ConfigError, naming, one_line
 from nemo_aligner.hf_weights.model_paths import has_tokenizer, is_archive, is_checkpoint, is_run
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.trained import beginning_of, model_of_run

@@ -13,12 +13,12 @@ from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy, NLPFSDPStra
 from omegaconf import DictConfig, OmegaConf, open_dict
 from torch.distributed.checkpoint.api import CheckpointException
 
-from nemo_aligner.checkpoint.archive import CONFIG_FILE, extract, naming, opened
+from nemo_aligner.checkpoint.archive import CONFIG_FILE, extract, opened
 from nemo_aligner.checkpoint.rounded_weights import reload_stochastically_
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.checkpoint.weights import check_model, read_weights, reason_of
 from nemo_aligner.compat.megatron import extra_states
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, naming
 from nemo_aligner.log import log
 from nemo_aligner.models.misspelt_keys import warn_of_misspelt_keys
 from nemo_aligner.models.rope_of_archives import check_rope_scaling

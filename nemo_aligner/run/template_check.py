@@ -9,13 +9,12 @@ from typing import Any
 
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.chat.template import has_chat_template, may_reason, template_of
-from nemo_aligner.checkpoint.archive import naming
 from nemo_aligner.data.nlp.chat_shapes import ChatShapes
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import with_text
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, naming
 from nemo_aligner.flag_names import named
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.targets import Targets

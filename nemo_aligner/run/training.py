@@ -15,7 +15,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.algorithms.rs import RSTrainer
-from nemo_aligner.checkpoint.archive import KEY, naming
+from nemo_aligner.checkpoint.archive import KEY
 from nemo_aligner.checkpoint.resuming import check_can_resume, read_run_state
 from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
 from nemo_aligner.compat.offline_wandb import repeat_curves
@@ -36,6 +36,7 @@ from nemo_aligner.data.nlp.prompt_tokens import with_text
 from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.distributed.timers import Timer
+from nemo_aligner.errors import naming
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.options import ModelOptions

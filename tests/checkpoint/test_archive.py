@@ -18,11 +18,11 @@ import yaml
 from omegaconf import DictConfig
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata
 
-from nemo_aligner.checkpoint.archive import check_archive, naming, opened
+from nemo_aligner.checkpoint.archive import check_archive, opened
 from nemo_aligner.checkpoint.weights import read_weights
 from nemo_aligner.compat.torch.checkpoint_pickles import read_pickle
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, naming
 from tests.support.archives import WEIGHTS, Evil, files_in, saved, with_part, write_folder
 
 

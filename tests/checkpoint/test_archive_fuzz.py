@@ -20,9 +20,9 @@ import torch.distributed.checkpoint as dcp
 import yaml
 from torch.distributed.checkpoint.api import CheckpointException
 
-from nemo_aligner.checkpoint.archive import naming, opened
+from nemo_aligner.checkpoint.archive import opened
 from nemo_aligner.checkpoint.weights import read_weights
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, naming
 
 BLOCK = tarfile.BLOCKSIZE
 SEEDS = range(1000)  # for each kind: plain and gzipped

@@ -19,10 +19,10 @@ from megatron.core.transformer.mlp import apply_swiglu_sharded_factory
 from nemo.collections.nlp.modules.common.megatron.adapters.parallel_adapters import AdapterName
 from omegaconf import DictConfig
 
-from nemo_aligner.checkpoint.archive import naming, opened
+from nemo_aligner.checkpoint.archive import opened
 from nemo_aligner.checkpoint.weights import FILE, read_weights
 from nemo_aligner.compat.nemo.adapters import add_lora_
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, naming
 from nemo_aligner.layers.adapters import LINEARS
 from nemo_aligner.models.nlp.gpt.lora_settings import PEFT_KEY, check_is_lora
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.checkpoint.archive import CONFIG_FILE, naming, opened
+from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.compat.nemo import virtual_stages
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, naming
 from nemo_aligner.models.settings import LoraSettings, ModelSettings, PeftSettings
 from nemo_aligner.settings import check_multiple, check_needs
 

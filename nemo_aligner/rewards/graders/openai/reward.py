@@ -1,19 +1,18 @@
 """The rewards that run OpenAI's graders: one for a saved file, and one for a function `grade(sample, item)`."""
 
 import asyncio
-import contextlib
 import functools
 import hashlib
 import inspect
 import json
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.data.nlp.openai_rows import item_of
-from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.errors import ConfigError, naming, one_line
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.openai import definitions, dry_run
 from nemo_aligner.rewards.graders.openai.arithmetic import Formula
@@ -79,7 +78,7 @@ class OpenAIGrader(Grader):
         warnings += dry_run.check_variables(self._variables, items, schema) if items else []
         for name, part in self.plan.parts.items():
             place, found = name and f"the part {name}", []
-            with _naming(place):
+            with naming(place):
                 if isinstance(part, SandboxedSource):
                     await part.check_loads()
                 if items and isinstance(part, (SandboxedSource, OwnFunction)):
@@ -109,7 +108,7 @@ class SavedGrader(Options, OpenAIGrader):
     @functools.cached_property
     def plan(self) -> Plan:  # type: ignore[override]
         job = read_job(self.file)
-        with _naming(self.file):
+        with naming(self.file):
             plan = self._plan_of(job)
             reads_answer = (isinstance(part, SandboxedSource) or _reads_sample(part) for part in plan.parts.values())
             if not any(reads_answer):
@@ -132,7 +131,7 @@ class SavedGrader(Options, OpenAIGrader):
             aliases = {each.name: name for name, each in named.items() if each.name}
             formula = Formula(whole.calculate_output, aliases | {name: name for name in named})
         for name, definition in (named or {"": whole}).items():
-            with _naming(name and f"the part {name}"):
+            with naming(name and f"the part {name}"):
                 parts[name] = self._part(definition, usage)
         return Plan(parts, formula, invalid_grades, unused)
 
@@ -179,12 +178,3 @@ class SavedGrader(Options, OpenAIGrader):
 def _reads_sample(part: Part) -> bool:
     variables = (variable for template in getattr(part, "templates", ()) for variable in template.variables)
     return any(variable.namespace == "sample" for variable in variables)
-
-
-@contextlib.contextmanager
-def _naming(place: str) -> Iterator[None]:
-    """Context manager that puts a place, unless that is empty, before the errors about it."""
-    try:
-        yield
-    except ConfigError as error:
-        raise ConfigError(f"{place}: {error}" if place else str(error)) from None
