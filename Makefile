@@ -64,7 +64,7 @@ PYTEST_KERNELS := PYTHONPATH=.triton/$(TRITON) TRITON_INTERPRET=1 $(PYTEST) -n 2
 test: $(INSTALLED)-test
 	$(PYTEST) -m "not slow and not exhaustive"
 
-test-slow: $(INSTALLED)-test-slow | browser .megatron .transformers4 .mistral
+test-slow: $(INSTALLED)-test-slow | browser
 	$(PYTEST) -m "slow and not exhaustive"
 
 test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4 .mistral .triton/$(TRITON)

@@ -155,7 +155,7 @@ def test_a_run_in_a_file(command):
     assert re.search(r"text +length \d+ -> \d+   repetition \d+% -> \d+%   drift \S+ nats/token", log)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_dry_run_fits_on_one_screen(command):
     lines = on_terminal([*command, "--dry-run", "--lora"], 80)
     labels = [line[:10].strip() for line in lines if line[0] != " "]

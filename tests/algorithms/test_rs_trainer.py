@@ -485,7 +485,7 @@ def test_tables_grow_by_one_row_a_step():
     assert trainer.val_df.iloc[0].tolist() == [1, "5", f"50 {EOS}", 50]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_tables_are_bounded():
     trainer = make_trainer(prompts=((1,), (2,)), max_epochs=120)
     trainer.fit()

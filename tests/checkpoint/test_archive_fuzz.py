@@ -193,7 +193,7 @@ def damage_gzipped(rng: random.Random, original: Original) -> tuple[str, bytes, 
     return function.__name__, bytes(data), original.files
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("damage", [damage_plain, damage_gzipped])
 def test_a_damaged_archive_reads_as_it_was_or_is_refused(original, damage, tmp_path, monkeypatch):
     (tmp_path / "temporary").mkdir()

@@ -31,7 +31,7 @@ def questions(count=20):
     return [{"messages": [user(f"fox {n}")], "response": "a"} for n in range(count)]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_flag_reaches_training_and_a_rows_column_wins(invoke, model):  # noqa: F811
     rows = questions()
     for row in rows[::2]:

@@ -40,7 +40,7 @@ def test_a_name_with_an_interpolation_is_refused(invoke, tiny_nemo):  # noqa: F8
     assert result.exit_code == 2 and "--run is a name with ${" in result.output
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_resumed_run_has_the_same_texts(invoke, tiny_nemo):  # noqa: F811
     Path("echo.py").write_text(
         "def reward(responses, word):\n    assert word == '${nothing}'\n    return [1] * len(responses)\n"

@@ -204,7 +204,7 @@ def test_a_resumed_run_keeps_its_samples_per_kept_response(tmp_path, keep, expec
     assert request_of("model", flags, [], tmp_path / "run").draft.values.model.rs.max_rollouts_per_prompt == expected
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_lora_run_starts_from_the_adapters_of_another(invoke, dry_run, tiny_nemo):  # noqa: F811
     in_a_process("train", tiny_nemo, *DATA, "--lora-rank", 4, "--max-length", 4, "--max-steps", 1, "--run", "first")
     cfg, _ = dry_run(tiny_nemo, *DATA, "--lora", "model.peft.restore_from_path=first/checkpoints/first.nemo")

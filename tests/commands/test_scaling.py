@@ -23,8 +23,8 @@ COMMANDS = {
 }
 CASES = [
     ("score", "jsonl"),
-    *slow([("generate", "jsonl"), ("generate", "parquet"), ("train", "jsonl"), ("sft", "jsonl")]),
-    *exhaustive([("score", "parquet"), ("generate", "csv"), ("evaluate", "jsonl")]),
+    *slow([("generate", "jsonl"), ("generate", "parquet"), ("train", "jsonl")]),
+    *exhaustive([("score", "parquet"), ("generate", "csv"), ("evaluate", "jsonl"), ("sft", "jsonl")]),
     *exhaustive(product(["evaluate", "train", "sft"], ["csv", "parquet"])),
 ]
 MAX_PASSES = 30  # a quadratic command needs about a thousand

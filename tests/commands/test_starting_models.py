@@ -116,7 +116,7 @@ def test_a_template_is_read_from_files_and_models_and_stays_in_archives(base):
     assert list(map(read_template, ("first.nemo", "second.nemo", "export"))) == [TEMPLATE, other, other]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_that_has_not_begun_follows_its_adapter_base_and_template(base):
     def weights(**options):
         policy = load_policy(archive_for_run("adapter", Path("run"), ModelOptions(**options)))
@@ -147,7 +147,7 @@ def test_load_policy(base):
         load_policy("base", base_model="base")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_warning_from_before_nemo_is_imported_is_labeled_and_logged(base):
     train = "train base --rollouts sft.jsonl --chat-template chat.jinja --max-steps 1 --columns {} --columns {}"
     command = [Path(sys.executable).with_name("megatron-rs"), *train.split()]

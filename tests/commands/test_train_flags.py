@@ -95,7 +95,7 @@ def test_derived_values_follow_flags_when_a_dry_run_is_reused(dry_run, tiny_nemo
 
 
 @pytest.mark.parametrize("others", [[], ["--reward", "math"]])
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_reward_workers_apply_to_each_reward(dry_run, tiny_nemo, others):
     Path("run.yaml").write_text(dry_run(tiny_nemo, *DATA, *others, "--reward-workers", 2)[1])
     assert "num_workers: 2" in Path("run.yaml").read_text()
@@ -103,7 +103,7 @@ def test_reward_workers_apply_to_each_reward(dry_run, tiny_nemo, others):
     assert {reward.num_workers for reward in (rs.rewards.values() if others else [rs.reward])} == {3}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_each_built_in_grader_gets_several_workers_by_default(dry_run, tiny_nemo, monkeypatch):
     monkeypatch.setattr(train_settings, "default_num_workers", lambda target, **_: default_num_workers(target, False))
     monkeypatch.setattr("joblib.cpu_count", lambda: 4)
@@ -112,7 +112,7 @@ def test_each_built_in_grader_gets_several_workers_by_default(dry_run, tiny_nemo
         assert (rewards.math.num_workers, rewards.length.get("num_workers", 1)) == (expected, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_with_several_rewards_resumes_with_other_limits_but_not_with_other_rewards(dry_run, tiny_nemo):
     earlier, changed, other = (
         dry_run(tiny_nemo, *DATA, "--reward", *flags)[0]

@@ -358,7 +358,7 @@ def bare():
     return json.loads(line.removeprefix("PROBED "))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @without_apex
 @pytest.mark.parametrize(
     "what, found",
@@ -367,7 +367,7 @@ def bare():
         ("weight decay", "NameError"),
     ],
 )  # fmt: skip
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_nemo_still_needs_apex(bare, what, found):
     assert bare[what] == found
 

@@ -50,7 +50,7 @@ for owner in (builtins, numpy, torch, torch.cuda, torch.jit, torch.Tensor, torch
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_program_without_nemo_is_unaffected_by_the_installation():
     # With -S, Python reads the .pth files only when it is told to, and so finds our module imported already.
     start = "import site, sys; sys.modules['_nemo_aligner_startup'] = site; site.main()"
@@ -59,7 +59,7 @@ def test_a_program_without_nemo_is_unaffected_by_the_installation():
     assert modules == "['_nemo_aligner_startup']" and names == bare.stdout.splitlines()[1:] != []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_program_with_nemo_alone_gets_no_patches():
     code = """
 import sys, types, nemo.core, megatron.core

@@ -38,7 +38,7 @@ def test_deferred_names_work():
     run_ranks(use_deferred_names, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_training_imports_no_unused_package_and_compiles_on_first_call():
     code = f"""
 import sys, nemo_aligner.commands.train

@@ -11,13 +11,13 @@ from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.read_keys import read_keys
 from nemo_aligner.convert.source_config import read_config, text_config
 from tests.support.families import MODELS, num_layers_of
-from tests.support.tiers import slow_except
+from tests.support.tiers import exhaustive_except
 from tests.support.tiny import save_tiny_llama
 
 NOTES = {"block__name_mlp": "merged", "ffn_te_autocast": False, "training_steps": 9, "name": "mine", "dropout": 0.1}
 
 
-@pytest.mark.parametrize("name", slow_except(list(MODELS), "llama_3"))
+@pytest.mark.parametrize("name", exhaustive_except(list(MODELS), "llama_3"))
 def test_every_key_that_a_running_model_reads_is_known(name, tmp_path, monkeypatch):
     folder = save_tiny_llama(tmp_path / "hf", num_hidden_layers=num_layers_of(MODELS[name]), **MODELS[name])
     raw = text_config(json.loads((folder / "config.json").read_text()))

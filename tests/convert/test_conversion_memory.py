@@ -9,7 +9,6 @@ import torch
 
 from tests.support.launch import run_ranks
 from tests.support.quantized import save_bitsandbytes, save_fp8
-from tests.support.tiers import exhaustive
 from tests.support.tiny import save_tiny_llama
 
 pytestmark = pytest.mark.slow
@@ -56,7 +55,8 @@ def peaks(rank: int, tiny_hf: Path, folder: Path, precision: str) -> tuple[float
     return peak_mib(convert, folder, archive, precision), peak_mib(export, archive, back / "hf", precision)
 
 
-@pytest.mark.parametrize("precision", ["bf16", *exhaustive(["32"])])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("precision", ["bf16", "32"])
 def test_memory_is_that_of_the_model_one_way_and_of_a_tensor_the_other(tiny_hf, tmp_path, precision):
     for num_layers in (4, 8):
         folder = save_tiny_llama(tmp_path / f"{num_layers}", num_hidden_layers=num_layers, **SIZES)

@@ -58,8 +58,8 @@ def test_a_license_key_is_not_carried_even_from_an_archive_of_0_8(exports, tmp_p
     assert OriginalFiles.unpack(tmp_path / "files.zip", [], "") == OriginalFiles({"LICENSE": b"text"})
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(not MISTRAL_COMMON.exists(), reason="make test-slow installs mistral-common")
+@pytest.mark.exhaustive
+@pytest.mark.skipif(not MISTRAL_COMMON.exists(), reason="make test-exhaustive installs mistral-common")
 def test_with_mistral_common_installed(exports):
     program = """
 import sys

@@ -20,15 +20,13 @@ from nemo_aligner.testing.utils import Utils
 from tests.support import export_reader
 from tests.support.launch import REPOSITORY
 from tests.support.published_folders import TEMPLATE, save_like_gpt2, save_like_llama_2
-from tests.support.tiers import exhaustive
 
-pytestmark = pytest.mark.slow
 TRANSFORMERS_4 = REPOSITORY / ".transformers4"
 
 
 def read(version, *folders):
     if version == 4 and not TRANSFORMERS_4.exists():
-        pytest.skip("`make test-slow` installs transformers 4")
+        pytest.skip("`make test-exhaustive` installs transformers 4")
     environment = {**os.environ, "PYTHONPATH": str(TRANSFORMERS_4) if version == 4 else ""}
     command = [sys.executable, "-c", "import runpy, sys; runpy.run_path(sys.argv.pop(1), run_name='__main__')"]
     done = subprocess.run([*command, export_reader.__file__, *folders], env=environment, capture_output=True, text=True)
@@ -60,7 +58,8 @@ def folders_of(name, folder, request):
     return original, folder / "export", folder / "adapters", folder / "model.nemo"
 
 
-@pytest.mark.parametrize("names", ["SentencePiece, template file", *exhaustive(["SmolLM2, distilgpt2"])])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("names", ["SentencePiece, template file", "SmolLM2, distilgpt2"])
 def test_an_export_reads_as_its_original(names, tmp_path, request):
     """The ids are those of transformers 4, with which the models were trained; 5 splits some originals differently."""
     models = {name: folders_of(name, tmp_path / name, request) for name in names.split(", ")}

@@ -53,7 +53,7 @@ ONE_OF_EACH_FAMILY = list({model["config_class"].model_type: name for name, mode
 
 
 # These name or fuse their modules in ways of their own.
-SLOW = [*WITH_VISION, "gpt2", "phi3", "mixtral", "gpt_oss", "nemotron_h", "lfm3"]
+SLOW = [*WITH_VISION, "gpt2", "gpt_oss"]
 
 
 def loaded(folder, name):

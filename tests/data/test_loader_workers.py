@@ -23,7 +23,7 @@ gc.collect()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_process_with_workers_exits():
     done = subprocess.run([sys.executable, "-c", SCRIPT], cwd=REPOSITORY, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0 and "first [0, 1]" in done.stdout, done.stderr

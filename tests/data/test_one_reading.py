@@ -34,7 +34,7 @@ from tests.support.commands import in_a_process
 from tests.support.files import read, write
 from tests.support.mock_endpoint import reply, server  # noqa: F401
 from tests.support.shortcuts import WITH_REPORT
-from tests.support.tiers import by_tier, exhaustive
+from tests.support.tiers import by_tier
 
 TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
@@ -245,8 +245,8 @@ def test_commands_read_a_file_and_their_own_outputs_alike(seed, server, tokenize
             assert tokens_of(path, case.data, tokenizer, kind) == expected_tokens(case, tokenizer), (path, kind)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 10, *exhaustive([6, 12])])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", [0, 10, 6, 12])
 def test_a_run_and_its_log_have_the_same_prompts(seed, chat_model, tokenizer, monkeypatch):
     monkeypatch.setenv(WITH_REPORT, "1")
     case, reward = draw(seed), ("--reward", "mine.py:seen")

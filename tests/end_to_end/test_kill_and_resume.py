@@ -149,7 +149,7 @@ def test_a_kill_while_a_checkpoint_is_written_leaves_the_one_before(workplace, z
     assert len(names) == 2 and sum(name.endswith("-last") for name in names) == 1, names
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_killed_before_or_while_its_archive_was_written_writes_it(workplace, zygote, undisturbed):
     shutil.copytree(undisturbed[0], workplace / "no_archive")
     checkpoints = workplace / "no_archive/checkpoints"

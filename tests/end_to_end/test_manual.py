@@ -13,6 +13,7 @@ from tests.support.launch import environment
 from tests.support.ports import free_port
 from tests.support.shell import run_with_forks
 from tests.support.stand_ins import save_stand_ins
+from tests.support.tiers import exhaustive_except
 
 REPOSITORY = Path(__file__).parents[2]
 BLOCK = re.compile(r"(?:<!-- (?P<mark>[^>]*) -->\n)?```(?P<language>bash|python)\n(?P<code>.*?)```\n", re.DOTALL)
@@ -62,6 +63,7 @@ def lay_out_clone(folder: Path, is_tiny: bool) -> None:
 
 
 PAGES = [path for path in sorted((REPOSITORY / "docs").rglob("*.md")) if script_of(path)] + [REPOSITORY / "README.md"]
+IN_CI = [page for page in PAGES if page.stem not in ("distillation", "several_gpus")]
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +72,7 @@ def stand_ins(smollm2, tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", exhaustive_except(PAGES, *IN_CI), ids=lambda page: page.stem)
 def test_the_commands_of_a_page_run(page, smollm2, tmp_path, request):
     is_tiny = not request.config.option.slow_docs
     script = script_of(page).replace("8000", str(free_port()))

@@ -12,7 +12,7 @@ from transformers import OlmoeConfig, OlmoeForCausalLM
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.convert.hf_to_nemo import convert
 from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
-from tests.support.tiers import exhaustive, exhaustive_except
+from tests.support.tiers import exhaustive
 from tests.support.tiny import save_tiny_llama
 from tests.support.training_runs import SMOOTH_ADAM, G, K, run_script, scalars, trajectory, weights, workplace
 
@@ -115,7 +115,8 @@ def olmoe(workplace):
     return train_olmoe(workplace, "olmoe", 3)
 
 
-@pytest.mark.parametrize("name", exhaustive_except(OF_MIXTURES, "adamw"))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", OF_MIXTURES)
 def test_a_mixture_resumes_with_and_without_expert_parallelism_and_is_trained_alike(workplace, olmoe, name):
     for num_steps, layout in enumerate(OF_MIXTURES[name], start=1):
         run = train_olmoe(workplace, f"olmoe_{name}", num_steps, *layout)

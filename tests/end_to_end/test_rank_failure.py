@@ -184,7 +184,7 @@ def test_prompts_that_one_rank_cannot_read_end_the_run_on_all_in_one_line(workpl
     assert stderr.splitlines()[-1] == "error: the prompts are gone" and stderr.count("the prompts are gone") == 1
 
 
-@pytest.mark.parametrize(("size", "saved"), [(1, [1]), (2, [])], ids=["replicas", "tensor parallelism"])
+@pytest.mark.parametrize(("size", "saved"), [*exhaustive([(1, [1])]), (2, [])], ids=["replicas", "tensor parallelism"])
 def test_a_rank_that_stays_out_of_memory_ends_the_run_with_the_setting(workplace, size, saved):
     """Replicas agree to stop and write a checkpoint; a tensor-parallel rank leaves the other one in a collective."""
     folder, script = workplace / f"memory_{size}", Path(__file__).parents[1] / "support/fail_on_rank.py"

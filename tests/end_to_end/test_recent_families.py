@@ -9,7 +9,6 @@ from safetensors.torch import load_file
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.nemo_to_hf import export
 from tests.support.families import MODELS, num_layers_of
-from tests.support.tiers import exhaustive_except
 from tests.support.tiny import save_tiny_llama
 from tests.support.training_runs import REWARD, run_script
 
@@ -32,8 +31,8 @@ CASES = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("case", exhaustive_except(CASES, "Gemma 4 small, resumed with PP"))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("case", CASES)
 def test_a_resumed_run_ends_with_the_weights_of_an_uninterrupted_one(tmp_path, case):
     name, settings, later = CASES[case]
     layers = {"num_hidden_layers": num_layers_of(MODELS[name])}

@@ -71,6 +71,7 @@ def test_an_outage_changes_nothing(workplace, server, undisturbed):
     assert list((workplace / "outage/rollouts").glob("unscored_*")) == []
 
 
+@pytest.mark.exhaustive
 def test_what_is_unscored_at_the_deadline_is_scored_first_by_the_next_start(workplace, server, undisturbed):
     impatient = [*settings(server.port), "remote_rm.retry_deadline_s=2"]
     process = start(workplace, "deadline", *impatient)

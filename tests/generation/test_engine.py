@@ -89,8 +89,8 @@ def test_greedy_tokens_equal_the_schedules_and_transformers_with_rows_ending_and
         assert rollouts["is_end"].tolist() == [row[-1] in ends for row in expected]
 
 
-@pytest.mark.parametrize("step", [64, *exhaustive([1])])
-@pytest.mark.slow
+@pytest.mark.parametrize("step", [64, 1])
+@pytest.mark.exhaustive
 def test_padding_behind_the_prompts_changes_no_token(actor, hf_responses, monkeypatch, step):
     sizes, forward = [], micro_batch_module.forward
 
@@ -204,7 +204,7 @@ def test_draws_with_a_repetition_penalty_count_the_rows_own_tokens_and_no_others
 # What rows share, and who waits
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_prompt_is_prefilled_once_for_all_its_rollouts_even_if_they_join_late(generating, monkeypatch):
     actor = generating(max_rows=3)
     prefilled = []
@@ -252,7 +252,7 @@ def test_rows_of_later_batches_take_the_places_of_ended_ones_and_batches_come_wh
     assert len({len(row) for rows in together for row in rows}) > 5
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, monkeypatch):
     """On the CPU, the host is made to look at tokens as late as on a GPU."""
     actor, prompts = generating(max_rows=5), ragged_prompts(13)
@@ -278,7 +278,7 @@ def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_ahead", [*exhaustive([False]), True], ids=["", "host ahead"])
-@pytest.mark.parametrize("window", [None, 7])
+@pytest.mark.parametrize("window", [*exhaustive([None]), 7])
 @pytest.mark.parametrize("num_pages", [34, *exhaustive([60, 2000])])
 def test_no_token_depends_on_who_shares_the_pages_or_has_to_wait(generating, monkeypatch, num_pages, window, is_ahead):
     """Rows of up to 94 tokens on small pages: up to nine side by side, or hardly more than one."""

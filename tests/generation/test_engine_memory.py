@@ -151,7 +151,7 @@ def test_memory_for_not_even_one_row_is_a_clear_error(generating, monkeypatch):
         actor.infer(batch_of(actor, ragged_prompts(9)))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_memory_cut_for_few_long_rows_is_cut_anew_for_more_shorter_ones(generating, monkeypatch):
     actor, prompts, long_prompt = generating(), ragged_prompts(9), [5] * 150
     actor.infer(batch_of(actor, [long_prompt]))

@@ -130,10 +130,10 @@ def test_device_operations_per_turn_do_not_grow_with_the_sequences_that_start_or
     assert most_operations_per_turn(actor, 8) == most_operations_per_turn(actor, 256)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("num_prompts", "most", "pass_rate", "bound"),
-    [(128, 4, 0.3, 1.05), *exhaustive([(64, 32, 0.03, 1.05), (64, 32, 0.5, 0.5)])],
+    [(128, 4, 0.3, 1.05), (64, 32, 0.03, 1.05), (64, 32, 0.5, 0.5)],
 )
 def test_adaptive_sampling_takes_less_simulated_time_than_sampling_everything(
     tmp_path, num_prompts, most, pass_rate, bound

@@ -30,7 +30,7 @@ NAMES = ["qwen3_5_moe", "nemotron_h", "gpt_oss", "gemma4_small", "lfm3", "qwen3_
 NAMES += ["gemma4_moe", "gemma4_unified", "lfm2"]
 
 
-@pytest.fixture(scope="module", params=by_tier(NAMES, quick=NAMES[:1], slow=NAMES[1:5]))
+@pytest.fixture(scope="module", params=by_tier(NAMES, quick=NAMES[:1], slow=NAMES[1:4]))
 def converted(request, tmp_path_factory):
     folder, reference, actor = convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
     actor._length_params["max_length"] = 12

@@ -14,13 +14,13 @@ from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading import trained
 from nemo_aligner.loading.pretrained import archive_for_run, as_archive
-from tests.support.tiers import NEWEST_RELEASE, slow_except
+from tests.support.tiers import NEWEST_RELEASE, exhaustive_except
 
 RELEASED = sorted((Path(__file__).parents[1] / "released").glob("*/runs.tar.xz"))
 
 
 @pytest.fixture(
-    params=slow_except(RELEASED, *(path for path in RELEASED if path.parent.name == NEWEST_RELEASE)),
+    params=exhaustive_except(RELEASED, *(path for path in RELEASED if path.parent.name == NEWEST_RELEASE)),
     ids=lambda path: path.parent.name,
 )
 def runs(request, tmp_path, monkeypatch):

@@ -97,7 +97,7 @@ def test_the_models_that_the_manual_names_fit_one_gpu(machine, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", exhaustive_except(PUBLISHED, "Llama-3.1-8B", "Nemotron-3-Nano-30B-A3B"))
+@pytest.mark.parametrize("name", exhaustive_except(PUBLISHED, "Llama-3.1-8B"))
 def test_doctor_and_the_commands_agree(machine, name):
     billions, stored = PUBLISHED[name][0], stored_config(folder_of(name))
     for count, size in ((count, size) for count in (1, 8) for size in GPUS):

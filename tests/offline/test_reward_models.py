@@ -84,7 +84,7 @@ def function_server(cli, tiny_hf):
     yield from serving("sees.py:seen", "--tokenizer", tiny_hf)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_best_of_n_with_a_server(cli, server, classifier, model_server):
     check_best_of_n(cli, server, classifier, model_server)
 

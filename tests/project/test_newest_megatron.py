@@ -1,4 +1,4 @@
-"""The core on megatron-core's newest version, without NeMo; `make test-slow` fetches that version."""
+"""The core on megatron-core's newest version, without NeMo; `make test-exhaustive` fetches that version."""
 
 import json
 import subprocess
@@ -7,13 +7,15 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 REPOSITORY = Path(__file__).parents[2]
 PACKAGES = REPOSITORY / ".megatron"
 
 
-@pytest.mark.skipif(not PACKAGES.is_dir(), reason="megatron-core's newest version is missing: run `make test-slow`")
+@pytest.mark.skipif(
+    not PACKAGES.is_dir(), reason="megatron-core's newest version is missing: run `make test-exhaustive`"
+)
 def test_it_samples_and_learns_without_nemo():
     run = subprocess.run(
         [sys.executable, "-W", "ignore", "-m", "tests.support.newest_megatron"], cwd=REPOSITORY,

@@ -223,7 +223,7 @@ def script(functions, tiny_nemo):
         assert process.wait(40) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_script_serves_the_wire_format(script, rollouts):
     request = rollouts(("one", " two DONE"), ("one", " three")) | {"finished": flags(True, False)}
     with client(script) as asker:
