@@ -122,7 +122,10 @@ class FunctionProcess:
                 f"(--reward-sees full_{other}_tag changes that)"
             )
             if search.form == "full_without_tag":
-                note_once(f"{INDENT}version 0.9.0 included the tag, so any scores that it saved may be too low")
+                note_once(
+                    f"{INDENT}scores that version 0.9.0 saved for {short_name(name)} may be too low, unless it adds "
+                    f'the tag as "{tag}" + completion'
+                )
 
     def with_retries(self, columns: Mapping[str, list]) -> list | Failure:
         """As a call with these arguments, but retried for up to `limits.total` seconds; see `retry_batch`."""

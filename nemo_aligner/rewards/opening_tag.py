@@ -60,15 +60,17 @@ class TagSearch:
             self.form, self.is_unclear = "full_with_tag", True
             return with_tag.result()
         self.form = _preferred_form(evidence, with_tag, without_tag, is_penalty)
-        self.is_unclear = differ and self.form is None
+        is_undecided = differ and self.form is None
         self._num_compared += len(evidence)
         self._num_timed += len(responses)
         self._seconds += without_tag.seconds
         if self._num_compared >= _MAX_COMPARED_IF_SLOW and self._seconds > _SLOW_S * self._num_timed:
             self.form = self.form or "full_with_tag"
-        if self.form == "full_without_tag":
-            return without_tag.result()
-        return with_tag.result() if with_tag.scores == without_tag.scores else call([*map(with_single_tag, responses)])
+        chosen = without_tag if self.form == "full_without_tag" else with_tag
+        if chosen.scores != without_tag.scores:
+            chosen = _Attempt(call, list(map(with_single_tag, responses)))
+        self.is_unclear = is_undecided and chosen.scores != without_tag.scores
+        return chosen.result()
 
 
 class _Attempt:

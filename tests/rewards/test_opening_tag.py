@@ -133,6 +133,12 @@ def test_scores_that_show_no_preference_get_a_warning(target, expression, log_li
     assert "do not show which form it expects" in line
 
 
+def test_a_function_whose_scores_are_right_in_both_forms_gets_no_warning(target, log_lines):
+    with contextlib.closing(start_reward_function(target('1 - is_whole("<think>" + x)'))) as function:
+        assert scores(function, RIGHT, TRUNCATED) == [0, 1]
+    assert not log_lines
+
+
 def test_a_penalty_that_needs_the_tag_is_not_evaded(load):
     assert scores(load('-("<think>" in x and "five" in x)'), RIGHT, WRONG) == [0, -1]
 
