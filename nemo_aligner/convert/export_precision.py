@@ -12,6 +12,7 @@ from nemo_aligner.hf_weights.quantization import quantization_in
 from nemo_aligner.log import log, note
 from nemo_aligner.precision import Rounding, is_bf16
 from nemo_aligner.settings import value_at
+from nemo_aligner.terminal import INDENT
 
 
 def mention_precision(trained: DictConfig, precision: object, rounding: Rounding, original: Path | None = None) -> None:
@@ -39,7 +40,8 @@ def mention_precision(trained: DictConfig, precision: object, rounding: Rounding
         return  # the weights are bf16 values already
     is_float32_export = not is_bf16(precision) if original is None else _is_in_float32(original)
     if is_float32_export:
-        note("precision  float32; loading it in bf16 would lose small updates, which `convert --precision bf16` keeps")
+        note("precision  float32; loading it in bf16 would lose small updates, so convert it first:")
+        note(f"{INDENT}megatron-rs convert EXPORT NEW_FOLDER --precision bf16")
     elif rounding == "nearest":
         log.warning(
             "the export is rounded to nearest, which loses small updates; `megatron-rs convert` keeps them with "

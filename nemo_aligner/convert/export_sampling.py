@@ -41,8 +41,8 @@ def mention_sampling(folder: Path, trained: DictConfig) -> None:
         return
     shown = [key for key in changed if key in _OF_ALL_DECODING or exported["do_sample"]]
     before, after = (_arguments(*each) for each in ((exported, shown), (validated, changed)))
-    note(f"sampling   the export's defaults for generate() are {before}; validation used {after}")
-    note(f"{INDENT}with its defaults, the export can therefore score higher or lower than the run reported")
+    note(f"sampling   by default, the export generates with {before}, but validation used {after}")
+    note(f"{INDENT}its scores can therefore be higher or lower than those of the run")
 
 
 def _as_in_transformers(trained: DictConfig) -> dict[str, Any]:

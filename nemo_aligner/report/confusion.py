@@ -79,8 +79,10 @@ def listed(labels: pd.Index, separator: str = ", ") -> str:
 def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, most_labels: int | None) -> Section:
     heading, shown = "reward by reference answer", counts.index
     if most_labels is not None and len(counts) > most_labels:
-        shown = [*models.values()][-1].groupby("reference").reward.mean().nsmallest(most_labels).index
-        heading += f", for the {most_labels} worst of {len(counts)} labels"
+        rewards = [*models.values()][-1].groupby("reference").reward.mean()
+        num_below_best = (rewards < rewards.max()).sum()
+        shown = rewards.nsmallest(min(most_labels, num_below_best or most_labels)).index
+        heading += f", for the {len(shown)} worst of {len(counts)} labels"
 
     def mean(rows: pd.DataFrame) -> str:
         value, error = by_prompt(rows, "reward")

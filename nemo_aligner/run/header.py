@@ -142,7 +142,8 @@ def method_lines(settings: RunSettings, selector: str | None = None) -> Iterator
         most = (rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt) * (1 + rs.retry.rounds)
         yield f"retries    up to {most} responses to an unsolved prompt, if its responses are short"
     yield f"trains on  {selector or _selection_in_words(settings, has_responses)}"
-    yield f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}"
+    of_warm_up = ", also in the warm-up" if rs.sft_steps else ""
+    yield f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}{of_warm_up}"
 
 
 def _selection_in_words(settings: RunSettings, has_responses: bool) -> str:

@@ -214,9 +214,9 @@ def test_the_files_last_through_lora_a_resume_the_best_checkpoint_and_a_second_r
         (
             {"do_sample": True, "temperature": 0.7, "repetition_penalty": 1.05},
             {"val_sampling_params": {"use_greedy": True, "top_k": None}},
-            "do_sample=True, repetition_penalty=1.05; validation used do_sample=False, repetition_penalty=1.0",
+            "do_sample=True, repetition_penalty=1.05, but validation used do_sample=False, repetition_penalty=1.0",
         ),
-        ({}, {}, "do_sample=False; validation used do_sample=True, top_k=0"),
+        ({}, {}, "do_sample=False, but validation used do_sample=True, top_k=0"),
     ],
 )
 def test_a_run_says_how_its_export_samples(generation, rs, line, tmp_path, monkeypatch):
@@ -224,4 +224,4 @@ def test_a_run_says_how_its_export_samples(generation, rs, line, tmp_path, monke
     monkeypatch.setattr(log, "log", lambda level, message, **_: lines.append(message))
     (tmp_path / "generation_config.json").write_text(json.dumps(generation))
     mention_sampling(tmp_path, OmegaConf.create({"data": {"data_prefix": ["prompts.jsonl"]}, "rs": rs}))
-    assert lines[:1] == ([] if line is None else [f"sampling   the export's defaults for generate() are {line}"])
+    assert lines[:1] == ([] if line is None else [f"sampling   by default, the export generates with {line}"])
