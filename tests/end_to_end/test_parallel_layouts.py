@@ -408,6 +408,7 @@ def of_four(archives, folder, chosen):
     return run_ranks(run_layouts, 4, archives, str(folder), 4, chosen[4])
 
 
+@pytest.mark.timeout(3000)  # the first case waits for all selected layouts, of which the exhaustive tier has about 30
 @pytest.mark.parametrize("name", by_tier(OF_TWO, QUICK, SLOW))
 def test_two_processes_equal_one(of_one, of_two, folder, name):
     check(OF_TWO[name], [outcomes[name] for outcomes in of_two], of_one, folder / f"{name}.nemo")
