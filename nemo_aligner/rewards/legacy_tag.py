@@ -1,7 +1,7 @@
 """Keeps the promise of version 0.9.0 that `"<think>" + completion` does not double the tag.
 
-`TagSearch` compares ordinary strings. A function that keeps the tag after that search gets these texts, because it may
-add the tag although its scores did not show that, as with a reward for the length of the reasoning.
+`TagSearch` decides from ordinary strings. A function that is given the tag gets these texts, because it may add the tag
+although its scores do not show that, as with a reward for the length of the reasoning.
 """
 
 from nemo_aligner.rewards.texts import opening_tag_of, with_reasoning

@@ -17,9 +17,10 @@ from nemo_aligner.rewards.texts import Answer, opening_tag_of, with_reasoning
 from nemo_aligner.rewards.trl import ChatText
 
 TagForm = Literal["full_with_tag", "full_without_tag"]
-MAX_CALLS = 8  # of the function, for one batch
+MAX_CALLS = 9  # of the function, for one batch
 # A function may show its preference only once the model has learned a format, so only a slow one is spared the search.
 _SLOW_S, _MAX_COMPARED_IF_SLOW = 0.005, 256  # seconds per response; responses
+_MORE_REASONING = 20 * " Let me check this step again."
 
 Call = Callable[[list[str]], Any]  # from an entry of `responses` for each rollout to the function's value
 
@@ -53,24 +54,22 @@ class TagSearch:
             return call([with_reasoning(each, has_tag=False) for each in responses])
         if self.form is not None or not evidence:
             return call(list(map(with_single_tag, responses)))
+        # This call comes first, so that a function with state returns what it would without the search.
+        kept = _Attempt(call, list(map(with_single_tag, responses)))
         with_tag = _Attempt(call, [with_reasoning(each) for each in responses])
         without_tag = _Attempt(call, [with_reasoning(each, has_tag=False) for each in responses])
         differ = any(with_tag.scores[row] != without_tag.scores[row] for row in evidence)
         if differ and with_tag.scores_after({}) != with_tag.scores:  # it is random or keeps state
             self.form, self.is_unclear = "full_with_tag", True
-            return with_tag.result()
-        self.form = _preferred_form(evidence, with_tag, without_tag, is_penalty)
-        is_undecided = differ and self.form is None
+        else:
+            self.form = _preferred_form(evidence, with_tag, without_tag, is_penalty)
+            self.is_unclear = differ and self.form is None and kept.scores != without_tag.scores
         self._num_compared += len(evidence)
         self._num_timed += len(responses)
         self._seconds += without_tag.seconds
         if self._num_compared >= _MAX_COMPARED_IF_SLOW and self._seconds > _SLOW_S * self._num_timed:
             self.form = self.form or "full_with_tag"
-        chosen = without_tag if self.form == "full_without_tag" else with_tag
-        if chosen.scores != without_tag.scores:
-            chosen = _Attempt(call, list(map(with_single_tag, responses)))
-        self.is_unclear = is_undecided and chosen.scores != without_tag.scores
-        return chosen.result()
+        return (without_tag if self.form == "full_without_tag" else kept).result()
 
 
 class _Attempt:
@@ -135,28 +134,41 @@ def _preferred_form(
     rows = _rows_where_tag_matters(evidence, with_tag, without_tag)
     lead = sum(_lead(without_tag.scores[row], with_tag.scores[row], is_penalty) for row in rows)
     better, worse = (without_tag, with_tag) if lead > 0 else (with_tag, without_tag)
-    if lead == 0 or _evades_function(better, worse, evidence, rows):
+    if lead == 0 or _evades_function(better, worse, evidence, rows, is_penalty):
         return None
     return "full_without_tag" if better is without_tag else "full_with_tag"
 
 
-def _evades_function(better: _Attempt, worse: _Attempt, evidence: Mapping[int, Answer], rows: Sequence[int]) -> bool:
+def _evades_function(
+    better: _Attempt, worse: _Attempt, evidence: Mapping[int, Answer], rows: Sequence[int], is_penalty: bool
+) -> bool:
     """Return whether the better scores in these rows may come from the function's failure to find the reasoning.
 
-    A penalty for long reasoning is 0 if it finds none, and a function that fails to strip the reasoning also rewards
-    the guesses in it. There are three signs: only the worse form tells the responses apart; its scores depend more on
-    the closing tag; or it gets the better scores too, once the reasoning is removed.
+    A penalty for long or short reasoning is 0 if it finds none, and a function that fails to strip the reasoning also
+    rewards the guesses in it. Any of these signs is enough:
+
+    - Only the worse form tells the responses apart.
+    - In the worse form, another response scores as well as all of these rows do in the better one.
+    - The scores of the worse form depend more on the closing tag.
+    - The worse form gets the better scores too, once the reasoning is removed or made longer.
     """
     if len({better.scores[row] for row in evidence}) == 1 < len({worse.scores[row] for row in evidence}):
         return True
-    unclosed = {row: _as_word(_closing_tag(evidence[row].opening_tag.strip())) for row in rows}
+    other_scores = {worse.scores[row] for row in evidence.keys() - rows}
+    if any(all(_lead(score, better.scores[row], is_penalty) >= 0 for row in rows) for score in other_scores):
+        return True
+    closing = {row: _closing_tag(evidence[row].opening_tag.strip()) for row in rows}
+    unclosed = {row: _as_word(tag) for row, tag in closing.items()}
     of_better, of_worse = better.change_after(unclosed), worse.change_after(unclosed)
     if of_worse > of_better and not math.isclose(of_worse, of_better):
         return True
-    emptied = worse.scores_after({row: (evidence[row].reasoning, "") for row in rows})
-    gap = sum(abs(_lead(better.scores[row], worse.scores[row])) for row in rows)
-    gap_if_empty = sum(abs(_lead(better.scores[row], emptied[row])) for row in rows)
-    return gap_if_empty < gap / 2
+
+    def gap_to(scores: Sequence[float | None]) -> float:
+        return sum(abs(_lead(better.scores[row], scores[row])) for row in rows)
+
+    emptied = {row: (evidence[row].reasoning, "") for row in rows}
+    lengthened = {row: (tag, _MORE_REASONING + tag) for row, tag in closing.items()}
+    return any(gap_to(worse.scores_after(each)) < gap_to(worse.scores) / 2 for each in (emptied, lengthened))
 
 
 def _as_word(tag: str) -> tuple[str, str]:

@@ -121,7 +121,7 @@ def test_a_function_is_called_once_per_batch_after_the_search(load, expression, 
 @pytest.mark.parametrize(("sees", "tag"), [("full_with_tag", "<think>\n"), ("full_without_tag", "")])
 def test_a_given_form_is_not_searched_for(load, sees, tag):
     function = load('(str(x), x[0]["content"], "<think>" + x)', sees)
-    assert scores(function, RIGHT) == [(tag + RIGHT, tag + RIGHT, f"<think>{tag}{RIGHT}")]
+    assert scores(function, RIGHT) == [(tag + RIGHT, tag + RIGHT, f"<think>{RIGHT}")]
     assert len(function._function.__globals__["calls"]) == 1
 
 
@@ -139,13 +139,30 @@ def test_a_function_whose_scores_are_right_in_both_forms_gets_no_warning(target,
     assert not log_lines
 
 
+@pytest.mark.parametrize("others", [[], [RIGHT]])
+@pytest.mark.parametrize("pattern", [r"<think>\s*</think>", r"(?s)<think>.{0,9}</think>"])
+def test_a_penalty_for_skipping_the_reasoning_is_not_evaded(load, pattern, others):
+    function = load(f'"</think>" in x and not re.search(r"{pattern}", x)')
+    assert scores(function, "\n</think>\n8", *others) == [0, *[1] * len(others)]
+
+
+def test_a_penalty_for_the_content_of_the_reasoning_is_not_evaded(load):
+    function = load('x.endswith("8") and not re.search("(?s)<think>(?!.*four).*</think>", x)')
+    assert scores(function, "Eight.</think>8", RIGHT, WRONG) == [0, 1, 0]
+
+
+def test_a_noisy_function_that_adds_the_tag_is_right_from_the_first_batch(load):
+    function = load('is_whole("<think>" + x) + __import__("random").random() / 10')
+    assert scores(function, RIGHT)[0] >= 1 and scores(function, RIGHT)[0] >= 1
+
+
 def test_a_penalty_that_needs_the_tag_is_not_evaded(load):
     assert scores(load('-("<think>" in x and "five" in x)'), RIGHT, WRONG) == [0, -1]
 
 
 def test_a_function_with_state_keeps_the_tag_and_is_not_compared_again(load):
     function = load('len(calls) + 10 * ("<think>" in x)')
-    assert scores(function, RIGHT) + scores(function, RIGHT) + scores(function, RIGHT) == [11, 14, 15]
+    assert scores(function, RIGHT) + scores(function, RIGHT) + scores(function, RIGHT) == [11, 15, 16]
     assert function.tag_search.is_unclear
 
 
