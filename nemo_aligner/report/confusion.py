@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import pandas as pd
 
+from nemo_aligner.report.references import short_form
 from nemo_aligner.report.scores import PASSES, by_prompt, with_error
 from nemo_aligner.words import counted
 
@@ -81,7 +82,7 @@ def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, most_labels:
     if most_labels is not None and len(counts) > most_labels:
         rewards = [*models.values()][-1].groupby("reference").reward.mean()
         num_below_best = (rewards < rewards.max()).sum()
-        shown = rewards.nsmallest(min(most_labels, num_below_best or most_labels)).index
+        shown = rewards.nsmallest(min(most_labels, max(num_below_best, _MOST_NAMED))).index
         heading += f", for the {len(shown)} worst of {len(counts)} labels"
 
     def mean(rows: pd.DataFrame) -> str:
@@ -128,8 +129,12 @@ def _baseline(rollouts: pd.DataFrame, counts: pd.Series) -> str:
     line = (
         f"always answering {label!r} is right for {share:.0%} of the prompts: balanced accuracy {1 / len(counts):.3f}"
     )
-    observed = rollouts[rollouts.answered == label].groupby("reference").reward.median().reindex(counts.index)
-    return line + (f", reward {(observed * counts).sum() / counts.sum():.3f}" if observed.notna().all() else "")
+    bare, naming_it = rollouts[rollouts.said == short_form(label)], rollouts[rollouts.answered == label]
+    for answers, remark in ((bare, ""), (naming_it, " (measured on longer responses that name it)")):
+        observed = answers.groupby("reference").reward.median().reindex(counts.index)
+        if observed.notna().all():
+            return f"{line}, reward {(observed * counts).sum() / counts.sum():.3f}{remark}"
+    return line
 
 
 def _matrix(name: str, rollouts: pd.DataFrame, counts: pd.Series) -> Section:
