@@ -123,8 +123,9 @@ class Position:
             1.0,
             self.is_time_up,
         )
-        # what the answers have taught
-        validates |= self.step == self.num_sft_steps and self.loop_settings.val_check_interval > 0
+        if self.step == self.num_sft_steps and self.loop_settings.val_check_interval > 0:
+            # The model at the end of the warm-up is often the best, which it can only become with a checkpoint.
+            validates, saves = True, self.loop_settings.save_interval > 0
         return validates, saves or is_train_end or self.is_time_up, is_train_end  # a run always leaves its model
 
     def step_in_words(self) -> str:

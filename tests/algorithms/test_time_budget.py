@@ -44,3 +44,11 @@ def test_the_limit_per_run_includes_the_start_of_the_process(monkeypatch, is_per
     trainer.model.has_time_limit_per_run = is_per_run
     trainer.fit()
     assert trainer.step == num_steps and trainer.run_timer.get_time_elapsed() < 3600  # which --max-minutes counts
+
+
+@pytest.mark.usefixtures("one_process")
+@pytest.mark.parametrize(("save_interval", "saves"), [(100, True), (0, False)])
+def test_the_end_of_the_warm_up_is_validated_and_saved(save_interval, saves):
+    trainer = make_trainer(max_epochs=5, val_check_interval=100, save_interval=save_interval)
+    trainer.num_sft_steps = trainer.step = 2
+    assert trainer.what_is_due() == (True, saves, False)
