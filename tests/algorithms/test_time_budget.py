@@ -51,4 +51,5 @@ def test_the_limit_per_run_includes_the_start_of_the_process(monkeypatch, is_per
 def test_the_end_of_the_warm_up_is_validated_and_saved(save_interval, saves):
     trainer = make_trainer(max_epochs=5, val_check_interval=100, save_interval=save_interval)
     trainer.num_sft_steps = trainer.step = 2
+    trainer.run_timer.start_time()
     assert trainer.what_is_due() == (True, saves, False)
