@@ -109,11 +109,16 @@ class FunctionProcess:
         if not isinstance(search, TagSearch):
             return
         self._is_searching_tag = search.form is None
+        note_once(
+            f"reward     {short_name(name)} is called several times per batch, to find out whether it expects the "
+            f"{tag} that the prompt wrote; if it keeps state or costs money, pass --reward-sees full_with_tag or "
+            "full_without_tag"
+        )
         if search.is_unclear:
             warn_once(
                 f"{short_name(name)} gives other scores without the {tag} that the prompt wrote, and they do not show "
                 "which form it expects, so it gets the tag. If it adds the tag itself or expects none, pass "
-                "--reward-sees full_without_tag; full_with_tag keeps the tag without this warning"
+                "--reward-sees full_without_tag; otherwise pass full_with_tag, which also avoids the extra calls"
             )
         elif search.form is not None:
             word, other = ("with", "without") if search.form == "full_with_tag" else ("without", "with")

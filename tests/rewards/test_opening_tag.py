@@ -190,3 +190,4 @@ def test_a_server_finds_the_form_and_says_which(target, expression, word, monkey
         (reply,) = PythonRewardServer(function, LetterTokenizer(), "reward", 0).answer([request])
     assert reply["rewards"].flatten().tolist() == [1, 0]
     assert any(f"gets responses {word} the <think> that the prompt wrote" in line for line in notes)
+    assert "is called several times per batch" in notes[0]
