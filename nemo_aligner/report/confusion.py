@@ -156,7 +156,7 @@ def _worst_confusions(models: Mapping[str, pd.DataFrame]) -> Iterator[Section]:
                 {"reference": repr(reference), "answer": answer, "responses": f"{count} of {totals[reference]}"}
             )
     if rows:
-        yield Section("worst confusions", pd.DataFrame(rows, index=names))
+        yield Section("most frequent confusions", pd.DataFrame(rows, index=names))
 
 
 def _column_name(answered: object) -> str:
