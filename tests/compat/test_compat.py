@@ -358,7 +358,6 @@ def bare():
     return json.loads(line.removeprefix("PROBED "))
 
 
-@pytest.mark.exhaustive
 @without_apex
 @pytest.mark.parametrize(
     "what, found",

@@ -34,7 +34,8 @@ def with_preferred_completion(row: Row) -> Row:
     prompt = {key: value for key, value in row["input"].items() if key in ("messages", "tools") and value}
     prompt = {} if row.keys() & {"messages", "text"} else prompt
     answer = {} if row.keys() & {"response", "completion"} else {"completion": row[PREFERRED]}
-    for message in row[PREFERRED] if answer and isinstance(row[PREFERRED], list) else answer.values():
+    completion = answer.get("completion", [])
+    for message in completion if isinstance(completion, list) else [completion]:
         if isinstance(message, dict) and message.get("content") is None and not message.get("tool_calls"):
             raise ValueError(f"a message in {PREFERRED} has neither content nor tool_calls; add one, or remove the row")
     return {**prompt, **row, **answer}

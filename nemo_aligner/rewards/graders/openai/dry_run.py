@@ -61,7 +61,7 @@ async def check_code(call: Callable[[Case], Awaitable[Grade | Exception]], items
     therefore an error only if the answer is not the cause.
 
     Raises:
-        ConfigError: in that case, or if the sandbox blocks the code.
+        ConfigError: if the grader fails for a reason other than the answer, or if the sandbox blocks its code.
     """
     shapes: dict[frozenset[str], tuple[str, dict[str, Any]]] = {}
     for place, item in items:
