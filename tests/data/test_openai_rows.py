@@ -73,6 +73,13 @@ def test_a_preferred_output_without_content_is_an_error(tmp_path, answer):
         targets(TOKENIZER, tmp_path, [{**PAIR, "preferred_output": answer}])
 
 
+@pytest.mark.parametrize("columns", [(), (("messages", "input.messages"),)])
+@pytest.mark.parametrize("answer", [[{"role": "assistant"}], {"role": "assistant", "text": "BETTER"}])
+def test_the_prompt_of_a_pair_is_read_whatever_its_answer(answer, columns):
+    record = with_prompt({**PAIR, "preferred_output": answer}, RecordForm(columns, keeps_originals=True))
+    assert record["messages"] == PAIR["input"]["messages"]
+
+
 def test_sft_leaves_out_answers_that_break_the_schema(tmp_path):
     rows = [{"messages": [user(answer), assistant(answer)]} for answer in ("1", "one")]
     rollouts = sft_rollouts(TOKENIZER, tmp_path, rows, response_format='{"type": "number"}')

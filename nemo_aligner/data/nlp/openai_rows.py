@@ -25,20 +25,22 @@ def with_preferred_completion(row: Row) -> Row:
     """Return a preference pair with its chat under `messages` and its preferred answer under `completion`.
 
     Other rows, and columns that `--columns` has set, stay as they are.
-
-    Raises:
-        ValueError: if a message of the preferred answer has neither text nor tool calls.
     """
     if not is_preference_pair(row):
         return row
     prompt = {key: value for key, value in row["input"].items() if key in ("messages", "tools") and value}
     prompt = {} if row.keys() & {"messages", "text"} else prompt
     answer = {} if row.keys() & {"response", "completion"} else {"completion": row[PREFERRED]}
-    completion = answer.get("completion", [])
-    for message in completion if isinstance(completion, list) else [completion]:
+    return {**prompt, **row, **answer}
+
+
+def check_preferred_answer(row: Mapping[str, Any], response: object) -> None:
+    """Raise ValueError if `response` is the row's preferred answer, and has a message without text or tool calls."""
+    if not is_preference_pair(row) or response != row[PREFERRED]:
+        return
+    for message in response if isinstance(response, list) else [response]:
         if isinstance(message, dict) and message.get("content") is None and not message.get("tool_calls"):
             raise ValueError(f"a message in {PREFERRED} has neither content nor tool_calls; add one, or remove the row")
-    return {**prompt, **row, **answer}
 
 
 def item_of(record: Mapping[str, Any]) -> Row:

@@ -12,7 +12,7 @@ from nemo_aligner.chat.response_format import SCHEMA_ERROR
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import as_chat, is_chat
 from nemo_aligner.data.nlp.columns import MISSING, has, parsed, value_of
-from nemo_aligner.data.nlp.openai_rows import is_preference_pair
+from nemo_aligner.data.nlp.openai_rows import check_preferred_answer, is_preference_pair
 from nemo_aligner.data.nlp.original_columns import keeping_originals
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_forms import (
@@ -188,6 +188,7 @@ def read_response(
     fields, of_response = _apart(fields, form)
     column = "response" if "response" in of_response else "completion"
     response = of_response.get(column)
+    check_preferred_answer(line, response)
     response, of_reply = (response, {}) if is_sampled else _unwrapped(response, column, form, may_be_answer)
     columns = {
         **{key.lower(): value for key, value in (line if is_sampled else fields).items()},
