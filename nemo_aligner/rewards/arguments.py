@@ -21,10 +21,9 @@ from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.attribute_use import attributes_used
 from nemo_aligner.rewards.environment_state import environment_reward
 from nemo_aligner.rewards.find_function import GRADERS, Source, digest_of_files, find_function, is_grader_class
-from nemo_aligner.rewards.legacy_tag import with_single_tag
-from nemo_aligner.rewards.opening_tag import TagSearch
+from nemo_aligner.rewards.opening_tag import TagSearch, texts_in
 from nemo_aligner.rewards.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
-from nemo_aligner.rewards.texts import as_sent, with_reasoning
+from nemo_aligner.rewards.texts import as_sent
 
 ROLLOUT_COLUMNS = ("prompts", "responses", "response_tokens", "raw_responses", "records", "finished")
 
@@ -296,12 +295,10 @@ class RewardFunction:
         call = functools.partial(self._value_of, columns)
         view = self._view(self._sees, any(REASONING in record for record in records))
         if view == "full" and self._reads_responses:
-            return self.tag_search.value_of(call, responses, columns.get("is_penalty", False))
+            return self.tag_search.value_of(self._function, call, responses, columns.get("is_penalty", False))
         if view in ("answer", "as_sent"):
             return call(responses if view == "answer" else list(map(as_sent, responses)))
-        if view == "full_without_tag":
-            return call([with_reasoning(each, has_tag=False) for each in responses])
-        return call(list(map(with_single_tag, responses)))
+        return call(texts_in(view, responses))
 
     def _value_of(self, columns: Mapping[str, Any], shown: list[str]) -> Any:
         """Call the function with these columns. `shown` takes the place of their `responses`."""

@@ -111,8 +111,8 @@ class FunctionProcess:
         self._is_searching_tag = search.form is None
         note_once(
             f"reward     {short_name(name)} is called several times per batch, to find out whether it expects the "
-            f"{tag} that the prompt wrote; if it keeps state or costs money, pass --reward-sees full_with_tag or "
-            "full_without_tag"
+            f"{tag} that the prompt wrote. Its Python variables are restored after each extra call. If it costs money "
+            "or keeps state elsewhere, as in a file or an array, pass --reward-sees full_with_tag or full_without_tag"
         )
         if search.is_unclear:
             warn_once(
@@ -128,8 +128,8 @@ class FunctionProcess:
             )
             if search.form == "full_without_tag":
                 note_once(
-                    f"{INDENT}scores that version 0.9.0 saved for {short_name(name)} may be too low, unless it adds "
-                    f'the tag as "{tag}" + completion'
+                    f"{INDENT}version 0.9.0 always included the tag; if you scored responses with "
+                    f"{short_name(name)} in that version, score them again"
                 )
 
     def with_retries(self, columns: Mapping[str, list]) -> list | Failure:

@@ -5,6 +5,7 @@ responses in both forms, because it may give 0 to any made-up response, whatever
 NeMo.
 """
 
+import functools
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -13,6 +14,7 @@ from typing import Any, Literal
 
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.rewards.legacy_tag import with_single_tag
+from nemo_aligner.rewards.saved_state import SavedState
 from nemo_aligner.rewards.texts import Answer, opening_tag_of, with_reasoning
 from nemo_aligner.rewards.trl import ChatText
 
@@ -25,10 +27,18 @@ _MORE_REASONING = 20 * " Let me check this step again."
 Call = Callable[[list[str]], Any]  # from an entry of `responses` for each rollout to the function's value
 
 
+def texts_in(form: str, responses: Sequence[str]) -> list[str]:
+    """Return the responses with their reasoning, and with the prompt's opening tag unless the form leaves it out."""
+    if form == "full_without_tag":
+        return [with_reasoning(each, has_tag=False) for each in responses]
+    return list(map(with_single_tag, responses))
+
+
 class TagSearch:
     """Decides whether a reward function gets responses with or without the opening reasoning tag of the prompt.
 
     These are the two forms. Until one is chosen, the function is called up to `MAX_CALLS` times for each batch.
+    Only the first of these calls changes its state, as far as `SavedState` covers that.
 
     Attributes:
         form: None while no response has shown a preference.
@@ -40,26 +50,28 @@ class TagSearch:
         self.is_unclear = False
         self._num_compared, self._num_timed, self._seconds = 0, 0, 0.0
 
-    def value_of(self, call: Call, responses: Sequence[str], is_penalty: bool = False) -> Any:
+    def value_of(self, function: Callable, call: Call, responses: Sequence[str], is_penalty: bool = False) -> Any:
         """Return the function's value for the responses, with their reasoning, in the form that it expects.
 
         Args:
+            function: the user's function, which `call` calls.
             is_penalty: the function has a negative weight, so its lower scores are the better ones.
 
         Raises:
             Exception: what the function has raised for that form.
         """
         evidence = {row: each for row, each in enumerate(responses) if isinstance(each, Answer) and _is_regular(each)}
-        if self.form == "full_without_tag":
-            return call([with_reasoning(each, has_tag=False) for each in responses])
         if self.form is not None or not evidence:
-            return call(list(map(with_single_tag, responses)))
+            return call(texts_in(self.form or "full_with_tag", responses))
         # This call comes first, so that a function with state returns what it would without the search.
-        kept = _Attempt(call, list(map(with_single_tag, responses)))
-        with_tag = _Attempt(call, [with_reasoning(each) for each in responses])
-        without_tag = _Attempt(call, [with_reasoning(each, has_tag=False) for each in responses])
+        kept = _Attempt(call, texts_in("full_with_tag", responses))
+        started = time.perf_counter()
+        probe = functools.partial(_call_and_restore, call, SavedState(function))
+        self._seconds += time.perf_counter() - started
+        with_tag = _Attempt(probe, [with_reasoning(each) for each in responses])
+        without_tag = _Attempt(probe, texts_in("full_without_tag", responses))
         differ = any(with_tag.scores[row] != without_tag.scores[row] for row in evidence)
-        if differ and with_tag.scores_after({}) != with_tag.scores:  # it is random or keeps state
+        if differ and with_tag.scores_after({}) != with_tag.scores:  # it is random, or has other state
             self.form, self.is_unclear = "full_with_tag", True
         else:
             self.form = _preferred_form(evidence, with_tag, without_tag, is_penalty)
@@ -70,6 +82,13 @@ class TagSearch:
         if self._num_compared >= _MAX_COMPARED_IF_SLOW and self._seconds > _SLOW_S * self._num_timed:
             self.form = self.form or "full_with_tag"
         return (without_tag if self.form == "full_without_tag" else kept).result()
+
+
+def _call_and_restore(call: Call, state: SavedState, texts: list[str]) -> Any:
+    try:
+        return call(texts)
+    finally:
+        state.restore()
 
 
 class _Attempt:
@@ -142,10 +161,11 @@ def _preferred_form(
 def _evades_function(
     better: _Attempt, worse: _Attempt, evidence: Mapping[int, Answer], rows: Sequence[int], is_penalty: bool
 ) -> bool:
-    """Return whether the better scores in these rows may come from the function's failure to find the reasoning.
+    """Return whether one form may score better only because the function cannot find the reasoning in it.
 
-    A penalty for long or short reasoning is 0 if it finds none, and a function that fails to strip the reasoning also
-    rewards the guesses in it. Any of these signs is enough:
+    For example, a penalty for long reasoning searches for `<think>...</think>`. Without the opening tag it finds
+    nothing and gives no penalty, so that form scores better although it is the wrong one. `better` and `worse` are the
+    calls with the two forms, and `rows` the responses whose scores depend on the tag. Any of these signs is enough:
 
     - Only the worse form tells the responses apart.
     - In the worse form, another response scores as well as all of these rows do in the better one.

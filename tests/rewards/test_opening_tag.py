@@ -115,7 +115,7 @@ def test_a_function_is_called_once_per_batch_after_the_search(load, expression, 
     scores(function, *[RIGHT, WRONG] * num_responses)
     (calls := function._function.__globals__["calls"]).clear()
     scores(function, RIGHT)
-    assert calls == [[f"<think>\n{RIGHT}"]]
+    assert function.tag_search.form is not None and calls == [[f"<think>\n{RIGHT}"]]
 
 
 @pytest.mark.parametrize(("sees", "tag"), [("full_with_tag", "<think>\n"), ("full_without_tag", "")])
@@ -160,8 +160,15 @@ def test_a_penalty_that_needs_the_tag_is_not_evaded(load):
     assert scores(load('-("<think>" in x and "five" in x)'), RIGHT, WRONG) == [0, -1]
 
 
-def test_a_function_with_state_keeps_the_tag_and_is_not_compared_again(load):
-    function = load('len(calls) + 10 * ("<think>" in x)')
+@pytest.mark.parametrize("bonus", ["10", '10 * ("<think>" in x)'])
+def test_a_function_with_state_scores_as_if_it_were_called_once_per_batch(load, bonus):
+    function = load(f"len(calls) + {bonus}")
+    assert scores(function, RIGHT) + scores(function, RIGHT) + scores(function, RIGHT) == [11, 12, 13]
+
+
+def test_a_function_with_state_in_a_file_keeps_the_tag_and_is_not_compared_again(load, tmp_path):
+    (log := tmp_path / "log").touch()
+    function = load(f'__import__("os").system("echo >> {log}") + len(open("{log}").read()) + 10 * ("<think>" in x)')
     assert scores(function, RIGHT) + scores(function, RIGHT) + scores(function, RIGHT) == [11, 15, 16]
     assert function.tag_search.is_unclear
 
