@@ -73,6 +73,11 @@ def test_a_preferred_output_without_content_is_an_error(tmp_path, answer):
         targets(TOKENIZER, tmp_path, [{**PAIR, "preferred_output": answer}])
 
 
+def test_an_empty_preferred_output_is_an_error(tmp_path):
+    with pytest.raises(ConfigError, match=r"line 1.*preferred_output is empty"):
+        targets(TOKENIZER, tmp_path, [{**PAIR, "preferred_output": []}])
+
+
 @pytest.mark.parametrize("columns", [(), (("messages", "input.messages"),)])
 @pytest.mark.parametrize("answer", [[{"role": "assistant"}], {"role": "assistant", "text": "BETTER"}])
 def test_the_prompt_of_a_pair_is_read_whatever_its_answer(answer, columns):

@@ -35,9 +35,11 @@ def with_preferred_completion(row: Row) -> Row:
 
 
 def check_preferred_answer(row: Mapping[str, Any], response: object) -> None:
-    """Raise ValueError if `response` is the row's preferred answer, and has a message without text or tool calls."""
+    """Raise ValueError if `response` is the row's preferred answer, and is empty or has an empty message."""
     if not is_preference_pair(row) or response != row[PREFERRED]:
         return
+    if response == []:
+        raise ValueError(f"{PREFERRED} is empty; add the assistant's message, or remove the row")
     for message in response if isinstance(response, list) else [response]:
         if isinstance(message, dict) and message.get("content") is None and not message.get("tool_calls"):
             raise ValueError(f"a message in {PREFERRED} has neither content nor tool_calls; add one, or remove the row")
