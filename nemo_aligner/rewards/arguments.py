@@ -295,7 +295,7 @@ class RewardFunction:
         call = functools.partial(self._value_of, columns)
         view = self._view(self._sees, any(REASONING in record for record in records))
         if view == "full" and self._reads_responses:
-            return self.tag_search.value_of(self._function, call, responses, columns.get("is_penalty", False))
+            return self.tag_search.value_of(call, responses, columns.get("is_penalty", False))
         if view in ("answer", "as_sent"):
             return call(responses if view == "answer" else list(map(as_sent, responses)))
         return call(texts_in(view, responses))

@@ -111,9 +111,14 @@ class FunctionProcess:
         self._is_searching_tag = search.form is None
         note_once(
             f"reward     {short_name(name)} is called several times per batch, to find out whether it expects the "
-            f"{tag} that the prompt wrote. Its Python variables are restored after each extra call. If it costs money "
-            "or keeps state elsewhere, as in a file or an array, pass --reward-sees full_with_tag or full_without_tag"
+            f"{tag} that the prompt wrote; if calls cost money or write files, pass --reward-sees full_with_tag, or "
+            "full_without_tag for TRL's form"
         )
+        if search.has_called_in_place:
+            note_once(
+                f"{INDENT}the extra calls of {short_name(name)} cannot run in copies of its process, for example "
+                "because it has open files or threads; if it keeps state, such as a counter, pass one of these flags"
+            )
         if search.is_unclear:
             warn_once(
                 f"{short_name(name)} gives other scores without the {tag} that the prompt wrote, and they do not show "
@@ -128,8 +133,8 @@ class FunctionProcess:
             )
             if search.form == "full_without_tag":
                 note_once(
-                    f"{INDENT}version 0.9.0 always included the tag; if you scored responses with "
-                    f"{short_name(name)} in that version, score them again"
+                    f"{INDENT}version 0.9.0 always included the tag, so scores that it saved for "
+                    f"{short_name(name)} may be wrong"
                 )
 
     def with_retries(self, columns: Mapping[str, list]) -> list | Failure:

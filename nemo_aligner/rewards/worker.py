@@ -1,6 +1,7 @@
 """Runs in a reward function's worker process, which imports neither torch nor NeMo unless the function does."""
 
 import math
+import sys
 
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import one_line
@@ -11,6 +12,7 @@ from nemo_aligner.rewards.opening_tag import TagSearch
 from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.workers.failure import Failure, describe, failed, location
 from nemo_aligner.workers.service import Service
+from nemo_aligner.workers.snapshot import open_resources
 
 
 class RewardService(Service):
@@ -23,8 +25,9 @@ class RewardService(Service):
 
     def load(self) -> RewardFunction:
         """Import the function. The caller receives its signature, without the function itself."""
+        search = TagSearch(open_resources() if sys.platform == "linux" else None)
         self._function = load_function(self._source, self._constants, self._completions, self._sees)
-        self._function.on_error = _failure_or_raise
+        self._function.on_error, self._function.tag_search = _failure_or_raise, search
         return self._function
 
     def try_on(self, records: list[tuple[str, dict]], schema: str) -> list[str]:

@@ -115,7 +115,7 @@ def test_a_function_is_called_once_per_batch_after_the_search(load, expression, 
     scores(function, *[RIGHT, WRONG] * num_responses)
     (calls := function._function.__globals__["calls"]).clear()
     scores(function, RIGHT)
-    assert function.tag_search.form is not None and calls == [[f"<think>\n{RIGHT}"]]
+    assert calls == [[f"<think>\n{RIGHT}"]]
 
 
 @pytest.mark.parametrize(("sees", "tag"), [("full_with_tag", "<think>\n"), ("full_without_tag", "")])
@@ -160,17 +160,59 @@ def test_a_penalty_that_needs_the_tag_is_not_evaded(load):
     assert scores(load('-("<think>" in x and "five" in x)'), RIGHT, WRONG) == [0, -1]
 
 
-@pytest.mark.parametrize("bonus", ["10", '10 * ("<think>" in x)'])
-def test_a_function_with_state_scores_as_if_it_were_called_once_per_batch(load, bonus):
-    function = load(f"len(calls) + {bonus}")
-    assert scores(function, RIGHT) + scores(function, RIGHT) + scores(function, RIGHT) == [11, 12, 13]
-
-
-def test_a_function_with_state_in_a_file_keeps_the_tag_and_is_not_compared_again(load, tmp_path):
-    (log := tmp_path / "log").touch()
-    function = load(f'__import__("os").system("echo >> {log}") + len(open("{log}").read()) + 10 * ("<think>" in x)')
+def test_a_function_with_state_that_is_called_in_place_keeps_the_tag_and_is_not_compared_again(load):
+    function = load('len(calls) + 10 * ("<think>" in x)')
     assert scores(function, RIGHT) + scores(function, RIGHT) + scores(function, RIGHT) == [11, 15, 16]
     assert function.tag_search.is_unclear
+
+
+@pytest.fixture
+def in_worker(tmp_path, monkeypatch):
+    """Returns a function's scores for RIGHT and WRONG in each of three batches, and the notes in the terminal."""
+
+    def run(setup, expression):
+        notes = []
+        monkeypatch.setattr(function_process, "note_once", notes.append)
+        (tmp_path / "mine.py").write_text(f"{setup}\n{CODE.format(expression)}")
+        with contextlib.closing(start_reward_function(f"{tmp_path}/mine.py:f")) as function:
+            return [scores(function, RIGHT, WRONG) for _ in range(3)], "\n".join(notes)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("setup", "expression", "expected"),
+    [
+        ("", "len(calls)", [[1, 1], [2, 2], [3, 3]]),
+        ("", "len(calls) * is_whole(x)", [[1, 1], [2, 2], [3, 3]]),
+        ("", 'len(calls) * is_whole("<think>" + x)', [[1, 1], [2, 2], [3, 3]]),
+        ("", 'len(calls) * is_whole(f"<think>{x}")', [[1, 1], [2, 2], [3, 3]]),
+        ("", '(len(calls) < 2 or x not in calls[0]) * (is_whole(x) + x.endswith("8"))', [[2, 1], [0, 0], [0, 0]]),
+        ("import itertools; count = itertools.count()", "next(count)", [[0, 1], [2, 3], [4, 5]]),
+        ("import numpy; total = numpy.zeros(1)", "total.__iadd__(1)[0]", [[1, 2], [3, 4], [5, 6]]),
+    ],
+)
+def test_the_search_leaves_the_state_of_a_function_unchanged(in_worker, setup, expression, expected):
+    found, notes = in_worker(setup, expression)
+    assert found == expected and "cannot run in copies" not in notes
+
+
+@pytest.mark.parametrize(
+    ("setup", "expression"),
+    [
+        ("own = open(__file__)", 'is_whole(f"<think>{x}")'),
+        (
+            "import concurrent.futures as cf; pool = cf.ThreadPoolExecutor(1)",
+            'pool.submit(is_whole, f"<think>{x}").result()',
+        ),
+        ("", '{"score": is_whole(f"<think>{x}"), "detail": lambda: 0}'),
+    ],
+    ids=["open file", "thread", "value that cannot be pickled"],
+)
+def test_a_function_that_cannot_run_in_a_fork_is_compared_in_place(in_worker, setup, expression):
+    found, notes = in_worker(setup, expression)
+    assert [x["score"] if isinstance(x, dict) else x for batch in found for x in batch] == [1] * 6
+    assert "cannot run in copies" in notes
 
 
 def test_an_error_in_both_forms_is_raised(load):
