@@ -71,9 +71,11 @@ test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .tra
 	$(PYTEST) -m exhaustive
 	$(PYTEST_KERNELS) -m exhaustive
 
-# Before a release: all tiers, and the first one again on the newest Python.
-test-all: test test-kernels test-newest-python test-slow test-exhaustive test-pytriton
+# Before a release: all that CI leaves out, and then CI itself, which is least likely to fail.
+test-all: test-pytriton test-newest-python
 	$(MAKE) test $(ON_NEWEST)
+	$(MAKE) test-exhaustive
+	.ci/run
 
 # A run that trains, resumes and exports, on the newest Python that we support.
 # numcodecs has no wheel for it, and would take minutes to optimize.
