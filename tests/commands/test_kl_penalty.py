@@ -12,9 +12,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from nemo_aligner.workers.process import environment_outside_the_job
 from tests.support.files import read, write
 from tests.support.launch import run_forked
-from tests.support.tiers import exhaustive_except
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 MCORE = "model.optim.name=mcore_distributed_optim"
 CASES = {
@@ -23,7 +22,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", exhaustive_except(CASES, "LoRA, resumed with DP"))
+@pytest.mark.parametrize("case", CASES)
 def test_a_resumed_run_ranks_by_the_kl_from_its_starting_model(tiny_hf, tmp_path, monkeypatch, case):
     flags, later = CASES[case]
     monkeypatch.chdir(tmp_path)

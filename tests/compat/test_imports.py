@@ -27,7 +27,7 @@ def test_removed_names_are_not_added_to_their_library():
         exp_manager.NeptuneLogger()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_megatron_imports_first_and_without_torchscript():
     code = """
 import sys, torch, torch._dynamo, torch.distributed.checkpoint

@@ -41,14 +41,19 @@ from tests.support.families import (
 from tests.support.family_checks import check_loss_and_gradients
 from tests.support.prefixes import ROUTES, check_sampling, mixed_prompts, training_rows
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
-from tests.support.tiers import by_tier, exhaustive_except, slow_except
+from tests.support.tiers import by_tier, exhaustive_except
 from tests.support.tiny import prompt_batch, save_tokenizer
 
 # Together these have every kind of sublayer.
 QUICK = "llama_3", "qwen3_some_windows", "gemma2", "olmoe", "gpt2", "qwen3_5_moe", "nemotron_h", "gpt_oss"
+# These differ from another case of their family only in an option.
+VARIANTS = (
+    "llama_linear", "llama_mlp_bias", "mistral_nemo", "qwen2_window", "qwen3_yarn_bias", "phi4_mini", "gpt2_other",
+    "nemotron_h_latent", "gemma4_moe",
+)  # fmt: skip
 
 
-@pytest.fixture(scope="module", params=slow_except(MODELS, *QUICK))
+@pytest.fixture(scope="module", params=by_tier(MODELS, QUICK, slow=[name for name in MODELS if name not in VARIANTS]))
 def converted(request, tmp_path_factory):
     return convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
 

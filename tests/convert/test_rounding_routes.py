@@ -110,7 +110,7 @@ def assert_loads_as_exported(archive: Path, folder: Path):
     assert_equal(loaded_in_bf16(archive), loaded_in_bf16(folder / "export.nemo"))
 
 
-@pytest.mark.parametrize("name", by_tier(MODELS, quick=["qwen3_moe"], slow=["gpt2", "nemotron_h", "gemma4_small"]))
+@pytest.mark.parametrize("name", by_tier(MODELS, quick=["qwen3_moe"], slow=["gpt2"]))
 def test_a_policy_in_bf16_has_the_weights_of_the_export(name, tmp_path):
     save_models(tmp_path, num_hidden_layers=num_layers_of(MODELS[name]), **MODELS[name])
     assert_loads_as_exported(tmp_path / "trained.nemo", tmp_path)

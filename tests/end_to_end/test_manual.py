@@ -63,7 +63,7 @@ def lay_out_clone(folder: Path, is_tiny: bool) -> None:
 
 
 PAGES = [path for path in sorted((REPOSITORY / "docs").rglob("*.md")) if script_of(path)] + [REPOSITORY / "README.md"]
-IN_CI = [page for page in PAGES if page.stem not in ("distillation", "several_gpus")]
+IN_CI = [page for page in PAGES if page.parent.name != "recipes" or page.stem == "nemo_aligner"]
 
 
 @pytest.fixture(scope="module")

@@ -138,8 +138,7 @@ OF_TWO = {
     "LFM3, PP=2 VPP=2": Layout("lfm3", pp=2, overrides=VPP),
 }
 QUICK = "TP=2", "PP=2", "DP=2"
-SLOW = "Gemma 3, TP=2 SP", "OLMoE, EP=2", "Qwen3.5, PP=2 VPP=2", "Nemotron-H, TP=2 SP", "gpt-oss, TP=2 SP"
-SLOW += ("Gemma 4 small, PP=2",)
+SLOW = "Gemma 3, TP=2 SP", "OLMoE, EP=2"
 OF_FOUR = {
     "PP=4": Layout("llama", pp=4),
     "PP=4 VPP=2": Layout("gpt2", pp=4, overrides={**VPP, **BLOCK}),

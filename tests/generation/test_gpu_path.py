@@ -54,7 +54,7 @@ def sampled(actor, max_rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("max_rows", "num_pages", "steps"), [(None, 2000, 4), (9, 45, 4), *exhaustive([(7, 2000, 3), (9, 45, 1)])]
+    ("max_rows", "num_pages", "steps"), [(9, 45, 4), *exhaustive([(None, 2000, 4), (7, 2000, 3), (9, 45, 1)])]
 )
 def test_tokens_equal_those_of_the_plain_path(actor, monkeypatch, max_rows, num_pages, steps):
     expected, logprobs = sampled(actor, 256)

@@ -26,7 +26,7 @@ from tests.support.launch import end_layout, run_ranks
 from tests.support.pacing import LIKE_A_GPU
 from tests.support.tiny import load_actor, prompt_batch, prompts_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 MAX_LENGTH = 14
 # each is in a single token, which ends a row: enough of the 320 for responses of all lengths
@@ -330,7 +330,6 @@ def test_two_processes_decode_as_one(of_one, of_two, name):
     check(OF_TWO[name], [outcomes[name] for outcomes in of_two], of_one)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", OF_FOUR)
 def test_four_processes_decode_as_one(of_one, of_four, name):
     check(OF_FOUR[name], [outcomes[name] for outcomes in of_four], of_one)

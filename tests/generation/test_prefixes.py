@@ -132,7 +132,7 @@ def test_preemption_and_prefills_in_pieces_change_no_token(actor, monkeypatch, r
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", exhaustive_except(range(40), 0, 1, 2, 4, 6))
+@pytest.mark.parametrize("seed", exhaustive_except(range(40), 0, 4))
 def test_random_prefixes_in_random_caches(tiny_nemo, monkeypatch, seed):
     dice = random.Random(seed)
     window = dice.choice([None, None, [9, 0]])

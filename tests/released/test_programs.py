@@ -36,7 +36,7 @@ STORED = [f"{version} {name}" for version, of in OBSERVED.items() for name in of
 # Of the slower kinds of work, CI finishes that of a release from before a change in its rules.
 SLOW = [
     *(each for each in STORED if "job with" in each), "09b351f judged job", f"{NEWEST_RELEASE} judged job",
-    "8518ac0 paused run", "09b351f extended run", "8518ac0 repeated config",
+    "09b351f extended run",
 ]  # fmt: skip
 # Since 0.5.0, `generate` has no such line on the terminal, and an example without tools has no empty list of them.
 ONLY_IN_0_4 = ("--output sft.jsonl: no row tokens", "trained_on_rank0.jsonl lacks ['tools']")
