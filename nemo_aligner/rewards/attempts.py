@@ -22,7 +22,7 @@ class Outcome:
     """
 
     value: Any
-    error: Exception | None
+    error: BaseException | None
     scores: list[float | None]
     seconds: float
 
@@ -38,7 +38,7 @@ def attempt(call: Call, texts: list[str]) -> Outcome:
     value, failure, started = None, None, time.perf_counter()
     try:
         value = call(list(texts))
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         if verdict_on(error) is not None:
             raise
         failure = error

@@ -116,13 +116,13 @@ class FunctionProcess:
         )
         if search.has_called_in_place:
             note_once(
-                f"{INDENT}the extra calls of {short_name(name)} cannot run in copies of its process, for example "
-                "because it has open files or threads; if it keeps state, such as a counter, pass one of these flags"
+                f"{INDENT}the extra calls also change the variables of {short_name(name)}, because it cannot run in a "
+                "fork; if it keeps state, such as a counter, pass --reward-sees full_with_tag"
             )
         if search.is_unclear:
             warn_once(
-                f"{short_name(name)} gives other scores without the {tag} that the prompt wrote, and they do not show "
-                "which form it expects, so it gets the tag. If it adds the tag itself or expects none, pass "
+                f"the scores of {short_name(name)} do not show whether it expects the {tag} that the prompt wrote, "
+                "so it gets the tag. If it adds the tag itself or expects none, pass "
                 "--reward-sees full_without_tag; otherwise pass full_with_tag, which also avoids the extra calls"
             )
         elif search.form is not None:
@@ -134,7 +134,7 @@ class FunctionProcess:
             if search.form == "full_without_tag":
                 note_once(
                     f"{INDENT}version 0.9.0 always included the tag, so scores that it saved for "
-                    f"{short_name(name)} may be wrong"
+                    f'{short_name(name)} may be wrong, unless it adds the tag as "{tag}" + completion'
                 )
 
     def with_retries(self, columns: Mapping[str, list]) -> list | Failure:

@@ -16,7 +16,7 @@ from nemo_aligner.rewards.tag_forms import Attempt, Comparison, TagForm, compare
 from nemo_aligner.rewards.texts import Answer, opening_tag_of, with_reasoning
 from nemo_aligner.workers.snapshot import Snapshot, SnapshotError, open_resources
 
-MAX_CALLS = 9  # of the function, for one batch
+MAX_CALLS = 10  # of the function, for one batch
 # A function may show its preference only once the model has learned a format, so only a slow one is spared the search.
 _SLOW_S, _MAX_COMPARED_IF_SLOW = 0.005, 256  # seconds per response; responses
 
@@ -39,7 +39,7 @@ class TagSearch:
 
     Attributes:
         form: None while no response has shown a preference.
-        is_unclear: the forms have given different scores, but not shown a preference, so the function has kept the tag.
+        is_unclear: the scores have differed, but not shown a preference, so the function has kept the tag.
         has_called_in_place: extra calls have run in the function's own process.
     """
 
@@ -63,8 +63,11 @@ class TagSearch:
             return call(texts_in(self.form or "full_with_tag", responses))
         compare = functools.partial(compare_forms, responses, evidence, is_penalty)
         kept, found = self._call_and_compare(call, texts_in("full_with_tag", responses), compare)
-        self.form = "full_with_tag" if found.is_erratic else found.form
-        self.is_unclear = found.is_erratic or (found.differ and not found.form and kept.scores != found.untagged.scores)
+        if found is None:
+            self.form, self.is_unclear = "full_with_tag", True
+            return kept.result()
+        self.form = found.form
+        self.is_unclear = found.differ and found.form is None and kept.scores != found.untagged.scores
         self._num_compared += len(evidence)
         self._num_timed += len(responses)
         self._seconds += found.untagged.seconds
@@ -73,9 +76,12 @@ class TagSearch:
         return (found.untagged if self.form == "full_without_tag" else kept).result()
 
     def _call_and_compare(
-        self, call: Call, texts: list[str], compare: Callable[[Attempt], Comparison]
-    ) -> tuple[Outcome, Comparison]:
-        """Call the function with `texts`, and compare the forms, if possible on the state from before that call."""
+        self, call: Call, texts: list[str], compare: Callable[[Attempt], Comparison | None]
+    ) -> tuple[Outcome, Comparison | None]:
+        """Call the function with `texts`, and compare the forms, if possible on the state from before that call.
+
+        There is no comparison if the function gives the same texts other scores in a second call.
+        """
         kept = None
         if self._resources is not None:
             before = open_resources()
@@ -88,7 +94,8 @@ class TagSearch:
                     return kept, snapshot.result()
         kept = kept or attempt(call, texts)
         self.has_called_in_place = True
-        return kept, compare(functools.partial(attempt, call))
+        is_repeatable = attempt(call, texts).scores == kept.scores
+        return kept, compare(functools.partial(attempt, call)) if is_repeatable else None
 
 
 def _is_regular(response: Answer) -> bool:

@@ -22,30 +22,31 @@ class Comparison:
     Attributes:
         form: the one that it expects; None if the batch does not show that.
         differ: the forms give different scores.
-        is_erratic: so does a second call with the same texts, because the function is random or keeps state.
         untagged: the call without the tag.
     """
 
     form: TagForm | None
     differ: bool
-    is_erratic: bool
     untagged: Outcome
 
 
 def compare_forms(
     responses: Sequence[str], evidence: Mapping[int, Answer], is_penalty: bool, attempt: Attempt
-) -> Comparison:
+) -> Comparison | None:
     """Score the responses in both forms, and compare the scores of those in `evidence`, which has them by their rows.
 
     Args:
         is_penalty: the function has a negative weight, so its lower scores are the better ones.
+
+    Returns:
+        None if the scores also differ between two calls with one form, because the function is random or keeps state.
     """
     with_tag = _FormScores(attempt, [with_reasoning(each) for each in responses])
     without_tag = _FormScores(attempt, [with_reasoning(each, has_tag=False) for each in responses])
     differ = any(with_tag.scores[row] != without_tag.scores[row] for row in evidence)
-    is_erratic = differ and with_tag.scores_after({}) != with_tag.scores
-    form = None if is_erratic else _preferred_form(evidence, with_tag, without_tag, is_penalty)
-    return Comparison(form, differ, is_erratic, without_tag.outcome)
+    if differ and with_tag.scores_after({}) != with_tag.scores:
+        return None
+    return Comparison(_preferred_form(evidence, with_tag, without_tag, is_penalty), differ, without_tag.outcome)
 
 
 class _FormScores:

@@ -83,6 +83,7 @@ def load(target):
         ('is_whole(f"<think>{x}") or None', [1, 1, None]),
         ('len(re.match("<think>", x)[0])', [7, 7, 7]),
         ('len(re.match("Four", x)[0])', [4, 4, 4]),
+        ('"<think>" in x or __import__("sys").exit()', [1, 1, 1]),
         ("-abs(len(x) - 1)", [-32, -32, -15]),
     ],
 )
@@ -130,7 +131,7 @@ def test_scores_that_show_no_preference_get_a_warning(target, expression, log_li
     with contextlib.closing(start_reward_function(target(expression))) as function:
         scores(function, RIGHT)
     (line,) = log_lines
-    assert "do not show which form it expects" in line
+    assert "do not show whether it expects" in line
 
 
 def test_a_function_whose_scores_are_right_in_both_forms_gets_no_warning(target, log_lines):
@@ -162,7 +163,7 @@ def test_a_penalty_that_needs_the_tag_is_not_evaded(load):
 
 def test_a_function_with_state_that_is_called_in_place_keeps_the_tag_and_is_not_compared_again(load):
     function = load('len(calls) + 10 * ("<think>" in x)')
-    assert scores(function, RIGHT) + scores(function, RIGHT) + scores(function, RIGHT) == [11, 15, 16]
+    assert scores(function, RIGHT) + scores(function, RIGHT) + scores(function, RIGHT) == [11, 13, 14]
     assert function.tag_search.is_unclear
 
 
@@ -194,7 +195,7 @@ def in_worker(tmp_path, monkeypatch):
 )
 def test_the_search_leaves_the_state_of_a_function_unchanged(in_worker, setup, expression, expected):
     found, notes = in_worker(setup, expression)
-    assert found == expected and "cannot run in copies" not in notes
+    assert found == expected and "cannot run in a fork" not in notes
 
 
 @pytest.mark.parametrize(
@@ -212,7 +213,12 @@ def test_the_search_leaves_the_state_of_a_function_unchanged(in_worker, setup, e
 def test_a_function_that_cannot_run_in_a_fork_is_compared_in_place(in_worker, setup, expression):
     found, notes = in_worker(setup, expression)
     assert [x["score"] if isinstance(x, dict) else x for batch in found for x in batch] == [1] * 6
-    assert "cannot run in copies" in notes
+    assert "cannot run in a fork" in notes
+
+
+def test_a_penalty_for_repeats_that_is_called_in_place_keeps_the_tag(load):
+    function = load('sum(x in each for each in calls) == 1 and is_whole(x) + x.endswith("8")')
+    assert scores(function, RIGHT) + scores(function, WRONG) == [2, 1]
 
 
 def test_an_error_in_both_forms_is_raised(load):
