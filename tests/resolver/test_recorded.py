@@ -29,7 +29,7 @@ FILES = {
 
 
 # Refused command lines are cheap, and each takes a branch of its own.
-SLOW = [flags for number, flags in enumerate(RECORDED) if number % 8 == 0]
+SLOW = [flags for number, flags in enumerate(RECORDED) if number % 8 == 0 or "error" in RECORDED[flags]]
 
 
 def settings_in(text: str) -> dict:
