@@ -15,7 +15,7 @@ Call = Callable[[list[str]], Any]  # from an entry of `responses` for each rollo
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of one call. An exception is kept, as it may be the function's way to reject the texts.
+    """The result of one call of a reward function. An exception is kept, as it may be a way to reject the texts.
 
     Attributes:
         scores: one for each text; None where the function gave no number.
@@ -34,7 +34,11 @@ class Outcome:
 
 
 def attempt(call: Call, texts: list[str]) -> Outcome:
-    """Call the function. Only a busy or refusing service's exception is raised; it says nothing of the texts."""
+    """Call a reward function with `texts`, and record its value or exception.
+
+    Raises:
+        Exception: that of a busy or refusing service, which says nothing about the texts.
+    """
     value, failure, started = None, None, time.perf_counter()
     try:
         value = call(list(texts))

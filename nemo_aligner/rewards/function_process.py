@@ -112,7 +112,7 @@ class FunctionProcess:
         note_once(
             f"reward     {short_name(name)} is called several times per batch, to find out whether it expects the "
             f"{tag} that the prompt wrote; if calls cost money or write files, pass --reward-sees full_with_tag, or "
-            "full_without_tag for TRL's form"
+            "full_without_tag if it was written for TRL"
         )
         if search.has_called_in_place:
             note_once(

@@ -17,12 +17,12 @@ _MORE_REASONING = 20 * " Let me check this step again."
 
 @dataclass(frozen=True)
 class Comparison:
-    """What one batch shows of a function.
+    """The result of scoring one batch of responses with and without the opening tag.
 
     Attributes:
-        form: the one that it expects; None if the batch does not show that.
-        differ: the forms give different scores.
-        untagged: the call without the tag.
+        form: the form that the reward function expects; None if the batch does not show that.
+        differ: whether the two forms got different scores.
+        untagged: the outcome of the call without the tag.
     """
 
     form: TagForm | None
@@ -33,9 +33,10 @@ class Comparison:
 def compare_forms(
     responses: Sequence[str], evidence: Mapping[int, Answer], is_penalty: bool, attempt: Attempt
 ) -> Comparison | None:
-    """Score the responses in both forms, and compare the scores of those in `evidence`, which has them by their rows.
+    """Score the responses with and without the opening tag, and compare the scores.
 
     Args:
+        evidence: the responses whose scores are compared, by their rows.
         is_penalty: the function has a negative weight, so its lower scores are the better ones.
 
     Returns:
@@ -50,7 +51,7 @@ def compare_forms(
 
 
 class _FormScores:
-    """A call of the function with one form, which can be repeated with changed texts."""
+    """A reward function's scores for the responses in one form. It can score edited copies of them, too."""
 
     def __init__(self, attempt: Attempt, texts: list[str]):
         self._attempt, self._texts = attempt, texts
@@ -106,8 +107,8 @@ def _evades_function(
         return True
     closing = {row: _closing_tag(evidence[row].opening_tag.strip()) for row in rows}
     unclosed = {row: _as_word(tag) for row, tag in closing.items()}
-    of_better, of_worse = better.change_after(unclosed), worse.change_after(unclosed)
-    if of_worse > of_better and not math.isclose(of_worse, of_better):
+    change_in_better, change_in_worse = better.change_after(unclosed), worse.change_after(unclosed)
+    if change_in_worse > change_in_better and not math.isclose(change_in_worse, change_in_better):
         return True
 
     def gap_to(scores: Sequence[float | None]) -> float:
