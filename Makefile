@@ -3,6 +3,7 @@ PYTHON ?= $(shell for each in python3.11 python3 python3.12 python3.13 python3.1
 	$$each -c 'import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 15))' 2> /dev/null && { echo $$each; exit; }; done; echo python3)
 SEED ?= 1
 RUN ?= runs/quickstart-$(shell date +%Y%m%d-%H%M%S)
+RUN := $(RUN)
 VENV := .venv
 BIN := $(VENV)/bin
 # The library is installed once this file exists, and an extra of pyproject.toml once $(INSTALLED)-EXTRA does.
@@ -50,7 +51,9 @@ quickstart: $(INSTALLED)
 	$(BIN)/megatron-rs train $(MODEL) \
 	    --prompts examples/orders/train.jsonl --validation examples/orders/validation.jsonl \
 	    --reward examples/orders/reward.py:is_right --keep 1 --max-length 32 \
-	    --batch-size 16 --max-steps 8 --lr 5e-5 --seed $(SEED) --run $(RUN)
+	    --batch-size 16 --max-steps 8 --lr 5e-5 --seed $(SEED) --run $(RUN) \
+	    --output $(RUN)/trained --with-prompt
+	$(BIN)/python examples/orders/ask.py $(RUN)/trained
 
 # Three processes suit two cores, as tests often wait for others that they start; more threads would only wait for each
 # other. Files start in the order of collection, in which tests/conftest.py puts the longest, tests/end_to_end, first.
@@ -67,7 +70,7 @@ test: $(INSTALLED)-test
 test-slow: $(INSTALLED)-test-slow | browser
 	$(PYTEST) -m "slow and not exhaustive"
 
-test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4 .mistral .triton/$(TRITON)
+test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4 .mistral .servers .triton/$(TRITON)
 	$(PYTEST) -m exhaustive
 	$(PYTEST_KERNELS) -m exhaustive
 
@@ -127,6 +130,12 @@ browser: | $(INSTALLED)-test-slow
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $@ \
 		mistral-common==1.13.1 tiktoken==0.14.0 pydantic-extra-types==2.11.1 pycountry==26.2.16
 
+# llama.cpp and Ollama, which serve exports. Later builds of llama.cpp on conda-forge lack its converter.
+.servers:
+	@{ micromamba create -q -y -p $(CURDIR)/$@ -c conda-forge llama.cpp=9222 ollama=0.24 \
+		&& micromamba create -q -y -p $(CURDIR)/$@/converter -c conda-forge --no-deps llama.cpp=8646; } \
+		|| echo "no llama.cpp and Ollama without micromamba: some tests will be skipped"
+
 # All commands in docs/ as they stand there, with their output; the slow tests run them at a tiny size.
 test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
 	$(PYTEST) -n 2 --dist load --maxschedchunk 1 -rP --durations 0 tests/end_to_end/test_manual.py --slow-docs
@@ -183,4 +192,4 @@ lock: | $(INSTALLED)
 	sed -E "/^(nvidia-|cuda-|triton==|pip==)/d; s/ (;|and) sys_platform == 'linux'$$//" .venv/resolved.txt > requirements.lock
 
 clean:
-	rm -rf .venv .venv$(NEWEST) .python$(NEWEST) .venv-pytriton .megatron .transformers4 .mistral .triton models runs
+	rm -rf .venv .venv$(NEWEST) .python$(NEWEST) .venv-pytriton .megatron .transformers4 .mistral .servers .triton models runs

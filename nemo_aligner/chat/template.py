@@ -405,7 +405,7 @@ class ChatTemplate:
         return self.think.split(text or "")[1].strip()
 
     def _without_refused_system(self, messages: Sequence[dict]) -> Sequence[dict]:
-        if [message["role"] for message in messages[:2]] != ["system", "user"] or self._accepts_system:
+        if [message["role"] for message in messages[:2]] != ["system", "user"] or self.accepts_system:
             return messages
         warn_once("the chat template has no system role, so system messages are put before the first user message")
         system, user, *others = messages
@@ -478,7 +478,8 @@ class ChatTemplate:
         return _OTHER_MARK in self.probe([QUESTION, assistant_message("", calls)], True)
 
     @cached_property
-    def _accepts_system(self) -> bool:
+    def accepts_system(self) -> bool:
+        """Whether the template shows a system message; otherwise `render` merges that into the user's."""
         system = {"role": "system", "content": MARK}
         return MARK in self.probe([system, QUESTION], add_generation_prompt=True) or not self.probe([QUESTION])
 

@@ -54,6 +54,7 @@ def custom_save_ckpt_func(
         ConfigError: the disk is too full for the final `.nemo`; on rank 0 or on all ranks.
     """
     advance_save(self, wait=True)
+    _before_save(self)
     pl_module.rs_trainer_state = {
         name: int(monitor_candidates[name]) for name in COUNTERS if name in monitor_candidates
     }
@@ -93,6 +94,12 @@ def custom_save_ckpt_func(
                 _note_step(pl_module, step)
                 self.on_train_end(trainer, pl_module)
         trainer.val_check_interval = val_check_interval
+
+
+def _before_save(callback: NeMoModelCheckpoint) -> None:
+    """Call the callback's `before_save`, if it has one, which may add to the model's config."""
+    if (before_save := getattr(callback, "before_save", None)) is not None:
+        before_save()
 
 
 def _note_step(pl_module, step: int | None) -> None:
@@ -164,6 +171,7 @@ def write_missing_archive(self, pl_module) -> None:
     is_missing = [is_global_rank_zero() and self.save_nemo_on_train_end and not is_current(path, self.save_best_model)]
     torch.distributed.broadcast_object_list(is_missing, src=0)
     if is_missing[0]:
+        _before_save(self)
         with _explaining_a_full_disk(self):
             _write_archive(self, pl_module, _last_step(path))
 

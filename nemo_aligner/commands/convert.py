@@ -17,6 +17,7 @@ from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
 from nemo_aligner.convert.export_precision import mention_precision
+from nemo_aligner.convert.export_prompt import mention_usage
 from nemo_aligner.convert.export_sampling import mention_sampling
 from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
 from nemo_aligner.convert.into_original import export_into_original
@@ -51,6 +52,7 @@ class Conversion:
     all_stop_strings: bool
     options: ModelOptions = NO_OPTIONS
     rounding: Rounding = "stochastic"
+    with_prompt: bool = False
 
 
 @exit_on_config_error()
@@ -62,6 +64,7 @@ def convert(job: Conversion, target: Path) -> None:
         ("--lora", job.lora),
         ("--original", job.original),
         ("--all-stop-strings", job.all_stop_strings),
+        ("--with-prompt", job.with_prompt),
     ):
         if value and not is_export:
             raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
@@ -114,7 +117,7 @@ def _import(job: Conversion, target: Path) -> None:
 
 
 def _export(job: Conversion, target: Path) -> None:
-    original, all_stop_strings, rounding = job.original, job.all_stop_strings, job.rounding
+    original, options = job.original, (job.all_stop_strings, job.rounding, job.with_prompt)
     if job.tokenizer is not None and job.options.chat_template is not None:
         raise ConfigError("--tokenizer brings its own chat template to an export; give it or --chat-template")
     with _as_archives(job.source, job.lora, job.options, is_bf16(job.precision)) as (archive, lora):
@@ -126,17 +129,18 @@ def _export(job: Conversion, target: Path) -> None:
                     "--original lacks; give the run's folder in its place"
                 )
             with as_archive(original) as base:
-                export_into_original(base, target, original, archive, all_stop_strings, rounding)
+                export_into_original(base, target, original, archive, *options)
         elif original is not None:
-            export_into_original(archive, target, original, lora, all_stop_strings, rounding)
+            export_into_original(archive, target, original, lora, *options)
         elif are_adapters:
-            export_adapters(archive, target, job.precision)
+            export_adapters(archive, target, job.precision, job.with_prompt)
         else:
-            nemo_to_hf.export(archive, target, job.precision, lora, job.tokenizer, all_stop_strings, rounding)
+            nemo_to_hf.export(archive, target, job.precision, lora, job.tokenizer, *options)
             nemo_to_hf.mention_omitted(stored_config(archive))
+        mention_usage(trained := stored_config(lora or archive), job.with_prompt)
         if original is not None or not are_adapters:
-            mention_sampling(target, trained := stored_config(lora or archive))
-            mention_precision(trained, job.precision, rounding, original)
+            mention_sampling(target, trained)
+            mention_precision(trained, job.precision, job.rounding, original)
 
 
 @contextlib.contextmanager

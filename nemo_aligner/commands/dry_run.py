@@ -20,6 +20,7 @@ from nemo_aligner.commands.train import check_responses
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
 from nemo_aligner.configuration.draft import Draft
+from nemo_aligner.convert.export_prompt import usage_in_words
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.data.nlp.builders import build_dataset_generic
 from nemo_aligner.data.nlp.data_files import count_split_prompts, data_in_words
@@ -44,6 +45,7 @@ from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.header import label_lines, method_lines, model_lines, most_responses
 from nemo_aligner.run.left_out import warn_of_left_out
+from nemo_aligner.run.prompt_search import checked_prompt
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.untrained_parts import warn_of_untrained_parts
 from nemo_aligner.run.user_code import UserCode
@@ -55,7 +57,7 @@ _LONGEST_TEXT = 2000  # characters
 
 
 @exit_on_config_error()
-def dry_run(request: TrainRequest, user_code: UserCode) -> None:
+def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = False) -> None:
     """On a terminal, print a summary. Otherwise print the settings as YAML for `--config`, and the rest as comments."""
     show_only_notes()
     is_terminal = sys.stdout.isatty()
@@ -80,6 +82,9 @@ def dry_run(request: TrainRequest, user_code: UserCode) -> None:
     reward_lines = user_code.reward_in_words(user_code.reward_sources(config.scoring), tools, config.scoring.schema)
     reasons = may_reason(tokenizer, example.text)
     for line in chain(label_lines(config, reasons), reward_lines(reasons, most_responses(config, _num_steps(config)))):
+        write(line)
+    prompt = checked_prompt(config, model, with_prompt)
+    for line in usage_in_words(prompt, with_prompt):
         write(line)
     check_responses(request, Draft(config.values), model)
     check_room(config.values)

@@ -115,6 +115,7 @@ def _check_and_train(
 ) -> None:
     """The cheapest checks come first, and each slow import only when it is needed."""
     from nemo_aligner.configuration.command_line import exit_on_config_error
+    from nemo_aligner.errors import ConfigError
     from nemo_aligner.hf_weights.model_paths import is_run
     from nemo_aligner.loading.pretrained import (
         before_long_preparation,
@@ -131,12 +132,18 @@ def _check_and_train(
     from nemo_aligner.terminal import waiting
 
     with exit_on_config_error(), explaining_a_full_disk("repeat the command"), contextlib.ExitStack() as stack:
+        if flags.with_prompt and (output is None or output.suffix == ".nemo"):
+            raise ConfigError("--with-prompt applies to an export; give a folder as --output, or leave out the flag")
         run = run_folder(flags)
         beside = flags.config.with_suffix("") if flags.config and "run" not in flags.given else run
         if is_run(beside) and beside.resolve() != run.resolve():
             log.warning(f"{flags.config} names the run {run}; to use {beside}, pass --run {beside}")
         check_model_for_run(model, run)
-        folder = None if flags.dry_run else stack.enter_context(RunFolder(run, output, flags.all_stop_strings))
+        folder = (
+            None
+            if flags.dry_run
+            else stack.enter_context(RunFolder(run, output, flags.all_stop_strings, flags.with_prompt))
+        )
         user_code = stack.enter_context(UserCode())
         request = train_request(model, flags, overrides, run)
         check_options_for_run(model, run, request.options)
@@ -148,7 +155,7 @@ def _check_and_train(
             with _starting():
                 from nemo_aligner.commands.dry_run import dry_run
 
-            return dry_run(request, user_code)
+            return dry_run(request, user_code, flags.with_prompt)
         if (config := before_long_preparation(model, request.folder, request.options)) is not None:
             with waiting("checking that the model fits"), long_lived_objects():
                 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first
@@ -388,7 +395,10 @@ def convert(
         from nemo_aligner.commands.convert import Conversion, convert
 
     precision, rounding = "32" if precision == "float32" else precision, flags.rounding or "stochastic"
-    convert(Conversion(model, precision, of_tokenizer, lora, base, flags.all_stop_strings, options, rounding), target)
+    job = Conversion(
+        model, precision, of_tokenizer, lora, base, flags.all_stop_strings, options, rounding, flags.with_prompt
+    )
+    convert(job, target)
 
 
 @command()

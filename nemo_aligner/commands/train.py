@@ -19,6 +19,7 @@ from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.convert.export_precision import mention_precision
+from nemo_aligner.convert.export_prompt import check_prompt, mention_usage, prompt_to_add
 from nemo_aligner.convert.export_sampling import mention_sampling
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import CommandFailed, ConfigError
@@ -26,6 +27,7 @@ from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.pretrained import archive_for_run
 from nemo_aligner.log import log
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import is_bf16
@@ -67,9 +69,13 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
             log.warning(f"{name} has changed; the steps so far were trained with its old content")
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model
     if not stored.has_work_left and is_current(folder.archive, wants_best):
+        trained = load_checkpoint_model_config(str(folder.archive))
+        if (prompt := prompt_to_add(trained, folder.with_prompt)) is not None:
+            check_prompt(prompt, load_tokenizer(archive))
         folder.accept()
         folder.weights_saved(stored.step)
         stored.tell_finished(folder.archive, is_exported=folder.output is not None)
+        mention_usage(trained, folder.with_prompt)
         _export(folder, settings, archive)
         return
     start = _Start(folder, stored, resolution, is_legacy, inputs)
@@ -99,6 +105,10 @@ class _Start(Supervisor):
     def output(self) -> Path | None:
         return self.folder.output
 
+    @property
+    def with_prompt(self) -> bool:
+        return self.folder.with_prompt
+
     def lock(self, log_dir: Path) -> None:
         """The folder is claimed already."""
 
@@ -127,7 +137,7 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
     safe = f"the trained model is in {folder.archive}"
     try:
         with failing("the same command or `megatron-rs convert` exports it"), waiting("exporting the model"):
-            place = folder.export(partial(_write_folder, folder.archive, settings, base, folder.all_stop_strings))
+            place = folder.export(partial(_write_folder, folder, settings, base))
     except CommandFailed as error:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
     if place is not None:
@@ -143,10 +153,11 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
     report_displaced(folder.outputs)
 
 
-def _write_folder(trained: Path, settings: RunSettings, base: Path, all_stop_strings: bool, folder: Path) -> None:
-    whole, lora = (base, str(trained)) if has_adapters(settings.model) else (trained, None)
+def _write_folder(run: RunFolder, settings: RunSettings, base: Path, folder: Path) -> None:
+    whole, lora = (base, str(run.archive)) if has_adapters(settings.model) else (run.archive, None)
     precision = "bf16" if is_bf16(settings.trainer.precision) else "32"
-    nemo_to_hf.export(str(whole), str(folder), precision, lora, None, all_stop_strings, settings.model.rs.rounding)
+    options = run.all_stop_strings, settings.model.rs.rounding, run.with_prompt
+    nemo_to_hf.export(str(whole), str(folder), precision, lora, None, *options)
     nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
 
 

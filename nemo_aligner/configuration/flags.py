@@ -333,6 +333,12 @@ class Flags:
         "Export all stop strings in the generation config; transformers' generate then needs the tokenizer",
         commands=("train", "convert"),
     )
+    with_prompt: bool = flag(
+        False, "Output",
+        "Have the export's chat template add the prompt of training, so that a client sends only its own message; also "
+        "write a Modelfile for Ollama",
+        commands=("train", "convert"),
+    )
     best: bool = flag(
         False, "Output", "Keep the best model on the validation set, not the last",
         key="exp_manager.checkpoint_callback_params.save_best_model",

@@ -18,12 +18,11 @@ _OF_ALL_DECODING = {
     "do_sample": False, "repetition_penalty": 1.0, "no_repeat_ngram_size": 0, "num_beams": 1, "bad_words_ids": [],
 }  # fmt: skip
 _OF_SAMPLING = {"temperature": 1.0, "top_k": 50, "top_p": 1.0, "min_p": None, "typical_p": 1.0}
+_OF_ALL_READERS = ("do_sample", "temperature", "top_k", "top_p", "repetition_penalty")
 
 
-def mention_sampling(folder: Path, trained: DictConfig) -> None:
-    """Log a note if the export's generation defaults differ from the sampling settings of the run's validation.
-
-    Nothing is logged for a model whose run sampled no validation responses.
+def validation_sampling(trained: DictConfig) -> dict[str, Any] | None:
+    """Return the arguments with which transformers samples as a run's validation did; None if that sampled nothing.
 
     Args:
         trained: the model config of the archive that the run wrote.
@@ -31,18 +30,25 @@ def mention_sampling(folder: Path, trained: DictConfig) -> None:
     has_no_prompts = value_at(trained, "data.validation_impl") in (None, "rollouts")
     is_sft = value_at(trained, "data.data_impl") == "rollouts" and has_no_prompts
     if value_at(trained, "data.data_prefix") is None or "rs" not in trained or is_sft:
+        return None
+    return {key: value for key, value in _as_in_transformers(trained).items() if key in _OF_ALL_READERS}
+
+
+def mention_sampling(folder: Path, trained: DictConfig) -> None:
+    """Log the `validation_sampling`, if there is one, and how the export's readers sample without these arguments."""
+    if (arguments := validation_sampling(trained)) is None:
         return
-    validated = _as_in_transformers(trained)
-    file = folder / GENERATION_CONFIG
+    validated, file = _as_in_transformers(trained), folder / GENERATION_CONFIG
     own = json.loads(file.read_bytes()) if file.exists() else {}
     exported = {**_OF_ALL_DECODING, **_OF_SAMPLING, **{key: own[key] for key in own if own[key] is not None}}
     exported["bad_words_ids"] = unused_settings(own, SamplingParams()).get("bad_words_ids", [])
-    if not (changed := [key for key, value in validated.items() if exported[key] != value]):
-        return
-    shown = [key for key in changed if key in _OF_ALL_DECODING or exported["do_sample"]]
-    before, after = (_arguments(*each) for each in ((exported, shown), (validated, changed)))
-    note(f"sampling   by default, the export generates with {before}, but validation used {after}")
-    note(f"{INDENT}its scores can therefore be higher or lower than those of the run")
+    changed = [key for key, value in validated.items() if exported[key] != value]
+    note(f"sampling   validation used {_arguments(validated, [*dict.fromkeys([*arguments, *changed])])}")
+    if shown := [key for key in changed if key in _OF_ALL_DECODING or exported["do_sample"]]:
+        note(f"{INDENT}by default, transformers' generate uses {_arguments(exported, shown)} with this export")
+    note(
+        f"{INDENT}its pipeline, llama.cpp and Ollama have defaults of their own, so set the temperature in each request"
+    )
 
 
 def _as_in_transformers(trained: DictConfig) -> dict[str, Any]:

@@ -17,11 +17,14 @@ from pytorch_lightning import Trainer
 from pytorch_lightning.plugins.environments import LightningEnvironment
 from transformers import PreTrainedTokenizerFast
 
+from nemo_aligner.chat.preamble import split_preamble
+from nemo_aligner.chat.shared_prompt import ADDED_PROMPT
 from nemo_aligner.checkpoint.archive import ORIGINAL_FILES
 from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
 from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source, origin_of
+from nemo_aligner.convert.model_card import SOURCE_CARD, facts_of_source
 from nemo_aligner.convert.name_map import EMBEDDING, OF_VOCABULARY, has_rows_of_tokens, hf_names, turned
 from nemo_aligner.convert.original_files import OriginalFiles
 from nemo_aligner.convert.peft_base import base_of
@@ -41,6 +44,7 @@ from nemo_aligner.rounding import rounded
 from nemo_aligner.terminal import counting
 
 NEW_EMBEDDING = "hf_original.has_new_embedding"  # in an archive's config; see `replace_if_untrained_`
+HAD_PREAMBLE = "hf_original.had_preamble"  # in an archive's config: its source was exported with --with-prompt
 QUANTIZED_FROM = "hf_original.quantization"  # in an archive's config: the format that its weights were dequantized from
 PRECISIONS = {"32": torch.float32, "bf16": torch.bfloat16}
 
@@ -86,7 +90,7 @@ def convert(
         if expert_lora_layout is not None:
             raise ValueError(f"{source_path} is no PEFT adapter; leave out expert_lora_layout")
         source = open_source(source_path)
-        _convert(source, *options, rounding or "nearest", source.quantization)
+        _convert(source, *options, rounding or "nearest", source.quantization, _card_of(source.path))
         return
     output_path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=output_path.parent) as merged:
@@ -94,7 +98,15 @@ def convert(
         gc.collect()  # the model of transformers has reference cycles
         parts = {"adapter": origin_of(Path(source_path))["name"], "base": origin_of(base.path)["name"]}
         quantization = open_source(base.path, warns=False).quantization
-        _convert(open_source(merged), *options, rounding or "stochastic", quantization, parts)
+        _convert(
+            open_source(merged), *options, rounding or "stochastic", quantization, _card_of(base.path, False), parts
+        )
+
+
+def _card_of(model: Path, is_unchanged: bool = True) -> str:
+    """Return `facts_of_source` for a model's folder or file. A merged adapter makes `is_unchanged` False."""
+    origin = origin_of(model)
+    return facts_of_source(model, origin["name"] if origin["revision"] else None, is_unchanged)
 
 
 def _convert(
@@ -106,12 +118,14 @@ def _convert(
     end_of_turn: int | None,
     rounding: Rounding,
     quantization: str | None,
+    card: str,
     merged_from: dict | None = None,
 ) -> None:
     """A merged model has no name, so adapters that are trained on top of it name no base model."""
     precision = precision or source.precision()
     tokenizer = source.tokenizer() if tokenizer_path is None else folder_tokenizer(Path(tokenizer_path))
     unusable = check_tokenizer(tokenizer, source.config.hf.vocab_size)
+    _, added_prompt = split_preamble(tokenizer.chat_template)
     output_path.parent.mkdir(parents=True, exist_ok=True)
     # Next to the output, so that a complete archive is renamed into place and an interrupted one leaves nothing behind.
     with tempfile.TemporaryDirectory(dir=output_path.parent) as folder:
@@ -125,6 +139,10 @@ def _convert(
                 cfg.hf_original.has_misread_rope = True
             if merged_from:
                 cfg.hf_original.merged_from = merged_from
+        if added_prompt is not None:
+            cfg[ADDED_PROMPT] = added_prompt.saved()
+            OmegaConf.update(cfg, HAD_PREAMBLE, True)
+        OmegaConf.update(cfg, SOURCE_CARD, card)
         if quantization is not None:
             OmegaConf.update(cfg, QUANTIZED_FROM, quantization)
         destroy_num_microbatches_calculator()  # NeMo would enforce an earlier model's batch sizes
@@ -164,7 +182,7 @@ def _pack_original_files(
     """Write them to `path`, and add that to the section `tokenizer.files`."""
     folder = source.path if isinstance(source, HFFolder) else None
     original = OriginalFiles.in_folders(folder, folder if tokenizer_path is None else Path(tokenizer_path))
-    original.pack(path, (Path(files[key]) for key in FILES))
+    original.without_preamble().pack(path, (Path(files[key]) for key in FILES))
     files[ORIGINAL_FILES] = str(path)
 
 

@@ -16,7 +16,7 @@ from nemo_aligner.hub import Repository, fetching, transfer_errors
 # What a model has beside its weights. Repositories also keep other formats, logs and pictures.
 _SETTINGS = re.compile(
     r"(?!trainer_state\.|\w+_results\.)[^/]+\.(json|jinja|model|tiktoken|txt)|additional_chat_templates/[^/]+\.jinja"
-    rf"|{LICENSES}"
+    rf"|{LICENSES}|README\.md"  # the model card names the license
 )
 # Those that a model cannot do without. A cache that transformers has filled lacks the others.
 _REQUIRED = re.compile(

@@ -10,12 +10,17 @@ from typing import Any
 
 import torch
 
+from nemo_aligner.chat.preamble import split_preamble
 from nemo_aligner.checkpoint.archive import opened
 from nemo_aligner.compat.transformers.configs import with_proportional_rope
 from nemo_aligner.convert.export_config import add_end_of_turn
+from nemo_aligner.convert.export_extras import write_extras
+from nemo_aligner.convert.export_prompt import prompt_to_add
 from nemo_aligner.convert.export_tokenizer import OF_MISTRAL_COMMON, restore_tokenizer, save_tokenizer
 from nemo_aligner.convert.fused_experts import joined
-from nemo_aligner.convert.hf_source import HFFolder, open_source
+from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
+from nemo_aligner.convert.model_card import is_our_card
+from nemo_aligner.convert.modelfile import MODELFILE
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
 from nemo_aligner.convert.nemo_to_hf import (
     Cast,
@@ -27,7 +32,7 @@ from nemo_aligner.convert.nemo_to_hf import (
     stored_tokenizer,
 )
 from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, is_tokenizer_file, json_object
-from nemo_aligner.convert.output_folder import appearing_at
+from nemo_aligner.convert.output_folder import CARD, appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.errors import ConfigError
@@ -48,6 +53,7 @@ def export_into_original(
     lora_path: str | Path | None = None,
     all_stop_strings: bool = False,
     rounding: Rounding | None = None,
+    with_prompt: bool = False,
 ) -> None:
     """Write the `original` folder with the archive's language model in place of its own.
 
@@ -59,6 +65,7 @@ def export_into_original(
         lora_path: an archive of adapters to merge.
         all_stop_strings: see `add_stop_strings`.
         rounding: of trained weights that have a higher precision than the original's; see `export_rounding`.
+        with_prompt: see `prompt_to_add`.
 
     Raises:
         ConfigError: if the original is another model, in MXFP4 or a GGUF file, or as `nemo_to_hf.export`.
@@ -80,11 +87,14 @@ def export_into_original(
         for key, value, other in differing_settings(cfg, source.config.settings_of_export()):
             raise ConfigError(f"--original: {original} is another model: its {key} is {other!r}, not {value!r}")
         tokenizer = stored_tokenizer(archive, Path(archive_path)) if cfg.tokenizer.get("files") else source.tokenizer()
-        is_own_template = source.tokenizer().chat_template == tokenizer.chat_template
+        plain, added_by_original = split_preamble(source.tokenizer().chat_template)
+        is_own_template = plain == tokenizer.chat_template
         _copy_settings(original, folder)
+        _remove_outdated(original, folder, added_by_original is not None)
         _write_tokenizer(original, folder, tokenizer, is_own_template)
         of_run = cfg if lora_path is None else stored_lora_config(str(lora_path), "--lora")
         add_stop_strings(folder, of_run, tokenizer, all_stop_strings)
+        write_extras(folder, of_run, prompt_to_add(of_run, with_prompt), bool(tokenizer.chat_template))
         stored = source.files.tensors
         shapes, dtypes = ({name: getattr(each, part) for name, each in stored.items()} for part in ("shape", "dtype"))
         cast = Cast(lambda name: dtypes[_place_of(source, name)[0]], export_rounding(cfg, lora_path, rounding))
@@ -110,8 +120,16 @@ def _copy_settings(original: Path, folder: Path) -> None:
         (folder / CONFIG).write_text(f"{json.dumps(config, indent=2)}\n", encoding="utf-8")
 
 
+def _remove_outdated(original: Path, folder: Path, adds_prompt: bool) -> None:
+    """Remove the copied files that describe the original alone. A README that the user may have written stays."""
+    if origin_of(original)["revision"] or is_our_card(original):
+        (folder / CARD).unlink(missing_ok=True)
+    if adds_prompt:
+        (folder / MODELFILE).unlink(missing_ok=True)
+
+
 def _write_tokenizer(original: Path, folder: Path, trained: Any, is_own_template: bool) -> None:
-    files = OriginalFiles.in_folders(None, original)
+    files = OriginalFiles.in_folders(None, original).without_preamble()
     save_tokenizer(folder, trained)
     files = files if is_own_template else files.without_templates()
     restore_tokenizer(folder, files.of_tokenizer, trained, {}, is_copy=True)

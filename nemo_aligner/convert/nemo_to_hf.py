@@ -24,6 +24,8 @@ from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.compat.transformers.configs import build_config
 from nemo_aligner.convert.config_values import GLOBAL_HEAD_KEYS, ROPE_KEYS, flat_values
 from nemo_aligner.convert.export_config import restore_config, write_generation_config
+from nemo_aligner.convert.export_extras import write_extras
+from nemo_aligner.convert.export_prompt import prompt_to_add
 from nemo_aligner.convert.export_tokenizer import restore_tokenizer, save_tokenizer
 from nemo_aligner.convert.families import COMMON, FAMILIES, KEPT, Family
 from nemo_aligner.convert.fused_experts import joined, unfused, with_published_root
@@ -64,6 +66,7 @@ def export(
     tokenizer_path: str | Path | None = None,
     all_stop_strings: bool = False,
     rounding: Rounding | None = None,
+    with_prompt: bool = False,
 ) -> None:
     """Write the model in a `.nemo` archive, or the folder it was extracted to, as a Hugging Face folder.
 
@@ -73,11 +76,11 @@ def export(
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
     For `all_stop_strings`, see `add_stop_strings`. `rounding` applies to float32 and merged weights in a bf16 export;
-    see `export_rounding`.
+    see `export_rounding`. `with_prompt` has the chat template add the prompt of training; see `prompt_to_add`.
 
     Raises:
         ConfigError: the input is not a complete archive of a supported model with its tokenizer, the adapters do not
-            belong to this model, or the output exists.
+            belong to this model, the prompt cannot be added, or the output exists.
     """
     archive_path, output_path = Path(archive_path), Path(output_path)
     check_is_new(output_path)
@@ -87,6 +90,8 @@ def export(
     ):
         cfg = archive.config()
         family = family_of(cfg, archive_path)
+        trained = cfg if lora_path is None else stored_lora_config(lora_path, "--lora")
+        prompt = prompt_to_add(trained, with_prompt)
         if tokenizer_path is None:
             tokenizer = _copy_tokenizer(archive.folder, cfg.tokenizer, folder, archive_path)
         else:
@@ -113,8 +118,8 @@ def export(
         if generation_config or not _is_reward_model(cfg):
             write_generation_config(folder, generation_config, original.of_model)
         if not _is_reward_model(cfg):
-            trained = cfg if lora_path is None else stored_lora_config(lora_path, "--lora")
             add_stop_strings(folder, trained, tokenizer, all_stop_strings)
+        write_extras(folder, trained, prompt, bool(tokenizer.chat_template))
         cast = Cast(functools.partial(_dtype_of, config), export_rounding(cfg, lora_path, rounding))
         _write_weights(folder, config, family, hf_tensors(archive, family, config.vocab_size, lora_path, cast))
 
@@ -128,7 +133,8 @@ def _original_files(archive: Checkpoint, cfg: DictConfig, tokenizer_path: str | 
         original = OriginalFiles.unpack(packed, of_tokenizer, archive.where)
     if tokenizer_path is None:
         return original
-    return replace(original, of_tokenizer=OriginalFiles.in_folders(None, Path(tokenizer_path)).of_tokenizer)
+    given = OriginalFiles.in_folders(None, Path(tokenizer_path)).without_preamble()
+    return replace(original, of_tokenizer=given.of_tokenizer)
 
 
 def mention_omitted(cfg: DictConfig) -> None:

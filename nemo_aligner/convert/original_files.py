@@ -8,11 +8,12 @@ import json
 import re
 import zipfile
 import zlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from nemo_aligner.chat.preamble import split_preamble
 from nemo_aligner.errors import ConfigError
 
 CONFIG, GENERATION_CONFIG = "config.json", "generation_config.json"
@@ -55,6 +56,15 @@ class OriginalFiles:
         """For a model that gets another chat template."""
         others = {name: content for name, content in self.of_tokenizer.items() if not _OF_TEMPLATES.fullmatch(name)}
         return OriginalFiles(self.of_model, others)
+
+    def with_templates(self, change: Callable[[str], str]) -> "OriginalFiles":
+        """Return the files with each copy of each chat template changed. Files that stay equal keep their bytes."""
+        changed = {name: _with_templates(name, content, change) for name, content in self.of_tokenizer.items()}
+        return OriginalFiles(self.of_model, changed)
+
+    def without_preamble(self) -> "OriginalFiles":
+        """Return the files with the plain chat template, if `--with-prompt` has written theirs."""
+        return self.with_templates(lambda source: split_preamble(source)[0])
 
     def pack(self, path: Path, packed_tokenizer: Iterable[Path]) -> None:
         """Write the zip file. `packed_tokenizer` are the archive's own files for the tokenizer that was read here."""
@@ -105,6 +115,20 @@ def write_files(folder: Path, files: dict[str, bytes]) -> None:
     for name, content in files.items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_bytes(content)
+
+
+def _with_templates(name: str, content: bytes, change: Callable[[str], str]) -> bytes:
+    if name.endswith(".jinja"):
+        return change(content.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+    settings = json_object(content) if name in ("tokenizer_config.json", "chat_template.json") else {}
+    changed = found = settings.get("chat_template")
+    if isinstance(found, str):
+        changed = change(found)
+    elif isinstance(found, list):
+        changed = [{**each, "template": change(each["template"])} for each in found]
+    if changed == found:
+        return content
+    return f"{json.dumps({**settings, 'chat_template': changed}, ensure_ascii=False, indent=2)}\n".encode()
 
 
 def _read(folder: Path | None, names: re.Pattern[str]) -> dict[str, bytes]:

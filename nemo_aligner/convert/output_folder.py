@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 TAKEN = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR)  # errors of linking and renaming
+CARD, SPARE_CARD = "README.md", "MODEL_CARD.md"  # a model card has the second name if the user has a README
 _CONFIGS = ("config.json", "adapter_config.json")
 
 

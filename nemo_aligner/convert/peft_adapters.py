@@ -12,10 +12,12 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.chat.end_of_turn import end_of_turn
 from nemo_aligner.checkpoint.archive import opened
+from nemo_aligner.convert.export_extras import write_extras
+from nemo_aligner.convert.export_prompt import prompt_to_add
 from nemo_aligner.convert.export_tokenizer import save_tokenizer
 from nemo_aligner.convert.families import Family
 from nemo_aligner.convert.fused_experts import name_in_class
-from nemo_aligner.convert.hf_to_nemo import PRECISIONS
+from nemo_aligner.convert.hf_to_nemo import HAD_PREAMBLE, PRECISIONS
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.merge_lora import adapted_layers
 from nemo_aligner.convert.nemo_to_hf import (
@@ -38,10 +40,13 @@ _KEY = "--input"
 _MAY_HAVE_VISION = ("gemma3_text", "mistral", "ministral3", "qwen3_5_text", "qwen3_5_moe_text")
 
 
-def export_adapters(archive_path: str | Path, output_path: str | Path, precision: str = "32") -> None:
+def export_adapters(
+    archive_path: str | Path, output_path: str | Path, precision: str = "32", with_prompt: bool = False
+) -> None:
     """Write the adapters in a `.nemo` archive as a folder of peft's.
 
     The folder appears at `output_path` once it is complete. `precision` ("32" or "bf16") is the dtype of its weights.
+    `with_prompt` adds a tokenizer whose chat template adds the prompt of training; see `prompt_to_add`.
 
     Raises:
         ConfigError: the input is not a complete archive of adapters, no family has such a model, or the output exists.
@@ -49,7 +54,7 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
     output_path = Path(output_path)
     check_is_new(output_path)
     cfg, lora = stored_lora_config(archive_path, _KEY), stored_lora_settings(archive_path, _KEY)
-    family = matching_family(cfg, archive_path)
+    family, prompt = matching_family(cfg, archive_path), prompt_to_add(cfg, with_prompt)
     tensors = dict(_tensors(str(archive_path), cfg, family))
     layers = lora.layer_selection and sorted(number - 1 for number in set(lora.layer_selection))
     modules: list[str] | str = sorted({name.split(".")[-3] for name in tensors})
@@ -82,8 +87,9 @@ def export_adapters(archive_path: str | Path, output_path: str | Path, precision
         (folder / "adapter_config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
         write_sharded(folder, shapes, PRECISIONS[precision], tensors.items(), name="adapter_model")
-        if has_other_template(cfg):
+        if has_other_template(cfg) or prompt is not None or OmegaConf.select(cfg, HAD_PREAMBLE):
             _write_tokenizer(Path(archive_path), folder)
+        write_extras(folder, cfg, prompt, has_chat_template=True)
     if strings := stop_strings_of(cfg):
         log.warning(f"an adapter has no generation config; pass the stop strings of its run, {strings}, at inference")
 

@@ -17,7 +17,7 @@ from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import IDS_OF_STOP_STRINGS
 
-_STRINGS_OF_RUN = "stop_strings_of_run"  # those that `eos_token_id` does not cover, and the model did not come with
+STRINGS_OF_RUN = "stop_strings_of_run"  # those that `eos_token_id` does not cover, and the model did not come with
 
 
 def stop_strings_of(trained: DictConfig) -> list[str]:
@@ -36,7 +36,7 @@ def add_stop_strings(folder: Path, trained: DictConfig, tokenizer: Any, with_all
     """
     strings, file = stop_strings_of(trained), folder / "generation_config.json"
     stored = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
-    has_outdated = "rs" in trained and stored.keys() & {IDS_OF_STOP_STRINGS, _STRINGS_OF_RUN}
+    has_outdated = "rs" in trained and stored.keys() & {IDS_OF_STOP_STRINGS, STRINGS_OF_RUN}
     # Our responses also end at the tokenizer's EOS token, which transformers heeds only if a config lists it.
     lacks_eos = "rs" in trained and stored and tokenizer.eos_token_id not in _as_list(stored.get("eos_token_id"))
     if not (strings or has_outdated or lacks_eos):
@@ -51,7 +51,7 @@ def add_stop_strings(folder: Path, trained: DictConfig, tokenizer: Any, with_all
 def _with_stop_strings(config: dict[str, Any], strings: list[str], tokenizer: Any, with_all: bool) -> dict[str, Any]:
     added = tokenizer.get_added_vocab()
     config.pop("_from_model_config", None)  # with it, transformers may prefer the values of config.json
-    earlier_ids, earlier_strings = (set(config.pop(key, ())) for key in (IDS_OF_STOP_STRINGS, _STRINGS_OF_RUN))
+    earlier_ids, earlier_strings = (set(config.pop(key, ())) for key in (IDS_OF_STOP_STRINGS, STRINGS_OF_RUN))
     own_ids = [x for x in _as_list(config.get("eos_token_id", tokenizer.eos_token_id)) if x not in earlier_ids]
     own_ids += [x for x in _as_list(tokenizer.eos_token_id) if x not in own_ids]
     own_strings = [text for text in _as_list(config.pop("stop_strings", None)) if text not in earlier_strings]
@@ -62,7 +62,7 @@ def _with_stop_strings(config: dict[str, Any], strings: list[str], tokenizer: An
     uncovered = [text for text in strings if text in within_tokens or text not in (*added, *characters, *own_strings)]
     config["eos_token_id"] = [*own_ids, *(new_ids := sorted(ids - {*own_ids}))]
     written = [*own_strings, *(uncovered if with_all else ())]
-    optional = {IDS_OF_STOP_STRINGS: new_ids, _STRINGS_OF_RUN: uncovered, "stop_strings": written}
+    optional = {IDS_OF_STOP_STRINGS: new_ids, STRINGS_OF_RUN: uncovered, "stop_strings": written}
     config |= {key: value for key, value in optional.items() if value}
     if uncovered:
         arguments = "" if with_all else f"stop_strings={uncovered}, "

@@ -11,6 +11,8 @@ from typing import Any
 from omegaconf import OmegaConf
 
 from nemo_aligner.chat.end_of_turn import with_end_of_turn
+from nemo_aligner.chat.preamble import split_preamble
+from nemo_aligner.chat.shared_prompt import ADDED_PROMPT
 from nemo_aligner.chat.template import QUESTION
 from nemo_aligner.chat.tokens import model_end_ids
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, opened
@@ -147,6 +149,7 @@ def _members(cfg: Any) -> dict[str, str]:
 
 
 def _changed_members(source: Path, tokenizer: Any) -> dict[str, bytes]:
+    tokenizer.chat_template, added_prompt = split_preamble(tokenizer.chat_template)
     with opened(source, only={CONFIG_FILE}) as archive:
         cfg = archive.config()
     names = _members(cfg)
@@ -165,6 +168,8 @@ def _changed_members(source: Path, tokenizer: Any) -> dict[str, bytes]:
     ids = {key: value for key, value in (stored.get("hf_config") or {}).items() if key.endswith("_token_id")}
     stored["hf_generation_config"] = with_end_of_turn(stored.get("hf_generation_config") or ids, tokenizer)
     stored["hf_original"] = {**(stored.get("hf_original") or {}), "has_other_template": True}
+    stored.pop(ADDED_PROMPT, None)
+    stored |= {} if added_prompt is None else {ADDED_PROMPT: added_prompt.saved()}
     return {CONFIG_FILE: OmegaConf.to_yaml(stored).encode(), **changed}
 
 

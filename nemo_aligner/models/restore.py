@@ -13,6 +13,7 @@ from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy, NLPFSDPStra
 from omegaconf import DictConfig, OmegaConf, open_dict
 from torch.distributed.checkpoint.api import CheckpointException
 
+from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, TRAINED_PROMPT
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, extract, opened
 from nemo_aligner.checkpoint.rounded_weights import reload_stochastically_
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
@@ -210,7 +211,7 @@ def load_and_override_model_config(
     """The stored config, without the fields marked by `overwrite_base_config`, overridden by the given config.
 
     If that is of a rejection-sampling run, those of the run that wrote the archive do not count: neither its section
-    `rs` nor the length of its learning-rate schedule.
+    `rs`, nor its prompt, nor the length of its learning-rate schedule.
 
     Raises:
         ConfigError: if the given config is no section, or as in `load_checkpoint_model_config` and
@@ -236,7 +237,8 @@ def override_model_config(
                 raise ConfigError(f"model.overwrite_base_config={fields!r} must be a section of true and false")
             remove_overwritten_fields(stored, fields)
         if "rs" in model_cfg_to_overwrite:
-            stored.pop("rs", None)
+            for key in ("rs", TRAINED_PROMPT, ADDED_PROMPT):
+                stored.pop(key, None)
             (OmegaConf.select(stored, "optim.sched") or {}).pop("max_steps", None)
     warn_of_misspelt_keys(model_cfg_to_overwrite, stored)
     OmegaConf.set_struct(stored, False)

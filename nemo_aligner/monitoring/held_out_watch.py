@@ -27,12 +27,14 @@ class Validation:
         rollouts: with the columns `prompt`, `problem` and `reward`.
         finished: the share that was not cut off.
         entropy: of the policy, in nats per token; NaN if it is not known.
+        is_loss: it is from `of_loss`.
     """
 
     step: int
     rollouts: pd.DataFrame
     finished: float
     entropy: float = math.nan
+    is_loss: bool = False
 
     @classmethod
     def of(cls, step: int, table: pd.DataFrame) -> Self:
@@ -43,7 +45,7 @@ class Validation:
     @classmethod
     def of_loss(cls, step: int, loss: float) -> Self:
         """Of SFT without a reward: the negated loss ranks the steps."""
-        return cls(step, pd.DataFrame({"prompt": [0], "problem": [0], "reward": [-loss]}), finished=1.0)
+        return cls(step, pd.DataFrame({"prompt": [0], "problem": [0], "reward": [-loss]}), finished=1.0, is_loss=True)
 
     @property
     def reward(self) -> float:
@@ -63,7 +65,7 @@ class HeldOutWatch:
     def __init__(self, stop_at_reward: float | None = None, patience: int | None = None, num_sft_steps: int = 0):
         """The first two arguments are settings of `LoopSettings`."""
         self._stop_at_reward, self._patience, self._num_sft_steps = stop_at_reward, patience, num_sft_steps
-        self._validations: list[Validation] = []
+        self.validations: list[Validation] = []
         self._has_fallen = False
 
     def restore(self, log: RolloutLog) -> None:
@@ -78,7 +80,7 @@ class HeldOutWatch:
 
     def replay(self, validations: list[Validation]) -> None:
         """Follow these validations in place of any others, without warnings."""
-        self._validations = []
+        self.validations = []
         for validation in validations:
             self._add(validation)
 
@@ -105,12 +107,12 @@ class HeldOutWatch:
 
     def reason_to_stop(self) -> str | None:
         """Why the run may end by its settings, in words."""
-        if not self._validations:
+        if not self.validations:
             return None
-        best, last = self._best(), self._validations[-1]
+        best, last = self._best(), self.validations[-1]
         if self._stop_at_reward is not None and last.reward >= self._stop_at_reward:
             return f"the validation reward has reached trainer.rs.stop_at_reward={self._stop_at_reward:g}"
-        num_since = len(self._validations) - 1 - self._validations.index(best)
+        num_since = len(self.validations) - 1 - self.validations.index(best)
         if self._patience is not None and num_since >= self._patience:
             since = step_name(best.step, self._num_sft_steps)
             return f"no validation since {since} was better (trainer.rs.patience={self._patience})"
@@ -118,12 +120,12 @@ class HeldOutWatch:
 
     def _best(self) -> Validation:
         """The first of those with the highest reward."""
-        return max(self._validations, key=lambda each: -math.inf if math.isnan(each.reward) else each.reward)
+        return max(self.validations, key=lambda each: -math.inf if math.isnan(each.reward) else each.reward)
 
     def _add(self, validation: Validation) -> tuple[Validation, float, float] | None:
         """The best one before, and the change since with its error, if it is surely worse for the first time."""
-        best = self._best() if self._validations else validation
-        self._validations.append(validation)
+        best = self._best() if self.validations else validation
+        self.validations.append(validation)
         change, error = difference(best.rollouts, validation.rollouts)
         self._has_fallen &= validation.reward <= best.reward
         if self._has_fallen or not change < -SURE * error:

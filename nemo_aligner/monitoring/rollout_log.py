@@ -9,6 +9,7 @@ from pathlib import Path
 import pandas as pd
 import torch
 
+from nemo_aligner.chat.tokens import decode
 from nemo_aligner.data.nlp.original_columns import ORIGINAL
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, TASK_INDEX
 from nemo_aligner.distributed.agreement import is_replica_source
@@ -18,7 +19,9 @@ from nemo_aligner.log import log
 from nemo_aligner.report import validation_loss
 from nemo_aligner.report.references import candidate_columns, save_references
 from nemo_aligner.report.run_files import rollout_table
+from nemo_aligner.report.snippet import EPISODE_PROMPT
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.stored_files import write_record
 
 TRAINED_ON = "trained_on"
 _LINE_START = '{"step": '  # and the number
@@ -85,6 +88,8 @@ class RolloutLog:
             self._append(split, lines)
             if split == "val" and self.rank == 0:
                 save_references(self.folder, self.reward_columns, self.labels)
+            if self.rank == 0 and rollouts and rollouts[0].episode is not None:
+                self._save_episode_prompt(rollouts[0], replaces=split == "val")
             learned = [each for each, line in zip(rollouts, lines, strict=True) if line["trained_on"] and each.is_end]
             if learned:
                 self._append(
@@ -92,6 +97,11 @@ class RolloutLog:
                 )
         except OSError as error:  # training does not depend on the log
             log.warning(f"rollouts of step {step} are missing in {self._path(split)}: {error}")
+
+    def _save_episode_prompt(self, rollout: Rollout, replaces: bool) -> None:
+        assert self.folder is not None
+        if replaces or not (self.folder / EPISODE_PROMPT).exists():
+            write_record(self.folder / EPISODE_PROMPT, {"prompt": decode(rollout.before.tolist(), self.tokenizer)})
 
     def write_loss(self, step: int, loss: float) -> None:
         """Append a validation loss, on global rank 0. A failure is only a warning."""

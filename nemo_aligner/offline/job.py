@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from nemo_aligner.chat.shared_prompt import ADDED_PROMPT
 from nemo_aligner.convert import hub
 from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.data.nlp.in_words import prompts_in_words
@@ -290,6 +291,8 @@ class Job(contextlib.ExitStack):
         archive, settings = archive_for_run(model, work.path / "model", self.settings.options_of(model)), self.settings
         with waiting(f"loading {model}"):
             stored = load_checkpoint_model_config(str(archive))
+            if stored.get(ADDED_PROMPT):
+                say(f"prompt     the chat template of {model} adds the prompt of its training, as in a server")
             trained_with = value_at(stored, "data.chat_template_kwargs")
             if trained_with and not settings.form.chat_template_kwargs:
                 log.warning(f"{model} was trained with --chat-template-kwargs {trained_with}, which is not given here")

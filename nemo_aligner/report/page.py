@@ -18,6 +18,7 @@ from nemo_aligner.report.example import Example
 from nemo_aligner.report.run_files import PAGE, read_metrics, read_rollouts, unfinished_page
 from nemo_aligner.report.scores import changes
 from nemo_aligner.report.shown import shown_prompts, validations
+from nemo_aligner.report.snippet import usage_section
 from nemo_aligner.report.validation_loss import losses_in_words, read_losses
 from nemo_aligner.report.verdict import before_and_after, collapse_of_run, collapses_of_models, no_gain
 
@@ -64,6 +65,7 @@ def _of_run(run: Path) -> dict:
     return {
         "settings": _settings(cfg),
         "example": Example.read(run / "rollouts"),
+        "usage": usage_section(run),
         "scores": changes(heldout),
         "best": best_in_words(run, heldout),
         "labels": label_sections(before_and_after(heldout)),

@@ -11,6 +11,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 from omegaconf import DictConfig
 
+from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, STARTS_PLAIN, SharedPrompt
 from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.device import current_device, lacks_bf16
@@ -70,9 +71,12 @@ def load_policy(
 
 
 def restore_policy(
-    path: str | Path, overrides: Sequence[str], options: ModelOptions = NO_OPTIONS
+    path: str | Path, overrides: Sequence[str], options: ModelOptions = NO_OPTIONS, as_served: bool = False
 ) -> MegatronGPTRSModel:
-    """As `load_policy`, for commands, which give their own lengths and prompts."""
+    """As `load_policy`, for commands, which give their own lengths and prompts.
+
+    With `as_served`, an export with `--with-prompt` adds its prompt to every chat, as it does in a server.
+    """
     show_only_notes()
     machine = {"trainer.num_nodes": 1, "trainer.devices": 1, "model.optim.name": "adamw"}
     if current_device().type == "cpu":
@@ -86,8 +90,12 @@ def restore_policy(
     with contextlib.ExitStack() as stack:
         archive = stack.enter_context(as_archive(path, options, for_bf16=is_bf16(precision)))
         check_whole_model(archive)
-        machine |= context_of(load_checkpoint_model_config(str(archive)))
+        machine |= context_of(stored := load_checkpoint_model_config(str(archive)))
         policy = _load(archive, _configuration(machine, overrides))
+        if as_served:
+            policy.tokenizer.added_prompt = SharedPrompt.from_saved(stored.get(ADDED_PROMPT))
+        elif stored.get(ADDED_PROMPT):
+            log.warning(f"{STARTS_PLAIN}, also in respond and sample")
         if archive != path:  # NeMo takes the tokenizer's files from there whenever it saves the policy
             drop_weights(archive)
             weakref.finalize(policy, stack.pop_all().close)

@@ -11,11 +11,12 @@ from typing import Any
 import pandas as pd
 
 from nemo_aligner.algorithms.rs import RSTrainer
+from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.configuration.command_line import read_config_file
 from nemo_aligner.configuration.settings import RunSettings
-from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.convert.export_prompt import usage_in_words
 from nemo_aligner.log import note
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import is_bf16
@@ -27,19 +28,21 @@ from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.report.validation_loss import best_step, losses_in_words, read_losses, reasons_to_continue_sft
 from nemo_aligner.report.verdict import before_and_after, collapse_of_run, no_gain
 from nemo_aligner.rewards.names import is_majority_vote
-from nemo_aligner.run.header import SCHEMA_FILE
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.run_folder import saved_settings
 from nemo_aligner.terminal import INDENT, waiting
 
 
 @waiting("summarizing the run")
-def show_results(settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None = None) -> None:
-    """`output` is where the caller exports the model, if it does."""
+def show_results(
+    settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None = None, with_prompt: bool = False
+) -> None:
+    """`output` is where the caller exports the model, if it does, and `with_prompt` is the flag of that name."""
     heldout, num_sft_steps = read_rollouts(log_dir, "val"), trainer.num_sft_steps
     best = best_in_words(log_dir, heldout, num_sft_steps)
     losses = read_losses(log_dir / "rollouts")
     last_is_best = len(best) <= 1 and (losses.empty or best_step(losses) == losses.index[-1])
+    export = [] if output is None else ["--output", str(output), *["--with-prompt"] * with_prompt]
     for paragraph in (
         [*typical_examples(heldout)],
         [*changes_in_words(heldout, num_sft_steps), *warm_up_in_words(heldout, num_sft_steps), *best],
@@ -47,8 +50,8 @@ def show_results(settings: RunSettings, log_dir: Path, trainer: RSTrainer, outpu
         losses_in_words(losses),
         [
             *(no_gain(heldout) if trainer.has_updated is not False else ()),
-            *_advice(settings, log_dir, trainer, output, heldout, losses),
-            *_files(settings, log_dir, trainer, output, last_is_best, is_tied=len(best) == 1),
+            *_advice(settings, log_dir, trainer, export, heldout, losses),
+            *_files(settings, log_dir, trainer, output, last_is_best, len(best) == 1, with_prompt),
         ],
     ):
         for line in ["", *paragraph] if paragraph else ():
@@ -59,7 +62,7 @@ def _advice(
     settings: RunSettings,
     log_dir: Path,
     trainer: RSTrainer,
-    output: Path | None,
+    export: list[str],
     heldout: pd.DataFrame,
     losses: pd.Series,
 ) -> Iterator[str]:
@@ -79,11 +82,17 @@ def _advice(
         reasons = reasons_to_continue(heldout, trainer.consumed_samples, num_prompts, trainer.num_sft_steps)
         if reasons := reasons if len(losses) < 2 else reasons_to_continue_sft(losses):
             yield f"continue   more steps may help: {'; '.join(reasons)}"
-            yield INDENT + _how_to_continue(settings, trainer, log_dir, output)
+            yield INDENT + _how_to_continue(settings, trainer, log_dir, export)
 
 
 def _files(
-    settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None, last_is_best: bool, is_tied: bool
+    settings: RunSettings,
+    log_dir: Path,
+    trainer: RSTrainer,
+    output: Path | None,
+    last_is_best: bool,
+    is_tied: bool,
+    with_prompt: bool,
 ) -> Iterator[str]:
     if (log_dir / PAGE).exists():
         yield f"report     {log_dir / PAGE}"
@@ -96,16 +105,11 @@ def _files(
         how = "" if saved_settings(log_dir) is None else "; repeat with --best for the best"
         remarks.append(f"the last step{how}" if step_of_archive(archive) is None else "the best step")
     yield f"{'model' if output is None else 'archive':11}{archive}" + (f" ({'; '.join(remarks)})" if remarks else "")
-    if settings.model.data.system_prompt:
-        yield f"{INDENT}it was trained with a system prompt; use the same one for inference"
-    if settings.model.data.response_format not in (None, "none"):
-        yield f"{INDENT}for inference, end the system message with the schema, as in {log_dir / SCHEMA_FILE}"
-    if kwargs := RecordForm.of(trainer.model.cfg.data).chat_template_kwargs:
-        yield f"{INDENT}for inference, give the chat template the same variables: {kwargs}"
+    yield from usage_in_words(SharedPrompt.from_saved(trainer.model.cfg.get(TRAINED_PROMPT)), with_prompt)
     if _has_tools_as_text(trainer.model):
         yield (
             f"{INDENT}its chat template ignores `tools`, so the prompts described them in text; for inference, send "
-            "the same text, which the report's example shows"
+            "the same text, which the report shows"
         )
     if trainer.has_updated is not False and (command := _how_to_evaluate(settings, log_dir, output)):
         yield "evaluate   compare it with the original model on a test set:"
@@ -150,8 +154,8 @@ def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) 
     return shlex.join([_command(), "evaluate", *map(str, arguments)])
 
 
-def _how_to_continue(settings: RunSettings, trainer: RSTrainer, log_dir: Path, output: Path | None) -> str:
-    """For as long again. A run of `megatron-rs train` has its settings in a file."""
+def _how_to_continue(settings: RunSettings, trainer: RSTrainer, log_dir: Path, export: list[str]) -> str:
+    """For as long again. A run of `megatron-rs train` has its settings in a file, except for the `export` flags."""
     file, num_steps = saved_settings(log_dir), 2 * (trainer.step - trainer.num_sft_steps)
     if not (settings.exp_manager.resume_if_exists and getattr(trainer.ckpt_callback, "save_last", False)):
         return "a longer run would start over: resuming needs exp_manager's resume_if_exists and save_last"
@@ -159,7 +163,6 @@ def _how_to_continue(settings: RunSettings, trainer: RSTrainer, log_dir: Path, o
         limits = "" if trainer.is_limited_by_time else f", trainer.rs.max_steps={num_steps} and enough max_epochs"
         return f"run the training script with exp_manager.explicit_log_dir={log_dir}{limits}"
     limit = [] if trainer.is_limited_by_time else ["--max-steps", str(num_steps)]
-    export = [] if output is None else ["--output", str(output)]
     return shlex.join([_command(), "train", "--config", str(file), *limit, *export])
 
 

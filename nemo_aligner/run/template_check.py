@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.chat.shared_prompt import SWITCH
 from nemo_aligner.chat.template import has_chat_template, may_reason, template_of
 from nemo_aligner.data.nlp.chat_shapes import ChatShapes
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -86,7 +87,7 @@ def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
     except ConfigError:
         return None
     for name in json.loads(form.chat_template_kwargs or "{}") if has_chat_template(tokenizer) else ():
-        if not template_of(tokenizer).reads(name):
+        if not template_of(tokenizer).reads(name) and not (name == SWITCH and tokenizer.had_preamble):
             warn_once(f"{named('model.data.chat_template_kwargs')}: the model's chat template does not use {name}")
     return tokenizer
 

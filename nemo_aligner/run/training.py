@@ -15,6 +15,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.algorithms.rs import RSTrainer
+from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT
 from nemo_aligner.checkpoint.archive import KEY
 from nemo_aligner.checkpoint.resuming import check_can_resume, read_run_state
 from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
@@ -23,6 +24,7 @@ from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
 from nemo_aligner.configuration.continuing import checkpoint_to_resume
 from nemo_aligner.configuration.run_settings import check_immutable, has_same_data, tracked_settings
+from nemo_aligner.convert.model_card import SCORES
 from nemo_aligner.data.nlp.builders import (
     build_dataloader,
     build_train_valid_test_rlhf_datasets,
@@ -51,6 +53,8 @@ from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.trial import check_references
 from nemo_aligner.run.header import show_header
 from nemo_aligner.run.left_out import warn_of_left_out
+from nemo_aligner.run.model_record import save_usage, scores_in_words
+from nemo_aligner.run.prompt_search import checked_prompt
 from nemo_aligner.run.results import show_results
 from nemo_aligner.run.reward_errors import exit_on_reward_error
 from nemo_aligner.run.setup import (
@@ -86,6 +90,11 @@ class Supervisor:
     def output(self) -> Path | None:
         """Where the caller exports the trained model."""
         return None
+
+    @property
+    def with_prompt(self) -> bool:
+        """Whether the chat template of that export is to add the prompt of training."""
+        return False
 
     def lock(self, log_dir: Path) -> None:
         hold_log_dir(log_dir)
@@ -124,6 +133,11 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
             check_user_code(config, user_code)
             rules = user_code.reward_rules(config.scoring)
         for_nemo = config.for_nemo()
+        if is_first_process():  # it alone writes the config into checkpoints and archives
+            prompt = checked_prompt(
+                config, config.settings.pretrained_checkpoint.restore_from_path, supervisor.with_prompt
+            )
+            OmegaConf.update(for_nemo.model, TRAINED_PROMPT, prompt.saved(), force_add=True)
         with waiting("starting"):
             trainer = create_trainer(for_nemo, "rs")
             check_room(config.values)
@@ -179,7 +193,7 @@ def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
         supervisor.finished()
-        show_results(config.settings, log_dir, rs_trainer, supervisor.output)
+        show_results(config.settings, log_dir, rs_trainer, supervisor.output, supervisor.with_prompt)
     return is_complete
 
 
@@ -241,6 +255,11 @@ def _set_up(
     )
     if resumed_state is not None:
         rs_trainer.load_state_dict(resumed_state)
+    if is_global_rank_zero():
+        ckpt_callback.before_save = lambda: OmegaConf.update(
+            model.cfg, SCORES, scores_in_words(rs_trainer), force_add=True
+        )
+        save_usage(model.cfg, log_dir, supervisor.output)
     if rs_trainer.given_responses is not None:
         rs_trainer.given_responses.is_counted = True
         if is_global_rank_zero() and rs_trainer.is_supervised:

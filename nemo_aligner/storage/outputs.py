@@ -14,7 +14,7 @@ import shutil
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from nemo_aligner.convert.output_folder import TAKEN, move_files, rename_folder
+from nemo_aligner.convert.output_folder import CARD, SPARE_CARD, TAKEN, move_files, rename_folder
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.storage.checksums import checksums, hashing
 from nemo_aligner.stored_files import read_record, write_record
@@ -88,6 +88,7 @@ class Outputs:
         if self._sources.get(self._key(path)) != source:
             return False
         (files,) = self._written[self._key(path)]
+        files = {name: checksum for name, checksum in files.items() if name != CARD}
         return _present(path, files) == files
 
     def with_source(self) -> Iterator[Path]:
@@ -128,6 +129,8 @@ class Outputs:
         if not staged.exists():
             self.withdraw(path)
             return path
+        if (staged / CARD).is_file() and _exists(path / CARD) and self._has_readme_of_user(path):
+            (staged / CARD).replace(staged / SPARE_CARD)
         names = _names_in(staged)
         if self._record is None:  # no later command will ask whether these files are unchanged
             files = dict.fromkeys(names, "")
@@ -161,6 +164,11 @@ class Outputs:
         for name in self._own_files(path):
             (path / name).unlink()
 
+    def _has_readme_of_user(self, path: Path) -> bool:
+        """Whether an output can be replaced, except for a README that someone else has written or edited."""
+        own = self._own_files(path)
+        return CARD not in own and self._is_available(path, own)
+
     def _try_place(self, staged: Path, place: Path, files: Checksums) -> bool:
         key = self._key(place)
         is_other_kind = place.exists() and place.is_dir() != staged.is_dir()
@@ -179,12 +187,12 @@ class Outputs:
         return True
 
     def _is_available(self, path: Path, own: set[str] | None = None) -> bool:
-        """Whether it is free, an empty folder, or an output of which no file has been changed by someone else."""
+        """Whether it is free, an empty folder, or an output in which nobody else has changed more than the README."""
         if not _exists(path) or (path.is_dir() and all(each.name.startswith(".partial-") for each in path.iterdir())):
             return True
         own = self._own_files(path) if own is None else own
         versions = self._written.get(self._key(path), [])
-        others = {name for files in versions for name in files} - own
+        others = {name for files in versions for name in files} - own - {CARD}
         is_half_replaced = len(versions) > 1 and path.is_dir()
         return (bool(own) or is_half_replaced) and not any(_exists(path / name) for name in others)
 

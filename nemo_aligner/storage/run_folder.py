@@ -79,6 +79,7 @@ class RunFolder(Claim):
     Args:
         output: where the trained model is also written.
         all_stop_strings: see `add_stop_strings`.
+        with_prompt: see `prompt_to_add`.
 
     Attributes:
         archive: the trained model, once the run has ended.
@@ -87,8 +88,9 @@ class RunFolder(Claim):
         ConfigError: on entering, also if `output` is taken or is a part of the run.
     """
 
-    def __init__(self, folder: Path, output: Path | None, all_stop_strings: bool = False):
-        self.all_stop_strings, self._form = all_stop_strings, " with all stop strings" * all_stop_strings
+    def __init__(self, folder: Path, output: Path | None, all_stop_strings: bool = False, with_prompt: bool = False):
+        self.all_stop_strings, self.with_prompt = all_stop_strings, with_prompt
+        self._form = " with all stop strings" * all_stop_strings + " with the prompt" * with_prompt
         self._is_of_0_6 = False
         super().__init__(folder, folder / _STATE / "outputs.json", "--run")
         self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"

@@ -65,6 +65,15 @@ def paths_in(record: dict, name: str) -> list[str]:
     return [field for _, field, _, _ in Formatter().parse(name) if field]
 
 
+def texts_around_fields(template: str) -> list[str]:
+    """Return the literal texts of a template such as "Q: {question}": one more than it has fields."""
+    texts = [""]
+    for text, field, _, _ in Formatter().parse(_with_line_breaks(template)):
+        texts[-1] += text
+        texts += [] if field is None else [""]
+    return texts
+
+
 def find(value, path: str):
     """The value at a path of keys and indices, which may have dots themselves; `MISSING` if there is none."""
     value = parsed(value)

@@ -8,8 +8,9 @@ from sentencepiece import SentencePieceProcessor
 from transformers import PreTrainedTokenizerBase
 
 from nemo_aligner.chat.messages import tools_of
+from nemo_aligner.chat.shared_prompt import as_served
 from nemo_aligner.chat.template import has_chat_template, template_of
-from nemo_aligner.chat.tokens import encode
+from nemo_aligner.chat.tokens import decode, encode
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_forms import opening_token
 from nemo_aligner.data.nlp.prompt_records import warn_of_unused_kwargs, warn_of_unused_system_prompt
@@ -39,7 +40,7 @@ def with_text(record: dict, tokenizer: Any, legacy_reading: bool = False) -> dic
     A question loses its `messages` if it is in the model's chat template already, or if it is from the column `prompt`
     and the model has no template.
     """
-    if "messages" in record and not legacy_reading and _is_whole_prompt(record, tokenizer):
+    if "messages" in record and not legacy_reading and is_whole_prompt(record, tokenizer):
         *before, last = record["messages"]
         warn_of_unused_system_prompt(before[0]["content"] if before else None, last["content"])
         warn_of_unused_kwargs(record.get("chat_template_kwargs"))
@@ -59,7 +60,8 @@ def with_known_text(record: dict, text: str) -> dict:
     return {"text": text, **{key: value for key, value in record.items() if not (is_bare and key == "messages")}}
 
 
-def _is_whole_prompt(record: dict, tokenizer: Any) -> bool:
+def is_whole_prompt(record: dict, tokenizer: Any) -> bool:
+    """Return whether the last message of a record's chat reaches the model as raw text; see `with_text`."""
     *before, last = record["messages"]
     is_question = all(message["role"] == "system" for message in before)
     if not has_chat_template(tokenizer):
@@ -95,7 +97,14 @@ def text_of_record(record: dict, tokenizer) -> str:
         )
     template = template_of(tokenizer)
     template.warn_of_dropped_text(record["messages"])
-    return template.render(record["messages"], tools_of(record), record.get("chat_template_kwargs"))
+    messages, variables = as_served(tokenizer, record["messages"], record.get("chat_template_kwargs"))
+    return template.render(messages, tools_of(record), variables)
+
+
+def begin_token_before(text: str, tokenizer: Any) -> str:
+    """Return the name of the begin token that `prompt_ids` adds to this text; empty if it adds none."""
+    ids = prompt_ids(text, tokenizer)
+    return decode(ids[: len(ids) - len(encode(text, tokenizer))], tokenizer)
 
 
 def beginning_in_words(tokenizer) -> str:

@@ -14,6 +14,8 @@ from nemo.collections.nlp.modules.common.tokenizer_utils import get_nmt_tokenize
 from omegaconf import DictConfig, OmegaConf
 from transformers import PreTrainedTokenizerFast
 
+from nemo_aligner.chat.preamble import split_preamble
+from nemo_aligner.chat.shared_prompt import ADDED_PROMPT
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, opened
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
@@ -29,8 +31,9 @@ MEMBER = "nemo:"  # prefix in a config for the name of a file in its own archive
 def pack_tokenizer(tokenizer: PreTrainedTokenizerFast, folder: str | Path, unusable: Collection[str] = ()) -> dict:
     """Write a tokenizer to `folder`; returns the section `tokenizer` of a model config that will carry its files.
 
-    `unusable` are special tokens to leave out.
+    `unusable` are special tokens to leave out. The tokenizer's chat template loses any preamble of `--with-prompt`.
     """
+    tokenizer.chat_template, _ = split_preamble(tokenizer.chat_template)
     tokenizer.save_pretrained(folder, save_jinja_files=False)  # the chat template is in tokenizer_config.json then
     fix_tokenizer_files(folder, unusable)
     return tokenizer_config(folder)
@@ -123,7 +126,8 @@ def set_end_ids(tokenizer, model_cfg: Mapping) -> None:
 def load_tokenizer(path: str | Path | None):
     """A policy's tokenizer without the policy, in NeMo's wrapper (`eos_id`, `vocab_size`, `ids_to_text`, ...).
 
-    It has `end_ids`; see `set_end_ids`.
+    It has `end_ids`; see `set_end_ids`. Its chat template is plain; `had_preamble` says whether the model's adds a
+    prompt.
 
     Args:
         path: a `.nemo` archive, or the folder it was extracted to, of which only the config and the tokenizer's files
@@ -151,10 +155,14 @@ def _load_hf_folder(folder: Path):
     files = {"hf_generation_config": folder / "generation_config.json", "hf_config": folder / "config.json"}
     try:
         with tempfile.TemporaryDirectory() as packed:
-            pack_tokenizer(read_tokenizer(folder), packed)
+            _, prompt = split_preamble((original := read_tokenizer(folder)).chat_template)
+            pack_tokenizer(original, packed)
             tokenizer = _from_hf_folder(packed)
+        tokenizer.had_preamble = prompt is not None
         set_end_ids(tokenizer, {key: json.loads(file.read_text()) for key, file in files.items() if file.is_file()})
         return tokenizer
+    except ConfigError:
+        raise
     except (OSError, ValueError) as error:
         raise ConfigError(f"tokenizer: {folder} holds no tokenizer that transformers can load") from error
 
@@ -179,6 +187,7 @@ def _load_from_archive(path: Path):
         paths = {key: archive.folder / name for key, name in members.items()}
         tokenizer = _from_packed_files(paths) if cfg.get("files") else _from_sentencepiece(cfg, paths["model"])
     set_end_ids(tokenizer, model_cfg)
+    tokenizer.had_preamble = bool(model_cfg.get(ADDED_PROMPT))
     return tokenizer
 
 

@@ -1,0 +1,117 @@
+"""The part of the prompt that all training rows share: whatever stands between a client's message and the model."""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from nemo_aligner.chat.response_format import with_instruction
+from nemo_aligner.errors import ConfigError, quoted
+from nemo_aligner.log import warn_once
+
+# Keys of an archive's config: the prompt of the run that wrote it, and the prompt that the chat template of its source
+# added. The template within an archive never adds one.
+TRAINED_PROMPT, ADDED_PROMPT = "trained_prompt", "added_prompt"
+SWITCH = "plain_prompt"  # the template variable that turns the addition off
+# llama.cpp always defines these variables, so a default value would never apply there.
+PINNED = ("enable_thinking", "date_string")
+RAW_TEXT, TOOLS = "raw text, without a chat template", "tools"  # keys of `SharedPrompt.obstacles`
+STARTS_PLAIN = (
+    "the model was exported with --with-prompt, but training starts from its plain chat template; the earlier prompt "
+    "is used only as far as your data and flags repeat it"
+)
+_MOST_SHOWN = 60  # characters of a user's text in a terminal line
+
+
+@dataclass(frozen=True)
+class SharedPrompt:
+    """The prompt around a client's message.
+
+    Attributes:
+        system: the system message, including the instruction of a response format; None if the rows share none.
+        examples: the messages between the system message and the client's own.
+        schema: the JSON text of the response format; empty without one.
+        before, after: the wording that `--columns` puts around the client's first message.
+        variables: the values of `chat_template_kwargs`.
+        merges_system: the chat template has no system role, so the system message begins the first user message.
+        begin_token: the token that training put before the rendered chat, if the chat template does not write it.
+        obstacles: what a client must send and no chat template can add. The keys are general descriptions, and the
+            values have the details, which may quote the user's data.
+        remarks: the same for parts of the rows that count as the client's own message.
+    """
+
+    system: str | None = None
+    examples: Sequence[dict] = ()
+    schema: str = ""
+    before: str = ""
+    after: str = ""
+    variables: Mapping[str, Any] = field(default_factory=dict)
+    merges_system: bool = False
+    begin_token: str = ""
+    obstacles: Mapping[str, str] = field(default_factory=dict)
+    remarks: Mapping[str, str] = field(default_factory=dict)
+
+    def saved(self) -> str:
+        """Return the prompt as JSON text in which OmegaConf finds no interpolation."""
+        return json.dumps(asdict(self), default=str).replace("$", "\\u0024")
+
+    @classmethod
+    def from_saved(cls, text: str | None) -> "SharedPrompt | None":
+        """Return the prompt in a text from `saved`, or None without a text. Raises ConfigError for any other text."""
+        try:
+            return cls(**json.loads(text)) if text else None
+        except (TypeError, ValueError) as error:
+            raise ConfigError(
+                f"the model's recorded prompt cannot be read ({error}); use the version of megatron-rs that wrote it"
+            ) from None
+
+    def parts(self) -> dict[str, str]:
+        """Return the parts that a chat template can add, in the form of `obstacles`."""
+        parts = {}
+        if self.system is not None:
+            parts["a system message"] = quoted(self.system, _MOST_SHOWN)
+        if self.schema:
+            parts["a JSON Schema at the end of the system message"] = "as in the run's response_format.txt"
+        if self.examples:
+            first = quoted(self.examples[0]["content"], _MOST_SHOWN)
+            parts["example turns"] = f"{len(self.examples)} before the client's message, beginning with {first}"
+        if self.before or self.after:
+            parts["a wording around the message"] = quoted(f"{self.before}{{message}}{self.after}", 2 * _MOST_SHOWN)
+        if self.variables:
+            parts["variables of the chat template"] = json.dumps(self.variables, ensure_ascii=False, default=str)
+        return parts
+
+    def needs_in_words(self) -> Iterator[str]:
+        """Yield a line for each thing that a client must send besides its own message."""
+        yield from (f"{name}: {detail}" for name, detail in {**self.parts(), **self.obstacles, **self.remarks}.items())
+
+    def added_to(self, messages: Sequence[dict], variables: Mapping[str, Any]) -> tuple[list[dict], dict[str, Any]]:
+        """Return a client's messages and template variables, completed as by the template of `chat/preamble.py`.
+
+        A part that the client has sent is not added again, and the client's own system message replaces `system`.
+        """
+        if variables.get(SWITCH):
+            return list(messages), dict(variables)
+        system, turns = self.system, list(messages)
+        if turns and turns[0]["role"] == "system":
+            system = turns.pop(0)["content"] or system
+        if self.merges_system and system and turns and turns[0]["content"].startswith(f"{system}\n\n"):
+            turns[0] = {**turns[0], "content": turns[0]["content"].removeprefix(f"{system}\n\n")}
+        contents = [message["content"] for message in turns[:-1][: len(self.examples)]]
+        if contents == [message["content"] for message in self.examples]:
+            turns = turns[len(self.examples) :]
+        if turns and turns[0]["role"] == "user":
+            text = turns[0]["content"]
+            if not (text.startswith(self.before) and text.endswith(self.after)):
+                turns[0] = {**turns[0], "content": self.before + text + self.after}
+        chat = [*([] if system is None else [{"role": "system", "content": system}]), *self.examples, *turns]
+        for name in (name for name in PINNED if name in variables and variables[name] != self.variables.get(name)):
+            warn_once(f"the model's chat template fixes {name} as in training; to set it, also set {SWITCH}: true")
+        own = {name: value for name, value in variables.items() if name not in PINNED}
+        return with_instruction(chat, self.schema) if self.schema else chat, {**self.variables, **own}
+
+
+def as_served(tokenizer: Any, messages: Sequence[dict], variables: Mapping | None) -> tuple[Sequence[dict], Any]:
+    """Return the messages and template variables, with the tokenizer's `added_prompt` if a command has set one."""
+    prompt = getattr(tokenizer, ADDED_PROMPT, None)
+    return (messages, variables) if prompt is None else prompt.added_to(messages, variables or {})

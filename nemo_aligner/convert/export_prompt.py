@@ -1,0 +1,117 @@
+"""`--with-prompt`: writes an export's chat template so that it adds the prompt of training, and checks that."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig
+
+from nemo_aligner.chat.preamble import with_preamble
+from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, SWITCH, TRAINED_PROMPT, SharedPrompt
+from nemo_aligner.chat.template import QUESTION, has_chat_template, template_of
+from nemo_aligner.convert.original_files import OriginalFiles, write_files
+from nemo_aligner.data.nlp.prompt_tokens import begin_token_before, prompt_ids
+from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.log import note
+from nemo_aligner.terminal import INDENT
+
+FLAG = "--with-prompt"
+
+
+def prompt_to_add(trained: DictConfig, is_asked: bool) -> SharedPrompt | None:
+    """Return the prompt that an export's chat template is to add, or None.
+
+    A copy of an export that adds a prompt keeps it, even without the flag.
+
+    Args:
+        trained: the config of the exported archive, or that of the adapters which are merged into it.
+        is_asked: whether `--with-prompt` is given.
+
+    Raises:
+        ConfigError: if it is given, and the archive has no record of its prompt.
+    """
+    saved = trained.get(ADDED_PROMPT) or (trained.get(TRAINED_PROMPT) if is_asked else None)
+    if is_asked and saved is None:
+        raise ConfigError(
+            f"{FLAG}: the model has no record of its training prompt; only a run of version 0.11.0 or later leaves "
+            "one, in its checkpoints and its .nemo archive. Export one of those, or leave out the flag"
+        )
+    return SharedPrompt.from_saved(saved)
+
+
+def fitted_to(prompt: SharedPrompt, tokenizer: Any) -> SharedPrompt:
+    """Return the prompt with the fields that depend on the chat template of a tokenizer in NeMo's wrapper."""
+    if not has_chat_template(tokenizer):
+        return prompt
+    template = template_of(tokenizer)
+    begin_token = begin_token_before(template.probe([QUESTION], add_generation_prompt=True), tokenizer)
+    return replace(prompt, merges_system=not template.accepts_system, begin_token=begin_token)
+
+
+def check_prompt(prompt: SharedPrompt, tokenizer: Any) -> None:
+    """Raise ConfigError unless transformers, with the preamble, gives the token ids of training for a client's chats.
+
+    Args:
+        prompt: from `fitted_to` with this tokenizer, which is in NeMo's wrapper and has the plain template.
+    """
+    for name, detail in prompt.obstacles.items():
+        raise ConfigError(
+            f"{FLAG}: a chat template cannot add {name} ({detail}); leave out the flag, and have clients send the "
+            "complete prompt"
+        )
+    if not has_chat_template(tokenizer):
+        raise ConfigError(f"{FLAG}: the model has no chat template; leave out the flag")
+    source = with_preamble(tokenizer.tokenizer.get_chat_template(), prompt)
+    complete, variables = prompt.added_to([QUESTION], {})
+    expected = prompt_ids(template_of(tokenizer).render(complete, options=variables), tokenizer)
+    for messages in ([QUESTION], complete):
+        try:
+            text = tokenizer.tokenizer.apply_chat_template(
+                messages, chat_template=source, tokenize=False, add_generation_prompt=True
+            )
+        except Exception as error:  # a template is a program, and can raise anything
+            raise ConfigError(
+                f"{FLAG}: the model's chat template fails with the prompt added ({one_line(str(error), 160)}); leave "
+                "out the flag"
+            ) from None
+        if tokenizer.text_to_ids(text) != expected:
+            raise ConfigError(
+                f"{FLAG}: with this model's chat template, the export would not give the tokens of training; leave "
+                "out the flag, and have clients send the complete prompt"
+            )
+
+
+def add_prompt(folder: Path, prompt: SharedPrompt, tokenizer: Any) -> None:
+    """Put the preamble before every copy of the chat template in a folder. Arguments and errors: `check_prompt`."""
+    check_prompt(prompt, tokenizer)
+    files = OriginalFiles.in_folders(None, folder).with_templates(lambda source: with_preamble(source, prompt))
+    write_files(folder, files.of_tokenizer)
+
+
+def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]:
+    """Yield the terminal's lines about what a client must send; none if its own message suffices anyway.
+
+    Args:
+        is_added: the export's chat template adds the prompt.
+    """
+    if prompt is None:
+        return
+    if is_added:
+        yield "prompt     the export's chat template adds the prompt of training; a client sends only its own message"
+        yield from (f"{INDENT}it does not add {name} ({detail})" for name, detail in prompt.remarks.items())
+        yield f"{INDENT}the template variable {SWITCH}=true turns the addition off"
+    elif needs := [*prompt.needs_in_words()]:
+        yield "prompt     to get answers as in validation, a client must send the prompt of training, which has"
+        yield from (f"{INDENT}- {line}" for line in needs)
+        if prompt.obstacles:
+            yield f"{INDENT}{FLAG} cannot build this prompt into an export; the run's report shows how to send it"
+        elif prompt.parts():
+            yield f"{INDENT}an export with {FLAG} adds what all rows share, so that clients need not send it"
+
+
+def mention_usage(trained: DictConfig, is_asked: bool) -> None:
+    """Log the `usage_in_words` of an export. The arguments are those of `prompt_to_add`."""
+    added = prompt_to_add(trained, is_asked)
+    for line in usage_in_words(added or SharedPrompt.from_saved(trained.get(TRAINED_PROMPT)), added is not None):
+        note(line)

@@ -1,0 +1,148 @@
+"""The model card of an export. It has no text and no path from the user's data or prompts.
+
+An archive keeps the facts for the card in its config. The card has them in its metadata, too, so that a copy of an
+export gets the same card.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import yaml
+from huggingface_hub import ModelCard, ModelCardData
+from huggingface_hub.repocard import metadata_load
+from omegaconf import DictConfig
+
+from nemo_aligner.chat.shared_prompt import RAW_TEXT, SWITCH, TRAINED_PROMPT, SharedPrompt
+from nemo_aligner.convert.export_sampling import validation_sampling
+from nemo_aligner.convert.output_folder import CARD, SPARE_CARD
+from nemo_aligner.log import log
+from nemo_aligner.settings import value_at
+
+# Keys of an archive's config, whose values are JSON texts: what the card of its source said, and the run's scores.
+SOURCE_CARD, SCORES = "hf_original.card", "validation_scores"
+_OURS = "megatron_rs"  # the key of our facts in a card's metadata
+_OF_LICENSE = ("license", "license_name", "license_link")
+
+
+def facts_of_source(model: Path, hub_name: str | None, is_unchanged: bool) -> str:
+    """Return the value of `SOURCE_CARD` for a model's folder or file that is converted.
+
+    Args:
+        hub_name: its name on the Hub, if it was downloaded from there.
+        is_unchanged: the archive has this model's weights, so its method and scores still apply.
+    """
+    metadata = _metadata(model)
+    facts = {key: metadata[key] for key in _OF_LICENSE if metadata.get(key)}
+    if isinstance(ours := metadata.get(_OURS), dict) and is_unchanged:
+        facts |= {_OURS: ours, "name": ours.get("base"), "base_model": metadata.get("base_model")}
+    else:
+        facts |= {"name": model.absolute().name, "base_model": hub_name}
+    return json.dumps(facts, default=str).replace("$", "\\u0024")  # OmegaConf would interpolate
+
+
+def is_our_card(folder: Path) -> bool:
+    """Return whether the README of a model's folder is the card of one of our exports."""
+    return _OURS in _metadata(folder, (CARD,))
+
+
+def _metadata(folder: Path, names: tuple[str, ...] = (SPARE_CARD, CARD)) -> dict[str, Any]:
+    """Return the metadata of the first of these cards that a folder has; empty if there is none that can be read."""
+    try:
+        return next((metadata_load(folder / name) or {} for name in names if (folder / name).is_file()), {})
+    except (OSError, ValueError, yaml.YAMLError) as error:
+        log.warning(f"{folder}: its model card's metadata cannot be read ({type(error).__name__}), nor its license")
+        return {}
+
+
+def training_facts(trained: DictConfig) -> dict[str, Any]:
+    """Return the `method`, `scores`, `sampling` and `needs` of the run that trained a model; empty if there is none.
+
+    Args:
+        trained: the config of the exported archive, or that of the adapters which are merged into it.
+    """
+    if "rs" not in trained:
+        return json.loads(value_at(trained, SOURCE_CARD) or "{}").get(_OURS, {})
+    prompt = SharedPrompt.from_saved(trained.get(TRAINED_PROMPT))
+    return {
+        "method": _method(trained),
+        "scores": json.loads(trained.get(SCORES) or "[]") if prompt else [],
+        "sampling": validation_sampling(trained) or {},
+        "needs": None if prompt is None else [*prompt.parts(), *prompt.obstacles, *prompt.remarks],
+    }
+
+
+def _method(trained: DictConfig) -> str:
+    """Return the training method of an archive's run, in words."""
+    method = "rejection sampling"
+    if value_at(trained, "data.data_impl") == "rollouts":
+        method = "supervised fine-tuning (SFT)"
+    elif value_at(trained, "rs.sft_steps"):
+        method += " after an SFT warm-up"
+    has_lora = value_at(trained, "peft.peft_scheme") == "lora"
+    return method + (f", with LoRA of rank {value_at(trained, 'peft.lora_tuning.adapter_dim')}" if has_lora else "")
+
+
+def write_card(folder: Path, trained: DictConfig, adds_prompt: bool, has_chat_template: bool) -> None:
+    """Write the card of an export as its README, or as `SPARE_CARD` if the export has copied a README.
+
+    Args:
+        trained: see `training_facts`.
+        adds_prompt: the export's chat template adds the prompt of training.
+    """
+    source, facts = json.loads(value_at(trained, SOURCE_CARD) or "{}"), training_facts(trained)
+    if "rs" in trained and source.get(_OURS, {}).get("method"):
+        facts["method"] += ", starting from an earlier fine-tuned version of the base model"
+    if not source and value_at(trained, "hf_base_model.revision"):  # an archive from before 0.11.0
+        source = {"base_model": trained.hf_base_model.name}
+    is_adapter, is_reward_model = (folder / "adapter_config.json").exists(), bool(trained.get("reward_model_type"))
+    metadata = ModelCardData(
+        base_model=source.get("base_model"),
+        library_name="peft" if is_adapter else "transformers",
+        pipeline_tag="text-classification" if is_reward_model else "text-generation",
+        tags=["megatron-rs"],
+        **{key: source[key] for key in _OF_LICENSE if key in source},
+        **{_OURS: facts | {"base": source.get("base_model") or source.get("name")}},
+    )
+    usage = _usage(facts, adds_prompt, has_chat_template, is_reward_model)
+    text = "\n\n".join([f"---\n{metadata.to_yaml()}\n---", *_description(source, facts), "## Usage", *usage])
+    ModelCard(f"{text}\n").save(folder / (SPARE_CARD if (folder / CARD).exists() else CARD))
+
+
+def _description(source: Mapping[str, Any], facts: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the card's paragraphs about the base model, the method and the scores."""
+    base, method = source.get("base_model") or source.get("name"), facts.get("method")
+    terms = source.get("license_name") or source.get("license") or "not recorded; see the base model"
+    yield f"# {'Fine-tuned' if method else 'Converted'} {base or 'model'}"
+    rows = {"Base model": base or "not recorded", "License of the base model": terms}
+    rows |= {"Method": f"{method}, in megatron-rs"} if method else {}
+    yield "\n".join(f"- **{name}:** {value}" for name, value in rows.items())
+    if method:
+        yield "## Validation"
+        yield "\n".join(f"- {line}" for line in facts.get("scores", ())) or "No validation scores were recorded."
+
+
+def _usage(facts: Mapping[str, Any], adds_prompt: bool, is_chat: bool, is_reward_model: bool) -> Iterator[str]:
+    """Yield the card's paragraphs about how to call the model."""
+    if adds_prompt:
+        yield (
+            "The chat template adds the prompt of training, so send only your own message. "
+            f"The template variable `{SWITCH}=true` turns that off."
+        )
+    elif needs := facts.get("needs"):
+        yield "**Send the complete prompt of training, which is not included here.** It has:"
+        yield "\n".join(f"- {each}" for each in needs)
+    elif facts.get("method") and needs is None:
+        yield "Send prompts in the form of the training data, with any system message and example turns."
+    is_chat = is_chat and RAW_TEXT not in (facts.get("needs") or ())
+    given = '[{"role": "user", "content": "YOUR MESSAGE"}]' if is_chat else '"YOUR TEXT"'
+    if is_reward_model:
+        task, call = "text-classification", '"YOUR TEXT", function_to_apply="none"'
+    else:
+        sampling = {"max_new_tokens": 256, "return_full_text": False, **facts.get("sampling", {})}
+        task, call = "text-generation", ", ".join([given, *(f"{key}={value!r}" for key, value in sampling.items())])
+    yield (
+        "```python\nfrom transformers import pipeline\n\n"
+        f'model = pipeline("{task}", ".")  # this folder, or its name on the Hub\nprint(model({call}))\n```'
+    )

@@ -1,0 +1,176 @@
+"""The Modelfile that gives Ollama the prompt of an export with `--with-prompt`.
+
+Ollama 0.24 runs no Jinja. Its Go template is therefore built from the texts that our renderer writes around marker
+strings in place of the client's messages.
+"""
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from nemo_aligner.chat.response_format import instruction_for
+from nemo_aligner.chat.shared_prompt import SharedPrompt
+from nemo_aligner.chat.template import template_of
+from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, json_object
+from nemo_aligner.convert.stop_strings import STRINGS_OF_RUN
+from nemo_aligner.data.nlp.prompt_tokens import begin_token_before
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
+
+MODELFILE = "Modelfile"
+_SYSTEM, _TEXT = "system7315", "text7315"
+_OWN_RENDERER = ("gemma4", "nemotron_h")  # for these model types, Ollama ignores a Modelfile's template
+_OPTIONS = {"temperature": "temperature", "top_k": "top_k", "top_p": "top_p", "repetition_penalty": "repeat_penalty"}
+_GREEDY = {"temperature": 0, "top_k": 0, "top_p": 1, "repetition_penalty": 1}
+# Go's templates have no arithmetic: `len (slice $s N)` is the length of $s less N.
+_TRIM = r"""{{- define "trimmed" }}
+  {{- if . }}
+    {{- $last := len (slice . 1) }}
+    {{- if eq (slice . 0 1) " " "\n" "\r" "\t" }}{{ template "trimmed" (slice . 1) }}
+    {{- else if eq (slice . $last) " " "\n" "\r" "\t" }}{{ template "trimmed" (slice . 0 $last) }}
+    {{- else }}{{ . }}{{ end }}
+  {{- end }}
+{{- end }}"""
+
+
+def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling: Mapping[str, Any]) -> None:
+    """Write `Modelfile` into an export, or warn if Ollama cannot be given its prompt.
+
+    Args:
+        tokenizer: the export's, in NeMo's wrapper and with the plain template.
+        sampling: the validation's settings, by their names in transformers. Without any, decoding is greedy.
+    """
+    try:
+        if json_object((folder / CONFIG).read_bytes())["model_type"].startswith(_OWN_RENDERER):
+            raise ConfigError("Ollama ignores the template of a Modelfile for this model family")
+        template = go_template(prompt, tokenizer)
+    except ConfigError as error:
+        log.warning(f"the export has no Modelfile: {error}; clients of Ollama must send the complete prompt")
+        return
+    strings = json_object((folder / GENERATION_CONFIG).read_bytes()).get(STRINGS_OF_RUN, [])
+    stops = [f'"""{text}"""' for text in [*template_of(tokenizer).ends, *strings] if '"""' not in text]
+    lines = [
+        "# Convert this folder to model.gguf with llama.cpp, and then run: ollama create NAME -f Modelfile",
+        "FROM ./model.gguf",
+        f'TEMPLATE """{template}"""',
+        *(f"PARAMETER {option} {sampling.get(key, _GREEDY[key])}" for key, option in _OPTIONS.items()),
+        *(f"PARAMETER stop {text}" for text in stops),
+    ]
+    (folder / MODELFILE).write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+
+def go_template(prompt: SharedPrompt, tokenizer: Any) -> str:
+    """Return a Go template that completes and renders a client's chat as the export's chat template does.
+
+    Raises:
+        ConfigError: if the chat template does more with a message than to trim it.
+    """
+    frames = _Frames(prompt, tokenizer)
+    alone, (first, answer, question, _, last, end) = frames.around(1), frames.around(5)
+    return "\n".join(
+        [
+            _TRIM,
+            *_client_chat(prompt),
+            "{{- range $index, $message := $turns }}",
+            "  {{- $text := .Content }}",
+            "  {{- if eq $index 0 }}",
+            *_wording(prompt),
+            f"    {{{{- if eq (len $turns) 1 }}}}{alone[0]}{{{{ else }}}}{first}{{{{ end }}}}",
+            f'  {{{{- else if eq .Role "assistant" }}}}{answer}',
+            f"  {{{{- else if eq (len (slice $turns $index)) 1 }}}}{last}",
+            f"  {{{{- else }}}}{question}{{{{ end }}}}",
+            f'  {{{{- if eq .Role "assistant" }}}}{frames.text("assistant")}',
+            f"  {{{{- else }}}}{frames.text('user')}{{{{ end }}}}",
+            "{{- end }}",
+            f"{{{{- if eq (len $turns) 1 }}}}{alone[1]}{{{{ else }}}}{end}{{{{ end }}}}",
+        ]
+    )
+
+
+def _client_chat(prompt: SharedPrompt) -> list[str]:
+    """Return the Go statements that set `$system` to a client's own system message, and `$turns` to its own turns."""
+    lines = [
+        '{{- $system := "" }}{{ $turns := .Messages }}',
+        '{{- if and $turns (eq (index $turns 0).Role "system") }}',
+        "  {{- $system = (index $turns 0).Content }}{{ $turns = slice $turns 1 }}",
+        "{{- end }}",
+    ]
+    if prompt.schema:
+        instruction = instruction_for(prompt.schema)
+        lacks_it = f"and $system (not ({_has_ends('$system', '', instruction)}))"
+        lines += [f'{{{{- if {lacks_it} }}}}{{{{ $system = print $system "\\n\\n" {_go(instruction)} }}}}{{{{ end }}}}']
+    if prompt.system:
+        lines += [f'{{{{- if eq $system {_go(prompt.system)} }}}}{{{{ $system = "" }}}}{{{{ end }}}}']
+    if count := len(prompt.examples):
+        tests = (f"(eq (index $turns {n}).Content {_go(each['content'])})" for n, each in enumerate(prompt.examples))
+        has_them = f"and (gt (len $turns) {count}) {' '.join(tests)}"
+        lines += [f"{{{{- if {has_them} }}}}{{{{ $turns = slice $turns {count} }}}}{{{{ end }}}}"]
+    return lines
+
+
+def _wording(prompt: SharedPrompt) -> list[str]:
+    """Return the Go statement that puts the prompt's wording around `$text`, unless it has that wording already."""
+    if not (prompt.before or prompt.after):
+        return []
+    has_it, worded = _has_ends("$text", prompt.before, prompt.after), f"{_go(prompt.before)} $text {_go(prompt.after)}"
+    return [f"    {{{{- if not ({has_it}) }}}}{{{{ $text = print {worded} }}}}{{{{ end }}}}"]
+
+
+def _has_ends(variable: str, start: str, end: str) -> str:
+    """Return the Go expression for whether a variable's text begins with `start` and ends with `end`."""
+    num_first, num_last = len(start.encode()), len(end.encode())
+    return (
+        f"and (ge (len {variable}) {max(num_first, num_last)}) (eq (slice {variable} 0 {num_first}) {_go(start)}) "
+        f"(eq (slice {variable} (len (slice {variable} {num_last}))) {_go(end)})"
+    )
+
+
+def _go(text: str) -> str:
+    """Return a Go string literal in printable ASCII; the parser of Modelfiles drops some other characters."""
+    escapes = {"\n": r"\n", "\\": r"\\", '"': r"\x22"}
+    return '"' + re.sub(r'[^ -~]|["\\]', lambda found: escapes.get(found[0], rf"\U{ord(found[0]):08x}"), text) + '"'
+
+
+class _Frames:
+    """What the chat template writes around the messages of a client, as Go actions."""
+
+    def __init__(self, prompt: SharedPrompt, tokenizer: Any):
+        self._prompt, self._template = prompt, template_of(tokenizer)
+        self._begin = begin_token_before(_TEXT, tokenizer)  # Ollama adds it
+        before, after = self._rendered(prompt.system, [_TEXT]).split(_TEXT, 1)
+        worded = prompt.before + _TEXT + prompt.after
+        if self._rendered(prompt.system, [worded]) not in (before + worded + after, before + worded.strip() + after):
+            raise ConfigError("the chat template changes the wording of a message")
+
+    def around(self, num_turns: int) -> list[str]:
+        """Return the actions for the text before each of a client's turns, and for the text after the last one."""
+        usual, own = (self._rendered(system, [_TEXT] * num_turns) for system in (self._prompt.system, _SYSTEM))
+        if not usual.count(_TEXT) == own.count(_TEXT) == num_turns:
+            raise ConfigError("the chat template drops or repeats messages")
+        system = _printed("$system", f" {_SYSTEM} " not in self._rendered(f" {_SYSTEM} ", [_TEXT]))
+        actions = []
+        for with_usual, with_own in zip(usual.split(_TEXT), own.split(_TEXT), strict=True):
+            plain, other = (
+                system.join(f"{{{{ {_go(x)} }}}}" for x in y.split(_SYSTEM)) for y in (with_usual, with_own)
+            )
+            actions.append(
+                plain if plain == other else f"{{{{ if $system }}}}{other}{{{{ else }}}}{plain}{{{{ end }}}}"
+            )
+        return actions
+
+    def text(self, role: str) -> str:
+        """Return the action that writes `$text` as a message of this role."""
+        texts = [f" {_TEXT} " if each == role else "?" for each in ("user", "assistant", "user")]
+        return _printed("$text", f" {_TEXT} " not in self._rendered(self._prompt.system, texts))
+
+    def _rendered(self, system: str | None, texts: list[str]) -> str:
+        """Return the rendered chat of the system message, the examples, and these turns of user and assistant."""
+        turns = [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)]
+        chat = [*([] if system is None else [{"role": "system", "content": system}]), *self._prompt.examples, *turns]
+        return self._template.render(chat, options=self._prompt.variables).removeprefix(self._begin)
+
+
+def _printed(variable: str, is_trimmed: bool) -> str:
+    """Return the Go action that writes a variable's text."""
+    return f'{{{{ template "trimmed" {variable} }}}}' if is_trimmed else f"{{{{ {variable} }}}}"

@@ -1,0 +1,96 @@
+"""The report's Python snippet, which sends one of a run's prompts to its exported model."""
+
+import json
+import sys
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from nemo_aligner.chat.shared_prompt import RAW_TEXT, TOOLS, SharedPrompt
+from nemo_aligner.stored_files import read_record, write_record
+
+_FILE = "usage.json"
+EPISODE_PROMPT = "episode_prompt.json"  # a logged `prompt` lacks the tools and the text from the environment
+
+
+@dataclass(frozen=True)
+class Usage:
+    """How a run's model is called.
+
+    Attributes:
+        prompt: from `SharedPrompt.saved`.
+        output: the absolute path of the folder that the run exports to; None if there is none.
+        arguments: the validation's keyword arguments for transformers' `generate`.
+    """
+
+    prompt: str
+    output: str | None
+    arguments: dict[str, Any]
+
+    def save(self, run: Path) -> None:
+        """Write the record into a run's folder."""
+        (run / "rollouts").mkdir(parents=True, exist_ok=True)
+        write_record(run / "rollouts" / _FILE, asdict(self))
+
+
+def usage_section(run: Path) -> dict[str, Any] | None:
+    """Return the `needs`, the `code` and the `split` of its prompt for the page; None for a run from before 0.11.0."""
+    saved = read_record(run / "rollouts" / _FILE)
+    split, line = next(_first_lines(run), (None, None))
+    if line is None or (prompt := SharedPrompt.from_saved(saved.get("prompt"))) is None:
+        return None
+    usage, line = Usage(**saved), line | read_record(run / "rollouts" / EPISODE_PROMPT)
+    arguments = "".join(f", {key}={value!r}" for key, value in usage.arguments.items())
+    code = [
+        *_loading(run, usage.output),
+        *_inputs(line, prompt),
+        f"output = model.generate(**inputs{arguments}{', tokenizer=tokenizer' * ('stop_strings' in usage.arguments)})",
+        'print(tokenizer.decode(output[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True))',
+    ]
+    return {"needs": [*prompt.needs_in_words()], "code": "\n".join(code), "split": split}
+
+
+def _first_lines(run: Path) -> Iterator[tuple[str, dict]]:
+    """Yield the first line of each of the run's logs, the validation's first, with the name of its split."""
+    for split, name in (("val", "validation"), ("train", "training"), ("sft", "training")):
+        for path in sorted((run / "rollouts").glob(f"{split}_rank*.jsonl")):
+            with open(path, "rb") as file:
+                if (line := file.readline()).endswith(b"\n"):
+                    yield name, json.loads(line)
+
+
+def _loading(run: Path, output: str | None) -> list[str]:
+    """Return the lines of code that load the export. If the run writes none, they export its model first."""
+    folder = output or str(run.absolute() / "hugging_face")
+    command = [str(Path(sys.executable).with_name("megatron-rs")), "convert", str(run.absolute())]
+    export = ["if not os.path.exists(folder):", f"    subprocess.run([{repr(command)[1:-1]}, folder], check=True)"]
+    return [
+        *([] if output else ["import os", "import subprocess", ""]),
+        "from transformers import AutoModelForCausalLM, AutoTokenizer",
+        "",
+        f"folder = {folder!r}",
+        *([] if output else export),
+        "tokenizer, model = AutoTokenizer.from_pretrained(folder), AutoModelForCausalLM.from_pretrained(folder)",
+    ]
+
+
+def _inputs(line: dict, prompt: SharedPrompt) -> list[str]:
+    """Return the lines of code that tokenize a logged prompt: its chat if transformers renders that as we do."""
+    chat = line.get("chat") or {}
+    messages = chat.get("messages") or [{}]
+    is_adapted = prompt.begin_token or (prompt.merges_system and messages[0].get("role") == "system")
+    if is_adapted or "messages" not in chat or prompt.obstacles.keys() & {RAW_TEXT, TOOLS}:
+        return [
+            f"prompt = {line['prompt']!r}",
+            "has_begun = bool(tokenizer.bos_token) and prompt.startswith(tokenizer.bos_token)",
+            'inputs = tokenizer(prompt, add_special_tokens=not has_begun, return_tensors="pt")',
+        ]
+    variables = chat.get("chat_template_kwargs")
+    options = f", **{variables!r}" if variables else ""
+    return [
+        "messages = [",
+        *(f"    {message!r}," for message in messages),
+        "]",
+        f'inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt"{options})',
+    ]

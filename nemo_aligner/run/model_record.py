@@ -1,0 +1,37 @@
+"""What a run records for the users of its model: how to call it for the report, and its scores for the card."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from nemo_aligner.algorithms.rs import RSTrainer
+from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT
+from nemo_aligner.convert.export_sampling import validation_sampling
+from nemo_aligner.convert.stop_strings import stop_strings_of
+from nemo_aligner.monitoring.held_out_watch import Validation
+from nemo_aligner.report.scores import by_prompt, with_error
+from nemo_aligner.report.snippet import Usage
+from nemo_aligner.words import counted, step_name
+
+
+def save_usage(cfg: Any, log_dir: Path, output: Path | None) -> None:
+    """Write the `Usage` of the model with this config. `output` is where the run exports it, if it does."""
+    arguments = {"max_new_tokens": cfg.rs.length_params.max_length, **(validation_sampling(cfg) or {})}
+    arguments |= {"stop_strings": strings} if (strings := stop_strings_of(cfg)) else {}
+    folder = None if output is None or output.suffix == ".nemo" else str(output.absolute())
+    Usage(cfg.get(TRAINED_PROMPT), folder, arguments).save(log_dir)
+
+
+def scores_in_words(trainer: RSTrainer) -> str:
+    """Return a JSON list with a sentence each for the run's first and its latest validation."""
+    validations = trainer.monitor.held_out.validations
+    ends = [*validations[:1], *validations[1:][-1:]]
+    return json.dumps([_in_words(each, trainer.num_sft_steps) for each in ends])
+
+
+def _in_words(validation: Validation, num_sft_steps: int) -> str:
+    when = f"After {step_name(validation.step, num_sft_steps)}" if validation.step else "Before training"
+    if validation.is_loss:
+        return f"{when}: loss {-validation.reward:.4f}"
+    score, prompts = with_error(*by_prompt(validation.rollouts, "reward")), validation.rollouts.prompt.nunique()
+    return f"{when}: reward {score} (mean and standard error over {counted(prompts, 'prompt')})"

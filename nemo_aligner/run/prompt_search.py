@@ -1,0 +1,166 @@
+"""Finds the `SharedPrompt` of a run's training files."""
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+from nemo_aligner.chat.shared_prompt import RAW_TEXT, STARTS_PLAIN, TOOLS, SharedPrompt
+from nemo_aligner.configuration.config import RunConfig
+from nemo_aligner.convert.export_prompt import check_prompt, fitted_to
+from nemo_aligner.data.files.records import RecordFile
+from nemo_aligner.data.nlp.columns import texts_around_fields
+from nemo_aligner.data.nlp.data_files import paths_of
+from nemo_aligner.data.nlp.prompt_records import RecordForm, read
+from nemo_aligner.data.nlp.prompt_tokens import is_whole_prompt
+from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.errors import ConfigError, one_line, quoted
+from nemo_aligner.log import log
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from nemo_aligner.terminal import counting
+
+_Place = Callable[[], str]  # a row's file and line, which take time to find
+_SYSTEM = "a system message that differs between the rows"
+_VARIABLES = "template variables that differ between the rows"
+
+
+def checked_prompt(config: RunConfig, model: str | Path, with_prompt: bool) -> SharedPrompt:
+    """Return the `find_shared_prompt` of a run, before its model is loaded. Warns if the model's template adds another.
+
+    Args:
+        model: the archive or folder with the tokenizer.
+
+    Raises:
+        ConfigError: if `with_prompt` is set, and an export's chat template could not add the prompt.
+    """
+    tokenizer = None
+    with contextlib.suppress(ConfigError):  # NeMo finds some tokenizers only when it builds the model
+        tokenizer = load_tokenizer(model)
+    if getattr(tokenizer, "had_preamble", False):
+        log.warning(STARTS_PLAIN)
+    prompt = find_shared_prompt(config, tokenizer)
+    if with_prompt:
+        check_prompt(prompt, tokenizer)
+        for name, detail in prompt.remarks.items():
+            log.warning(f"--with-prompt does not add {name} ({detail}); a client sends that itself")
+    return prompt
+
+
+def find_shared_prompt(config: RunConfig, tokenizer: Any) -> SharedPrompt:
+    """Read every row of the training files, and return what they share. `tokenizer` is in NeMo's wrapper."""
+    data, environment = config.values.model.data, config.settings.model.rs.environment
+    if data.data_impl == "mmap":
+        return SharedPrompt(obstacles={RAW_TEXT: "as in the tokenized files"})
+    search = _Search(form := RecordForm.of(data), tokenizer)
+    if environment.target or environment.tools:
+        search.obstacles[TOOLS] = "as the run's --tools or --environment gave them, with any text from its reset"
+    for path in paths_of(data, "train"):
+        try:
+            search.add_columns(path)
+            for record, place in (_conversations if data.data_impl == "rollouts" else _prompts)(path, form):
+                search.add_row(record, place)
+        except ConfigError as error:  # the run itself fails only if it reaches that row
+            search.obstacles["the prompt of rows that could not be read"] = one_line(str(error))
+    return fitted_to(search.result(), tokenizer)
+
+
+def _prompts(path: str, form: RecordForm) -> Iterator[tuple[dict, _Place]]:
+    """Yield the record and the place of each row of a prompt file."""
+    file = PromptFile(path, form)
+    for row, record in enumerate(counting(file, f"comparing the prompts in {path}", len(file))):
+        yield record, partial(file.place, row)
+
+
+def _conversations(path: str, form: RecordForm) -> Iterator[tuple[dict, _Place]]:
+    """Yield the record and the place of each response in a file, with the messages of its whole conversation.
+
+    An example turn is a part of the response if it has a weight, or if all assistant turns are trained on.
+    """
+    file = RolloutFile(path, form)
+    for record in counting(map(file.__getitem__, range(len(file))), f"comparing the prompts in {path}", len(file)):
+        for rollout in record["rollouts"]:
+            turns = [] if rollout.get("is_sampled") else rollout.get("messages", [])
+            whole = {"messages": [*record["messages"], *turns]} if turns else {}
+            yield record | whole, partial(str, rollout["place"])
+
+
+class _Search:
+    """What the rows so far have in common.
+
+    Attributes:
+        obstacles: see `SharedPrompt`.
+    """
+
+    def __init__(self, form: RecordForm, tokenizer: Any):
+        self.obstacles, self._remarks = dict[str, str](), dict[str, str]()
+        self._form, self._tokenizer = form, tokenizer
+        self._before = self._after = ""
+        self._system: str | None = None
+        self._variables: dict[str, Any] = {}
+        self._examples: list[dict] = []
+        self._num_earlier = Counter[int]()  # chats, by their number of turns before the last user message
+
+    def add_columns(self, path: str) -> None:
+        """Note the wording with which the first row of a file becomes a message, and the columns that it joins."""
+        row, columns = RecordFile(path, self._form.encoding, self._form.delimiter)[0], []
+        with contextlib.suppress(ValueError):  # some rows with responses are no prompts by themselves
+            columns = [name for name in read(row, self._form)[1].columns if name not in ("system", "system_prompt")]
+        wordings = [name for key, name in self._form.columns if key in columns and "{" in name and name not in row]
+        if wordings and len(columns) == 1 and len(texts := texts_around_fields(wordings[0])) == 2:
+            self._before, self._after = texts
+        elif wordings:
+            self.obstacles["a wording with several fields"] = ", ".join(map(quoted, wordings))
+        elif len(columns) > 1:
+            self._remarks["a message that joins several columns"] = f"{', '.join(columns)}, as the report shows"
+
+    def add_row(self, record: dict, place: _Place) -> None:
+        """Keep only what this row shares with the earlier ones."""
+        messages = record.get("messages")
+        if not messages or (not self._form.legacy_reading and is_whole_prompt(record, self._tokenizer)):
+            self._add_obstacle(RAW_TEXT, "as in", place)
+            return
+        if record.get("tools") or any(each.get("tool_calls") for each in messages):
+            self._add_obstacle(TOOLS, "as in", place)
+        has_system = messages[0]["role"] == "system"
+        system, turns = messages[0]["content"] if has_system else None, messages[has_system:]
+        turns = [{key: value for key, value in each.items() if key != "weight"} for each in turns]
+        questions = [index for index, each in enumerate(turns) if each["role"] == "user"] or [0]
+        variables = record.get("chat_template_kwargs") or {}
+        if not self._num_earlier:
+            self._system, self._variables, self._examples = system, variables, turns
+        self._num_earlier[questions[-1]] += 1
+        if system != self._system:
+            self._add_obstacle(_SYSTEM, "first in", place)
+        if variables != self._variables:
+            self._add_obstacle(_VARIABLES, "first in", place)
+        # The examples end where a user message follows.
+        num_equal = len([*takewhile(lambda pair: pair[0] == pair[1], zip(turns, self._examples, strict=False))])
+        self._examples = turns[: max((index for index in questions if index <= num_equal), default=0)]
+        text = turns[0]["content"] if turns else ""
+        if not (text.startswith(self._before) and text.endswith(self._after)):
+            self._add_obstacle("a wording that only some rows have", "it is missing in", place)
+
+    def _add_obstacle(self, name: str, detail: str, place: _Place) -> None:
+        if name not in self.obstacles:
+            self.obstacles[name] = f"{detail} {place()}"
+
+    def result(self) -> SharedPrompt:
+        """Return what all rows share."""
+        num_longer = sum(count for length, count in self._num_earlier.items() if length > len(self._examples))
+        if num_longer:
+            counts = f"in {num_longer:,} of {self._num_earlier.total():,} rows"
+            self._remarks["earlier turns that differ between the rows"] = counts
+        return SharedPrompt(
+            system=None if _SYSTEM in self.obstacles else self._system,
+            examples=self._examples,
+            schema=self._form.response_format if self._num_earlier else "",
+            before=self._before,
+            after=self._after,
+            variables={} if _VARIABLES in self.obstacles else self._variables,
+            obstacles=self.obstacles,
+            remarks=self._remarks,
+        )

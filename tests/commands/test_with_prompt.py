@@ -1,0 +1,235 @@
+"""A run records its prompt and says how to use its model; `--with-prompt` builds that prompt into the export."""
+
+import html
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from huggingface_hub import ModelCard
+from transformers import AutoTokenizer
+
+from tests.support.commands import in_a_process, invoke  # noqa: F401
+from tests.support.files import read, write
+from tests.support.sft import assistant, user
+from tests.support.shared_prompts import system
+from tests.support.shortcuts import WITH_REPORT
+
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}<|endoftext|>{% endfor %}"
+    "{% if add_generation_prompt %}a{{ tone }}:{% endif %}"
+)
+OPENING = [system("secret ${rule}"), user("one fox"), assistant("dog")]
+RENDERED = "s:secret ${rule}<|endoftext|>u:one fox<|endoftext|>a:dog<|endoftext|>u:%s<|endoftext|>akind:"
+REWARD = "--reward", "mine.py:length"
+TRAIN = "--prompts private.jsonl --reward mine.py:length --batch-size 4 -n 2 --max-length 4 --train-on-truncated"
+TRAIN = *TRAIN.split(), "--chat-template-kwargs", "{tone: kind}"
+
+
+def save_model(tiny_hf, folder):
+    shutil.copytree(tiny_hf, folder / "model")
+    (folder / "model/chat_template.jinja").write_text(TEMPLATE)
+    (folder / "model/README.md").write_text("---\nlicense: mit\n---\nThe original's card.\n")
+
+
+def chats(*opening, **columns):
+    return [{"messages": [*opening, user(f"fox {n}")], **columns} for n in range(20)]
+
+
+def rendered(folder, messages, **variables):
+    render = AutoTokenizer.from_pretrained(folder).apply_chat_template
+    return render(messages, tokenize=False, add_generation_prompt=True, **variables)
+
+
+def flat(text):
+    return " ".join(text.split())
+
+
+@pytest.fixture
+def dry_run(invoke, tiny_hf, tmp_path):  # noqa: F811
+    save_model(tiny_hf, tmp_path)
+
+    def run(rows, *flags, source="--prompts"):
+        write("rows.jsonl", rows)
+        reward = REWARD if source == "--prompts" else ()
+        return invoke("train", "model", source, "rows.jsonl", *reward, "--max-length", 4, "--dry-run", *flags)
+
+    return run
+
+
+def needs_in(result):
+    assert result.exit_code == 0, result.output
+    return re.findall(r"^#\s+- (.*)", result.stdout, re.MULTILINE)
+
+
+QUESTIONS = [{"q": f"fox {n}", "r": "dog"} for n in range(20)]
+SYSTEM = "a system message: 'secret ${rule}'"
+EXAMPLES = "example turns: 2 before the client's message, beginning with 'one fox'"
+
+
+@pytest.mark.parametrize(
+    ("rows", "flags", "needs"),
+    [
+        (chats(), [], []),
+        ([{"question": f"Solve this: {n}"} for n in range(20)], [], []),
+        (chats(*OPENING), [], [SYSTEM, EXAMPLES]),
+        (chats(OPENING[1]), [], ["example turns: 1 before the client's message, beginning with 'one fox'"]),
+        (chats(system="Hi"), ["--system-prompt", "Unused"], ["a system message: 'Hi'"]),
+        (
+            [*chats(*OPENING), *chats(*OPENING[:2], assistant("sun"))[:1]],
+            [],
+            [SYSTEM, "earlier turns that differ between the rows: in 21 of 21 rows"],
+        ),
+        (
+            [*chats(*OPENING), *chats(*OPENING, user("a"), assistant("b"))[:1]],
+            [],
+            [SYSTEM, EXAMPLES, "earlier turns that differ between the rows: in 1 of 21 rows"],
+        ),
+        (
+            QUESTIONS,
+            ["--columns", r"{question: 'Say {{it}}: {q}\nNow'}", "--chat-template-kwargs", "{tone: a}"],
+            [
+                r"a wording around the message: 'Say {it}: {message}\nNow'",
+                'variables of the chat template: {"tone": "a"}',
+            ],
+        ),
+        (
+            [{"instruction": "Say", "input": f"fox {n}"} for n in range(20)],
+            [],
+            ["a message that joins several columns: instruction, input, as the report shows"],
+        ),
+    ],
+)
+def test_what_the_rows_share(dry_run, rows, flags, needs):
+    assert needs_in(result := dry_run(rows, *flags)) == needs
+    assert ("--with-prompt" in result.stdout) == (bool(needs) and "joins" not in needs[0])
+
+
+@pytest.mark.parametrize("example", [assistant("dog"), assistant("dog", weight=0)])
+def test_an_example_among_the_trained_turns_is_shared(dry_run, example):
+    rows = [{"messages": [*row["messages"], assistant("sun")]} for row in chats(*OPENING[:2], example)]
+    assert needs_in(dry_run(rows, "--assistant-turns", "all", source="--rollouts")) == [SYSTEM, EXAMPLES]
+
+
+TOOL = {"type": "function", "function": {"name": "f", "parameters": {"type": "object", "properties": {}}}}
+
+
+@pytest.mark.parametrize(
+    ("rows", "flags", "problem"),
+    [
+        (QUESTIONS, ["--columns", "{text: q}"], "raw text, without a chat template (as in rows.jsonl, line 1)"),
+        (QUESTIONS, ["--columns", "{messages: '{q} or {r}'}"], "a wording with several fields ('{q} or {r}')"),
+        (QUESTIONS, ["--columns", "{question: 'Q: {q}', context: r}"], "a wording with several fields"),
+        (
+            [*chats(*OPENING), *chats()],
+            [],
+            "a system message that differs between the rows (first in rows.jsonl, line 21",
+        ),
+        ([*chats(), *chats(chat_template_kwargs={"tone": "a"})], [], "template variables that differ"),
+        (chats(tools=[TOOL]), ["model.data.seq_length=1024", "model.encoder_seq_length=1024"], "tools (as in"),
+    ],
+)
+def test_a_prompt_that_cannot_be_added_is_refused_before_training(dry_run, rows, flags, problem):
+    result = dry_run(rows, *flags, "--with-prompt", "--output", "trained")
+    assert result.exit_code == 2 and f"--with-prompt: a chat template cannot add {problem}" in flat(result.output)
+
+
+@pytest.mark.parametrize(
+    ("command", "problem"),
+    [
+        ("train model --prompts prompts.jsonl --reward mine.py:length", "give a folder as --output"),
+        ("convert model out.nemo", "--with-prompt has no effect on a conversion to out.nemo"),
+        ("convert model out", "has no record of its training prompt"),
+    ],
+)
+def test_the_flag_needs_the_export_of_a_run(invoke, dry_run, command, problem):  # noqa: F811
+    result = invoke(*command.split(), "--with-prompt")
+    assert result.exit_code == 2 and problem in flat(result.output) and not Path("out").exists()
+
+
+@pytest.fixture(scope="module")
+def finished_run(tiny_hf, tmp_path_factory):
+    """A folder with a run and its plain export, and what the run has printed."""
+    save_model(tiny_hf, folder := tmp_path_factory.mktemp("with_prompt"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        patch.setenv(WITH_REPORT, "1")
+        Path("mine.py").write_text("def length(responses):\n    return [len(text) for text in responses]\n")
+        write("private.jsonl", chats(*OPENING))
+        write("bare.jsonl", chats()[:2])
+        printed = in_a_process("train", "model", *TRAIN, "--max-steps", "1", "--run", "run", "--output", "plain")
+        in_a_process("convert", "run", "trained", "--with-prompt")
+    return folder, printed
+
+
+@pytest.fixture
+def run(finished_run, monkeypatch):
+    monkeypatch.chdir(finished_run[0])
+    return finished_run[1]
+
+
+def test_the_closing_lines_and_the_report_say_how_to_use_the_model(run):
+    assert all(line in run for line in (SYSTEM, EXAMPLES, '{"tone": "kind"}', "an export with --with-prompt"))
+    code = html.unescape(re.search(r'<pre id="snippet">(.*?)</pre>', Path("run/report.html").read_text(), re.DOTALL)[1])
+    exec(code, variables := {})
+    prompt = variables["tokenizer"].decode(variables["inputs"]["input_ids"][0])
+    assert prompt == read("run/rollouts/val_rank0.jsonl")[0]["prompt"] and prompt.startswith("s:secret")
+
+
+def test_the_export_adds_the_prompt_only_with_the_flag(run):
+    assert rendered("trained", [user("a")]) == rendered("trained", [*OPENING, user("a")]) == RENDERED % "a"
+    assert rendered("trained", [user("a")], plain_prompt=True) == rendered("plain", [user("a")]) == "u:a<|endoftext|>a:"
+    files = [{file.name: file.read_bytes() for file in Path(name).iterdir()} for name in ("plain", "trained")]
+    differing = {name for name, content in files[1].items() if files[0].get(name) != content}
+    assert differing == {"chat_template.jinja", "Modelfile", "README.md"}
+
+
+def test_the_card_has_the_scores_and_nothing_of_the_data(run):
+    card, lines = ModelCard.load("plain/README.md"), read("run/rollouts/val_rank0.jsonl")
+    rewards = [line["reward"] for line in lines if line["step"] == 1]
+    assert f"After step 1: reward {sum(rewards) / len(rewards):.3f}" in card.text and "Before training" in card.text
+    assert card.data.license == "mit" and "rejection sampling" in card.text and "- example turns" in card.text
+    assert [word for word in ("secret", "fox", "kind", "private", str(Path.cwd())) if word in card.content] == []
+    assert "send only your own message" in ModelCard.load("trained/README.md").text
+
+
+def test_evaluate_answers_as_a_server(run):
+    in_a_process("evaluate", "trained", "--prompts", "bare.jsonl", *REWARD, "--max-length", "2", "--output", "scores")
+    lines = read(next(Path("scores").glob("*.jsonl")))
+    assert [line["prompt"] for line in lines] == [RENDERED % "fox 0", RENDERED % "fox 1"]
+    assert lines[0]["record"]["messages"] == [user("fox 0")]
+
+
+def test_a_copy_of_an_export_keeps_its_prompt_and_its_card(run):
+    in_a_process("convert", "trained", "copy", "--precision", "bf16")
+    for name in ("chat_template.jinja", "Modelfile", "README.md"):
+        assert Path("copy", name).read_text() == Path("trained", name).read_text()
+
+
+@pytest.mark.slow
+def test_training_further_starts_from_the_plain_template_and_adapters_get_the_new_prompt(run):
+    write("other.jsonl", chats())
+    flags = "--prompts other.jsonl --reward mine.py:length --batch-size 4 -n 2 --max-length 4 --train-on-truncated"
+    flags += " --max-steps 1 --lora --run further --output merged --system-prompt new"
+    printed = in_a_process("train", "trained", *flags.split())
+    assert "training starts from its plain chat template" in flat(printed)
+    assert read("further/rollouts/train_rank0.jsonl")[0]["prompt"].startswith("s:new<|endoftext|>u:fox")
+    assert Path("merged/chat_template.jinja").read_text() == TEMPLATE
+    in_a_process("train", "trained", *flags.split(), "--with-prompt")
+    in_a_process("convert", "further/checkpoints/further.nemo", "adapters", "--with-prompt")
+    in_a_process("convert", "further", "whole", "--original", "trained", "--with-prompt")
+    for folder in ("merged", "adapters", "whole"):
+        assert rendered(folder, [user("a")]) == "s:new<|endoftext|>u:a<|endoftext|>a:"
+        assert "LoRA of rank 32" in Path(folder, "README.md").read_text()
+
+
+@pytest.mark.slow
+def test_a_readme_of_the_user_is_never_replaced(run):
+    command = "train", "model", *TRAIN, "--run", "again", "--output", "mine", "--max-steps"
+    in_a_process(*command, "1")
+    Path("mine/README.md").write_text("Mine")
+    assert "up to date" in in_a_process(*command, "1")
+    in_a_process(*command, "2")
+    assert Path("mine/README.md").read_text() == "Mine" and "After step 2" in Path("mine/MODEL_CARD.md").read_text()
+    in_a_process("convert", "again", "copied", "--original", "model")
+    assert "The original's card" in Path("copied/README.md").read_text() and Path("copied/MODEL_CARD.md").exists()

@@ -1,0 +1,108 @@
+"""llama.cpp and Ollama give the model of an export with `--with-prompt` the prompt of its training."""
+
+import json
+import shutil
+
+import pytest
+from transformers import AutoTokenizer, pipeline
+
+from nemo_aligner.chat.preamble import with_preamble
+from nemo_aligner.chat.template import template_of
+from nemo_aligner.convert.export_prompt import fitted_to
+from nemo_aligner.convert.modelfile import write_modelfile
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
+from tests.support.commands import in_a_process
+from tests.support.files import read
+from tests.support.launch import REPOSITORY
+from tests.support.servers import CONVERTER, llama_server, ollama_create, ollama_server, post, to_gguf
+from tests.support.sft import PUBLISHED
+from tests.support.shared_prompts import CASES, FAMILIES
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.skipif(not CONVERTER.exists(), reason="needs `make .servers`")]
+
+ORDERS = REPOSITORY / "examples/orders"
+ROWS = read(ORDERS / "validation.jsonl")[:16]
+NAMES = [name for name in FAMILIES if name in PUBLISHED]
+
+
+@pytest.fixture(scope="module")
+def export(smollm2, tmp_path_factory):
+    """The quickstart's export after one small step, with its GGUF file."""
+    folder = tmp_path_factory.mktemp("orders")
+    flags = f"--prompts {ORDERS}/train.jsonl --reward {ORDERS}/reward.py:is_right --keep 1 --max-length 32"
+    flags += f" --batch-size 4 --max-steps 1 --run {folder}/run --output {folder}/trained --with-prompt"
+    in_a_process("train", smollm2, *flags.split(), "trainer.rs.val_check_interval=0")
+    shutil.rmtree(folder / "run")
+    to_gguf(folder / "trained")
+    return folder / "trained"
+
+
+@pytest.fixture(scope="module")
+def expected(export, smollm2):
+    """For each row, the token ids of the whole prompt in the original's template, and the export's greedy answer."""
+    original, model = AutoTokenizer.from_pretrained(smollm2), pipeline("text-generation", export)
+    texts = [original.apply_chat_template(x["messages"], tokenize=False, add_generation_prompt=True) for x in ROWS]
+    answers = model(texts, do_sample=False, max_new_tokens=32, return_full_text=False)
+    ids = model.tokenizer(texts).input_ids
+    return [(each, answer["generated_text"]) for each, (answer,) in zip(ids, answers, strict=True)]
+
+
+@pytest.fixture(scope="module")
+def ollama(tmp_path_factory):
+    with ollama_server(tmp_path_factory.mktemp("ollama")) as client:
+        yield client
+
+
+def check_answers(client, expected):
+    """Ask through the OpenAI API, with the user's message alone. Rounding to float16 may change a few answers."""
+    options = {"model": "trained", "temperature": 0, "max_tokens": 32}
+    replies = [post(client, "/v1/chat/completions", messages=row["messages"][-1:], **options) for row in ROWS]
+    assert [reply["usage"]["prompt_tokens"] for reply in replies] == [len(ids) for ids, _ in expected]
+    answers = [reply["choices"][0]["message"]["content"] for reply in replies]
+    assert sum(answer == text for answer, (_, text) in zip(answers, expected, strict=True)) >= len(ROWS) - 2
+    assert sum(answer == json.dumps(row["order"]) for answer, row in zip(answers, ROWS, strict=True)) >= 4
+
+
+def test_llama_server_answers_as_transformers(export, expected):
+    with llama_server(export / "model.gguf") as client:
+        check_answers(client, expected)
+
+
+def test_ollama_answers_as_transformers(export, expected, ollama):
+    ollama_create(ollama, "trained", export / "Modelfile")
+    check_answers(ollama, expected)
+
+
+def cases_for(name, export):
+    """Yield a tokenizer with a published template, each prompt, and each client's chat with the text of training."""
+    tokenizer = load_tokenizer(export)
+    tokenizer.tokenizer.chat_template = PUBLISHED[name]
+    for prompt, chats in CASES.values():
+        try:
+            texts = [(sent, template_of(tokenizer).render(whole, options=prompt.variables)) for sent, whole in chats]
+        except ConfigError:
+            assert name not in FAMILIES
+            continue
+        yield tokenizer, fitted_to(prompt, tokenizer), texts
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_llama_server_renders_a_published_template_as_training(export, name, tmp_path):
+    for _, prompt, texts in cases_for(name, export):
+        (file := tmp_path / "template.jinja").write_bytes(with_preamble(PUBLISHED[name], prompt).encode())
+        with llama_server(export / "model.gguf", "--chat-template-file", file, "--no-warmup") as client:
+            for sent, text in texts:
+                assert post(client, "/apply-template", messages=sent)["prompt"] == text
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_ollama_renders_a_published_template_as_training(export, name, ollama, tmp_path):
+    for file in ("config.json", "generation_config.json", "model.gguf"):
+        (tmp_path / file).symlink_to(export / file)
+    for tokenizer, prompt, texts in cases_for(name, export):
+        write_modelfile(tmp_path, prompt, tokenizer, {})
+        ollama_create(ollama, "other", tmp_path / "Modelfile")
+        for sent, text in texts:
+            reply = post(ollama, "/api/chat", model="other", messages=sent, stream=False, _debug_render_only=True)
+            assert reply["_debug_info"]["rendered_template"] == text

@@ -1,0 +1,58 @@
+"""Prompts with awkward texts, and for each the chats that clients may send with the chat that the model must get."""
+
+import re
+
+from nemo_aligner.chat.shared_prompt import SharedPrompt
+from tests.support.sft import PUBLISHED, assistant, user
+
+AWKWARD = 'it\'s "q" """ \\n \\ \\é {{ x }} {% endif %} #} ${y} $z <|channel|> <think> [INST] 東京 🙂\ta\r\nb\u2028c'
+SCHEMA = '{"type": "object", "properties": {"é": {"type": "string"}}}'
+INSTRUCTION = f"Answer with only a JSON document that satisfies this JSON Schema:\n{SCHEMA}"
+QUESTION = 'What\'s "2" {{ plus }} 東京?'
+EXAMPLES = [user(f"One {AWKWARD}"), assistant('{"a": "b\\c"}')]
+LATER = [assistant("First."), user("And then?"), assistant("Second."), user("And last?")]
+# Other templates take a message only as typed parts, or are TRL's own variants for training.
+TEMPLATES = [name for name in PUBLISHED if not re.search(r"^idefics|^llava_next|^smolvlm|_training", name)]
+FAMILIES = "qwen3", "qwen3_5_think", "llama3_1", "gptoss", "gemma", "gemma3", "gemma4", "phi3", "mistral", "glm4moe"
+
+
+def system(content):
+    return {"role": "system", "content": content}
+
+
+def _cases():
+    question, worded = user(QUESTION), user(f"é '{{Solve}}:\n{QUESTION}\n\nBe brief. 東")
+    opening = [system(f"Rules: {AWKWARD}"), *EXAMPLES]
+    with_schema = system(f"Extract.\n\n{INSTRUCTION}")
+    yield "nothing", SharedPrompt(), [([question], [question]), ([system("Mine"), question],) * 2]
+    yield (
+        "examples",
+        SharedPrompt(opening[0]["content"], EXAMPLES),
+        [
+            ([question], [*opening, question]),
+            ([*opening, question], [*opening, question]),
+            ([opening[0], question], [*opening, question]),
+            ([*EXAMPLES, question], [*opening, question]),
+            ([system("Mine"), question], [system("Mine"), *EXAMPLES, question]),
+            (EXAMPLES[:1], [*opening, EXAMPLES[0]]),
+            ([user(f" {QUESTION}\n")], [*opening, user(f" {QUESTION}\n")]),
+            ([question, *LATER], [*opening, question, *LATER]),
+        ],
+    )
+    yield (
+        "wording",
+        SharedPrompt(with_schema["content"], schema=SCHEMA, before="é '{Solve}:\n", after="\n\nBe brief. 東"),
+        [
+            ([question], [with_schema, worded]),
+            ([user("a")], [with_schema, user("é '{Solve}:\na\n\nBe brief. 東")]),
+            ([with_schema, worded], [with_schema, worded]),
+            ([system("Extract."), question], [with_schema, worded]),
+            ([system("Mine"), worded], [system(f"Mine\n\n{INSTRUCTION}"), worded]),
+            ([question, *LATER[:2]], [with_schema, worded, *LATER[:2]]),
+        ],
+    )
+    variables = {"enable_thinking": False, "reasoning_effort": "low", "other": [1e-7, -2, None, {"it's": "<a>"}]}
+    yield "variables", SharedPrompt(variables=variables), [([question], [question])]
+
+
+CASES = {name: (prompt, chats) for name, prompt, chats in _cases()}
