@@ -130,9 +130,11 @@ browser: | $(INSTALLED)-test-slow
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $@ \
 		mistral-common==1.13.1 tiktoken==0.14.0 pydantic-extra-types==2.11.1 pycountry==26.2.16
 
-# llama.cpp and Ollama, which serve exports. Later builds of llama.cpp on conda-forge lack its converter.
+# llama.cpp and Ollama, which serve exports. In one environment, Ollama would load llama.cpp's libraries and crash.
+# Later builds of llama.cpp on conda-forge lack its converter.
 .servers:
-	@{ micromamba create -q -y -p $(CURDIR)/$@ -c conda-forge llama.cpp=9222 ollama=0.24 \
+	@{ micromamba create -q -y -p $(CURDIR)/$@/llama.cpp -c conda-forge llama.cpp=9222 \
+		&& micromamba create -q -y -p $(CURDIR)/$@/ollama -c conda-forge ollama=0.24 \
 		&& micromamba create -q -y -p $(CURDIR)/$@/converter -c conda-forge --no-deps llama.cpp=8646; } \
 		|| echo "no llama.cpp and Ollama without micromamba: some tests will be skipped"
 

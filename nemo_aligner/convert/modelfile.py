@@ -23,6 +23,7 @@ _SYSTEM, _TEXT = "system7315", "text7315"
 _OWN_RENDERER = ("gemma4", "nemotron_h")  # for these model types, Ollama ignores a Modelfile's template
 _OPTIONS = {"temperature": "temperature", "top_k": "top_k", "top_p": "top_p", "repetition_penalty": "repeat_penalty"}
 _GREEDY = {"temperature": 0, "top_k": 0, "top_p": 1, "repetition_penalty": 1}
+_TRIMMED = 'template "trimmed"'
 # Go's templates have no arithmetic: `len (slice $s N)` is the length of $s less N.
 _TRIM = r"""{{- define "trimmed" }}
   {{- if . }}
@@ -68,24 +69,25 @@ def go_template(prompt: SharedPrompt, tokenizer: Any) -> str:
     """
     frames = _Frames(prompt, tokenizer)
     alone, (first, answer, question, _, last, end) = frames.around(1), frames.around(5)
-    return "\n".join(
-        [
-            _TRIM,
-            *_client_chat(prompt),
-            "{{- range $index, $message := $turns }}",
-            "  {{- $text := .Content }}",
-            "  {{- if eq $index 0 }}",
-            *_wording(prompt),
-            f"    {{{{- if eq (len $turns) 1 }}}}{alone[0]}{{{{ else }}}}{first}{{{{ end }}}}",
-            f'  {{{{- else if eq .Role "assistant" }}}}{answer}',
-            f"  {{{{- else if eq (len (slice $turns $index)) 1 }}}}{last}",
-            f"  {{{{- else }}}}{question}{{{{ end }}}}",
-            f'  {{{{- if eq .Role "assistant" }}}}{frames.text("assistant")}',
-            f"  {{{{- else }}}}{frames.text('user')}{{{{ end }}}}",
-            "{{- end }}",
-            f"{{{{- if eq (len $turns) 1 }}}}{alone[1]}{{{{ else }}}}{end}{{{{ end }}}}",
-        ]
-    )
+    is_alone, is_answer = "eq (len $turns) 1", 'eq .Role "assistant"'
+    before_question = _either("eq (len (slice $turns $index)) 1", last, question)
+    lines = [
+        *_client_chat(prompt),
+        "{{- range $index, $message := $turns }}",
+        "  {{- $text := .Content }}",
+        "  {{- if eq $index 0 }}" + _either(is_alone, alone[0], first),
+        *_wording(prompt),
+        "  {{- else }}" + _either(is_answer, answer, before_question),
+        "  {{- end }}" + _either(is_answer, frames.text("assistant"), frames.text("user")),
+        "{{- end }}" + _either(is_alone, alone[1], end),
+    ]
+    body = "\n".join(lines)
+    return f"{_TRIM}\n{body}" if _TRIMMED in body else body
+
+
+def _either(condition: str, first: str, second: str) -> str:
+    """Return the Go action that runs `first` if the condition holds, and otherwise `second`."""
+    return first if first == second else "{{ if " + condition + " }}" + first + "{{ else }}" + second + "{{ end }}"
 
 
 def _client_chat(prompt: SharedPrompt) -> list[str]:
@@ -149,15 +151,13 @@ class _Frames:
         if not usual.count(_TEXT) == own.count(_TEXT) == num_turns:
             raise ConfigError("the chat template drops or repeats messages")
         system = _printed("$system", f" {_SYSTEM} " not in self._rendered(f" {_SYSTEM} ", [_TEXT]))
-        actions = []
-        for with_usual, with_own in zip(usual.split(_TEXT), own.split(_TEXT), strict=True):
-            plain, other = (
-                system.join(f"{{{{ {_go(x)} }}}}" for x in y.split(_SYSTEM)) for y in (with_usual, with_own)
+        pairs = zip(usual.split(_TEXT), own.split(_TEXT), strict=True)
+        return [
+            _either(
+                "$system", system.join(_printed(_go(x)) for x in with_own.split(_SYSTEM)), _printed(_go(with_usual))
             )
-            actions.append(
-                plain if plain == other else f"{{{{ if $system }}}}{other}{{{{ else }}}}{plain}{{{{ end }}}}"
-            )
-        return actions
+            for with_usual, with_own in pairs
+        ]
 
     def text(self, role: str) -> str:
         """Return the action that writes `$text` as a message of this role."""
@@ -171,6 +171,6 @@ class _Frames:
         return self._template.render(chat, options=self._prompt.variables).removeprefix(self._begin)
 
 
-def _printed(variable: str, is_trimmed: bool) -> str:
-    """Return the Go action that writes a variable's text."""
-    return f'{{{{ template "trimmed" {variable} }}}}' if is_trimmed else f"{{{{ {variable} }}}}"
+def _printed(expression: str, is_trimmed: bool = False) -> str:
+    """Return the Go action that writes the text of an expression."""
+    return "{{ " + f"{_TRIMMED} " * is_trimmed + expression + " }}"

@@ -50,14 +50,14 @@ def expected(export, smollm2):
 
 @pytest.fixture(scope="module")
 def ollama(tmp_path_factory):
-    with ollama_server(tmp_path_factory.mktemp("ollama")) as client:
-        yield client
+    with ollama_server(tmp_path_factory.mktemp("ollama")) as url:
+        yield url
 
 
-def check_answers(client, expected):
+def check_answers(url, expected):
     """Ask through the OpenAI API, with the user's message alone. Rounding to float16 may change a few answers."""
     options = {"model": "trained", "temperature": 0, "max_tokens": 32}
-    replies = [post(client, "/v1/chat/completions", messages=row["messages"][-1:], **options) for row in ROWS]
+    replies = [post(url, "/v1/chat/completions", messages=row["messages"][-1:], **options) for row in ROWS]
     assert [reply["usage"]["prompt_tokens"] for reply in replies] == [len(ids) for ids, _ in expected]
     answers = [reply["choices"][0]["message"]["content"] for reply in replies]
     assert sum(answer == text for answer, (_, text) in zip(answers, expected, strict=True)) >= len(ROWS) - 2
@@ -65,8 +65,8 @@ def check_answers(client, expected):
 
 
 def test_llama_server_answers_as_transformers(export, expected):
-    with llama_server(export / "model.gguf") as client:
-        check_answers(client, expected)
+    with llama_server(export / "model.gguf") as url:
+        check_answers(url, expected)
 
 
 def test_ollama_answers_as_transformers(export, expected, ollama):
@@ -91,9 +91,9 @@ def cases_for(name, export):
 def test_llama_server_renders_a_published_template_as_training(export, name, tmp_path):
     for _, prompt, texts in cases_for(name, export):
         (file := tmp_path / "template.jinja").write_bytes(with_preamble(PUBLISHED[name], prompt).encode())
-        with llama_server(export / "model.gguf", "--chat-template-file", file, "--no-warmup") as client:
+        with llama_server(export / "model.gguf", "--chat-template-file", file, "--no-warmup") as url:
             for sent, text in texts:
-                assert post(client, "/apply-template", messages=sent)["prompt"] == text
+                assert post(url, "/apply-template", messages=sent)["prompt"] == text
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -1,18 +1,20 @@
 """llama.cpp's converter and server, and Ollama, as `make test-exhaustive` installs them."""
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
 import time
-
-import httpx
+import urllib.request
 
 from tests.support.launch import REPOSITORY
 from tests.support.ports import free_port
 
-PROGRAMS = REPOSITORY / ".servers/bin"
+LLAMA_SERVER = REPOSITORY / ".servers/llama.cpp/bin/llama-server"
+OLLAMA = REPOSITORY / ".servers/ollama/bin/ollama"
 CONVERTER = REPOSITORY / ".servers/converter/bin/convert_hf_to_gguf.py"
+_open = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
 def to_gguf(export):
@@ -24,42 +26,42 @@ def to_gguf(export):
 
 @contextlib.contextmanager
 def _serving(command, port, health, variables=None):
-    client = httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=300, trust_env=False)
-    with client, subprocess.Popen(command, env=os.environ | (variables or {})) as process:
+    url = f"http://127.0.0.1:{port}"
+    with subprocess.Popen(command, env=os.environ | (variables or {})) as process:
         try:
-            while not _is_ready(client, health):
+            while not _is_ready(url + health):
                 assert process.poll() is None, f"{command} has ended"
                 time.sleep(0.1)
-            yield client
+            yield url
         finally:
             process.terminate()
 
 
-def _is_ready(client, path):
-    with contextlib.suppress(httpx.TransportError):
-        return client.get(path).is_success
+def _is_ready(url):
+    with contextlib.suppress(OSError), _open(url):
+        return True
 
 
 def llama_server(gguf, *options):
-    """Context manager for a client of llama-server."""
+    """Context manager for the URL of llama-server."""
     port = free_port()
-    command = [PROGRAMS / "llama-server", "-m", gguf, "--jinja", "--port", str(port), "-c", "2048", "-t", "1", *options]
+    command = [LLAMA_SERVER, "-m", gguf, "--jinja", "--port", str(port), "-c", "2048", "-t", "1", *options]
     return _serving(command, port, "/health")
 
 
 def ollama_server(home):
-    """Context manager for a client of an Ollama server that keeps its files in `home`."""
+    """Context manager for the URL of an Ollama server that keeps its files in `home`."""
     port = free_port()
     variables = {"HOME": str(home), "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
-    return _serving([PROGRAMS / "ollama", "serve"], port, "/api/version", variables)
+    return _serving([OLLAMA, "serve"], port, "/api/version", variables)
 
 
-def ollama_create(client, name, modelfile):
-    variables = os.environ | {"OLLAMA_HOST": str(client.base_url)}
-    subprocess.run([PROGRAMS / "ollama", "create", name, "-f", modelfile], env=variables, check=True)
+def ollama_create(url, name, modelfile):
+    variables = os.environ | {"OLLAMA_HOST": url}
+    subprocess.run([OLLAMA, "create", name, "-f", modelfile], env=variables, check=True)
 
 
-def post(client, path, **body):
-    response = client.post(path, json=body)
-    assert response.is_success, response.text
-    return response.json()
+def post(url, path, **body):
+    request = urllib.request.Request(url + path, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    with _open(request) as response:
+        return json.load(response)
