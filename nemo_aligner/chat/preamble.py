@@ -78,6 +78,8 @@ def with_preamble(template: str, prompt: SharedPrompt) -> str:
         f"set rs_instruction = {_literal(instruction_for(prompt.schema) if prompt.schema else '')}",
         *_STATEMENTS.strip().splitlines(),
     ]
+    if "tools" in template:  # transformers passes None; OLMo 3's template fails in llama.cpp, which passes nothing
+        statements += ["if tools is not defined", "  set tools = none", "endif"]
     for name in dict.fromkeys([*prompt.variables, *(name for name in PINNED if name in template)]):
         setting = f"set {name} = {f'rs_prompt.variables[{name!r}]' if name in prompt.variables else 'rs_undefined'}"
         statements += [setting] if name in PINNED else [f"if {name} is not defined", f"  {setting}", "endif"]

@@ -15,7 +15,7 @@ TRAINED_PROMPT, ADDED_PROMPT = "trained_prompt", "added_prompt"
 SWITCH = "plain_prompt"  # the template variable that turns the addition off
 # llama.cpp always defines these variables, so a default value would never apply there.
 PINNED = ("enable_thinking", "date_string")
-RAW_TEXT, TOOLS = "raw text, without a chat template", "tools"  # keys of `SharedPrompt.obstacles`
+RAW_TEXT, TOOLS = "raw text in place of a chat", "tools"  # keys of `SharedPrompt.obstacles`
 STARTS_PLAIN = (
     "the model was exported with --with-prompt, but training starts from its plain chat template; the earlier prompt "
     "is used only as far as your data and flags repeat it"

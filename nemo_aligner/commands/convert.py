@@ -21,6 +21,7 @@ from nemo_aligner.convert.export_prompt import mention_usage
 from nemo_aligner.convert.export_sampling import mention_sampling
 from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
 from nemo_aligner.convert.into_original import export_into_original
+from nemo_aligner.convert.model_card import mention_card
 from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.hf_weights.model_paths import is_archive, is_checkpoint, is_run
@@ -138,6 +139,7 @@ def _export(job: Conversion, target: Path) -> None:
             nemo_to_hf.export(archive, target, job.precision, lora, job.tokenizer, *options)
             nemo_to_hf.mention_omitted(stored_config(archive))
         mention_usage(trained := stored_config(lora or archive), job.with_prompt)
+        mention_card(target)
         if original is not None or not are_adapters:
             mention_sampling(target, trained)
             mention_precision(trained, job.precision, job.rounding, original)

@@ -21,6 +21,7 @@ from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.convert.export_precision import mention_precision
 from nemo_aligner.convert.export_prompt import check_prompt, mention_usage, prompt_to_add
 from nemo_aligner.convert.export_sampling import mention_sampling
+from nemo_aligner.convert.model_card import mention_card
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import CommandFailed, ConfigError
 from nemo_aligner.launch.launcher import is_first_process
@@ -145,6 +146,9 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
         if is_folder:
             mention_sampling(place, trained := load_checkpoint_model_config(str(folder.archive)))
             mention_precision(trained, settings.trainer.precision, settings.model.rs.rounding)
+            mention_card(place)
+            for file in sorted(place.glob("*.gguf")):
+                show(f"outdated   {file} was not written with this export; convert the folder to GGUF again")
         show(f"written    {place} (the trained model{', as a Hugging Face folder' if is_folder else ''})")
     elif folder.output is not None and folder.output.resolve() != folder.archive.resolve():
         show(f"output     {folder.output} is up to date")

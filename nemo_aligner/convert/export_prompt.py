@@ -8,7 +8,7 @@ from typing import Any
 from omegaconf import DictConfig
 
 from nemo_aligner.chat.preamble import with_preamble
-from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, SWITCH, TRAINED_PROMPT, SharedPrompt
+from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, RAW_TEXT, SWITCH, TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.chat.template import QUESTION, has_chat_template, template_of
 from nemo_aligner.convert.original_files import OriginalFiles, write_files
 from nemo_aligner.data.nlp.prompt_tokens import begin_token_before, prompt_ids
@@ -34,8 +34,9 @@ def prompt_to_add(trained: DictConfig, is_asked: bool) -> SharedPrompt | None:
     saved = trained.get(ADDED_PROMPT) or (trained.get(TRAINED_PROMPT) if is_asked else None)
     if is_asked and saved is None:
         raise ConfigError(
-            f"{FLAG}: the model has no record of its training prompt; only a run of version 0.11.0 or later leaves "
-            "one, in its checkpoints and its .nemo archive. Export one of those, or leave out the flag"
+            f"{FLAG}: the model has no record of its training prompt, which runs keep in their checkpoints and .nemo "
+            "archives since version 0.11.0; give one of those, train an older run for one more step, or leave out "
+            "the flag"
         )
     return SharedPrompt.from_saved(saved)
 
@@ -56,9 +57,10 @@ def check_prompt(prompt: SharedPrompt, tokenizer: Any) -> None:
         prompt: from `fitted_to` with this tokenizer, which is in NeMo's wrapper and has the plain template.
     """
     for name, detail in prompt.obstacles.items():
+        other_fix = ", or make the text a message with --columns '{messages: NAME}'" * (name == RAW_TEXT)
         raise ConfigError(
-            f"{FLAG}: a chat template cannot add {name} ({detail}); leave out the flag, and have clients send the "
-            "complete prompt"
+            f"{FLAG}: the prompt of training has {name} ({detail}), which an export cannot add; leave out the flag "
+            f"and have clients send the complete prompt{other_fix}"
         )
     if not has_chat_template(tokenizer):
         raise ConfigError(f"{FLAG}: the model has no chat template; leave out the flag")
@@ -98,8 +100,9 @@ def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]
     if prompt is None:
         return
     if is_added:
-        yield "prompt     the export's chat template adds the prompt of training; a client sends only its own message"
-        yield from (f"{INDENT}it does not add {name} ({detail})" for name, detail in prompt.remarks.items())
+        parts = ", ".join(prompt.parts()) or "nothing, as the training rows share no prompt"
+        yield f"prompt     the export's chat template adds to a client's message: {parts}"
+        yield from (f"{INDENT}the client still supplies {name} ({detail})" for name, detail in prompt.remarks.items())
         yield f"{INDENT}the template variable {SWITCH}=true turns the addition off"
     elif needs := [*prompt.needs_in_words()]:
         yield "prompt     to get answers as in validation, a client must send the prompt of training, which has"

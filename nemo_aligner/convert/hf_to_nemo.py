@@ -90,7 +90,7 @@ def convert(
         if expert_lora_layout is not None:
             raise ValueError(f"{source_path} is no PEFT adapter; leave out expert_lora_layout")
         source = open_source(source_path)
-        _convert(source, *options, rounding or "nearest", source.quantization, _card_of(source.path))
+        _convert(source, *options, rounding or "nearest", source.quantization, facts_of_source(source.path))
         return
     output_path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=output_path.parent) as merged:
@@ -99,14 +99,13 @@ def convert(
         parts = {"adapter": origin_of(Path(source_path))["name"], "base": origin_of(base.path)["name"]}
         quantization = open_source(base.path, warns=False).quantization
         _convert(
-            open_source(merged), *options, rounding or "stochastic", quantization, _card_of(base.path, False), parts
+            open_source(merged),
+            *options,
+            rounding or "stochastic",
+            quantization,
+            facts_of_source(base.path, Path(source_path)),
+            parts,
         )
-
-
-def _card_of(model: Path, is_unchanged: bool = True) -> str:
-    """Return `facts_of_source` for a model's folder or file. A merged adapter makes `is_unchanged` False."""
-    origin = origin_of(model)
-    return facts_of_source(model, origin["name"] if origin["revision"] else None, is_unchanged)
 
 
 def _convert(

@@ -32,7 +32,7 @@ from nemo_aligner.convert.nemo_to_hf import (
     stored_tokenizer,
 )
 from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, is_tokenizer_file, json_object
-from nemo_aligner.convert.output_folder import CARD, appearing_at
+from nemo_aligner.convert.output_folder import CARD, SPARE_CARD, appearing_at
 from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.errors import ConfigError
@@ -122,8 +122,9 @@ def _copy_settings(original: Path, folder: Path) -> None:
 
 def _remove_outdated(original: Path, folder: Path, adds_prompt: bool) -> None:
     """Remove the copied files that describe the original alone. A README that the user may have written stays."""
-    if origin_of(original)["revision"] or is_our_card(original):
-        (folder / CARD).unlink(missing_ok=True)
+    for name in (CARD, SPARE_CARD):
+        if (name == CARD and origin_of(original)["revision"]) or is_our_card(original / name):
+            (folder / name).unlink(missing_ok=True)
     if adds_prompt:
         (folder / MODELFILE).unlink(missing_ok=True)
 

@@ -16,8 +16,10 @@ from omegaconf import DictConfig
 
 from nemo_aligner.chat.shared_prompt import RAW_TEXT, SWITCH, TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.convert.export_sampling import validation_sampling
+from nemo_aligner.convert.hf_source import origin_of
 from nemo_aligner.convert.output_folder import CARD, SPARE_CARD
-from nemo_aligner.log import log
+from nemo_aligner.log import log, note, warn_once
+from nemo_aligner.models.restore import WAS_FINE_TUNED
 from nemo_aligner.settings import value_at
 
 # Keys of an archive's config, whose values are JSON texts: what the card of its source said, and the run's scores.
@@ -26,33 +28,35 @@ _OURS = "megatron_rs"  # the key of our facts in a card's metadata
 _OF_LICENSE = ("license", "license_name", "license_link")
 
 
-def facts_of_source(model: Path, hub_name: str | None, is_unchanged: bool) -> str:
-    """Return the value of `SOURCE_CARD` for a model's folder or file that is converted.
-
-    Args:
-        hub_name: its name on the Hub, if it was downloaded from there.
-        is_unchanged: the archive has this model's weights, so its method and scores still apply.
-    """
-    metadata = _metadata(model)
+def facts_of_source(model: Path, adapter: Path | None = None) -> str:
+    """Return the value of `SOURCE_CARD` for a model's folder or file, into which a PEFT adapter may be merged."""
+    origin, metadata = origin_of(model), _metadata(model)
     facts = {key: metadata[key] for key in _OF_LICENSE if metadata.get(key)}
-    if isinstance(ours := metadata.get(_OURS), dict) and is_unchanged:
-        facts |= {_OURS: ours, "name": ours.get("base"), "base_model": metadata.get("base_model")}
-    else:
-        facts |= {"name": model.absolute().name, "base_model": hub_name}
+    facts |= {"name": model.absolute().name, "base_model": origin["name"] if origin["revision"] else None}
+    newest = metadata if adapter is None else _metadata(adapter)
+    if isinstance(ours := newest.get(_OURS), dict):
+        facts |= {_OURS: ours, "name": ours.get("base"), "base_model": newest.get("base_model")}
+    elif adapter is not None:
+        facts[_OURS] = {"method": "a PEFT adapter, merged into the base model"}
     return json.dumps(facts, default=str).replace("$", "\\u0024")  # OmegaConf would interpolate
 
 
-def is_our_card(folder: Path) -> bool:
-    """Return whether the README of a model's folder is the card of one of our exports."""
-    return _OURS in _metadata(folder, (CARD,))
+def is_our_card(file: Path) -> bool:
+    """Return whether a file is the model card of one of our exports."""
+    return _OURS in _metadata_in(file)
 
 
-def _metadata(folder: Path, names: tuple[str, ...] = (SPARE_CARD, CARD)) -> dict[str, Any]:
-    """Return the metadata of the first of these cards that a folder has; empty if there is none that can be read."""
+def _metadata(folder: Path) -> dict[str, Any]:
+    """Return the metadata of our card in a model's folder, or else that of its README; empty without either."""
+    spare = _metadata_in(folder / SPARE_CARD)
+    return spare if _OURS in spare else _metadata_in(folder / CARD)
+
+
+def _metadata_in(file: Path) -> dict[str, Any]:
     try:
-        return next((metadata_load(folder / name) or {} for name in names if (folder / name).is_file()), {})
+        return (metadata_load(file) if file.is_file() else None) or {}
     except (OSError, ValueError, yaml.YAMLError) as error:
-        log.warning(f"{folder}: its model card's metadata cannot be read ({type(error).__name__}), nor its license")
+        warn_once(f"the metadata in {file} cannot be read ({type(error).__name__}), so no export will name its license")
         return {}
 
 
@@ -92,7 +96,7 @@ def write_card(folder: Path, trained: DictConfig, adds_prompt: bool, has_chat_te
         adds_prompt: the export's chat template adds the prompt of training.
     """
     source, facts = json.loads(value_at(trained, SOURCE_CARD) or "{}"), training_facts(trained)
-    if "rs" in trained and source.get(_OURS, {}).get("method"):
+    if "rs" in trained and (source.get(_OURS, {}).get("method") or value_at(trained, WAS_FINE_TUNED)):
         facts["method"] += ", starting from an earlier fine-tuned version of the base model"
     if not source and value_at(trained, "hf_base_model.revision"):  # an archive from before 0.11.0
         source = {"base_model": trained.hf_base_model.name}
@@ -107,7 +111,16 @@ def write_card(folder: Path, trained: DictConfig, adds_prompt: bool, has_chat_te
     )
     usage = _usage(facts, adds_prompt, has_chat_template, is_reward_model)
     text = "\n\n".join([f"---\n{metadata.to_yaml()}\n---", *_description(source, facts), "## Usage", *usage])
-    ModelCard(f"{text}\n").save(folder / (SPARE_CARD if (folder / CARD).exists() else CARD))
+    if name := next((name for name in (CARD, SPARE_CARD) if not (folder / name).exists()), None):
+        ModelCard(f"{text}\n").save(folder / name)
+    else:
+        log.warning(f"the export gets no model card, because it has the original's {CARD} and {SPARE_CARD}")
+
+
+def mention_card(folder: Path) -> None:
+    """Log a note if an export's card is not its README, which is the file that the Hub shows."""
+    if is_our_card(folder / SPARE_CARD):
+        note(f"card       the model card is {SPARE_CARD}; your {CARD}, which the Hub shows, is unchanged")
 
 
 def _description(source: Mapping[str, Any], facts: Mapping[str, Any]) -> Iterator[str]:
@@ -116,7 +129,7 @@ def _description(source: Mapping[str, Any], facts: Mapping[str, Any]) -> Iterato
     terms = source.get("license_name") or source.get("license") or "not recorded; see the base model"
     yield f"# {'Fine-tuned' if method else 'Converted'} {base or 'model'}"
     rows = {"Base model": base or "not recorded", "License of the base model": terms}
-    rows |= {"Method": f"{method}, in megatron-rs"} if method else {}
+    rows |= {"Method": method} if method else {}
     yield "\n".join(f"- **{name}:** {value}" for name, value in rows.items())
     if method:
         yield "## Validation"

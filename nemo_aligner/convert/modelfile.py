@@ -58,6 +58,8 @@ def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling
         *(f"PARAMETER {option} {sampling.get(key, _GREEDY[key])}" for key, option in _OPTIONS.items()),
         *(f"PARAMETER stop {text}" for text in stops),
     ]
+    if (folder / MODELFILE).exists():
+        log.warning(f"the export has a new {MODELFILE}, without the settings in that of --original")
     (folder / MODELFILE).write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 

@@ -12,7 +12,6 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.chat.end_of_turn import with_end_of_turn
 from nemo_aligner.chat.preamble import split_preamble
-from nemo_aligner.chat.shared_prompt import ADDED_PROMPT
 from nemo_aligner.chat.template import QUESTION
 from nemo_aligner.chat.tokens import model_end_ids
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, opened
@@ -26,7 +25,7 @@ from nemo_aligner.errors import ConfigError, naming, one_line
 from nemo_aligner.hf_weights.model_paths import has_tokenizer, is_archive, is_checkpoint, is_run
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.trained import beginning_of, model_of_run
-from nemo_aligner.log import log
+from nemo_aligner.log import log, warn_once
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, load_tokenizer
 
 Template = str | dict[str, str]  # several have names, such as "default" and "tool_use"
@@ -83,6 +82,9 @@ def read_template(given: str) -> Template:
             template = tokenizer_of_model(path).chat_template
         if not template:
             raise ConfigError(f"{given} has no chat template; give a Jinja file, or a chat model")
+        template, prompt = split_preamble(template)
+    if prompt is not None:
+        warn_once(f"{_FLAG}: only the plain template of {given} is used, without the prompt that --with-prompt added")
     return template
 
 
@@ -149,7 +151,6 @@ def _members(cfg: Any) -> dict[str, str]:
 
 
 def _changed_members(source: Path, tokenizer: Any) -> dict[str, bytes]:
-    tokenizer.chat_template, added_prompt = split_preamble(tokenizer.chat_template)
     with opened(source, only={CONFIG_FILE}) as archive:
         cfg = archive.config()
     names = _members(cfg)
@@ -168,8 +169,6 @@ def _changed_members(source: Path, tokenizer: Any) -> dict[str, bytes]:
     ids = {key: value for key, value in (stored.get("hf_config") or {}).items() if key.endswith("_token_id")}
     stored["hf_generation_config"] = with_end_of_turn(stored.get("hf_generation_config") or ids, tokenizer)
     stored["hf_original"] = {**(stored.get("hf_original") or {}), "has_other_template": True}
-    stored.pop(ADDED_PROMPT, None)
-    stored |= {} if added_prompt is None else {ADDED_PROMPT: added_prompt.saved()}
     return {CONFIG_FILE: OmegaConf.to_yaml(stored).encode(), **changed}
 
 

@@ -26,6 +26,8 @@ from nemo_aligner.models.rope_of_archives import check_rope_scaling
 from nemo_aligner.models.settings import ModelSettings
 from nemo_aligner.precision import is_only_dequantized
 
+WAS_FINE_TUNED = "hf_original.was_fine_tuned"  # in a model's config: its run began with the archive of another run
+
 
 class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
     """NeMo's connector for untrusted archives, which are extracted and checked by `checkpoint.archive`, never by NeMo.
@@ -237,6 +239,8 @@ def override_model_config(
                 raise ConfigError(f"model.overwrite_base_config={fields!r} must be a section of true and false")
             remove_overwritten_fields(stored, fields)
         if "rs" in model_cfg_to_overwrite:
+            if "rs" in stored:
+                OmegaConf.update(stored, WAS_FINE_TUNED, True, force_add=True)
             for key in ("rs", TRAINED_PROMPT, ADDED_PROMPT):
                 stored.pop(key, None)
             (OmegaConf.select(stored, "optim.sched") or {}).pop("max_steps", None)

@@ -44,7 +44,7 @@ from nemo_aligner.run.user_code import Signatures
 from nemo_aligner.sampling.journal import DISCARDED
 from nemo_aligner.settings import check_needs, value_at
 from nemo_aligner.storage.outputs import Outputs
-from nemo_aligner.terminal import counting, show, waiting
+from nemo_aligner.terminal import INDENT, counting, show, waiting
 
 _FLAGS = {"max_length": "--max-length", "top_p": "--top-p", "end_strings": "--end", "extra_body": "--extra-body"}
 
@@ -293,6 +293,7 @@ class Job(contextlib.ExitStack):
             stored = load_checkpoint_model_config(str(archive))
             if stored.get(ADDED_PROMPT):
                 say(f"prompt     the chat template of {model} adds the prompt of its training, as in a server")
+                say(f"{INDENT}that prompt is not given to any other model, and the saved chats lack it")
             trained_with = value_at(stored, "data.chat_template_kwargs")
             if trained_with and not settings.form.chat_template_kwargs:
                 log.warning(f"{model} was trained with --chat-template-kwargs {trained_with}, which is not given here")

@@ -61,17 +61,21 @@ def _first_lines(run: Path) -> Iterator[tuple[str, dict]]:
 
 
 def _loading(run: Path, output: str | None) -> list[str]:
-    """Return the lines of code that load the export. If the run writes none, they export its model first."""
-    folder = output or str(run.absolute() / "hugging_face")
-    command = [str(Path(sys.executable).with_name("megatron-rs")), "convert", str(run.absolute())]
-    export = ["if not os.path.exists(folder):", f"    subprocess.run([{repr(command)[1:-1]}, folder], check=True)"]
+    """Return the lines of code that load the export. If the run writes none, they make a temporary one."""
+    imports = "from transformers import AutoModelForCausalLM, AutoTokenizer"
+    loading = "tokenizer, model = AutoTokenizer.from_pretrained(folder), AutoModelForCausalLM.from_pretrained(folder)"
+    if output is not None:
+        return [imports, "", f"folder = {output!r}", loading]
+    program = str(Path(sys.executable).with_name("megatron-rs"))
     return [
-        *([] if output else ["import os", "import subprocess", ""]),
-        "from transformers import AutoModelForCausalLM, AutoTokenizer",
+        "import subprocess",
+        "import tempfile",
         "",
-        f"folder = {folder!r}",
-        *([] if output else export),
-        "tokenizer, model = AutoTokenizer.from_pretrained(folder), AutoModelForCausalLM.from_pretrained(folder)",
+        imports,
+        "",
+        "with tempfile.TemporaryDirectory() as folder:  # to keep the export, name a folder of your own",
+        f'    subprocess.run([{program!r}, "convert", {str(run.absolute())!r}, folder], check=True)',
+        f"    {loading}",
     ]
 
 

@@ -34,4 +34,4 @@ def _in_words(validation: Validation, num_sft_steps: int) -> str:
     if validation.is_loss:
         return f"{when}: loss {-validation.reward:.4f}"
     score, prompts = with_error(*by_prompt(validation.rollouts, "reward")), validation.rollouts.prompt.nunique()
-    return f"{when}: reward {score} (mean and standard error over {counted(prompts, 'prompt')})"
+    return f"{when}: reward {score} (mean{' and standard error' * ('±' in score)} over {counted(prompts, 'prompt')})"

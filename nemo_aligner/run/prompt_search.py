@@ -1,6 +1,7 @@
 """Finds the `SharedPrompt` of a run's training files."""
 
 import contextlib
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -24,6 +25,7 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.terminal import counting
 
 _Place = Callable[[], str]  # a row's file and line, which take time to find
+_NUM_SAMPLED = 20_000  # rows of a file; reading a million takes minutes
 _SYSTEM = "a system message that differs between the rows"
 _VARIABLES = "template variables that differ between the rows"
 
@@ -51,7 +53,10 @@ def checked_prompt(config: RunConfig, model: str | Path, with_prompt: bool) -> S
 
 
 def find_shared_prompt(config: RunConfig, tokenizer: Any) -> SharedPrompt:
-    """Read every row of the training files, and return what they share. `tokenizer` is in NeMo's wrapper."""
+    """Return what the rows of the training files share. `tokenizer` is in NeMo's wrapper.
+
+    A large prompt file is read to its end only while its rows share turns, which a later row may lack.
+    """
     data, environment = config.values.model.data, config.settings.model.rs.environment
     if data.data_impl == "mmap":
         return SharedPrompt(obstacles={RAW_TEXT: "as in the tokenized files"})
@@ -61,18 +66,26 @@ def find_shared_prompt(config: RunConfig, tokenizer: Any) -> SharedPrompt:
     for path in paths_of(data, "train"):
         try:
             search.add_columns(path)
-            for record, place in (_conversations if data.data_impl == "rollouts" else _prompts)(path, form):
+            rows = (
+                _conversations(path, form)
+                if data.data_impl == "rollouts"
+                else _prompts(path, form, search.shares_turns)
+            )
+            for record, place in counting(rows, f"comparing the prompts in {path}"):
                 search.add_row(record, place)
         except ConfigError as error:  # the run itself fails only if it reaches that row
             search.obstacles["the prompt of rows that could not be read"] = one_line(str(error))
     return fitted_to(search.result(), tokenizer)
 
 
-def _prompts(path: str, form: RecordForm) -> Iterator[tuple[dict, _Place]]:
-    """Yield the record and the place of each row of a prompt file."""
+def _prompts(path: str, form: RecordForm, needs_all: Callable[[], bool]) -> Iterator[tuple[dict, _Place]]:
+    """Yield the record and the place of rows spread over a prompt file, and then of all others if `needs_all` holds."""
     file = PromptFile(path, form)
-    for row, record in enumerate(counting(file, f"comparing the prompts in {path}", len(file))):
-        yield record, partial(file.place, row)
+    stride = math.ceil(len(file) / _NUM_SAMPLED)
+    for first in takewhile(lambda first: first == 0 or needs_all(), range(stride)):
+        rows = range(first, len(file), stride)
+        for row, record in zip(rows, file.read(rows), strict=True):
+            yield record, partial(file.place, row)
 
 
 def _conversations(path: str, form: RecordForm) -> Iterator[tuple[dict, _Place]]:
@@ -81,7 +94,7 @@ def _conversations(path: str, form: RecordForm) -> Iterator[tuple[dict, _Place]]
     An example turn is a part of the response if it has a weight, or if all assistant turns are trained on.
     """
     file = RolloutFile(path, form)
-    for record in counting(map(file.__getitem__, range(len(file))), f"comparing the prompts in {path}", len(file)):
+    for record in map(file.__getitem__, range(len(file))):
         for rollout in record["rollouts"]:
             turns = [] if rollout.get("is_sampled") else rollout.get("messages", [])
             whole = {"messages": [*record["messages"], *turns]} if turns else {}
@@ -144,6 +157,11 @@ class _Search:
         if not (text.startswith(self._before) and text.endswith(self._after)):
             self._add_obstacle("a wording that only some rows have", "it is missing in", place)
 
+    def shares_turns(self) -> bool:
+        """Return whether the rows so far share example turns, or a system message other than the run's own."""
+        has_system = self._system not in (None, self._form.system_prompt) and _SYSTEM not in self.obstacles
+        return bool(self._examples) or has_system
+
     def _add_obstacle(self, name: str, detail: str, place: _Place) -> None:
         if name not in self.obstacles:
             self.obstacles[name] = f"{detail} {place()}"
@@ -152,7 +170,7 @@ class _Search:
         """Return what all rows share."""
         num_longer = sum(count for length, count in self._num_earlier.items() if length > len(self._examples))
         if num_longer:
-            counts = f"in {num_longer:,} of {self._num_earlier.total():,} rows"
+            counts = f"in {num_longer:,} of {self._num_earlier.total():,} compared rows"
             self._remarks["earlier turns that differ between the rows"] = counts
         return SharedPrompt(
             system=None if _SYSTEM in self.obstacles else self._system,

@@ -20,6 +20,7 @@ from nemo_aligner.storage.checksums import checksums, hashing
 from nemo_aligner.stored_files import read_record, write_record
 
 Checksums = dict[str, str]  # by the path of each file within an output; "." for an output that is a file
+_CARDS = (CARD, SPARE_CARD)
 
 
 class Outputs:
@@ -88,7 +89,7 @@ class Outputs:
         if self._sources.get(self._key(path)) != source:
             return False
         (files,) = self._written[self._key(path)]
-        files = {name: checksum for name, checksum in files.items() if name != CARD}
+        files = {name: checksum for name, checksum in files.items() if name not in _CARDS}
         return _present(path, files) == files
 
     def with_source(self) -> Iterator[Path]:
@@ -129,8 +130,8 @@ class Outputs:
         if not staged.exists():
             self.withdraw(path)
             return path
-        if (staged / CARD).is_file() and _exists(path / CARD) and self._has_readme_of_user(path):
-            (staged / CARD).replace(staged / SPARE_CARD)
+        if (staged / CARD).is_file() and any(_exists(path / name) for name in _CARDS):
+            self._spare_users_cards(staged, path)
         names = _names_in(staged)
         if self._record is None:  # no later command will ask whether these files are unchanged
             files = dict.fromkeys(names, "")
@@ -164,10 +165,12 @@ class Outputs:
         for name in self._own_files(path):
             (path / name).unlink()
 
-    def _has_readme_of_user(self, path: Path) -> bool:
-        """Whether an output can be replaced, except for a README that someone else has written or edited."""
+    def _spare_users_cards(self, staged: Path, path: Path) -> None:
+        """Rename or remove a staged model card, if it is to replace an output in which the user has written one."""
         own = self._own_files(path)
-        return CARD not in own and self._is_available(path, own)
+        if self._is_available(path, own):
+            name = next((name for name in _CARDS if name in own or not _exists(path / name)), None)
+            (staged / CARD).unlink() if name is None else (staged / CARD).replace(staged / name)
 
     def _try_place(self, staged: Path, place: Path, files: Checksums) -> bool:
         key = self._key(place)
@@ -187,12 +190,12 @@ class Outputs:
         return True
 
     def _is_available(self, path: Path, own: set[str] | None = None) -> bool:
-        """Whether it is free, an empty folder, or an output in which nobody else has changed more than the README."""
+        """Whether it is free, an empty folder, or an output in which others have changed at most the model card."""
         if not _exists(path) or (path.is_dir() and all(each.name.startswith(".partial-") for each in path.iterdir())):
             return True
         own = self._own_files(path) if own is None else own
         versions = self._written.get(self._key(path), [])
-        others = {name for files in versions for name in files} - own - {CARD}
+        others = {name for files in versions for name in files} - own - {*_CARDS}
         is_half_replaced = len(versions) > 1 and path.is_dir()
         return (bool(own) or is_half_replaced) and not any(_exists(path / name) for name in others)
 

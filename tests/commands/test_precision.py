@@ -128,8 +128,8 @@ def test_an_untrained_model_gets_the_bf16_weights_of_torch(cli, source):  # noqa
 def test_a_job_loads_the_model_in_its_precision_and_keeps_it_with_its_rounding(tiny_nemo, cli, monkeypatch):  # noqa: F811
     loaded, restore_policy = [], local_model.restore_policy
 
-    def noting_precision(*given):
-        policy = restore_policy(*given)
+    def noting_precision(*given, **named):
+        policy = restore_policy(*given, **named)
         loaded.append((next(policy.parameters()).dtype, policy.cfg.rs.rounding))
         return policy
 

@@ -9,6 +9,8 @@ import pytest
 from huggingface_hub import ModelCard
 from transformers import AutoTokenizer
 
+from nemo_aligner.chat.preamble import with_preamble
+from nemo_aligner.chat.shared_prompt import SharedPrompt
 from tests.support.commands import in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
 from tests.support.sft import assistant, user
@@ -39,6 +41,13 @@ def chats(*opening, **columns):
 def rendered(folder, messages, **variables):
     render = AutoTokenizer.from_pretrained(folder).apply_chat_template
     return render(messages, tokenize=False, add_generation_prompt=True, **variables)
+
+
+def prompt_of_snippet(run):
+    """Run the snippet in a run's report, and return the text that it has sent to the model."""
+    code = re.search(r'<pre id="snippet">(.*?)</pre>', Path(run, "report.html").read_text(), re.DOTALL)[1]
+    exec(html.unescape(code), variables := {})
+    return variables["tokenizer"].decode(variables["inputs"]["input_ids"][0])
 
 
 def flat(text):
@@ -78,12 +87,12 @@ EXAMPLES = "example turns: 2 before the client's message, beginning with 'one fo
         (
             [*chats(*OPENING), *chats(*OPENING[:2], assistant("sun"))[:1]],
             [],
-            [SYSTEM, "earlier turns that differ between the rows: in 21 of 21 rows"],
+            [SYSTEM, "earlier turns that differ between the rows: in 21 of 21 compared rows"],
         ),
         (
             [*chats(*OPENING), *chats(*OPENING, user("a"), assistant("b"))[:1]],
             [],
-            [SYSTEM, EXAMPLES, "earlier turns that differ between the rows: in 1 of 21 rows"],
+            [SYSTEM, EXAMPLES, "earlier turns that differ between the rows: in 1 of 21 compared rows"],
         ),
         (
             QUESTIONS,
@@ -105,6 +114,14 @@ def test_what_the_rows_share(dry_run, rows, flags, needs):
     assert ("--with-prompt" in result.stdout) == (bool(needs) and "joins" not in needs[0])
 
 
+def test_a_row_outside_the_sample_of_a_large_file_counts(dry_run, monkeypatch):
+    monkeypatch.setattr("nemo_aligner.run.prompt_search._NUM_SAMPLED", 4)
+    assert needs_in(dry_run([*chats(*OPENING)[:19], *chats(OPENING[0])[:1]]))[:2] == [
+        SYSTEM,
+        "earlier turns that differ between the rows: in 19 of 20 compared rows",
+    ]
+
+
 @pytest.mark.parametrize("example", [assistant("dog"), assistant("dog", weight=0)])
 def test_an_example_among_the_trained_turns_is_shared(dry_run, example):
     rows = [{"messages": [*row["messages"], assistant("sun")]} for row in chats(*OPENING[:2], example)]
@@ -117,7 +134,7 @@ TOOL = {"type": "function", "function": {"name": "f", "parameters": {"type": "ob
 @pytest.mark.parametrize(
     ("rows", "flags", "problem"),
     [
-        (QUESTIONS, ["--columns", "{text: q}"], "raw text, without a chat template (as in rows.jsonl, line 1)"),
+        (QUESTIONS, ["--columns", "{text: q}"], "raw text in place of a chat (as in rows.jsonl, line 1)"),
         (QUESTIONS, ["--columns", "{messages: '{q} or {r}'}"], "a wording with several fields ('{q} or {r}')"),
         (QUESTIONS, ["--columns", "{question: 'Q: {q}', context: r}"], "a wording with several fields"),
         (
@@ -131,7 +148,7 @@ TOOL = {"type": "function", "function": {"name": "f", "parameters": {"type": "ob
 )
 def test_a_prompt_that_cannot_be_added_is_refused_before_training(dry_run, rows, flags, problem):
     result = dry_run(rows, *flags, "--with-prompt", "--output", "trained")
-    assert result.exit_code == 2 and f"--with-prompt: a chat template cannot add {problem}" in flat(result.output)
+    assert result.exit_code == 2 and f"--with-prompt: the prompt of training has {problem}" in flat(result.output)
 
 
 @pytest.mark.parametrize(
@@ -170,10 +187,21 @@ def run(finished_run, monkeypatch):
 
 def test_the_closing_lines_and_the_report_say_how_to_use_the_model(run):
     assert all(line in run for line in (SYSTEM, EXAMPLES, '{"tone": "kind"}', "an export with --with-prompt"))
-    code = html.unescape(re.search(r'<pre id="snippet">(.*?)</pre>', Path("run/report.html").read_text(), re.DOTALL)[1])
-    exec(code, variables := {})
-    prompt = variables["tokenizer"].decode(variables["inputs"]["input_ids"][0])
+    prompt = prompt_of_snippet("run")
     assert prompt == read("run/rollouts/val_rank0.jsonl")[0]["prompt"] and prompt.startswith("s:secret")
+
+
+@pytest.mark.slow
+def test_the_snippet_of_a_run_with_tools_and_without_an_export(run, monkeypatch):
+    monkeypatch.setenv(WITH_REPORT, "1")
+    Path("tool.py").write_text('def f():\n    """Go."""\n    return "a"\n')
+    lengths = "model.data.seq_length=1024", "model.encoder_seq_length=1024", "model.max_position_embeddings=1024"
+    printed = in_a_process(
+        "train", "model", *TRAIN, *["--max-steps", "1", "--run", "tools", "--tools", "tool.py:f"], *lengths
+    )
+    prompt, question = prompt_of_snippet("tools"), read("tools/rollouts/val_rank0.jsonl")[0]["chat"]["messages"][-1]
+    assert prompt.startswith("s:You can call") and prompt.endswith(f"u:{question['content']}<|endoftext|>akind:")
+    assert "--with-prompt cannot build this prompt" in printed
 
 
 def test_the_export_adds_the_prompt_only_with_the_flag(run):
@@ -206,6 +234,12 @@ def test_a_copy_of_an_export_keeps_its_prompt_and_its_card(run):
         assert Path("copy", name).read_text() == Path("trained", name).read_text()
 
 
+def test_another_chat_template_brings_no_prompt_and_removes_none(run):
+    Path("other.jinja").write_text(with_preamble(f"new {TEMPLATE}", SharedPrompt("foreign")))
+    printed = in_a_process("convert", "trained", "other", "--chat-template", "other.jinja")
+    assert rendered("other", [user("a")]) == "new " + RENDERED % "a" and "only the plain template" in flat(printed)
+
+
 @pytest.mark.slow
 def test_training_further_starts_from_the_plain_template_and_adapters_get_the_new_prompt(run):
     write("other.jsonl", chats())
@@ -218,9 +252,10 @@ def test_training_further_starts_from_the_plain_template_and_adapters_get_the_ne
     in_a_process("train", "trained", *flags.split(), "--with-prompt")
     in_a_process("convert", "further/checkpoints/further.nemo", "adapters", "--with-prompt")
     in_a_process("convert", "further", "whole", "--original", "trained", "--with-prompt")
-    for folder in ("merged", "adapters", "whole"):
+    in_a_process("convert", "adapters", "again_merged")
+    for folder in ("merged", "adapters", "whole", "again_merged"):
         assert rendered(folder, [user("a")]) == "s:new<|endoftext|>u:a<|endoftext|>a:"
-        assert "LoRA of rank 32" in Path(folder, "README.md").read_text()
+        assert "LoRA of rank 32, starting from an earlier fine-tuned" in Path(folder, "README.md").read_text()
 
 
 @pytest.mark.slow
@@ -229,7 +264,12 @@ def test_a_readme_of_the_user_is_never_replaced(run):
     in_a_process(*command, "1")
     Path("mine/README.md").write_text("Mine")
     assert "up to date" in in_a_process(*command, "1")
-    in_a_process(*command, "2")
+    Path("mine/model.gguf").touch()
+    printed = in_a_process(*command, "2")
+    assert "the model card is MODEL_CARD.md" in printed and "outdated   mine/model.gguf" in printed
     assert Path("mine/README.md").read_text() == "Mine" and "After step 2" in Path("mine/MODEL_CARD.md").read_text()
+    Path("mine/MODEL_CARD.md").write_text("Also mine")
+    in_a_process(*command, "3")
+    assert [Path("mine", name).read_text() for name in ("README.md", "MODEL_CARD.md")] == ["Mine", "Also mine"]
     in_a_process("convert", "again", "copied", "--original", "model")
     assert "The original's card" in Path("copied/README.md").read_text() and Path("copied/MODEL_CARD.md").exists()

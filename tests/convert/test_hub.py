@@ -12,8 +12,8 @@ from nemo_aligner.errors import ConfigError
 from tests.support.hub_server import offline, serving
 
 SETTINGS = ["config.json", "generation_config.json", "tokenizer.json", "tokenizer.model", "chat_template.jinja"]
+SETTINGS += ["README.md"]  # for its license
 IGNORED = [
-    "README.md",
     "onnx/model.onnx",
     "onnx/config.json",
     "original/consolidated.00.pth",

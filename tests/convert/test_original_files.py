@@ -21,11 +21,14 @@ from tests.support.published_folders import save_like_gpt2, save_like_llama_2
 from tests.support.tiny import load_actor
 
 WEIGHTS = "model.safetensors"
-NOT_CARRIED = ("modeling_mine.py", "LICENSE.py", "README.md", "notes.txt", "trainer_state.json")
+CARD = "README.md"
+GREEDY = "do_sample=False, repetition_penalty=1.0"
+SAMPLED = "do_sample=True, repetition_penalty=1.0, temperature=1.0, top_k=0, top_p=1.0"
+NOT_CARRIED = ("modeling_mine.py", "LICENSE.py", "notes.txt", "trainer_state.json")
 
 
 def files_in(folder):
-    paths = (path for path in folder.rglob("*") if path.is_file() and path.name not in (WEIGHTS, *NOT_CARRIED))
+    paths = (path for path in folder.rglob("*") if path.is_file() and path.name not in (WEIGHTS, CARD, *NOT_CARRIED))
     return {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
 
 
@@ -63,6 +66,7 @@ def original(tmp_path):
     licenses = "LICENSE", "NOTICE.txt", "USE_POLICY.md", "USAGE_POLICY", "LICENSE-APACHE-2.0", "Llama 3.1 License.pdf"
     for name in (*licenses, "LICENSE.DeepSeek", "THIRD_PARTY_NOTICES.md", "LICENSE-Llama3.1", *NOT_CARRIED):
         (folder / name).write_text(f"the text of {name}\r\n")
+    (folder / CARD).write_text("The original's card")
     (folder / "additional_chat_templates").mkdir()
     (folder / "additional_chat_templates/tool_use.jinja").write_text("{{ tools }}")
     return folder
@@ -71,6 +75,7 @@ def original(tmp_path):
 def test_the_files_come_back_unchanged_and_without_code(original):
     exported = round_trip(original)
     assert changes(original, exported) == {} and not any((exported / name).exists() for name in NOT_CARRIED)
+    assert "The original's card" not in (exported / CARD).read_text()
 
 
 def test_the_precision_changes_only_the_dtype(original):
@@ -203,25 +208,28 @@ def test_the_files_last_through_lora_a_resume_the_best_checkpoint_and_a_second_r
     in_a_process("train", "a", *f"{flags} --max-steps 1 --run b".split())
     in_a_process("convert", "b", "out_b")
     assert changes(original, tmp_path / "out_a") == changes(original, tmp_path / "out_b") == {}
-    assert "validation used do_sample=True, top_k=0" in " ".join(printed.split())
+    assert f"validation used {SAMPLED}" in " ".join(printed.split())
 
 
 @pytest.mark.parametrize(
-    ("generation", "rs", "line"),
+    ("generation", "rs", "validated", "exported"),
     [
-        ({}, {"sampling_params": {"use_greedy": True}}, None),
-        ({"do_sample": True, "top_k": 0}, {"sampling_params": {"top_p": 0}}, None),
+        ({}, {"sampling_params": {"use_greedy": True}}, GREEDY, None),
+        ({"do_sample": True, "top_k": 0}, {"sampling_params": {"top_p": 0}}, SAMPLED, None),
         (
             {"do_sample": True, "temperature": 0.7, "repetition_penalty": 1.05},
             {"val_sampling_params": {"use_greedy": True, "top_k": None}},
-            "do_sample=True, repetition_penalty=1.05, but validation used do_sample=False, repetition_penalty=1.0",
+            GREEDY,
+            "do_sample=True, repetition_penalty=1.05",
         ),
-        ({}, {}, "do_sample=False, but validation used do_sample=True, top_k=0"),
+        ({}, {}, SAMPLED, "do_sample=False"),
     ],
 )
-def test_a_run_says_how_its_export_samples(generation, rs, line, tmp_path, monkeypatch):
+def test_a_run_says_how_its_export_samples(generation, rs, validated, exported, tmp_path, monkeypatch):
     lines = []
     monkeypatch.setattr(log, "log", lambda level, message, **_: lines.append(message))
     (tmp_path / "generation_config.json").write_text(json.dumps(generation))
     mention_sampling(tmp_path, OmegaConf.create({"data": {"data_prefix": ["prompts.jsonl"]}, "rs": rs}))
-    assert lines[:1] == ([] if line is None else [f"sampling   by default, the export generates with {line}"])
+    of_generate = [] if exported is None else [f"by default, transformers' generate uses {exported} with this export"]
+    assert [line.strip() for line in lines[:-1]] == [f"sampling   validation used {validated}", *of_generate]
+    assert "its pipeline, llama.cpp and Ollama have defaults of their own" in lines[-1]

@@ -13,7 +13,10 @@ EXAMPLES = [user(f"One {AWKWARD}"), assistant('{"a": "b\\c"}')]
 LATER = [assistant("First."), user("And then?"), assistant("Second."), user("And last?")]
 # Other templates take a message only as typed parts, or are TRL's own variants for training.
 TEMPLATES = [name for name in PUBLISHED if not re.search(r"^idefics|^llava_next|^smolvlm|_training", name)]
-FAMILIES = "qwen3", "qwen3_5_think", "llama3_1", "gptoss", "gemma", "gemma3", "gemma4", "phi3", "mistral", "glm4moe"
+FAMILIES = (
+    "qwen3", "qwen3_5_think", "llama3_1", "gptoss", "gemma", "gemma3", "gemma4", "phi3", "mistral", "glm4moe",
+    "olmo3_instruct",
+)  # fmt: skip
 
 
 def system(content):
