@@ -13,7 +13,8 @@ from nemo_aligner.chat.response_format import instruction_for
 from nemo_aligner.chat.shared_prompt import PINNED, SWITCH, SharedPrompt
 from nemo_aligner.errors import ConfigError, one_line
 
-_BEGIN = f"{{#- megatron-rs: the prompt of training. {SWITCH}=true turns it off. -#}}\n"
+PREAMBLE_MARK = f"{{#- megatron-rs: the prompt of training. {SWITCH}=true turns it off. -#}}"
+_BEGIN = f"{PREAMBLE_MARK}\n"
 _END = "{#- megatron-rs: the model's own template follows. #}\n"  # trim_blocks removes the line break
 _ESCAPES = str.maketrans({"\\": "\\\\", "'": "\\'", "\n": "\\n", "\r": "\\r"})  # llama.cpp knows no \u
 # Servers choose their parsers by searching a template's source for tags, so no literal may hold a whole tag.
@@ -100,7 +101,7 @@ def split_preamble(template: Any) -> tuple[Any, SharedPrompt | None]:
         named = {name: split_preamble(source) for name, source in template.items()}
         prompts = (prompt for _, prompt in named.values() if prompt is not None)
         return {name: source for name, (source, _) in named.items()}, next(prompts, None)
-    if not isinstance(template, str) or _BEGIN.strip() not in template:
+    if not isinstance(template, str) or PREAMBLE_MARK not in template:
         return template, None
     from jinja2.sandbox import ImmutableSandboxedEnvironment
 

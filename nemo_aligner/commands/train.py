@@ -19,7 +19,7 @@ from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.convert import nemo_to_hf
 from nemo_aligner.convert.export_precision import mention_precision
-from nemo_aligner.convert.export_prompt import check_prompt, mention_usage, prompt_to_add
+from nemo_aligner.convert.export_prompt import check_prompt, mention_usage, prompt_to_add, warn_of_removal
 from nemo_aligner.convert.export_sampling import mention_sampling
 from nemo_aligner.convert.model_card import mention_card
 from nemo_aligner.distributed.termination import exiting_at_once
@@ -66,6 +66,8 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     if is_first_process():
         check_responses(request, draft, archive)
         stored.check(request, writes_output=lambda: not folder.is_exported(), only_warns=is_legacy)
+        if folder.output is not None and not folder.with_prompt:
+            warn_of_removal(folder.output)
         for name in folder.changed_inputs(inputs):
             log.warning(f"{name} has changed; the steps so far were trained with its old content")
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model

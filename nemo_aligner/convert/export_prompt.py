@@ -7,13 +7,13 @@ from typing import Any
 
 from omegaconf import DictConfig
 
-from nemo_aligner.chat.preamble import with_preamble
+from nemo_aligner.chat.preamble import PREAMBLE_MARK, with_preamble
 from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, RAW_TEXT, SWITCH, TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.chat.template import QUESTION, has_chat_template, template_of
 from nemo_aligner.convert.original_files import OriginalFiles, write_files
 from nemo_aligner.data.nlp.prompt_tokens import begin_token_before, prompt_ids
 from nemo_aligner.errors import ConfigError, one_line
-from nemo_aligner.log import note
+from nemo_aligner.log import log, note
 from nemo_aligner.terminal import INDENT
 
 FLAG = "--with-prompt"
@@ -89,6 +89,13 @@ def add_prompt(folder: Path, prompt: SharedPrompt, tokenizer: Any) -> None:
     check_prompt(prompt, tokenizer)
     files = OriginalFiles.in_folders(None, folder).with_templates(lambda source: with_preamble(source, prompt))
     write_files(folder, files.of_tokenizer)
+
+
+def warn_of_removal(output: Path) -> None:
+    """Warn if a folder, which an export without the flag is to replace, has a chat template that adds a prompt."""
+    templates = OriginalFiles.in_folders(None, output if output.is_dir() else None)
+    if any(PREAMBLE_MARK.encode() in content for content in templates.of_tokenizer.values()):
+        log.warning(f"{output} adds the prompt of training, but its replacement will not; to keep that, repeat {FLAG}")
 
 
 def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]:

@@ -17,8 +17,10 @@ from omegaconf import DictConfig
 from nemo_aligner.chat.shared_prompt import RAW_TEXT, SWITCH, TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.convert.export_sampling import validation_sampling
 from nemo_aligner.convert.hf_source import origin_of
+from nemo_aligner.convert.original_files import GENERATION_CONFIG, json_object
 from nemo_aligner.convert.output_folder import CARD, SPARE_CARD
-from nemo_aligner.log import log, note, warn_once
+from nemo_aligner.convert.stop_strings import STRINGS_OF_RUN
+from nemo_aligner.log import note, warn_once
 from nemo_aligner.models.restore import WAS_FINE_TUNED
 from nemo_aligner.settings import value_at
 
@@ -91,6 +93,8 @@ def _method(trained: DictConfig) -> str:
 def write_card(folder: Path, trained: DictConfig, adds_prompt: bool, has_chat_template: bool) -> None:
     """Write the card of an export as its README, or as `SPARE_CARD` if the export has copied a README.
 
+    It is left out if both names are taken.
+
     Args:
         trained: see `training_facts`.
         adds_prompt: the export's chat template adds the prompt of training.
@@ -109,18 +113,20 @@ def write_card(folder: Path, trained: DictConfig, adds_prompt: bool, has_chat_te
         **{key: source[key] for key in _OF_LICENSE if key in source},
         **{_OURS: facts | {"base": source.get("base_model") or source.get("name")}},
     )
-    usage = _usage(facts, adds_prompt, has_chat_template, is_reward_model)
+    usage = [*_usage(facts, adds_prompt, has_chat_template, is_reward_model)]
+    if (file := folder / GENERATION_CONFIG).is_file() and STRINGS_OF_RUN in json_object(file.read_bytes()):
+        usage.append(f"Validation also stopped at the `{STRINGS_OF_RUN}` in `{file.name}`; pass them as stop strings.")
     text = "\n\n".join([f"---\n{metadata.to_yaml()}\n---", *_description(source, facts), "## Usage", *usage])
     if name := next((name for name in (CARD, SPARE_CARD) if not (folder / name).exists()), None):
         ModelCard(f"{text}\n").save(folder / name)
-    else:
-        log.warning(f"the export gets no model card, because it has the original's {CARD} and {SPARE_CARD}")
 
 
 def mention_card(folder: Path) -> None:
     """Log a note if an export's card is not its README, which is the file that the Hub shows."""
     if is_our_card(folder / SPARE_CARD):
         note(f"card       the model card is {SPARE_CARD}; your {CARD}, which the Hub shows, is unchanged")
+    elif not is_our_card(folder / CARD):
+        note(f"card       none is written, because your own {CARD} and {SPARE_CARD} are there")
 
 
 def _description(source: Mapping[str, Any], facts: Mapping[str, Any]) -> Iterator[str]:

@@ -11,10 +11,10 @@ from typing import Any
 
 from nemo_aligner.chat.response_format import instruction_for
 from nemo_aligner.chat.shared_prompt import SharedPrompt
-from nemo_aligner.chat.template import template_of
+from nemo_aligner.chat.template import QUESTION, template_of
 from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, json_object
 from nemo_aligner.convert.stop_strings import STRINGS_OF_RUN
-from nemo_aligner.data.nlp.prompt_tokens import begin_token_before
+from nemo_aligner.data.nlp.prompt_tokens import begin_token_before, prompt_ids
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
@@ -22,6 +22,8 @@ MODELFILE = "Modelfile"
 _SYSTEM, _TEXT = "system7315", "text7315"
 _OWN_RENDERER = ("gemma4", "nemotron_h")  # for these model types, Ollama ignores a Modelfile's template
 _OPTIONS = {"temperature": "temperature", "top_k": "top_k", "top_p": "top_p", "repetition_penalty": "repeat_penalty"}
+# In tokens. Ollama silently cuts a prompt to its context, whose default can be this small; a long prompt extends it.
+_CONTEXT, _LONG_PROMPT = 4096, 512
 _GREEDY = {"temperature": 0, "top_k": 0, "top_p": 1, "repetition_penalty": 1}
 _TRIMMED = 'template "trimmed"'
 # Go's templates have no arithmetic: `len (slice $s N)` is the length of $s less N.
@@ -51,11 +53,14 @@ def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling
         return
     strings = json_object((folder / GENERATION_CONFIG).read_bytes()).get(STRINGS_OF_RUN, [])
     stops = [f'"""{text}"""' for text in [*template_of(tokenizer).ends, *strings] if '"""' not in text]
+    chat, variables = prompt.added_to([QUESTION], {})
+    num_tokens = len(prompt_ids(template_of(tokenizer).render(chat, options=variables), tokenizer))
     lines = [
         "# Convert this folder to model.gguf with llama.cpp, and then run: ollama create NAME -f Modelfile",
         "FROM ./model.gguf",
         f'TEMPLATE """{template}"""',
         *(f"PARAMETER {option} {sampling.get(key, _GREEDY[key])}" for key, option in _OPTIONS.items()),
+        *[f"PARAMETER num_ctx {num_tokens + _CONTEXT}"] * (num_tokens > _LONG_PROMPT),
         *(f"PARAMETER stop {text}" for text in stops),
     ]
     if (folder / MODELFILE).exists():

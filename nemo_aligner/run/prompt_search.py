@@ -1,7 +1,7 @@
 """Finds the `SharedPrompt` of a run's training files."""
 
 import contextlib
-import math
+import random
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -44,7 +44,7 @@ def checked_prompt(config: RunConfig, model: str | Path, with_prompt: bool) -> S
         tokenizer = load_tokenizer(model)
     if getattr(tokenizer, "had_preamble", False):
         log.warning(STARTS_PLAIN)
-    prompt = find_shared_prompt(config, tokenizer)
+    prompt = find_shared_prompt(config, tokenizer, with_prompt)
     if with_prompt:
         check_prompt(prompt, tokenizer)
         for name, detail in prompt.remarks.items():
@@ -52,10 +52,10 @@ def checked_prompt(config: RunConfig, model: str | Path, with_prompt: bool) -> S
     return prompt
 
 
-def find_shared_prompt(config: RunConfig, tokenizer: Any) -> SharedPrompt:
+def find_shared_prompt(config: RunConfig, tokenizer: Any, reads_all: bool) -> SharedPrompt:
     """Return what the rows of the training files share. `tokenizer` is in NeMo's wrapper.
 
-    A large prompt file is read to its end only while its rows share turns, which a later row may lack.
+    Without `reads_all`, a large prompt file is only sampled, unless its rows share turns, which another row may lack.
     """
     data, environment = config.values.model.data, config.settings.model.rs.environment
     if data.data_impl == "mmap":
@@ -66,11 +66,10 @@ def find_shared_prompt(config: RunConfig, tokenizer: Any) -> SharedPrompt:
     for path in paths_of(data, "train"):
         try:
             search.add_columns(path)
-            rows = (
-                _conversations(path, form)
-                if data.data_impl == "rollouts"
-                else _prompts(path, form, search.shares_turns)
-            )
+            if data.data_impl == "rollouts":
+                rows = _conversations(path, form)
+            else:
+                rows = _prompts(path, form, lambda: reads_all or search.shares_turns())
             for record, place in counting(rows, f"comparing the prompts in {path}"):
                 search.add_row(record, place)
         except ConfigError as error:  # the run itself fails only if it reaches that row
@@ -79,13 +78,16 @@ def find_shared_prompt(config: RunConfig, tokenizer: Any) -> SharedPrompt:
 
 
 def _prompts(path: str, form: RecordForm, needs_all: Callable[[], bool]) -> Iterator[tuple[dict, _Place]]:
-    """Yield the record and the place of rows spread over a prompt file, and then of all others if `needs_all` holds."""
+    """Yield the record and the place of random rows of a prompt file, and then of all others if `needs_all` holds."""
     file = PromptFile(path, form)
-    stride = math.ceil(len(file) / _NUM_SAMPLED)
-    for first in takewhile(lambda first: first == 0 or needs_all(), range(stride)):
-        rows = range(first, len(file), stride)
-        for row, record in zip(rows, file.read(rows), strict=True):
-            yield record, partial(file.place, row)
+
+    def read_rows(rows: list[int]) -> Iterator[tuple[dict, _Place]]:
+        return zip(file.read(rows), (partial(file.place, row) for row in rows), strict=True)
+
+    sampled = set(random.Random(0).sample(range(len(file)), min(len(file), _NUM_SAMPLED)))
+    yield from read_rows(sorted(sampled))
+    if needs_all():
+        yield from read_rows([row for row in range(len(file)) if row not in sampled])
 
 
 def _conversations(path: str, form: RecordForm) -> Iterator[tuple[dict, _Place]]:

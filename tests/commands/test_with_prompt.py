@@ -11,11 +11,13 @@ from transformers import AutoTokenizer
 
 from nemo_aligner.chat.preamble import with_preamble
 from nemo_aligner.chat.shared_prompt import SharedPrompt
+from nemo_aligner.convert.modelfile import write_modelfile
 from tests.support.commands import in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
 from tests.support.sft import assistant, user
 from tests.support.shared_prompts import system
 from tests.support.shortcuts import WITH_REPORT
+from tests.support.templates import ByteTokenizer
 
 TEMPLATE = (
     "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}<|endoftext|>{% endfor %}"
@@ -122,6 +124,19 @@ def test_a_row_outside_the_sample_of_a_large_file_counts(dry_run, monkeypatch):
     ]
 
 
+def test_the_flag_compares_every_row_of_a_large_file(dry_run, monkeypatch):
+    monkeypatch.setattr("nemo_aligner.run.prompt_search._NUM_SAMPLED", 1)
+    result = dry_run([*chats(), *chats(OPENING[0])[:1]], "--with-prompt", "--output", "trained")
+    assert result.exit_code == 2 and "a system message that differs" in flat(result.output)
+
+
+def test_the_modelfile_has_room_for_a_long_prompt(tmp_path):
+    for name in ("config.json", "generation_config.json"):
+        (tmp_path / name).write_text('{"model_type": "llama"}')
+    write_modelfile(tmp_path, SharedPrompt("a" * 5000), ByteTokenizer(TEMPLATE), {})
+    assert 5000 + 4096 < int(re.search(r"PARAMETER num_ctx (\d+)", (tmp_path / "Modelfile").read_text())[1]) < 9200
+
+
 @pytest.mark.parametrize("example", [assistant("dog"), assistant("dog", weight=0)])
 def test_an_example_among_the_trained_turns_is_shared(dry_run, example):
     rows = [{"messages": [*row["messages"], assistant("sun")]} for row in chats(*OPENING[:2], example)]
@@ -196,9 +211,8 @@ def test_the_snippet_of_a_run_with_tools_and_without_an_export(run, monkeypatch)
     monkeypatch.setenv(WITH_REPORT, "1")
     Path("tool.py").write_text('def f():\n    """Go."""\n    return "a"\n')
     lengths = "model.data.seq_length=1024", "model.encoder_seq_length=1024", "model.max_position_embeddings=1024"
-    printed = in_a_process(
-        "train", "model", *TRAIN, *["--max-steps", "1", "--run", "tools", "--tools", "tool.py:f"], *lengths
-    )
+    flags = [*(flag for flag in TRAIN if flag != "--train-on-truncated"), "--tools", "tool.py:f"]
+    printed = in_a_process("train", "model", *flags, "--max-steps", "1", "--run", "tools", *lengths)
     prompt, question = prompt_of_snippet("tools"), read("tools/rollouts/val_rank0.jsonl")[0]["chat"]["messages"][-1]
     assert prompt.startswith("s:You can call") and prompt.endswith(f"u:{question['content']}<|endoftext|>akind:")
     assert "--with-prompt cannot build this prompt" in printed
@@ -269,7 +283,8 @@ def test_a_readme_of_the_user_is_never_replaced(run):
     assert "the model card is MODEL_CARD.md" in printed and "outdated   mine/model.gguf" in printed
     assert Path("mine/README.md").read_text() == "Mine" and "After step 2" in Path("mine/MODEL_CARD.md").read_text()
     Path("mine/MODEL_CARD.md").write_text("Also mine")
-    in_a_process(*command, "3")
+    assert "none is written" in in_a_process(*command, "3", "--with-prompt")
+    assert "to keep that, repeat --with-prompt" in flat(in_a_process(*command, "3"))
     assert [Path("mine", name).read_text() for name in ("README.md", "MODEL_CARD.md")] == ["Mine", "Also mine"]
     in_a_process("convert", "again", "copied", "--original", "model")
     assert "The original's card" in Path("copied/README.md").read_text() and Path("copied/MODEL_CARD.md").exists()
