@@ -8,6 +8,7 @@ from typing import Any
 from nemo_aligner.chat.response_format import with_instruction
 from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.log import warn_once
+from nemo_aligner.words import counted
 
 # Keys of an archive's config: the prompt of the run that wrote it, and the prompt that the chat template of its source
 # added. The template within an archive never adds one.
@@ -15,6 +16,7 @@ TRAINED_PROMPT, ADDED_PROMPT = "trained_prompt", "added_prompt"
 SWITCH = "plain_prompt"  # the template variable that turns the addition off
 # llama.cpp always defines these variables, so a default value would never apply there.
 PINNED = ("enable_thinking", "date_string")
+SYSTEM, EXAMPLES = "a system message", "example turns"  # keys of `SharedPrompt.parts`
 RAW_TEXT, TOOLS = "raw text in place of a chat", "tools"  # keys of `SharedPrompt.obstacles`
 STARTS_PLAIN = (
     "the model was exported with --with-prompt, but training starts from its plain chat template; the earlier prompt "
@@ -69,12 +71,12 @@ class SharedPrompt:
         """Return the parts that a chat template can add, in the form of `obstacles`."""
         parts = {}
         if self.system is not None:
-            parts["a system message"] = quoted(self.system, _MOST_SHOWN)
+            parts[SYSTEM] = quoted(self.system, _MOST_SHOWN)
         if self.schema:
             parts["a JSON Schema at the end of the system message"] = "as in the run's response_format.txt"
         if self.examples:
             first = quoted(self.examples[0]["content"], _MOST_SHOWN)
-            parts["example turns"] = f"{len(self.examples)} before the client's message, beginning with {first}"
+            parts[EXAMPLES] = f"{counted(len(self.examples), 'message')}, beginning with {first}"
         if self.before or self.after:
             parts["a wording around the message"] = quoted(f"{self.before}{{message}}{self.after}", 2 * _MOST_SHOWN)
         if self.variables:

@@ -95,7 +95,10 @@ def warn_of_removal(output: Path) -> None:
     """Warn if a folder, which an export without the flag is to replace, has a chat template that adds a prompt."""
     templates = OriginalFiles.in_folders(None, output if output.is_dir() else None)
     if any(PREAMBLE_MARK.encode() in content for content in templates.of_tokenizer.values()):
-        log.warning(f"{output} adds the prompt of training, but its replacement will not; to keep that, repeat {FLAG}")
+        log.warning(
+            f"the export in {output} adds the prompt of training, but its replacement will not; to keep that, "
+            f"repeat {FLAG}"
+        )
 
 
 def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]:
@@ -112,7 +115,7 @@ def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]
         yield from (f"{INDENT}the client still supplies {name} ({detail})" for name, detail in prompt.remarks.items())
         yield f"{INDENT}the template variable {SWITCH}=true turns the addition off"
     elif needs := [*prompt.needs_in_words()]:
-        yield "prompt     to get answers as in validation, a client must send the prompt of training, which has"
+        yield "prompt     besides its own message, a client must send the prompt of training, which has"
         yield from (f"{INDENT}- {line}" for line in needs)
         if prompt.obstacles:
             yield f"{INDENT}{FLAG} cannot build this prompt into an export; the run's report shows how to send it"

@@ -46,9 +46,7 @@ def mention_sampling(folder: Path, trained: DictConfig) -> None:
     note(f"sampling   validation used {_arguments(validated, [*dict.fromkeys([*arguments, *changed])])}")
     if shown := [key for key in changed if key in _OF_ALL_DECODING or exported["do_sample"]]:
         note(f"{INDENT}by default, transformers' generate uses {_arguments(exported, shown)} with this export")
-    note(
-        f"{INDENT}its pipeline, llama.cpp and Ollama have defaults of their own, so set the temperature in each request"
-    )
+    note(f"{INDENT}transformers' pipeline and servers have their own defaults, so set the temperature in each request")
 
 
 def _as_in_transformers(trained: DictConfig) -> dict[str, Any]:

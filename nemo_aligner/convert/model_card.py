@@ -5,7 +5,7 @@ export gets the same card.
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ from huggingface_hub import ModelCard, ModelCardData
 from huggingface_hub.repocard import metadata_load
 from omegaconf import DictConfig
 
-from nemo_aligner.chat.shared_prompt import RAW_TEXT, SWITCH, TRAINED_PROMPT, SharedPrompt
+from nemo_aligner.chat.shared_prompt import EXAMPLES, RAW_TEXT, SWITCH, SYSTEM, TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.convert.export_sampling import validation_sampling
 from nemo_aligner.convert.hf_source import origin_of
 from nemo_aligner.convert.original_files import GENERATION_CONFIG, json_object
@@ -102,8 +102,8 @@ def write_card(folder: Path, trained: DictConfig, adds_prompt: bool, has_chat_te
     source, facts = json.loads(value_at(trained, SOURCE_CARD) or "{}"), training_facts(trained)
     if "rs" in trained and (source.get(_OURS, {}).get("method") or value_at(trained, WAS_FINE_TUNED)):
         facts["method"] += ", starting from an earlier fine-tuned version of the base model"
-    if not source and value_at(trained, "hf_base_model.revision"):  # an archive from before 0.11.0
-        source = {"base_model": trained.hf_base_model.name}
+    if not source and (name := value_at(trained, "hf_base_model.name")):  # an archive from before 0.11.0
+        source = {"base_model": name} if trained.hf_base_model.revision else {"name": Path(name).name}
     is_adapter, is_reward_model = (folder / "adapter_config.json").exists(), bool(trained.get("reward_model_type"))
     metadata = ModelCardData(
         base_model=source.get("base_model"),
@@ -133,6 +133,7 @@ def _description(source: Mapping[str, Any], facts: Mapping[str, Any]) -> Iterato
     """Yield the card's paragraphs about the base model, the method and the scores."""
     base, method = source.get("base_model") or source.get("name"), facts.get("method")
     terms = source.get("license_name") or source.get("license") or "not recorded; see the base model"
+    terms = ", ".join(map(str, terms)) if isinstance(terms, list) else terms
     yield f"# {'Fine-tuned' if method else 'Converted'} {base or 'model'}"
     rows = {"Base model": base or "not recorded", "License of the base model": terms}
     rows |= {"Method": method} if method else {}
@@ -140,6 +141,13 @@ def _description(source: Mapping[str, Any], facts: Mapping[str, Any]) -> Iterato
     if method:
         yield "## Validation"
         yield "\n".join(f"- {line}" for line in facts.get("scores", ())) or "No validation scores were recorded."
+
+
+def _placeholders(needs: Collection[str]) -> list[dict[str, str]]:
+    """Return a chat with a placeholder for each message that a client must send."""
+    turns = [("system", "THE SYSTEM MESSAGE OF TRAINING")] if SYSTEM in needs else []
+    turns += [("user", "THE EXAMPLE'S QUESTION"), ("assistant", "THE EXAMPLE'S ANSWER")] if EXAMPLES in needs else []
+    return [{"role": role, "content": text} for role, text in [*turns, ("user", "YOUR MESSAGE")]]
 
 
 def _usage(facts: Mapping[str, Any], adds_prompt: bool, is_chat: bool, is_reward_model: bool) -> Iterator[str]:
@@ -155,11 +163,11 @@ def _usage(facts: Mapping[str, Any], adds_prompt: bool, is_chat: bool, is_reward
     elif facts.get("method") and needs is None:
         yield "Send prompts in the form of the training data, with any system message and example turns."
     is_chat = is_chat and RAW_TEXT not in (facts.get("needs") or ())
-    given = '[{"role": "user", "content": "YOUR MESSAGE"}]' if is_chat else '"YOUR TEXT"'
+    given = json.dumps(_placeholders(() if adds_prompt else facts.get("needs") or ()) if is_chat else "YOUR TEXT")
     if is_reward_model:
         task, call = "text-classification", '"YOUR TEXT", function_to_apply="none"'
     else:
-        sampling = {"max_new_tokens": 256, "return_full_text": False, **facts.get("sampling", {})}
+        sampling = {"max_new_tokens": 256, "return_full_text": False, **(facts.get("sampling") or {"do_sample": False})}
         task, call = "text-generation", ", ".join([given, *(f"{key}={value!r}" for key, value in sampling.items())])
     yield (
         "```python\nfrom transformers import pipeline\n\n"

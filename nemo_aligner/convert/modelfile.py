@@ -101,7 +101,7 @@ def _client_chat(prompt: SharedPrompt) -> list[str]:
     """Return the Go statements that set `$system` to a client's own system message, and `$turns` to its own turns."""
     lines = [
         '{{- $system := "" }}{{ $turns := .Messages }}',
-        '{{- if and $turns (eq (index $turns 0).Role "system") }}',
+        '{{- if and $turns (eq (index $turns 0).Role "system" "developer") }}',
         "  {{- $system = (index $turns 0).Content }}{{ $turns = slice $turns 1 }}",
         "{{- end }}",
     ]

@@ -35,7 +35,7 @@ class Usage:
 
 
 def usage_section(run: Path) -> dict[str, Any] | None:
-    """Return the `needs`, the `code` and the `split` of its prompt for the page; None for a run from before 0.11.0."""
+    """Return the values for the page's section on using the model; None for a run from before 0.11.0."""
     saved = read_record(run / "rollouts" / _FILE)
     split, line = next(_first_lines(run), (None, None))
     if line is None or (prompt := SharedPrompt.from_saved(saved.get("prompt"))) is None:
@@ -48,7 +48,8 @@ def usage_section(run: Path) -> dict[str, Any] | None:
         f"output = model.generate(**inputs{arguments}{', tokenizer=tokenizer' * ('stop_strings' in usage.arguments)})",
         'print(tokenizer.decode(output[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True))',
     ]
-    return {"needs": [*prompt.needs_in_words()], "code": "\n".join(code), "split": split}
+    needs = [*prompt.needs_in_words()]
+    return {"needs": needs, "can_be_added": not prompt.obstacles, "code": "\n".join(code), "split": split}
 
 
 def _first_lines(run: Path) -> Iterator[tuple[str, dict]]:

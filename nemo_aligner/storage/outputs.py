@@ -168,7 +168,8 @@ class Outputs:
     def _spare_users_cards(self, staged: Path, path: Path) -> None:
         """Rename or remove a staged model card, if it is to replace an output in which the user has written one."""
         own = self._own_files(path)
-        if self._is_available(path, own):
+        is_blocked = any(_exists(path / name) for name in {*_names_in(staged)} - own - {*_CARDS})
+        if self._is_available(path, own) and not is_blocked:
             name = next((name for name in _CARDS if name in own or not _exists(path / name)), None)
             (staged / CARD).unlink() if name is None else (staged / CARD).replace(staged / name)
 

@@ -75,7 +75,7 @@ def needs_in(result):
 
 QUESTIONS = [{"q": f"fox {n}", "r": "dog"} for n in range(20)]
 SYSTEM = "a system message: 'secret ${rule}'"
-EXAMPLES = "example turns: 2 before the client's message, beginning with 'one fox'"
+EXAMPLES = "example turns: 2 messages, beginning with 'one fox'"
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ EXAMPLES = "example turns: 2 before the client's message, beginning with 'one fo
         (chats(), [], []),
         ([{"question": f"Solve this: {n}"} for n in range(20)], [], []),
         (chats(*OPENING), [], [SYSTEM, EXAMPLES]),
-        (chats(OPENING[1]), [], ["example turns: 1 before the client's message, beginning with 'one fox'"]),
+        (chats(OPENING[1]), [], ["example turns: 1 message, beginning with 'one fox'"]),
         (chats(system="Hi"), ["--system-prompt", "Unused"], ["a system message: 'Hi'"]),
         (
             [*chats(*OPENING), *chats(*OPENING[:2], assistant("sun"))[:1]],
@@ -232,6 +232,7 @@ def test_the_card_has_the_scores_and_nothing_of_the_data(run):
     assert f"After step 1: reward {sum(rewards) / len(rewards):.3f}" in card.text and "Before training" in card.text
     assert card.data.license == "mit" and "rejection sampling" in card.text and "- example turns" in card.text
     assert [word for word in ("secret", "fox", "kind", "private", str(Path.cwd())) if word in card.content] == []
+    assert '{"role": "system", "content": "THE SYSTEM MESSAGE OF TRAINING"}' in card.text
     assert "send only your own message" in ModelCard.load("trained/README.md").text
 
 

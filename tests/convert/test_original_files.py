@@ -232,4 +232,4 @@ def test_a_run_says_how_its_export_samples(generation, rs, validated, exported, 
     mention_sampling(tmp_path, OmegaConf.create({"data": {"data_prefix": ["prompts.jsonl"]}, "rs": rs}))
     of_generate = [] if exported is None else [f"by default, transformers' generate uses {exported} with this export"]
     assert [line.strip() for line in lines[:-1]] == [f"sampling   validation used {validated}", *of_generate]
-    assert "its pipeline, llama.cpp and Ollama have defaults of their own" in lines[-1]
+    assert "pipeline and servers have their own defaults" in lines[-1]

@@ -72,6 +72,9 @@ def test_llama_server_answers_as_transformers(export, expected):
 def test_ollama_answers_as_transformers(export, expected, ollama):
     ollama_create(ollama, "trained", export / "Modelfile")
     check_answers(ollama, expected)
+    messages = [{"role": "developer", "content": "Mine"}, ROWS[0]["messages"][-1]]
+    reply = post(ollama, "/api/chat", model="trained", messages=messages, stream=False, _debug_render_only=True)
+    assert reply["_debug_info"]["rendered_template"].startswith("<|im_start|>system\nMine<|im_end|>")
 
 
 def cases_for(name, export):

@@ -156,7 +156,7 @@ def _train(config, for_nemo, trainer, user_code, supervisor):
     return True
 
 
-def _write_folder(trained, settings, base, all_stop_strings, folder):
+def _write_folder(run, settings, base, folder):
     folder.mkdir()
     for name in ("config.json", "shard-1", "shard-2"):
-        (folder / name).write_text(json.dumps(weights_of(trained)))
+        (folder / name).write_text(json.dumps(weights_of(run.archive)))
