@@ -85,7 +85,7 @@ def check(lines: list[str], num_printed: int) -> None:
     assert names[first + 3] == "example" and names[first:scores].count("example") == 2  # long responses wrap
     assert "model      run/checkpoints/run.nemo" in shown[first:]
     last = names[names.index("report") :]  # a terminal breaks the long command after "evaluate"
-    assert last[:3] == ["report", "model", "evaluate"] and last[-1] == "next"
+    assert last[:4] == ["report", "model", "prompt", "evaluate"] and last[-1] == "next"
 
 
 def test_nothing_is_drawn_anew_in_a_notebook(monkeypatch):
