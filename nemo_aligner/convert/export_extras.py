@@ -1,4 +1,4 @@
-"""What an export tells its clients: the prompt in its chat template, the Modelfile and the model card."""
+"""Completes an export with the prompt in its chat template, the Modelfile and the model card."""
 
 from pathlib import Path
 

@@ -142,7 +142,7 @@ def _go(text: str) -> str:
 
 
 class _Frames:
-    """What the chat template writes around the messages of a client, as Go actions."""
+    """Builds the Go actions for the texts that the chat template writes around a client's messages."""
 
     def __init__(self, prompt: SharedPrompt, tokenizer: Any):
         self._prompt, self._template = prompt, template_of(tokenizer)

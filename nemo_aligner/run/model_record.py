@@ -1,4 +1,4 @@
-"""What a run records for the users of its model: how to call it for the report, and its scores for the card."""
+"""Records a run's generation settings for the report's snippet, and its validation scores for the model card."""
 
 import json
 from pathlib import Path

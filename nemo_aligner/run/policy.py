@@ -73,7 +73,7 @@ def load_policy(
 def restore_policy(
     path: str | Path, overrides: Sequence[str], options: ModelOptions = NO_OPTIONS, as_served: bool = False
 ) -> MegatronGPTRSModel:
-    """As `load_policy`, for commands, which give their own lengths and prompts.
+    """Load a policy as `load_policy` does, for a command that supplies its own lengths and prompts.
 
     With `as_served`, an export with `--with-prompt` adds its prompt to every chat, as it does in a server.
     """

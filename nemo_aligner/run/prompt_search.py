@@ -104,7 +104,7 @@ def _conversations(path: str, form: RecordForm) -> Iterator[tuple[dict, _Place]]
 
 
 class _Search:
-    """What the rows so far have in common.
+    """Accumulates the system message, examples, wording and variables that the rows read so far share.
 
     Attributes:
         obstacles: see `SharedPrompt`.

@@ -155,7 +155,7 @@ def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) 
 
 
 def _how_to_continue(settings: RunSettings, trainer: RSTrainer, log_dir: Path, export: list[str]) -> str:
-    """For as long again. A run of `megatron-rs train` has its settings in a file, except for the `export` flags."""
+    """Return the command or advice that trains for as many steps again. `export` has the flags of the output."""
     file, num_steps = saved_settings(log_dir), 2 * (trainer.step - trainer.num_sft_steps)
     if not (settings.exp_manager.resume_if_exists and getattr(trainer.ckpt_callback, "save_last", False)):
         return "a longer run would start over: resuming needs exp_manager's resume_if_exists and save_last"
