@@ -7,11 +7,13 @@ from collections.abc import Iterator
 
 from nemo_aligner.configuration.draft import Choice, Draft
 from nemo_aligner.configuration.flags import MAX_EPOCHS, MAX_STEPS
-from nemo_aligner.data.settings import saved_labels
+from nemo_aligner.data.settings import LABEL_SET, saved_labels
 from nemo_aligner.rewards.names import short_name
 
 PROMPTS_PER_UPDATE = 16  # of each replica; a classifier needs many updates more than it needs large ones
-_WARM_UP_STEPS, _MOST_WARM_UP_EPOCHS, _STEPS = 40, 3, 10
+_FEWEST_WARM_UP_STEPS, _WARM_UP_STEPS_PER_LABEL, _MOST_WARM_UP_EPOCHS = 40, 6, 3
+_VALIDATIONS_OF_LONG_WARM_UP = 3
+_STEPS = 10
 
 
 def is_classification(draft: Draft) -> bool:
@@ -27,15 +29,20 @@ def is_classification(draft: Draft) -> bool:
 def warm_up(draft: Draft, steps_per_epoch: int) -> Iterator[Choice]:
     """Yield the classification recipe's SFT warm-up steps, validation interval and rejection-sampling steps.
 
-    If the user gives a number of epochs, the warm-up counts towards it and takes at most half of it.
+    The warm-up has 40 steps for up to 6 labels, and 462 steps for 77 labels. If the user gives a number of epochs, the
+    warm-up counts towards it and takes at most half of it.
     """
+    num_labels = len(draft[LABEL_SET]["labels"])
     most = _MOST_WARM_UP_EPOCHS * steps_per_epoch
     if draft.is_given(MAX_EPOCHS):
         most = min(most, draft[MAX_EPOCHS] * steps_per_epoch // 2)
     reason = (
-        f"for --reward label: {_WARM_UP_STEPS} steps, but at most {_MOST_WARM_UP_EPOCHS} epochs or half of --epochs"
+        f"for --reward label: {_WARM_UP_STEPS_PER_LABEL} steps per label and at least {_FEWEST_WARM_UP_STEPS}, but at "
+        f"most {_MOST_WARM_UP_EPOCHS} epochs or half of --epochs"
     )
-    yield Choice("model.rs.sft_steps", min(_WARM_UP_STEPS, most), reason)
-    yield Choice("trainer.rs.val_check_interval", _WARM_UP_STEPS, "the steps of a classifier are short")
+    num_steps = min(most, max(_FEWEST_WARM_UP_STEPS, _WARM_UP_STEPS_PER_LABEL * num_labels))
+    yield Choice("model.rs.sft_steps", num_steps, reason)
+    interval = max(_FEWEST_WARM_UP_STEPS, -(-num_steps // _VALIDATIONS_OF_LONG_WARM_UP))
+    yield Choice("trainer.rs.val_check_interval", interval, "the steps of a classifier are short")
     if draft.settings.trainer.rs.max_minutes is None and draft.settings.model.rs.sft_steps:
         yield Choice(MAX_STEPS, _STEPS, "after the warm-up of --reward label")
