@@ -15,11 +15,13 @@ import yaml
 from nemo_aligner.errors import ConfigError
 
 MOST_LABELS, LONGEST_LABEL = 200, 60  # the latter in characters
+MOST_NAMED_LABELS = 1000  # if the grader `label` says that the references are labels
 _FEW_LABELS = 12
 _UNIQUE_SHARE = 0.1
 _QUOTES_AND_EMPHASIS = " \"'`*_\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb\u300c\u300d"
 _FINAL_PUNCTUATION = ".!?,;:\u3002\u0964"
 _VALUE_AND_NAME = re.compile(r"(-?\d+|[Tt]rue|[Ff]alse)=(.+)")
+_ONE_ITEM = re.compile(r"""\[\s*(?:(-?\d+)|"([^"\\]+)"|'([^'\\]+)')\s*\]""")
 _LETTER = r"[[\p{L}\p{N}\p{M}]--[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]]"  # these scripts have no word breaks
 _AFTER_DENIAL = regex.compile(r"(?i)(?<=(?:\bnot|n['\u2019]t|\bnon)[*_]* [*_\"'`]*(?:(?:an?|the) [*_\"'`]*)?)")
 _NUMBER_OR_LETTER = re.compile(r"[\W_]*\d[\W\d_]*|\(?[A-Za-z][).]?")
@@ -52,21 +54,25 @@ class LabelSet:
         return cls(tuple(pair[2].strip() for pair in pairs), tuple(pair[1] for pair in pairs))
 
     @classmethod
-    def from_references(cls, references: Iterable[str]) -> "LabelSet":
+    def from_references(cls, references: Iterable[str], are_labels: bool = False) -> "LabelSet":
         """Find the labels among the references of distinct prompts. The set is empty unless they are short and repeat.
 
         There must be at least two prompts per label on average. If there are more than 12 labels, they must also be
         words, and nine in ten prompts must share their label with another. So Banking77's intents are labels, and
         GSM8K's numbers are not.
+
+        Args:
+            are_labels: the user has said so by choosing the grader `label`. Up to 1,000 numbers then count too.
         """
         spellings = Counter(reference.strip() for reference in references)
         names: dict[str, str] = {}
         for spelling, _ in spellings.most_common():
             names.setdefault(label_key(spelling), spelling)
-        if not 2 <= len(names) <= min(MOST_LABELS, spellings.total() // 2) or not all(map(is_short, spellings)):
+        most = MOST_NAMED_LABELS if are_labels else MOST_LABELS
+        if not 2 <= len(names) <= min(most, spellings.total() // 2) or not all(map(is_short, spellings)):
             return cls()
         labels = cls(tuple(names.values())).counted(spellings.elements())
-        is_closed = labels.has_words and labels.counts.count(1) <= _UNIQUE_SHARE * spellings.total()
+        is_closed = (are_labels or labels.has_words) and labels.counts.count(1) <= _UNIQUE_SHARE * spellings.total()
         return labels if len(names) <= _FEW_LABELS or is_closed else cls()
 
     @classmethod
@@ -101,7 +107,10 @@ class LabelSet:
 
     def label_for(self, reference: str) -> str | None:
         """Return the label that a value of the reference column stands for; None if it is not in the set."""
-        return self.names[self.values.index(reference)] if reference in self.values else self.bare_label(reference)
+        for text in (reference, only_item(reference)):
+            if label := self.names[self.values.index(text)] if text in self.values else self.bare_label(text):
+                return label
+        return None
 
     def bare_label(self, text: str) -> str | None:
         """Return the label if the text is nothing else, apart from case, quotes, emphasis and final punctuation."""
@@ -181,6 +190,17 @@ def label_key(text: str) -> str:
 def is_short(reference: str) -> bool:
     """Return whether a reference is short enough to be a label, and is neither a list nor an object."""
     return len(reference) <= LONGEST_LABEL and not re.search(r"\n|^\s*[\[{]\s*[\"'\d]", reference.strip())
+
+
+def only_item(reference: str) -> str:
+    """Return the item of a list with one item, as JSON or pandas writes it; any other text is returned as it is."""
+    found = _ONE_ITEM.fullmatch(reference.strip())
+    return found[found.lastindex or 0] if found else reference
+
+
+def label_column(record: Mapping[str, object]) -> str:
+    """Return the key "label" in the case in which a record spells it, as in "Label"."""
+    return "label" if "label" in record else next((key for key in record if key.lower() == "label"), "label")
 
 
 def value_text(value: object) -> str | None:

@@ -2,10 +2,14 @@
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
 from difflib import get_close_matches
 from itertools import islice
+from math import inf
 from string import Formatter
+
+import yaml
 
 from nemo_aligner.data.nlp.original_columns import AS_WRITTEN, ORIGINAL
 
@@ -52,6 +56,14 @@ def mapping_advice(key: object, name: object) -> str:
         kind = "list" if isinstance(name, list) else "mapping"
         return f'{key} is a {kind}, not a column\'s name; a template needs quotes: {{{key}: "{template}"}}'
     return f"YAML reads the column of {key} as {name!r}, of type {type(name).__name__}; quote its name"
+
+
+def columns_flag(columns: Iterable[tuple[str, str]], **added: str) -> str:
+    """Return the flag `--columns` with these entries and the `added` ones, quoted for a shell."""
+    text = yaml.safe_dump(
+        dict(columns) | added, default_flow_style=True, sort_keys=False, allow_unicode=True, width=inf
+    )
+    return f"--columns {shlex.quote(text.strip())}"
 
 
 def has(record: dict, name: str) -> bool:

@@ -1,7 +1,7 @@
 """The `label` grader, and what a label set means for the other graders."""
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import pairwise
 from typing import Annotated, Any
@@ -9,7 +9,8 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, Field
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.labels import LabelSet, label_key, value_text, words_pattern
+from nemo_aligner.data.nlp.columns import likely_column, names_in
+from nemo_aligner.labels import LabelSet, label_column, label_key, value_text, words_pattern
 from nemo_aligner.rewards.graders.answers import after_thinking, replies, stated_answers
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.prose import CORRECTION, JOINER, THEREFORE, is_tentative, sentences
@@ -18,6 +19,7 @@ from nemo_aligner.rewards.graders.right_answers import right_answers
 _CONCLUDES = re.compile(rf"{THEREFORE.pattern}|{CORRECTION.pattern}|but (?:it|this|that)(?: is|'s)\b", re.IGNORECASE)
 _END_OF_FIELD = re.compile(r'\n|(?<=[:.!])\s+|",\s*"|"\s*\}')
 _END_OF_LIST = re.compile(r"[:?.!()\[\]\n]")
+_END_OF_CLAUSE = re.compile(r"[,;:.!?()]")
 _ALTERNATIVE = re.compile(r",? or |\s*[/|]\s*")
 _WORDS_OF_OPTION = 3
 
@@ -44,17 +46,17 @@ class LabelAwareGrader(Grader):
 class Label(LabelAwareGrader):
     """1 if a response is only the reference label, apart from case, quotes, emphasis and final punctuation.
 
-    The reference is the prompt's `answer`; a prompt without one has it in the column `label`.
+    The reference is the prompt's `answer`; a prompt without one has it in the column `label`, in any case.
     A truncated response gets 0.
     """
 
     def __call__(self, responses, answer=None, label=None, prompts=None, records=None, finished=None) -> list[float]:
         columns = ([None] * len(responses) if column is None else column for column in (answer, label))
-        rows = zip(replies(responses, prompts, records, finished), *columns, strict=True)
-        return [
-            float(reply.is_finished and label_key(reply.said) in self._keys(second if first is None else first))
-            for reply, first, second in rows
-        ]
+        rewards = []
+        for reply, *given in zip(replies(responses, prompts, records, finished), *columns, strict=True):
+            reference = next((each for each in given if each is not None), _reference(reply.record))
+            rewards.append(float(reply.is_finished and label_key(reply.said) in self._keys(reference)))
+        return rewards
 
     def check_record(self, record: Mapping[str, Any]) -> None:
         """Raise ValueError if a prompt has no reference label, or has several.
@@ -64,7 +66,13 @@ class Label(LabelAwareGrader):
         """
         reference = _reference(record)
         if reference is None:
-            raise ValueError("no label under 'answer' or 'label'; name its column, as in --columns '{answer: NAME}'")
+            if record.keys() & {"answer", label_column(record)}:
+                raise ValueError("no label under 'answer' or 'label'; remove the rows that have no label")
+            columns = dict(record)
+            raise ValueError(
+                f"no label under 'answer' or 'label' among the columns {names_in(columns)}; name its column, with an "
+                f"entry such as {{answer: {likely_column(columns, 'label')}}} in --columns"
+            )
         if isinstance(reference, list) and len(reference) > 1:
             raise ValueError(
                 f"{reference!r:.60} is a list; the grader takes one label per row, so join its entries into one text"
@@ -90,11 +98,12 @@ class Label(LabelAwareGrader):
         return None
 
     def _keys(self, answer: object) -> set[str]:
-        return set(map(label_key, self.references(answer)))
+        texts = self.references(answer)
+        return set(map(label_key, [*texts, *filter(None, map(self.label_set.label_for, texts))]))
 
 
 def _reference(record: Mapping[str, Any]) -> object:
-    return record.get("label") if record.get("answer") is None else record["answer"]
+    return record.get(label_column(record)) if record.get("answer") is None else record["answer"]
 
 
 def deciding_text(said: str, labels: LabelSet) -> str:
@@ -121,6 +130,31 @@ def deciding_text(said: str, labels: LabelSet) -> str:
     # A sentence such as "It is ham." competes with these, but the text of a field such as "Reason:" does not.
     statements = [part for before, part in pairwise(["", *parts]) if not before.endswith(":")]
     return "\n".join([*alone, *(part for part in statements if _ends_with_label(part, labels))])
+
+
+def competes(rival: str, own: Collection[str], said: str, labels: LabelSet) -> bool:
+    """Return whether a response offers `rival` as an answer beside the labels in `own`, and not as an ordinary word.
+
+    The rival must stand alone, or in the same context as an own label. So "ham" competes in "It is spam. It is ham."
+    and in "It is spam, and also ham.", but "account" does not in "The account was charged. This is a billing issue."
+    """
+    found = [each for sentence in sentences(said) for each in _contexts(sentence, labels)]
+    of_own = {context for label, context in found if label in own}
+    return any(label == rival and (context in of_own or not any(context)) for label, context in found)
+
+
+def _contexts(sentence: str, labels: LabelSet) -> Iterator[tuple[str, tuple[str, str]]]:
+    """Yield each label of a sentence with the sentence's other words, and with those that follow it in its clause."""
+    mentions = list(labels.mentions(sentence))
+    edges = [0, *(edge for _, span in mentions for edge in span), len(sentence)]
+    between = [sentence[start:end] for start, end in zip(edges[::2], edges[1::2], strict=True)]
+    others = _words(" ".join(between))
+    for (label, _), after in zip(mentions, between[1:], strict=True):
+        yield label, (others, _words(_END_OF_CLAUSE.split(after)[0]))
+
+
+def _words(text: str) -> str:
+    return " ".join(re.findall(r"\w+", text.lower()))
 
 
 def _ends_with_label(sentence: str, labels: LabelSet) -> bool:

@@ -25,6 +25,7 @@ from nemo_aligner.rewards.graders.choices import ChoiceMatcher
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.labels import (
     LabelAwareGrader,
+    competes,
     deciding_text,
     longer_options,
     with_false_mentions_hidden,
@@ -54,10 +55,10 @@ class ExactMatch(LabelAwareGrader):
 
     The prompts' key `answer` has it, or several that are all right: a list, or an object of SQuAD or TriviaQA.
     Responses state theirs in one of the ways of `stated_answers`, or in a sentence. With a label set of words, a
-    response is correct for at most one label, and only for one that it mentions; see `LabelSet.mentions`.
+    response is correct only for a label that it mentions, and with which no other one `competes`.
     """
 
-    version = 3
+    version = 4
     check_record = staticmethod(check_answer)
 
     normalize: bool = Field(False, description="ignore case, punctuation, articles and repeated spaces, as SQuAD does")
@@ -118,6 +119,8 @@ class ExactMatch(LabelAwareGrader):
         claim = deciding_text(reply.said, known)
         named = known.named_in(without_reasons(claim)) or known.named_in(claim)
         rivals = [each for each in named if each not in own]
+        if own.intersection(named):
+            rivals = [each for each in rivals if competes(each, own, reply.said, known)]
         return float(not any(states([rival], normalize=True) for rival in rivals))
 
     def _states(self, reply: Reply, references: Sequence[str], question: str, normalize: bool) -> float:

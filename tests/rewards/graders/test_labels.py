@@ -70,8 +70,8 @@ def test_label_refuses_an_unclear_reference(record, error):
         (HAM, "This message is ham, as it lacks typical spam features.", "ham"),
         (HAM, "ham\n\nI compared typical spam and ham messages.", "ham"),
         (HAM, "Ham.\nSpam.", None),
-        (HAM, "Ruled out: ham\nThe message is spam.", None),
-        (HAM, "The message is spam. But some would say ham.", None),
+        (HAM, "Spam\n\nIt looks quite different from ham.", "spam"),
+        (HAM, "This message is a spam text. This message is a ham text.", None),
         (SPAM, "This is not a spam message.", "not spam"),
         (["toxic", "non-toxic"], "Non\u2011toxic", None),
         (["C", "C++", "C#", "Java"], "The answer is C++.", "C++"),
@@ -140,3 +140,25 @@ def test_numbers_and_letters_keep_their_verdicts(labels, response):
 )
 def test_votes_are_for_labels(question, labels, responses, expected):
     assert MajorityVote(labels=labels)(responses, [question] * len(responses)) == expected
+
+
+TOPICS = ["billing", "account", "positive", "negative", "Business", "World", "Sports", "spam", "ham"]
+
+
+@pytest.mark.parametrize(
+    "response, answer",
+    [
+        ("The customer's account was charged twice. This is a billing issue.", "billing"),
+        ("This is a billing issue. They charged the account.", "billing"),
+        ("This is a billing issue about the customer's account.", "billing"),
+        ("The sentiment is positive. There are no negative words.", "positive"),
+        ("The text is positive in tone. The writer never sounds negative.", "positive"),
+        ("The reviewer had a negative experience at first. The sentiment is positive.", "positive"),
+        ("The article is about the World Bank. The category is Business.", "Business"),
+        ("Ruled out: ham\nThe message is spam.", "spam"),
+        ("The message is spam. But some would say ham.", "spam"),
+    ],
+)
+def test_exact_match_tolerates_another_label_as_an_ordinary_word(response, answer):
+    """Version 0.9.0 accepted all of these."""
+    assert answer in accepted(ExactMatch(labels=TOPICS), response, TOPICS, "Classify the text.")
