@@ -316,3 +316,24 @@ def test_ambiguous_tables_are_refused(write, content, message):
 def test_a_path_without_a_file(tmp_path):
     with pytest.raises(ConfigError, match=r"missing\.jsonl: there is no such prompt file.*model\.data\.data_prefix"):
         RecordFile(str(tmp_path / "missing.jsonl"))
+
+
+@pytest.mark.parametrize("row", [0, 150])
+@pytest.mark.parametrize("text", ['"Wow" was all, I said', '"never closed', '"'])
+def test_tsv_without_quoting(write, row, text):
+    texts = [text if number == row else f"a, b {number}" for number in range(200)]
+    file = RecordFile(write("".join(["text\tlabel\n", *(f"{each}\tx\n" for each in texts)]).encode(), "rows.tsv"))
+    assert [record["text"] for record in file] == texts
+
+
+def test_tsv_with_a_quote_across_lines_gets_a_warning_and_a_setting(write, log_lines):
+    path = write(b'text\tlabel\na\tx\n"b\tx\nc\tx\nd"\ty\n', "rows.tsv")
+    assert len(RecordFile(path)) == 2 and "line 3 opens a quote" in log_lines[0] and "unquoted-tab" in log_lines[0]
+    assert [record["text"] for record in RecordFile(path, delimiter="unquoted-tab")] == ["a", '"b', "c", 'd"']
+
+
+def test_tsv_with_quoting_is_read_without_a_warning(write, log_lines):
+    rows = [{"text": text, "label": "x"} for text in ('"Wow" it is', "two\nlines", "a\ttab")]
+    for count in (1, 3):
+        path = write(pd.DataFrame(rows[:count]).to_csv(sep="\t", index=False).encode(), f"{count}.tsv")
+        assert list(RecordFile(path)) == rows[:count] and not log_lines

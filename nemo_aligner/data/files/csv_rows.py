@@ -9,10 +9,12 @@ from itertools import islice
 
 from nemo_aligner.data.files.json_lines import LONGEST_RECORD
 from nemo_aligner.data.files.unpacking import Content
+from nemo_aligner.log import log, note
 
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _NO_DELIMITER = "\x1f"
 _SAMPLED_ROWS = 100
+UNQUOTED_TAB = "unquoted-tab"  # a value of --delimiter
 
 Row = tuple[int, list[str]]  # the line on which it begins, from 1, and its cells
 
@@ -25,18 +27,26 @@ class Dialect:
         delimiter: between cells
         is_spaced: whether a space follows each delimiter, which does not belong to the cell
         num_above: rows above the one with the names of the columns: a title, or how the table was made
+        is_quoted: whether a cell may be enclosed in quotes; otherwise quotes are text, as in GLUE's TSV files
     """
 
     delimiter: str
     is_spaced: bool = False
     num_above: int = 0
+    is_quoted: bool = True
 
 
 def read_rows(content: Content, dialect: Dialect) -> Iterator[Row]:
     """Those that are not empty."""
     csv.field_size_limit(LONGEST_RECORD)
     with io.TextIOWrapper(content.open(), encoding="utf-8-sig", newline="") as text:
-        reader = csv.reader(text, delimiter=dialect.delimiter, skipinitialspace=dialect.is_spaced, strict=True)
+        reader = csv.reader(
+            text,
+            delimiter=dialect.delimiter,
+            skipinitialspace=dialect.is_spaced,
+            quoting=csv.QUOTE_MINIMAL if dialect.is_quoted else csv.QUOTE_NONE,
+            strict=True,
+        )
         line = 1
         try:
             for cells in reader:
@@ -58,6 +68,10 @@ def find_dialect(content: Content, delimiter: str | None) -> Dialect:
     hint = content.head().decode("utf-8-sig", "replace").split("\n")[0].rstrip("\r")
     if delimiter is None and hint[:4].lower() == "sep=" and len(hint) == 5:  # written for Excel
         delimiter = hint[4]
+    if delimiter == UNQUOTED_TAB:
+        return _try(content, "\t", is_quoted=False)[1]
+    if delimiter in (None, "\t") and "\t" in hint and _has_only_literal_quotes(content):
+        return _try(content, "\t", is_quoted=False)[1]
     if delimiter is not None:
         return _try(content, delimiter)[1]
     tried = [_try(content, candidate) for candidate in _DELIMITERS]
@@ -71,19 +85,49 @@ def find_dialect(content: Content, delimiter: str | None) -> Dialect:
     return equal[0]
 
 
-def _try(content: Content, delimiter: str) -> tuple[tuple[float, int], Dialect]:
+def _has_only_literal_quotes(content: Content) -> bool:
+    """Return whether the lines form a TSV table only if quotes are text. Warns if it has fewer rows with quoting."""
+    literal = _lines_of_table(content, Dialect("\t", is_quoted=False))
+    if literal is None:
+        return False
+    if (quoted := _lines_of_table(content, Dialect("\t"))) is None:
+        note(f"{content.path}: reading it as TSV without quoting, in which quotes are a part of the text")
+    elif merged := set(literal) - set(quoted):
+        log.warning(
+            f"{content.path}: line {min(merged) - 1} opens a quote that a later line closes, so {len(literal) - 1:,} "
+            f"lines are read as {len(quoted) - 1:,} rows; if each line is a row, pass --delimiter {UNQUOTED_TAB}"
+        )
+    return quoted is None
+
+
+def _lines_of_table(content: Content, dialect: Dialect) -> list[int] | None:
+    """Return the line on which each row begins; None unless all rows can be read and are as wide as the first."""
+    lines, width = [], None
+    try:
+        for line, cells in read_rows(content, dialect):
+            width = width or len(cells)
+            if len(cells) < width or any(cells[width:]):
+                return None
+            lines.append(line)
+    except ValueError:
+        return None
+    return lines
+
+
+def _try(content: Content, delimiter: str, is_quoted: bool = True) -> tuple[tuple[float, int], Dialect]:
     """The form of the first rows with that delimiter, after a score: the share of rows that are as wide as the header,
     or -1 if it makes no table of them, and fewer rows above the header.
     """
     rows: list[list[str]] = []
     with suppress(ValueError):  # which is raised again, with the line, when all rows are read
-        rows.extend(cells for _, cells in islice(read_rows(content, Dialect(delimiter)), _SAMPLED_ROWS))
+        sampled = islice(read_rows(content, Dialect(delimiter, is_quoted=is_quoted)), _SAMPLED_ROWS)
+        rows.extend(cells for _, cells in sampled)
     num_above = next((number for number, cells in enumerate(rows) if _may_be_header(cells)), 0)
     header, *others = rows[num_above:] or [[]]
     share = sum(len(cells) == len(header) for cells in others) / max(1, len(others))
     is_table = len(header) > 1 and (share > 0 or num_above == 0)
     is_spaced = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:])
-    return (share if is_table else -1, -num_above), Dialect(delimiter, is_spaced, num_above)
+    return (share if is_table else -1, -num_above), Dialect(delimiter, is_spaced, num_above, is_quoted)
 
 
 def _may_be_header(cells: list[str]) -> bool:
