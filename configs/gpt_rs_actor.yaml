@@ -118,6 +118,9 @@ model: # keys that are not listed here come from the checkpoint's own config
     # the labels of a classification dataset, as in --labels, or none; null: megatron-rs train finds them in the data
     labels: null
     label_set: null # written by megatron-rs train: the labels that it has found, with their column and counts
+    # a ClassLabel column whose rows without a label (-1) are left out; null: megatron-rs train takes the column of the
+    # references
+    labelled_column: null
     # true: SFT learns the name of each row's label, not its number; null: true with the grader label, or if --labels
     # gives names to numbers
     sft_on_labels: null
@@ -137,7 +140,7 @@ model: # keys that are not listed here come from the checkpoint's own config
     legacy_reading: null
     legacy_targets: null # group and render SFT targets as versions up to 0.7.0 did; null: if a resumed run began so
     encoding: null # encoding of text files that are not UTF-8, such as cp1252
-    delimiter: null # CSV delimiter; null: auto-detect
+    delimiter: null # CSV delimiter, or unquoted-tab for TSV without quoting; null: auto-detect
     num_workers: 0 # data loader worker processes
     reset_position_ids: false # restart positions after each EOS token
     reset_attention_mask: false # block attention across EOS tokens

@@ -273,7 +273,7 @@ def _form_of_responses(path: Path, form: RecordForm) -> RecordForm:
     columns, first = dict(form.columns), next(iter(RecordFile(str(path), form.encoding, form.delimiter)), {})
     if "answer" in columns and not any(has(first, each) for each in paths_in(first, columns["answer"])):
         del columns["answer"]
-    return replace(form, system_prompt=None, columns=tuple(columns.items()))
+    return replace(form, system_prompt=None, columns=tuple(columns.items()), labelled_column=None)
 
 
 def _content(record: dict) -> str:

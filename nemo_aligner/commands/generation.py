@@ -22,6 +22,7 @@ from nemo_aligner.offline.legacy_outputs import own_outputs
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.settings import DatasetSettings, OfflineSettings, is_endpoint
+from nemo_aligner.offline.writing import warn_of_misleading_name
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.storage.claim import report_displaced
 from nemo_aligner.storage.outputs import Outputs
@@ -36,6 +37,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
     rollouts = sibling(output, "rollouts") if is_dataset else output
     if is_endpoint(model) and not is_first_process():
         return
+    warn_of_misleading_name(output)
     with JobFolder(folder) as owner:
         rules = JobRules.of_sampling(folder, [folder])
         paths = {"rollouts": rollouts, "dataset": output if is_dataset else None, "failed": sibling(output, "failed")}
@@ -101,6 +103,7 @@ def select(path: str, settings: OfflineSettings, output: Path) -> None:
     """Build a dataset from a file of scored responses."""
     if not is_first_process():
         return
+    warn_of_misleading_name(output)
     outputs = Outputs(None)
     outputs.claim(output)
     file, name = ResponseFile(path, settings.form), settings.selection.threshold_on

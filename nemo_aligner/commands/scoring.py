@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import shutil
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import pandas as pd
 
 from nemo_aligner.commands.interruptions import ending_in_one_line
+from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
@@ -35,6 +37,7 @@ from nemo_aligner.rewards.arguments import OF_A_RUN
 from nemo_aligner.rewards.failed_grades import FailedGrades, is_graded
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.label_search import find_labels, labels_line
+from nemo_aligner.run.label_warnings import warn_of_missing_set, warn_of_unused_names
 from nemo_aligner.sampling.journal import DISCARDED, Journal
 from nemo_aligner.storage.claim import report_displaced
 from nemo_aligner.terminal import show
@@ -56,11 +59,14 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
     with JobFolder(target.with_name(f".scoring-{target.name}"), saved) as owner:
         owner.outputs.adopt(path) if output is None else owner.claim_output(output)
         rules = JobRules.read(owner.folder, version_of_scores(saved))
-        rewards, form = rules.applied_to(rewards, has_environment=False), rules.reading(form)
+        rewards, form = rules.applied_to(rewards, has_environment=False), rules.reading(form, [str(path)], rewards)
         file = ResponseFile(str(path), form, default_reward=1.0)
         survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
         given = OF_A_RUN if "step" in file.records.columns else ()
-        search = partial(find_labels, rewards.labels, [str(path)], form, read_row=_record_of_response)
+        needs_names = any(each.is_label_grader for each in rewards.sources.values())
+        search = partial(
+            find_labels, rewards.labels, [str(path)], form, read_row=_record_of_response, needs_names=needs_names
+        )
         with running_rewards(
             rewards, survey.records(), given, find_labels=search, schema=form.response_format
         ) as running:
@@ -73,6 +79,10 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             environment = SavedEnvironmentReward(file, running)
             if running.labels:
                 show(labels_line(running.labels))
+            if needs_names:
+                warn_of_missing_set(running.labels)
+            if any(each.reads_labels for each in rewards.sources.values()):
+                warn_of_unused_names(running.labels, str(path), form, _record_of_response)
             for line in environment.in_words():
                 show(line)
             with owner.working(rules, running.settings):
@@ -81,7 +91,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                 journal = _with_usable_scores(journal, environment, file, form)
                 num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
                 with owner.outputs.writing(target) as staged:
-                    write(staged, survey.updates(journal))
+                    write(staged, survey.updates(journal, replace(form, labelled_column=None).open(str(path))))
                     if output is None:
                         shutil.copymode(path, staged)
                 skipped = (
@@ -113,7 +123,8 @@ def _record_of_response(fields: dict[str, Any], form: RecordForm) -> dict[str, A
 
 def _identity(environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm) -> tuple:
     """Of saved scores. Versions up to 0.7.0 had only the first three parts."""
-    return environment.identity, file.records.fingerprint, form, form.chat_template_kwargs
+    parts = environment.identity, file.records.fingerprint, form, form.chat_template_kwargs
+    return parts if form.labelled_column is None else (*parts, form.labelled_column)
 
 
 def _with_usable_scores(
@@ -124,7 +135,7 @@ def _with_usable_scores(
         return journal
     earlier = Journal(journal.path, _identity(environment, file, form)[:3])
     why = f"{DISCARDED} (a changed file does that, too)"
-    if not form.chat_template_kwargs and next(earlier.read(), None) is not None:
+    if not (form.chat_template_kwargs or form.labelled_column) and next(earlier.read(), None) is not None:
         if not any(was_own_reference(row, form) for row in file.rows("checking saved scores of")):
             return earlier
         why = "saved rewards are discarded, as an earlier version graded this file's responses against themselves"
@@ -174,8 +185,10 @@ class _Survey:
         reopened = set(itertools.compress(prompts, has_failed))
         return bytes(prompt in reopened for prompt in prompts)
 
-    def updates(self, journal: Journal) -> Iterator[tuple[dict, list[str], dict]]:
-        """Each row as it is, the keys to remove from it, and the fields to add.
+    def updates(self, journal: Journal, whole: RecordFile) -> Iterator[tuple[dict, list[str], dict]]:
+        """Each row of the `whole` file as it is, the keys to remove from it, and the fields to add.
+
+        A row that was left out because it has no label gets the reward null.
 
         Rows that this library has sampled keep the user's columns under `record`, so their reward fields are
         replaced, except the environment's, which cannot be computed again.
@@ -183,7 +196,10 @@ class _Survey:
         """
         are_users = self._has_details and not (self._is_sampled or self._has_our_details)
         details = "reward_details" if are_users else "details"
-        for fields, scores in zip(self._file.records, _saved_scores(journal), strict=True):
+        records, saved = self._file.records, _saved_scores(journal)
+        left_out = set(range(len(whole))).difference(map(records.row_in_source, range(len(records))))
+        for row, fields in enumerate(whole):
+            scores = {"reward": None} if row in left_out else next(saved)
             parts = (key for key in fields if self._is_sampled and key.startswith(PART_PREFIX) and key != COLUMN)
             outdated = [*parts, *(fields.keys() & {details})]
             yield fields, outdated, {details if key == "details" else key: value for key, value in scores.items()}

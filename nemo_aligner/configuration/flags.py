@@ -23,7 +23,7 @@ _TRAIN, _OFFLINE = ("train",), ("generate", "evaluate")
 _SAMPLING = (*_TRAIN, *_OFFLINE)
 _ALL = (*_SAMPLING, "score")
 
-MAX_STEPS, MAX_EPOCHS = "trainer.rs.max_steps", "trainer.rs.max_epochs"
+MAX_STEPS, MAX_EPOCHS, SFT_STEPS = "trainer.rs.max_steps", "trainer.rs.max_epochs", "model.rs.sft_steps"
 BUDGET, SPLIT = "model.rs.max_rollouts_per_prompt", ("model.data.held_out", "model.data.splits_string")
 RETRY_ROUNDS, SKIP_UNSOLVED = "model.rs.retry.rounds", "model.rs.selection.skip_unsolved"
 SAMPLING_PLAN = (BUDGET, RETRY_ROUNDS, SKIP_UNSOLVED)
@@ -144,7 +144,7 @@ class Flags:
         commands=_ALL, key="model.data.encoding", metavar="NAME",
     )
     delimiter: str | None = flag(
-        None, "Data", "CSV delimiter (default: auto-detect)",
+        None, "Data", "CSV delimiter, or unquoted-tab for TSV in which quotes are text (default: auto-detect)",
         commands=_ALL, key="model.data.delimiter", metavar="CHARACTER",
     )
 
@@ -257,7 +257,7 @@ class Flags:
     sft_epochs: int = flag(
         0, "Training",
         "Epochs of SFT on the reference answers, before rejection sampling; without it, only --reward label has SFT",
-        replaces=("model.rs.sft_steps", MAX_EPOCHS), min=0,
+        replaces=(SFT_STEPS, MAX_EPOCHS), min=0,
     )
     lora: bool = flag(False, "Training", "Train LoRA adapters instead of all weights")
     lora_rank: int | None = flag(

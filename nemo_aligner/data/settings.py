@@ -13,6 +13,7 @@ from nemo_aligner.literal_text import unprotected
 from nemo_aligner.settings import OpenSection, value_at, without_effect
 
 RESPONSE_FORMAT = "model.data.response_format"
+LABELLED_COLUMN = "model.data.labelled_column"
 LABELS, LABEL_SET, SFT_ON_LABELS = (f"model.data.{name}" for name in ("labels", "label_set", "sft_on_labels"))
 
 
@@ -55,6 +56,11 @@ class DataSettings(OpenSection):
     label_set: dict[str, Any] | None = Field(
         None, description="written by megatron-rs train: the labels that it has found, with their column and counts"
     )
+    labelled_column: str | None = Field(
+        None,
+        description="a ClassLabel column whose rows without a label (-1) are left out; null: megatron-rs train takes "
+        "the column of the references",
+    )
     sft_on_labels: bool | None = Field(
         None,
         description="true: SFT learns the name of each row's label, not its number; null: true with the grader label, "
@@ -92,7 +98,9 @@ class DataSettings(OpenSection):
         None, description="group and render SFT targets as versions up to 0.7.0 did; null: if a resumed run began so"
     )
     encoding: str | None = Field(None, description="encoding of text files that are not UTF-8, such as cp1252")
-    delimiter: str | None = Field(None, description="CSV delimiter; null: auto-detect")
+    delimiter: str | None = Field(
+        None, description="CSV delimiter, or unquoted-tab for TSV without quoting; null: auto-detect"
+    )
     num_workers: NonNegativeInt = Field(0, description="data loader worker processes")
     reset_position_ids: bool | None = Field(False, description="restart positions after each EOS token")
     reset_attention_mask: bool | None = Field(False, description="block attention across EOS tokens")

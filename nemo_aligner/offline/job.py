@@ -40,6 +40,7 @@ from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import is_judge
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.run.label_search import find_labels, labels_line
+from nemo_aligner.run.label_warnings import warn_of_missing_set, warn_of_unused_names
 from nemo_aligner.run.user_code import Signatures
 from nemo_aligner.sampling.journal import DISCARDED
 from nemo_aligner.settings import check_needs, value_at
@@ -70,7 +71,8 @@ class Job(contextlib.ExitStack):
         super().__init__()
         self._layouts: dict[str, tuple[int, int]] = {}  # of the local models; the first process plans them
         self._may_drop_options, self._num_models = rules.of_release.drops_options, len(models)
-        settings = replace(settings, form=rules.reading(settings.form))
+        with waiting("reading the prompts"):
+            settings = replace(settings, form=rules.reading(settings.form, settings.prompts, settings.rewards))
         self.settings, self._local_models = settings, [model for model in models if not is_endpoint(model)]
         has_endpoint, needed = any(map(is_endpoint, models)), "an endpoint as the model"
         check_needs(
@@ -110,6 +112,10 @@ class Job(contextlib.ExitStack):
             self.rewards = stack.enter_context(rewards)
             if self.rewards.labels:
                 say(labels_line(self.rewards.labels))
+            if needs_names:
+                warn_of_missing_set(self.rewards.labels)
+            if any(each.reads_labels for each in ruled.sources.values()):
+                warn_of_unused_names(self.rewards.labels, settings.prompts[0], settings.form)
             self._resolve_threshold()
             if models:
                 self._try_user_code()
@@ -188,7 +194,7 @@ class Job(contextlib.ExitStack):
         with waiting("checking that the model fits"):
             from nemo_aligner.launch.quiet_terminal import show_only_notes
             from nemo_aligner.loading.pretrained_config import tokenizer_path
-            from nemo_aligner.run.template_check import check_chat_template, model_may_reason
+            from nemo_aligner.run.template_check import check_chat_template, model_may_reason, warn_of_misreading
 
             show_only_notes()
             tokenizers = [tokenizer_path(model, self.settings.options_of(model)) for model in self._local_models]
@@ -196,6 +202,8 @@ class Job(contextlib.ExitStack):
                 self._layouts[model] = self._layout(model)
                 records = chain.from_iterable(file.to_render() for file in self.prompts.files)
                 check_chat_template(tokenizer, records, self.settings.form)
+                labels, max_length = self.rewards.labels, self.settings.sampling.max_length
+                warn_of_misreading(tokenizer, self.settings.prompts, self.settings.form, labels, max_length)
             if self._has_only_local_models:
                 first = str(self.prompts.read(range(1))[0])
                 self._show_reward(any(model_may_reason(each, first, self.settings.form) for each in tokenizers))

@@ -1,6 +1,6 @@
 """How a resumed job reads its rows, what its rewards see, and the weight of `get_reward`: as when it began."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
@@ -10,6 +10,7 @@ from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.work_folder import JOB
 from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.rewards.sources import RewardSource
+from nemo_aligner.run.unlabelled_rows import find_labelled_column
 from nemo_aligner.stored_files import read_record, write_record
 
 RULES = "rules.json"  # in a job's work folder
@@ -23,12 +24,14 @@ class JobRules:
         sees: by the name and target of each reward.
         environment_weight: None if it is not decided.
         legacy_reading: the job began before 0.7.0; see `DataSettings`.
+        keeps_unlabelled: the job began before 0.11.0, so its row numbers count the rows without a label.
     """
 
     version: str | None = None
     sees: Mapping[str, Sees] = field(default_factory=dict)
     environment_weight: float | None = None
     legacy_reading: bool = False
+    keeps_unlabelled: bool = False
 
     @classmethod
     def read(cls, folder: Path, version: str | None) -> "JobRules":
@@ -47,9 +50,11 @@ class JobRules:
     def of_release(self) -> ReleaseRules:
         return RULES_OF[self.version]
 
-    def reading(self, form: RecordForm) -> RecordForm:
-        """The command's form, with the job's own reading."""
-        return replace(form, legacy_reading=self.legacy_reading)
+    def reading(self, form: RecordForm, paths: Sequence[str], rewards: Rewards) -> RecordForm:
+        """Return the command's form with the job's own reading of these files. Raises ConfigError if none is usable."""
+        sources = () if self.keeps_unlabelled else rewards.sources.values()
+        column = find_labelled_column(rewards.labels, paths, form, sources)
+        return replace(form, legacy_reading=self.legacy_reading, labelled_column=column)
 
     def applied_to(self, rewards: Rewards, has_environment: bool) -> Rewards:
         """The rewards with these rules in place of those that the command leaves undecided."""

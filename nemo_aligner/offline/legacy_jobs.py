@@ -35,8 +35,8 @@ RULES_OF: dict[str | None, ReleaseRules] = {
 def rules_today(stored: dict[str, Any], version: str | None) -> dict[str, Any]:
     """The fields of `JobRules`, from the content of a job's rules file; without any, from the version that began it."""
     if not stored:
-        return {"version": version, "legacy_reading": version is not None}
-    return {"legacy_reading": True, **stored}  # 0.6.0 had no such key
+        return {"version": version, "legacy_reading": version is not None, "keeps_unlabelled": version is not None}
+    return {"legacy_reading": True, "keeps_unlabelled": True, **stored}  # 0.7.0 and 0.11.0 added these keys
 
 
 def job_today(stored: dict[str, Any]) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_forms import RESPONSES, is_implicit_reference
@@ -78,7 +77,7 @@ def _have_explicit_references(paths: Sequence[str], form: RecordForm) -> bool:
     column = names.get("answer", "answer")
     if is_implicit_reference(column) or names.keys() & {*RESPONSES}:
         return False
-    files = (RecordFile(path, form.encoding, form.delimiter).only([column]) for path in paths)
+    files = (form.open(path).only([column]) for path in paths)
     return all(row.get(column) is not None for file in files for row in file)
 
 

@@ -10,7 +10,6 @@ from operator import itemgetter
 from typing import Any
 
 from nemo_aligner.chat.response_format import SCHEMA_ERROR
-from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.log_lines import with_whole_record
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -73,7 +72,7 @@ class ResponseFile:
     """
 
     def __init__(self, path: str, form: RecordForm, default_reward: float | None = None):
-        self.records, self._form = RecordFile(path, form.encoding, form.delimiter), form
+        self.records, self._form = form.open(path), form
         self._default_reward = default_reward
 
     def __len__(self) -> int:

@@ -15,10 +15,12 @@ import pyarrow.parquet as pq
 
 from nemo_aligner.data.files.formats import PARQUET
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
 from nemo_aligner.sampling.rollout_lines import as_json
 from nemo_aligner.terminal import counting
 
 _ROWS_PER_GROUP = 1024
+_UNWRITTEN_FORMATS = (".csv", ".tsv", ".xlsx", ".arrow")
 
 Update = tuple[Mapping, Collection[str], Mapping]  # a row, the keys to remove from it, and the fields to set
 
@@ -43,6 +45,15 @@ def writing(path: Path) -> Iterator[Callable[[Mapping], object]]:
         _as_parquet(lines, path)
     if is_table or not num_rows:
         lines.unlink()
+
+
+def warn_of_misleading_name(output: Path) -> None:
+    """Warn if `writing` would put JSON Lines into a file whose name promises a table."""
+    if output.name.lower().removesuffix(".gz").endswith((*_UNWRITTEN_FORMATS, ".xls", ".tab")):
+        log.warning(
+            f"--output {output} will hold JSON Lines, which a spreadsheet cannot read; end the name in .jsonl or "
+            ".parquet. For a CSV file, convert it with pandas.read_json(FILE, lines=True).to_csv(NEW_FILE)"
+        )
 
 
 def _as_parquet(source: Path, target: Path) -> None:
@@ -75,8 +86,9 @@ def rewriter(source: Path, target: Path | None = None) -> Callable[[Path, Iterab
     if magic == PARQUET and (target is None or target.suffix == ".parquet"):
         return partial(_write_parquet_columns, source)
     if target is not None:
-        if target.suffix.lower() in (".csv", ".tsv", ".xlsx", ".arrow"):
+        if target.suffix.lower() in _UNWRITTEN_FORMATS:
             raise ConfigError(f"--output {target}: that format is not written; end it in .jsonl or .parquet")
+        warn_of_misleading_name(target)
         return partial(_write_rows, writing)
     open_file: Callable = gzip.open if magic.startswith(b"\x1f\x8b") else open
     try:

@@ -86,6 +86,28 @@ def warm_up_in_words(heldout: pd.DataFrame, num_sft_steps: int) -> list[str]:
     return [f"warm-up    reached {warm.reward.mean():.3f}; rejection sampling changed that by {change}"]
 
 
+def reason_for_more_sft(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int) -> str | None:
+    """Say why a classifier's warm-up should be longer; None unless it has unused rows and was still improving.
+
+    The end of the warm-up is compared with the last validation of its first half. The arguments are those of
+    `reasons_to_continue`.
+    """
+    if "answered" not in heldout or num_seen >= num_prompts or not num_sft_steps:
+        return None
+    of_step = dict(list(heldout.groupby("step")))
+    middle = max((step for step in of_step if step <= num_sft_steps / 2), default=None)
+    if middle is None or num_sft_steps not in of_step or (of_step[max(of_step)].reward >= PASSES).all():
+        return None
+    change, error = difference(of_step[middle], of_step[num_sft_steps])
+    if not change > SURE * error:
+        return None
+    since = step_name(middle, num_sft_steps) if middle else "the start"
+    return (
+        f"the warm-up raised the reward by {with_error(change, error)} since {since}, and only {num_seen:,} of "
+        f"{num_prompts:,} labelled rows were used"
+    )
+
+
 def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int = 0) -> list[str]:
     """Why more steps may help, in words; nothing if the validation reward is perfect, has fallen or stays 0.
 

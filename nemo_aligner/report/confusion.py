@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pandas as pd
 
 from nemo_aligner.report.references import short_form
-from nemo_aligner.report.scores import PASSES, by_prompt, with_error
+from nemo_aligner.report.scores import PASSES, by_prompt, problems_of, with_error
 from nemo_aligner.words import counted
 
 FEWEST_OF_A_LABEL = 5  # prompts, before a model is said to fail on it
@@ -83,7 +83,7 @@ def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, most_labels:
         rewards = [*models.values()][-1].groupby("reference").reward.mean()
         num_below_best = (rewards < rewards.max()).sum()
         shown = rewards.nsmallest(min(most_labels, max(num_below_best, _MOST_NAMED))).index
-        heading += f", for the {len(shown)} worst of {len(counts)} labels"
+        heading += f", for the {len(shown)} worst of {len(counts)} labels that these prompts have"
 
     def mean(rows: pd.DataFrame) -> str:
         value, error = by_prompt(rows, "reward")
@@ -105,8 +105,8 @@ def _accuracies(
     rows = {}
     for name, table in models.items():
         table = table.assign(is_right=(table.answered == table.reference).astype(float))
-        recalls, errors = zip(*(by_prompt(part, "is_right") for _, part in table.groupby("reference")), strict=True)
-        error = math.hypot(*(each for each in errors if pd.notna(each))) / len(recalls)
+        recalls, errors = zip(*(_recall(part) for _, part in table.groupby("reference")), strict=True)
+        error = math.hypot(*errors) / len(recalls)
         rows[name] = {
             "accuracy": with_error(*by_prompt(table, "is_right")),
             "balanced accuracy": with_error(sum(recalls) / len(recalls), error),
@@ -118,6 +118,15 @@ def _accuracies(
         answers = counted(num_unread, "answer")
         note += f"\nthe accuracies count as wrong {answers} with a reward above 0.5 but no single label"
     return Section(heading, pd.DataFrame(rows).T, note)
+
+
+def _recall(rollouts: pd.DataFrame) -> tuple[float, float]:
+    """Return the accuracy on the prompts of one label, and its standard error.
+
+    Fewer than five prompts often agree by chance, so their error is the largest possible one, 0.5 / sqrt(prompts).
+    """
+    (recall, error), count = by_prompt(rollouts, "is_right"), problems_of(rollouts).nunique()
+    return recall, error if count >= FEWEST_OF_A_LABEL else 0.5 / math.sqrt(count)
 
 
 def _baseline(rollouts: pd.DataFrame, counts: pd.Series) -> str:

@@ -4,10 +4,9 @@ import zlib
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from nemo_aligner.labels import LabelSet, value_text
+from nemo_aligner.labels import LabelSet, label_column, value_text
 from nemo_aligner.stored_files import read_record, write_record
 
-_USUAL = ("answer", "label")
 _NO_REFERENCES = {"prompt", "question", "text", "messages", "reward_model"}
 _FILE = "reward_columns.json"
 _LONGEST = 60  # characters
@@ -16,13 +15,13 @@ _AROUND = " \"'`*"
 
 def candidate_columns(read: Collection[str]) -> list[str]:
     """Of the names that a reward reads, those that may hold the references. Empty if `answer` is among them."""
-    return [] if _USUAL[0] in read else sorted({*read} - _NO_REFERENCES)
+    return [] if "answer" in read else sorted({*read} - _NO_REFERENCES)
 
 
 def reference_column(record: Mapping[str, object], columns: Collection[str]) -> str | None:
     """Return the only one of the `candidate_columns` that a record has, or else `answer` or `label`; None if null."""
     present = [name for name in columns if name in record]
-    names = present if len(present) == 1 else _USUAL
+    names = present if len(present) == 1 else ("answer", label_column(record))
     return next((name for name in names if value_text(record.get(name)) is not None), None)
 
 

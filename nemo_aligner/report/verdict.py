@@ -24,7 +24,10 @@ _STRICTER_REWARD = (
     "read its answers; if the reward accepts wrong ones, start another run with --reward label, which compares the "
     "whole answer with the reference"
 )
+_MORE_SFT = "teach it the labels for longer, in another --run with a higher --sft-epochs"
 _NEARLY_ALL = 0.9
+_MANY_UNLABELLED = 0.1  # of the answers
+_NUM_COMMON = 3
 _FEWEST_PROMPTS = 3  # of other references, before a model is said to have one answer
 _MANY = 0.25  # of the rewarded responses name several labels, if a model is said to do so
 _LEAST_GAP = 0.25  # between the median rewards of two references, relative to their size; a length penalty makes less
@@ -66,6 +69,29 @@ def several_labels(rollouts: pd.DataFrame) -> str | None:
     )
 
 
+def no_labels(rollouts: pd.DataFrame) -> str | None:
+    """Say how many of a model's answers are no label, and which are most common, in words that follow its name.
+
+    Returns None for fewer than a tenth, or if the reward accepts answers in which no single label can be read.
+    """
+    if "answered" not in rollouts:
+        return None
+    rollouts = rollouts[rollouts.reference.notna()]
+    is_unread, is_rewarded = rollouts.answered.isna(), rollouts.reward > PASSES / 2
+    found = rollouts[is_unread & ~is_rewarded]
+    if len(found) < max(FEWEST_OF_A_LABEL, _MANY_UNLABELLED * len(rollouts)) or is_unread[is_rewarded].mean() > 0.5:
+        return None
+    counts = found.said.value_counts()[:_NUM_COMMON]
+    texts = texts_of(found.drop_duplicates("said").set_index("said").loc[counts.index])
+    common = ", ".join(
+        f"{one_line(without_reasoning(str(response)), limit=50)!r} ({count:,})"
+        for (_, response, *_), count in zip(texts, counts, strict=True)
+    )
+    num_truncated = found.finished.eq(False).sum()
+    truncated = f", and {num_truncated:,} of these are cut off at --max-length" if num_truncated else ""
+    return f"gives no single label in {len(found):,} of {len(rollouts):,} answers{truncated}; most common: {common}"
+
+
 def remedy(model_reasons: bool) -> str:
     """What to do about a `collapse`."""
     return _REMEDY + SFT_ENDS_REASONING * model_reasons
@@ -76,11 +102,15 @@ def has_reasoning(rollouts: pd.DataFrame) -> bool:
 
 
 def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
-    """Lines with the remedy if the last validation shows `several_labels` or a `collapse`."""
+    """Lines with the remedy if the last validation shows `no_labels`, `several_labels` or a `collapse`."""
     if (last := before_and_after(heldout).get("after")) is None:
         return []
     lines, of_reasoning = [], SFT_ENDS_REASONING * has_reasoning(last)
-    for found, advice in ((several_labels(last), _STRICTER_REWARD), (collapse(last), _REMEDY)):
+    for found, advice in (
+        (no_labels(last), _MORE_SFT),
+        (several_labels(last), _STRICTER_REWARD),
+        (collapse(last), _REMEDY),
+    ):
         lines += [f"caution    the last step's model {found}", f"{INDENT}{advice}{of_reasoning}"] if found else []
     return lines
 
@@ -97,8 +127,10 @@ def no_gain(heldout: pd.DataFrame) -> list[str]:
 
 
 def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:
-    """A line for each model of an evaluation that shows `several_labels` or a `collapse`, and then the remedy."""
+    """A line for each model of an evaluation that shows `no_labels`, `several_labels` or a `collapse`."""
     for name, rollouts in models.items():
+        if words := no_labels(rollouts):
+            yield f"caution    {name} {words}"
         if words := several_labels(rollouts):
             yield f"caution    {name} {words}; read its answers, as the reward may accept wrong ones"
     found = {name: words for name, rollouts in models.items() if (words := collapse(rollouts))}

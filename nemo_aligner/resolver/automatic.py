@@ -15,7 +15,15 @@ from omegaconf import DictConfig
 from nemo_aligner.algorithms.progress import data_position
 from nemo_aligner.configuration.combinations import APEX, has_package
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
-from nemo_aligner.configuration.flags import BUDGET, MAX_EPOCHS, MAX_STEPS, RETRY_ROUNDS, SKIP_UNSOLVED, Flags
+from nemo_aligner.configuration.flags import (
+    BUDGET,
+    MAX_EPOCHS,
+    MAX_STEPS,
+    RETRY_ROUNDS,
+    SFT_STEPS,
+    SKIP_UNSOLVED,
+    Flags,
+)
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -77,7 +85,7 @@ def choices(stored: DictConfig, data: Data, draft: Draft, earlier: DictConfig | 
         yield from _for_responses(data, draft)
     else:
         yield from for_reward(draft)
-        yield from _for_prompts(data, draft)
+        yield from _for_prompts(data, draft, earlier)
         yield from _for_unsolved_prompts(draft)
 
 
@@ -252,7 +260,7 @@ def _for_unsolved_prompts(draft: Draft) -> Iterator[Choice]:
         yield Choice(RETRY_ROUNDS, max(0, most // first - 1), f"up to {most} samples, so that no label is lost", origin)
 
 
-def _for_prompts(data: Data, draft: Draft) -> Iterator[Choice]:
+def _for_prompts(data: Data, draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
     model, rs = draft.settings.model, draft.settings.model.rs
     is_split = model.data.held_out is not None or model.data.splits_string is not None
     if data.validation and is_split:
@@ -276,10 +284,10 @@ def _for_prompts(data: Data, draft: Draft) -> Iterator[Choice]:
         yield Choice(MAX_STEPS, _STEPS_OF_A_BUDGET, "the time budget ends the run")
     steps_per_epoch = num_trained // rs.num_rollout_samples
     if classification.is_classification(draft) and not data.has_sft_epochs:
-        yield from classification.warm_up(draft, steps_per_epoch)
+        yield from classification.warm_up(draft, steps_per_epoch, earlier)
     else:
         reason = "--sft-epochs" if data.sft_epochs else "no --sft-epochs"
-        yield Choice("model.rs.sft_steps", data.sft_epochs * steps_per_epoch, reason, Origin.DERIVED)
+        yield Choice(SFT_STEPS, data.sft_epochs * steps_per_epoch, reason, Origin.DERIVED)
 
 
 def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:

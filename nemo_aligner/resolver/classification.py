@@ -5,10 +5,14 @@
 
 from collections.abc import Iterator
 
+from omegaconf import DictConfig
+
 from nemo_aligner.configuration.draft import Choice, Draft
-from nemo_aligner.configuration.flags import MAX_EPOCHS, MAX_STEPS
-from nemo_aligner.data.settings import LABEL_SET, saved_labels
+from nemo_aligner.configuration.flags import MAX_EPOCHS, MAX_STEPS, SFT_STEPS
+from nemo_aligner.data.settings import saved_labels
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.rewards.names import short_name
+from nemo_aligner.settings import value_at
 
 PROMPTS_PER_UPDATE = 16  # of each replica; a classifier needs many updates more than it needs large ones
 _FEWEST_WARM_UP_STEPS, _WARM_UP_STEPS_PER_LABEL, _MOST_WARM_UP_EPOCHS = 40, 6, 3
@@ -26,13 +30,17 @@ def is_classification(draft: Draft) -> bool:
     return short_name(str(rs.reward.target)) == "label" and has_labels and allows_sft and is_plain
 
 
-def warm_up(draft: Draft, steps_per_epoch: int) -> Iterator[Choice]:
+def warm_up(draft: Draft, steps_per_epoch: int, earlier: DictConfig | None) -> Iterator[Choice]:
     """Yield the classification recipe's SFT warm-up steps, validation interval and rejection-sampling steps.
 
     The warm-up has 40 steps for up to 6 labels, and 462 steps for 77 labels. If the user gives a number of epochs, the
     warm-up counts towards it and takes at most half of it.
+
+    Args:
+        earlier: the saved settings of the run that is resumed, which keeps its length if it began without a warm-up.
     """
-    num_labels = len(draft[LABEL_SET]["labels"])
+    labels = saved_labels(draft.values.model.data) or LabelSet()
+    num_labels = len(labels.names) - labels.counts.count(0)  # a filtered dataset keeps the names of all its classes
     most = _MOST_WARM_UP_EPOCHS * steps_per_epoch
     if draft.is_given(MAX_EPOCHS):
         most = min(most, draft[MAX_EPOCHS] * steps_per_epoch // 2)
@@ -41,8 +49,9 @@ def warm_up(draft: Draft, steps_per_epoch: int) -> Iterator[Choice]:
         f"most {_MOST_WARM_UP_EPOCHS} epochs or half of --epochs"
     )
     num_steps = min(most, max(_FEWEST_WARM_UP_STEPS, _WARM_UP_STEPS_PER_LABEL * num_labels))
-    yield Choice("model.rs.sft_steps", num_steps, reason)
+    yield Choice(SFT_STEPS, num_steps, reason)
     interval = max(_FEWEST_WARM_UP_STEPS, -(-num_steps // _VALIDATIONS_OF_LONG_WARM_UP))
     yield Choice("trainer.rs.val_check_interval", interval, "the steps of a classifier are short")
-    if draft.settings.trainer.rs.max_minutes is None and draft.settings.model.rs.sft_steps:
+    has_warm_up = draft[SFT_STEPS] and (earlier is None or value_at(earlier, SFT_STEPS))
+    if draft.settings.trainer.rs.max_minutes is None and has_warm_up:
         yield Choice(MAX_STEPS, _STEPS, "after the warm-up of --reward label")

@@ -1,17 +1,20 @@
 """The label set of `megatron-rs train`. Imports neither torch nor NeMo."""
 
+from collections import Counter
+from dataclasses import replace
 from functools import partial
 
 from nemo_aligner.configuration.draft import Origin
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.data.settings import LABEL_SET, LABELS, SFT_ON_LABELS
-from nemo_aligner.labels import given_labels
+from nemo_aligner.data.settings import LABEL_SET, LABELLED_COLUMN, LABELS, SFT_ON_LABELS
+from nemo_aligner.labels import LabelSet, given_labels
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.literal_text import protected, unprotected
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.run.first_checks import check_reward_settings
 from nemo_aligner.run.label_search import find_labels
+from nemo_aligner.run.unlabelled_rows import find_labelled_column
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import value_at
 
@@ -29,12 +32,24 @@ def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
     check_reward_settings(draft)
     given, sources = given_labels(unprotected(value_at(draft.values, LABELS))), Scoring.of(draft.values).sources
     has_responses = draft.settings.model.data.data_impl == "rollouts"
-    paths = data.validation if has_responses and sources else [*data.trained, *data.validation]
+    if draft[LABELLED_COLUMN] is None:
+        targets = ("answer", "response", "completion", *["label"] * (not has_responses)) if _has_sft(request) else ()
+        paths, form = [*data.trained, *data.validation], RecordForm.of(draft.values.model.data)
+        if column := find_labelled_column(given, paths, form, sources.values(), targets):
+            draft.overwrite(LABELLED_COLUMN, protected(column), Origin.AUTOMATIC, "some of its rows have no label")
     # Only the first process loads the reward functions now. What all ranks train on must not depend on them.
     may_learn_names = _has_sft(request) and (given or draft[SFT_ON_LABELS])
     asked = [*sources.values()] if is_first_process() and not may_learn_names else []
     form, needs_names = RecordForm.of(draft.values.model.data), any(each.is_label_grader for each in sources.values())
-    labels = find_labels(given, paths, form, partial(user_code.reward_columns, asked), needs_names=needs_names)
+    search = partial(
+        find_labels, form=form, reward_columns=partial(user_code.reward_columns, asked), needs_names=needs_names
+    )
+    if has_responses and sources:  # the rewards read only the validation files, which may have other columns
+        labels = search(given, data.validation)
+        if labels != LabelSet():
+            labels = _with_trained(labels, search(None, data.trained), is_closed=given is not None)
+    else:
+        labels = search(given, data.trained, validation=data.validation)
     saved = None if labels is None else protected(labels.saved())
     if saved != value_at(draft.values, LABEL_SET):
         draft.overwrite(LABEL_SET, saved, Origin.AUTOMATIC, "found in the data")
@@ -43,6 +58,22 @@ def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
             draft.overwrite(SFT_ON_LABELS, True, Origin.AUTOMATIC, "the grader accepts only the names")
         elif given and labels.values and _has_sft(request):
             draft.overwrite(SFT_ON_LABELS, True, Origin.AUTOMATIC, "--labels names the column's values")
+
+
+def _with_trained(scored: LabelSet | None, trained: LabelSet | None, is_closed: bool) -> LabelSet | None:
+    """Return the label set of the validation files with the labels and the counts of the training files.
+
+    No label is added to a set that `is_closed`, or that has a number for each name.
+    """
+    if not (scored and trained):
+        return trained if scored is None else replace(scored, counts=())
+    counts = Counter[str]()
+    for name, value, count in zip(trained.names, trained.values or trained.names, trained.counts, strict=True):
+        counts[scored.bare_label(name) or scored.label_for(value) or name] += count
+    if counts.keys().isdisjoint(scored.names):
+        return replace(scored, counts=())
+    names = scored.names if is_closed or scored.values else tuple(dict.fromkeys([*counts, *scored.names]))
+    return replace(scored, names=names, counts=tuple(counts[name] for name in names))
 
 
 def _has_sft(request: TrainRequest) -> bool:

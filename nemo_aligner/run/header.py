@@ -29,6 +29,7 @@ from nemo_aligner.overrides import is_overridden
 from nemo_aligner.precision import ROUNDING
 from nemo_aligner.rewards.formula import RewardLines
 from nemo_aligner.run.label_search import labels_line
+from nemo_aligner.run.label_warnings import warn_of_missing_set, warn_of_unused_names
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted, step_name
 
@@ -91,13 +92,18 @@ def model_lines(name: str, num_parameters: int, num_adapted: int, run: Sizing, i
 def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
     """Yield the label set, and whether SFT learns its names. Warns if SFT learns numbers that have names."""
     section, model = config.values.model.data, config.settings.model
-    if not (labels := saved_labels(section)):
+    labels, sources = saved_labels(section), config.scoring.sources.values()
+    has_responses = model.data.data_impl == "rollouts"
+    if any(source.is_label_grader for source in sources):
+        warn_of_missing_set(labels, loses_warm_up=not (has_responses or model.rs.sft_steps))
+    if not labels:
         return
     yield labels_line(labels)
-    has_responses = model.data.data_impl == "rollouts"
-    if not (has_responses or model.rs.sft_steps) or not (labels.values or model.data.sft_on_labels):
+    path, form, has_sft = paths_of(section, "train")[0], RecordForm.of(section), has_responses or model.rs.sft_steps
+    if has_sft or any(source.reads_labels for source in sources):
+        warn_of_unused_names(labels, path, form)
+    if not has_sft or not (labels.values or model.data.sft_on_labels):
         return
-    path, form = paths_of(section, "train")[0], RecordForm.of(section)
     if has_responses:
         target = RolloutFile(path, form)[0]["rollouts"][0]["response"]
     else:
@@ -108,8 +114,9 @@ def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
             f"{labels.label_for(target)!r}; {SFT_ON_LABELS}=true trains on the names"
         )
     elif target in labels.names:
+        what = "their names" if labels.has_words else "these values"
         ends_reasoning = "; that teaches a reasoning model to answer without reasoning" * may_reason
-        yield f"{INDENT}SFT trains on their names{ends_reasoning}"
+        yield f"{INDENT}SFT trains on {what}{ends_reasoning}"
 
 
 def most_responses(config: RunConfig, num_steps: int) -> int:

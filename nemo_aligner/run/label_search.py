@@ -9,7 +9,7 @@ from typing import Any
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.prompt_records import RecordForm, columns_to_check, read, with_prompt
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.labels import MOST_LABELS, LabelSet, is_short, label_key, value_text
+from nemo_aligner.labels import MOST_LABELS, LabelSet, is_short, label_key, only_item, value_text
 from nemo_aligner.log import warn_once
 from nemo_aligner.report.references import reference_column
 
@@ -27,6 +27,7 @@ def find_labels(
     read_row: Callable[[Record, RecordForm], Record] = with_prompt,
     saved: LabelSet | None = None,
     needs_names: bool = False,
+    validation: Sequence[str] = (),
 ) -> LabelSet | None:
     """Return the labels of `--labels`, the names of a ClassLabel column, or the reference column's repeated values.
 
@@ -37,6 +38,7 @@ def find_labels(
         read_row: makes a prompt's record from a row of a file.
         saved: the labels of a run. They are used if every reference is one of them, and there is no ClassLabel.
         needs_names: a reward is the grader `label`, which cannot do with the numbers of the classes.
+        validation: further files, whose labels belong to the set but are not counted.
 
     Returns:
         None if the dataset has no labels.
@@ -47,15 +49,19 @@ def find_labels(
     """
     if given is not None and not given:
         return LabelSet()
-    files = [RecordFile(path, form.encoding, form.delimiter) for path in paths]
-    first = (each for file in files for each in _records(file, range(min(len(file), _FIRST_ROWS)), form, read_row))
+    files = [form.open(path) for path in [*paths, *validation]]
+    first = (each for file in files for each in read_records(file, range(min(len(file), _FIRST_ROWS)), form, read_row))
     columns = ((file, row, reference_column(record, reward_columns(record))) for file, row, record in first)
     file, row, column = next((each for each in columns if each[2]), (None, 0, None))
     if file is None or column is None:
         return None if given is None else LabelSet.from_entries(given)
-    source = _source_column(file[row], column, form)
-    references, places = _references([_narrowed(each, column, form) for each in files], column, form, read_row, given)
+    source = source_column(file[row], column, form)
     class_names = {names: path for each in files for path, names in each.class_names(source).items()}
+    are_labels = needs_names or given is not None or bool(class_names)
+    narrowed = [_narrowed(each, column, form) for each in files]
+    references, places = _references(narrowed[: len(paths)], column, form, read_row, are_labels)
+    uncounted, other_places = _references(narrowed[len(paths) :], column, form, read_row, are_labels)
+    places = other_places | places
     if len(class_names) > 1:
         problem = f"{' and '.join(class_names.values())} have different class names in the column {source!r}"
         if needs_names or given is not None:
@@ -67,8 +73,8 @@ def find_labels(
         labels = _fitted(LabelSet.from_entries(given), classes, places)
     else:
         fitting = saved if saved and all(map(saved.label_for, places)) else None
-        labels = classes or fitting or LabelSet.from_references(references)
-    return replace(labels, column=column).counted(references) if labels else None
+        labels = classes or fitting or LabelSet.from_references((references | uncounted).values(), needs_names)
+    return replace(labels, column=column).counted(references.values()) if labels else None
 
 
 def labels_line(labels: LabelSet) -> str:
@@ -83,9 +89,10 @@ def labels_line(labels: LabelSet) -> str:
     return f"labels     {len(rows)}{place}: {', '.join(parts)}; --labels changes them"
 
 
-def _records(
+def read_records(
     file: RecordFile, rows: Sequence[int], form: RecordForm, read_row: Callable[[Record, RecordForm], Record]
 ) -> Iterator[tuple[RecordFile, int, Record]]:
+    """Yield the file, the number and the record of each of these rows that `read_row` can read."""
     for row, fields in zip(rows, file.read(rows), strict=True):
         try:
             yield file, row, read_row(fields, form)
@@ -98,11 +105,11 @@ def _narrowed(file: RecordFile, column: str, form: RecordForm) -> RecordFile:
     return file.only({column, *columns_to_check(file.columns, form)})
 
 
-def _source_column(fields: Record, column: str, form: RecordForm) -> str:
+def source_column(fields: Record, column: str, form: RecordForm) -> str:
     """Return the file's own name for a column of the record that is made from these fields."""
     with contextlib.suppress(ValueError):  # a row of responses need not be a valid row of prompts
         column = read(fields, form)[1].answer_column if column == "answer" else column
-    return dict(form.columns).get(column, column)
+    return dict(form.columns).get(column, column).removesuffix(".0")
 
 
 def _references(
@@ -110,23 +117,25 @@ def _references(
     column: str,
     form: RecordForm,
     read_row: Callable[[Record, RecordForm], Record],
-    given: Sequence[str] | None,
-) -> tuple[list[str], dict[str, str]]:
-    """Return the references of the distinct prompts, and the file and line at which each reference first occurs.
+    are_labels: bool,
+) -> tuple[dict[tuple[int, str], str], dict[str, str]]:
+    """Return the reference of each distinct pair of prompt and reference, and where each reference first occurs.
 
-    Unless labels are given, it stops at the first sign that the references are no labels.
+    If the references `are_labels`, a list with one item stands for that item. Otherwise, reading stops at the first
+    sign that they are no labels.
     """
     by_prompt, places = {}, dict[str, str]()
     for file in files:
         rows = sorted(random.Random(0).sample(range(len(file)), min(len(file.sample()), _MOST_READ)))
-        for _, row, record in _records(file, rows, form, read_row):
+        for _, row, record in read_records(file, rows, form, read_row):
             if (reference := value_text(record.get(column)) or "").strip():
+                reference = only_item(reference) if are_labels else reference
                 by_prompt[hash(str(record.get("messages") or record.get("text"))), reference] = reference
                 if reference not in places:
                     places[reference] = file.place(row)
-                    if given is None and (len(places) > 5 * MOST_LABELS or not is_short(reference)):
-                        return [*by_prompt.values()], places
-    return [*by_prompt.values()], places
+                    if not are_labels and (len(places) > 5 * MOST_LABELS or not is_short(reference)):
+                        return by_prompt, places
+    return by_prompt, places
 
 
 def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> LabelSet:

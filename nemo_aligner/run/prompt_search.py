@@ -12,7 +12,6 @@ from typing import Any
 from nemo_aligner.chat.shared_prompt import RAW_TEXT, STARTS_PLAIN, TOOLS, SharedPrompt
 from nemo_aligner.configuration.config import RunConfig
 from nemo_aligner.convert.export_prompt import check_prompt, fitted_to
-from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.columns import texts_around_fields
 from nemo_aligner.data.nlp.data_files import paths_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm, read
@@ -121,7 +120,7 @@ class _Search:
 
     def add_columns(self, path: str) -> None:
         """Note the wording with which the first row of a file becomes a message, and the columns that it joins."""
-        row, columns = RecordFile(path, self._form.encoding, self._form.delimiter)[0], []
+        row, columns = self._form.open(path)[0], []
         with contextlib.suppress(ValueError):  # some rows with responses are no prompts by themselves
             columns = [name for name in read(row, self._form)[1].columns if name not in ("system", "system_prompt")]
         wordings = [name for key, name in self._form.columns if key in columns and "{" in name and name not in row]

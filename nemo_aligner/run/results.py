@@ -15,12 +15,19 @@ from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.configuration.command_line import read_config_file
+from nemo_aligner.configuration.flags import SFT_STEPS
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.convert.export_prompt import usage_in_words
 from nemo_aligner.log import note
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import is_bf16
-from nemo_aligner.report.best_step import best_checkpoint, best_in_words, reasons_to_continue, warm_up_in_words
+from nemo_aligner.report.best_step import (
+    best_checkpoint,
+    best_in_words,
+    reason_for_more_sft,
+    reasons_to_continue,
+    warm_up_in_words,
+)
 from nemo_aligner.report.confusion import labels_in_words
 from nemo_aligner.report.evaluation import typical_examples
 from nemo_aligner.report.run_files import PAGE, read_rollouts
@@ -66,11 +73,17 @@ def _advice(
     heldout: pd.DataFrame,
     losses: pd.Series,
 ) -> Iterator[str]:
+    num_prompts = trainer.train_dataloader.batch_sampler.total_samples if trainer.epoch == 0 else 0
+    progress = heldout, trainer.consumed_samples, num_prompts, trainer.num_sft_steps
+    more_sft = []
+    if reason := reason_for_more_sft(*progress):
+        command = _how_to_continue(settings, trainer, log_dir, export, adds_sft=True)
+        more_sft = [f"continue   more SFT may help: {reason}", INDENT + command]
     if trainer.has_updated is False:
         cause = trainer.monitor.selection.cause or "an override left no token in the loss"
         yield f"caution    these steps did not change the model: {cause}"
     elif collapse := collapse_of_run(heldout):
-        yield from collapse
+        yield from [*collapse, *more_sft]
     elif trainer.monitor.text.suspects_hacking:
         yield "caution    the responses degenerated while the reward rose; read some before you use this model"
     elif trainer.monitor.selection.is_stuck_on_lowest:
@@ -78,9 +91,9 @@ def _advice(
     elif trainer.monitor.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:
             yield f"budget     {settings.trainer.rs.max_minutes:g} min are used up; the same command trains further"
-        num_prompts = trainer.train_dataloader.batch_sampler.total_samples if trainer.epoch == 0 else 0
-        reasons = reasons_to_continue(heldout, trainer.consumed_samples, num_prompts, trainer.num_sft_steps)
-        if reasons := reasons if len(losses) < 2 else reasons_to_continue_sft(losses):
+        if more_sft:
+            yield from more_sft
+        elif reasons := reasons_to_continue(*progress) if len(losses) < 2 else reasons_to_continue_sft(losses):
             yield f"continue   more steps may help: {'; '.join(reasons)}"
             yield INDENT + _how_to_continue(settings, trainer, log_dir, export)
 
@@ -154,15 +167,23 @@ def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) 
     return shlex.join([_command(), "evaluate", *map(str, arguments)])
 
 
-def _how_to_continue(settings: RunSettings, trainer: RSTrainer, log_dir: Path, export: list[str]) -> str:
-    """Return the command or advice that trains for as many steps again. `export` has the flags of the output."""
+def _how_to_continue(
+    settings: RunSettings, trainer: RSTrainer, log_dir: Path, export: list[str], adds_sft: bool = False
+) -> str:
+    """Return the command or advice that trains for as many steps again. `export` has the flags of the output.
+
+    With `adds_sft`, it repeats the warm-up on the next rows, and then the steps of rejection sampling.
+    """
     file, num_steps = saved_settings(log_dir), 2 * (trainer.step - trainer.num_sft_steps)
     if not (settings.exp_manager.resume_if_exists and getattr(trainer.ckpt_callback, "save_last", False)):
         return "a longer run would start over: resuming needs exp_manager's resume_if_exists and save_last"
+    longer_warm_up = f"{SFT_STEPS}={trainer.step + trainer.num_sft_steps}"
     if file is None:
         limits = "" if trainer.is_limited_by_time else f", trainer.rs.max_steps={num_steps} and enough max_epochs"
+        limits = f", {longer_warm_up} and enough max_epochs" if adds_sft else limits
         return f"run the training script with exp_manager.explicit_log_dir={log_dir}{limits}"
     limit = [] if trainer.is_limited_by_time else ["--max-steps", str(num_steps)]
+    limit = [longer_warm_up] if adds_sft else limit
     return shlex.join([_command(), "train", "--config", str(file), *limit, *export])
 
 

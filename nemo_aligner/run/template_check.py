@@ -11,7 +11,9 @@ from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.chat.shared_prompt import SWITCH
 from nemo_aligner.chat.template import has_chat_template, may_reason, template_of
 from nemo_aligner.data.nlp.chat_shapes import ChatShapes
-from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.nlp.columns import columns_flag
+from nemo_aligner.data.nlp.prompt_forms import opening_token
+from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompt_tokens import with_text
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
@@ -19,9 +21,12 @@ from nemo_aligner.errors import ConfigError, naming
 from nemo_aligner.flag_names import named
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.targets import Targets
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rollout import NO_TOKENS, Prompt
+from nemo_aligner.run.label_search import read_records
+from nemo_aligner.run.label_warnings import warn_of_long_labels
 from nemo_aligner.terminal import counting
 
 
@@ -36,6 +41,31 @@ def check_chat_template(model: str | Path, records: Iterable[tuple[str, dict]], 
     if (first := next(records, None)) is not None and (tokenizer := _tokenizer_of(model, form)) is not None:
         for place, record in chain([first], records):
             _prompt(place, record, tokenizer, form)
+
+
+def warn_of_misreading(
+    model: str | Path, paths: Sequence[str], form: RecordForm, labels: LabelSet | None, max_length: int
+) -> None:
+    """Warn if these files' prompts bypass the model's chat template, or if `max_length` tokens cut off a label."""
+    raw = [path for path in paths if _has_raw_text(path, form)]
+    if not (raw or labels) or (tokenizer := _tokenizer_of(model, form)) is None:
+        return
+    warn_of_long_labels(labels, tokenizer, max_length)
+    if raw and has_chat_template(tokenizer):
+        warn_once(
+            f"{raw[0]}: the column 'text' is read as raw text, without the model's chat template, so the answer "
+            f"directly continues it. To make it a user's message, pass {columns_flag(form.columns, messages='text')}; "
+            f"{columns_flag(form.columns, text='text')} keeps the raw text without this warning"
+        )
+
+
+def _has_raw_text(path: str, form: RecordForm) -> bool:
+    """Return whether the first prompt is a column `text` that is not a rendered chat, and that no mapping names."""
+    file = form.open(path)
+    if "text" not in file.columns or "text" in dict(form.columns):
+        return False
+    records = (record for _, _, record in read_records(file, [0], form, with_prompt))
+    return any("text" in record and not opening_token(record["text"]) for record in records)
 
 
 def model_may_reason(model: str | Path, example: str, form: RecordForm) -> bool:

@@ -31,10 +31,11 @@ from nemo_aligner.data.nlp.builders import (
     collate_with_pad_to_max_batch,
     identity_collate,
 )
-from nemo_aligner.data.nlp.data_files import first_scored_records, prompts_to_render
+from nemo_aligner.data.nlp.data_files import first_scored_records, paths_of, prompts_to_render
 from nemo_aligner.data.nlp.held_out import KeptPrompts
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import with_text
+from nemo_aligner.data.settings import saved_labels
 from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.distributed.timers import Timer
@@ -68,7 +69,7 @@ from nemo_aligner.run.setup import (
     join_started_processes,
     retrieve_custom_trainer_state_dict,
 )
-from nemo_aligner.run.template_check import check_chat_template
+from nemo_aligner.run.template_check import check_chat_template, warn_of_misreading
 from nemo_aligner.run.untrained_parts import warn_of_untrained_parts
 from nemo_aligner.run.used_prompts import used_prompts
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode, warn_of_hidden_keys
@@ -172,6 +173,10 @@ def check_user_code(config: RunConfig, user_code: UserCode, model: str | None = 
     functions = user_code.try_out(scoring, records, lambda *given: _tokenized(load_tokenizer(model), *given))
     check_references(functions, chain(records, used_prompts(config)), len(user_code.reward_sources(scoring)))
     warn_of_hidden_keys(functions, records)
+    data, max_length = config.values.model.data, config.settings.model.rs.length_params.max_length
+    if data.data_impl != "mmap":
+        paths = [*paths_of(data, "train"), *paths_of(data, "validation")]
+        warn_of_misreading(model, paths, RecordForm.of(data), saved_labels(data), max_length)
 
 
 def _tokenized(tokenizer: Any, record: dict, response: str) -> tuple[str, list[int]]:

@@ -30,7 +30,7 @@ def warn_of_untrained_parts(model: Any, tokenizer: Any) -> None:
     """
     form, has_responses = RecordForm.of(model.data), model.data.data_impl == "rollouts"
     for path in dict.fromkeys(paths_of(model.data, "train")):
-        survey = _Survey(RecordFile(path, form.encoding, form.delimiter), form, has_responses)
+        survey = _Survey(form.open(path), form, has_responses)
         warnings = [*survey.warnings(tokenizer)]
         if has_responses:
             warnings += _of_equal_answers(RolloutFile(path, form), model.rs.top_n_rollouts)

@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from nemo_aligner.labels import LabelSet
 from nemo_aligner.report import verdict
 from nemo_aligner.report.confusion import label_sections, labels_in_words
+from nemo_aligner.report.references import save_references
 from nemo_aligner.report.run_files import read_rollouts
 from tests.support.commands import cli  # noqa: F401
 from tests.support.files import write
@@ -282,3 +284,22 @@ def test_answers_that_cannot_be_read_get_no_accuracy(tmp_path):
 def test_a_label_that_is_named_but_never_rewarded_gets_a_caution(tmp_path):
     said = [label if label == "no" else f"Message {index}: yes" for index, label in enumerate(SPAM)]
     assert ONLY_NO in verdict.collapse(heldout(tmp_path, SPAM, said, reward=lambda said, right: float(said == right)))
+
+
+@pytest.mark.parametrize("num_wrong, is_shown", [(9, False), (12, True)])
+def test_many_answers_that_are_no_label_get_a_caution_with_the_most_common(tmp_path, num_wrong, is_shown):
+    said = ["Hmm"] * (num_wrong - 4) + ["Perhaps"] * 4 + SPAM[num_wrong:]
+    table = heldout(tmp_path, SPAM, ["maybe"] * 100, said)
+    finding = "gives no single label in 12 of 100 answers; most common: 'Hmm' (8), 'Perhaps' (4)"
+    for lines in (verdict.collapse_of_run(table), [*verdict.collapses_of_models({"tuned": table[table.step > 0]})]):
+        assert (finding in lines[0]) if is_shown else not lines
+
+
+def test_the_error_of_the_balanced_accuracy_covers_labels_with_one_prompt(tmp_path):
+    names = [f"kind_{first}{second}" for first in "abcd" for second in "klmnopqr"]
+    (tmp_path / "run").mkdir()
+    said = ["common"] * 8 + [name if n % 2 else "common" for n, name in enumerate(names)]
+    heldout(tmp_path / "run", ["common"] * 8 + names, said)
+    save_references(tmp_path / "run/rollouts", [], LabelSet(("common", *names)))
+    error = (32 * 0.5 * 0.5) ** 0.5 / 33  # of 32 fair coins, among 33 labels
+    assert f"{17 / 33:.3f} ± {error:.3f}" in in_words(read_rollouts(tmp_path / "run", "val"))

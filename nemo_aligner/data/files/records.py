@@ -38,18 +38,23 @@ class RecordFile(Sequence):
         self._version = tuple((path, status(path)) for path in find_files(self.source)), encoding, delimiter
         self._files = _open_files(*self._version)
         self._ends = list(accumulate(len(records) for _, records in self._files))
+        self._num_kept_before: tuple[int, ...] = ()  # for each row that `labelled` has left out
         if len(self) == 0:
             raise ConfigError(f"{self.source}: the prompt file holds no records")
 
     def __len__(self) -> int:
-        return self._ends[-1]
+        return self._ends[-1] - len(self._num_kept_before)
 
     def __eq__(self, other: object) -> bool:
-        """Whether it has the same columns of the same files, which have not changed in between."""
-        return isinstance(other, RecordFile) and (self._version, self._names) == (other._version, other._names)
+        """Whether it has the same rows and columns of the same files, which have not changed in between."""
+        return isinstance(other, RecordFile) and self._identity == other._identity
 
     def __hash__(self) -> int:
-        return hash((self._version, self._names))
+        return hash(self._identity)
+
+    @property
+    def _identity(self) -> tuple:
+        return self._version, self._names, self._num_kept_before
 
     def __getitem__(self, row: int) -> dict:
         if not -len(self) <= row < len(self):
@@ -61,7 +66,7 @@ class RecordFile(Sequence):
 
     def read(self, rows: Iterable[int]) -> Iterator[dict]:
         """The records with these numbers, from 0 on. Faster than one after the other, as each file is opened once."""
-        for number, of_file in groupby(rows, partial(bisect_right, self._ends)):
+        for number, of_file in groupby(map(self.row_in_source, rows), partial(bisect_right, self._ends)):
             version, records = self._files[number]
             version.check()
             start = self._ends[number] - len(records)
@@ -94,6 +99,22 @@ class RecordFile(Sequence):
         tables = ((version.path, records) for version, records in self._files if hasattr(records, "class_names"))
         return {path: names for path, table in tables if (names := table.class_names(column))}
 
+    def unlabelled_rows(self, column: str) -> list[int]:
+        """Return the rows of the whole source that have no label in a ClassLabel column."""
+        tables = ((end - len(records), records) for end, (_, records) in zip(self._ends, self._files, strict=True))
+        tables = ((start, table) for start, table in tables if hasattr(table, "unlabelled_rows"))
+        return [start + row for start, table in tables for row in table.unlabelled_rows(column)]
+
+    def labelled(self, column: str) -> "RecordFile":
+        """Return the same source without its `unlabelled_rows`. The other rows are numbered anew, but keep `place`."""
+        chosen = copy.copy(self)
+        chosen._num_kept_before = tuple(row - count for count, row in enumerate(self.unlabelled_rows(column)))
+        return chosen
+
+    def row_in_source(self, row: int) -> int:
+        """Return the number that a row has if those which `labelled` has left out are counted too."""
+        return row + bisect_right(self._num_kept_before, row)
+
     def only(self, names: Iterable[str]) -> "RecordFile":
         """The same rows with these columns alone, of those that there are; the others are not read."""
         chosen = copy.copy(self)
@@ -102,6 +123,7 @@ class RecordFile(Sequence):
 
     def place(self, row: int) -> str:
         """Where the user finds a record: "prompts.jsonl, line 7"."""
+        row = self.row_in_source(row)
         number = bisect_right(self._ends, row)
         version, records = self._files[number]
         return f"{version.path}, {records.place(row - self._ends[number] + len(records))}"

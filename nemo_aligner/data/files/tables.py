@@ -30,6 +30,7 @@ class TableRecords:
         with blocks.content.open() as file:
             self.num_bytes = file.seek(0, 2)
         self._ends = list(accumulate(blocks.lengths))
+        self._unlabelled: dict[str, list[int]] = {}
         has_bytes = [field.name for field in blocks.schema if not self._is_usable(field)]
         if has_bytes:
             warn_once(f"{blocks.content.path}: binary columns are skipped: {', '.join(has_bytes)}")
@@ -59,12 +60,21 @@ class TableRecords:
             yield {name: self._readers[name](columns[name][row_in_block]) for name in wanted}
 
     def class_names(self, column: str) -> tuple[str, ...]:
-        """Return the names of a column that the `datasets` library has saved as a ClassLabel; otherwise nothing."""
+        """Return the names of a column that the `datasets` library has saved as a ClassLabel or a list of them."""
         try:
             feature = json.loads((self._blocks.schema.metadata or {})[b"huggingface"])["info"]["features"][column]
+            feature = feature[0] if isinstance(feature, list) else feature.get("feature", feature)
             return tuple(map(str, feature["names"])) if feature["_type"] == "ClassLabel" else ()
-        except (KeyError, TypeError, ValueError):
+        except (AttributeError, LookupError, TypeError, ValueError):
             return ()
+
+    def unlabelled_rows(self, column: str) -> list[int]:
+        """Return the rows that have -1 or nothing in a ClassLabel column; none for a column of another kind."""
+        if column not in self._unlabelled:
+            blocks = range(len(self._ends)) if column in self.columns and self.class_names(column) else ()
+            values = (value for block in blocks for value in self._blocks.read(block, [column])[column].to_pylist())
+            self._unlabelled[column] = [row for row, value in enumerate(values) if value in (-1, None, [], [-1])]
+        return self._unlabelled[column]
 
     def place(self, row: int) -> str:
         return f"row {row + 1}" if self._numbers is None else f"line {self._numbers[row]}"

@@ -4,7 +4,6 @@ from collections import Counter
 from itertools import islice
 
 from nemo_aligner.chat.messages import is_trained
-from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import as_chat
 from nemo_aligner.data.nlp.openai_rows import is_preference_pair
 from nemo_aligner.data.nlp.original_columns import user_columns
@@ -18,7 +17,7 @@ _NUM_READ = 100
 
 def prompts_in_words(path: str, form: RecordForm, with_example: bool = True) -> str:
     """The columns that make the prompt, those that rewards get, and an example, of a file that can be read."""
-    readings = [read(record, form) for record in islice(RecordFile(path, form.encoding, form.delimiter), _NUM_READ)]
+    readings = [read(record, form) for record in islice(form.open(path), _NUM_READ)]
     sources = Counter(_source(reading, form) for _, reading in readings)
     (source, _), *others = sources.most_common()
     record, reading = next(pair for pair in readings if _source(pair[1], form) == source)
@@ -37,7 +36,7 @@ def responses_in_words(path: str, form: RecordForm, with_example: bool = True) -
     first = file[0]
     given = first["rollouts"][0]
     reward = "no reward" if given["reward"] is None else f"reward {given['reward']:g}"
-    is_scored = has_rewards(RecordFile(path, form.encoding, form.delimiter), form)
+    is_scored = has_rewards(form.open(path), form)
     reward += "" if is_scored else " for all lines, as there is no reward column"
     kind = "chats" if "messages" in first else "raw texts, without a chat template"
     if not with_example:

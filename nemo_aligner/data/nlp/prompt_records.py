@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.chat.response_format import with_instruction
+from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import is_chat, without_nulls
 from nemo_aligner.data.nlp.choices import may_be_option
 from nemo_aligner.data.nlp.columns import MISSING, mapping_advice, parsed, value_of
@@ -58,6 +59,7 @@ class RecordForm:
         keeps_originals: whether records keep the original columns of their rows under `ORIGINAL`. All commands set it.
         target_labels: the label set, if SFT learns its names.
         response_format: the JSON Schema that the system message asks for, as text; "" without one.
+        labelled_column: the ClassLabel column of the references, if its rows without a label are left out.
     """
 
     columns: tuple[tuple[str, str], ...] = ()
@@ -76,6 +78,7 @@ class RecordForm:
     accepted_answers: bool = field(default=False, repr=False)
     target_labels: LabelSet | None = field(default=None, repr=False)
     response_format: str = field(default="", repr=False)
+    labelled_column: str | None = field(default=None, repr=False)
 
     def identity(self) -> dict[str, object]:
         """What saved responses depend on, by the fields' names, with the values that released versions stored.
@@ -84,7 +87,13 @@ class RecordForm:
         Fields that no flag of a job sets are left out.
         """
         of_0_6 = {each.name: getattr(self, each.name) for each in dataclasses.fields(self) if each.repr}
-        return of_0_6 | {name: getattr(self, name) or None for name in ("chat_template_kwargs", "response_format")}
+        added = "chat_template_kwargs", "response_format", "labelled_column"
+        return of_0_6 | {name: getattr(self, name) or None for name in added}
+
+    def open(self, path: str) -> RecordFile:
+        """Return the rows of a file that are read in this form. Raises ConfigError as `RecordFile` does."""
+        file = RecordFile(path, self.encoding, self.delimiter)
+        return file if self.labelled_column is None else file.labelled(self.labelled_column)
 
     @classmethod
     def of(cls, data: DictConfig) -> "RecordForm":
@@ -112,6 +121,7 @@ class RecordForm:
             accepted_answers=bool(settings.accepted_answers),
             target_labels=saved_labels(data) if settings.sft_on_labels else None,
             response_format=saved_schema(data),
+            labelled_column=unprotected(settings.labelled_column),
         )
 
     def mapped(self, row: dict) -> dict:

@@ -39,7 +39,7 @@ class PromptFile:
 
     def __init__(self, path: str, form: RecordForm = AS_IT_IS):
         self.path, self._form = path, form
-        self._records = RecordFile(path, form.encoding, form.delimiter)
+        self._records = form.open(path)
         self._rows_to_render = _check(self._records, form)
         first = islice(self._records, _NUM_COMPARED) if form.allow_empty_prompts else ()
         chats = [_prompt(record, self._records, row, form).get("messages") for row, record in enumerate(first)]
@@ -116,7 +116,7 @@ class PromptFile:
 
 def first_records(path: str, count: int, form: RecordForm) -> Iterator[tuple[str, dict]]:
     """Up to `count` records from the beginning of a prompt file, each with its place, for messages."""
-    records = RecordFile(path, form.encoding, form.delimiter)
+    records = form.open(path)
     for row, record in enumerate(islice(records, count)):
         yield records.place(row), _prompt(record, records, row, form)
 

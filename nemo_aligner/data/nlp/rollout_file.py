@@ -63,7 +63,7 @@ class RolloutFile:
     """
 
     def __init__(self, path: str, form: RecordForm):
-        self._records = _records(RecordFile(path, form.encoding, form.delimiter), form)
+        self._records = _records(form.open(path), form)
 
     def __len__(self) -> int:
         return len(self._records)

@@ -1,0 +1,193 @@
+"""Label columns as people save them, and the warnings that come before a classifier is trained."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import datasets
+import pytest
+from omegaconf import OmegaConf
+
+from nemo_aligner.log import warn_once
+from nemo_aligner.offline.job_rules import JobRules
+from tests.support.commands import cli, dry_run, in_a_process, invoke  # noqa: F401
+from tests.support.files import read, write
+from tests.support.tiny import save_tiny_llama
+
+NAMES = ["cold", "mild", "hot"]
+LABELS = [-1, 0, 1, -1, -1, 2, 0, 1, 2, -1] * 4
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}assistant: {% endif %}"
+)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    folder = save_tiny_llama(tmp_path_factory.mktemp("label_columns") / "model", num_hidden_layers=1)
+    Path(folder, "chat_template.jinja").write_text(TEMPLATE)
+    return folder
+
+
+@pytest.fixture
+def plan(model, dry_run, log_lines):  # noqa: F811
+    """Returns the settings of a dry run, its output, and its warnings."""
+
+    def run(*arguments):
+        log_lines.clear()
+        warn_once.cache_clear()
+        return *dry_run(model, *arguments), "\n".join(log_lines)
+
+    return run
+
+
+def write_classes(path, labels, **columns):
+    kind = datasets.ClassLabel(names=NAMES)
+    table = datasets.Dataset.from_dict(
+        {"question": [f"Day {n}" for n in range(len(labels))], "label": labels, **columns}
+    )
+    table.cast_column("label", datasets.Sequence(kind) if isinstance(labels[0], list) else kind).to_parquet(path)
+    return path
+
+
+def tickets(labels, count):
+    return [{"question": f"Ticket {n}", "label": labels[n % len(labels)]} for n in range(count)]
+
+
+def advised(warning):
+    """The first `--columns` that a warning proposes, as a shell would pass it."""
+    return shlex.split(re.search(r"--columns '.*?}'", warning)[0])
+
+
+@pytest.mark.parametrize("num_labels, num_steps, interval", [(5, 40, 40), (20, 120, 40), (77, 462, 154)])
+def test_the_warm_up_grows_with_numbered_labels(plan, num_labels, num_steps, interval):
+    write("rows.jsonl", tickets(range(num_labels), 3000))
+    cfg, text, _ = plan("--prompts", "rows.jsonl", "--reward", "label")
+    assert (cfg.model.rs.sft_steps, cfg.trainer.rs.val_check_interval) == (num_steps, interval)
+    assert "SFT trains on these values" in text
+
+
+def test_a_run_that_began_without_a_warm_up_keeps_its_length(plan, monkeypatch):
+    write("rows.jsonl", tickets(range(20), 400))
+    given = "--prompts", "rows.jsonl", "--reward", "label"
+    earlier = plan(*given, "--labels", "none")[0]
+    earlier.model.data.labels = earlier.model.data.label_set = None  # as 0.10.0 saved it
+    monkeypatch.setattr("nemo_aligner.resolver.train_request.earlier_settings", lambda folder: earlier)
+    cfg = plan(*given)[0]
+    assert cfg.model.data.label_set is not None and cfg.trainer.rs.max_steps == 20
+
+
+def test_a_missing_label_set_is_reported(plan, cli, log_lines):  # noqa: F811
+    write("rows.jsonl", rows := tickets([f"kind {n}" for n in range(30)], 40))
+    write("said.jsonl", [{**row, "response": "a"} for row in rows])
+    assert "no label set, so there is no automatic SFT" in plan("--prompts", "rows.jsonl", "--reward", "label")[2]
+    assert "no label set" not in plan("--prompts", "rows.jsonl", "--reward", "label", "--labels", "none")[2]
+    for words in ("score said.jsonl --output scored.jsonl", "evaluate said.jsonl --prompts rows.jsonl"):
+        log_lines.clear()
+        warn_once.cache_clear()
+        assert "found no label set" in cli(words, "--reward label") + "".join(log_lines)
+
+
+def test_the_advice_for_raw_text_and_for_a_column_of_names_can_be_followed(plan):
+    write("rows.jsonl", [{"text": f"Day {n}", "label": n % 3, "label_text": NAMES[n % 3]} for n in range(40)])
+    given = "--prompts", "rows.jsonl", "--reward", "label"
+    warnings = plan(*given)[2]
+    assert "the column 'text' is read as raw text" in warnings.splitlines()[0]
+    _, text, warnings = plan(*given, *advised(warnings))
+    assert "user: Day 0" in text and "raw text" not in warnings
+    _, text, warnings = plan(*given, *advised(warnings))
+    assert "user: Day 0" in text and "#   > cold" in text and not warnings
+    assert "raw text" not in plan(*given, "--columns", "{text: text}")[2]
+
+
+def test_a_long_label_is_reported_with_the_length_that_it_needs(plan):
+    write("rows.jsonl", tickets(["a", "balance_was_not_updated"], 40))
+    given = "--prompts", "rows.jsonl", "--reward", "label", "--max-length"
+    found = re.search(r"cuts off 1 label.* at least (\d+), the tokens of 'balance_was", plan(*given, 4)[2])
+    warnings = plan(*given, found[1])[2]
+    assert not warnings and "cuts off" in plan(*given, int(found[1]) - 1)[2]
+
+
+@pytest.mark.parametrize("header", ["Label", "LABEL"])
+@pytest.mark.parametrize("cell", ["{}", "['{}']", '"[""{}""]"'])
+def test_a_header_in_capitals_and_lists_with_one_item(plan, cli, header, cell):  # noqa: F811
+    rows = [f"Day {n},{cell.format(NAMES[n % 2])},cold\n" for n in range(40)]
+    Path("rows.csv").write_text(f"Question,{header},Response\n" + "".join(rows))
+    assert "'mild' (20)" in cli("score rows.csv --reward label --output scored.jsonl")
+    assert [row["reward"] for row in read("scored.jsonl")] == [1, 0] * 20
+    Path("rows.csv").write_text(Path("rows.csv").read_text().replace("Response", "Note"))
+    assert "#   > cold" in plan("--prompts", "rows.csv", "--reward", "label")[1]
+
+
+def test_another_header_is_proposed_by_name(cli):  # noqa: F811
+    Path("rows.csv").write_text("question,Category,response\nDay,cold,cold\n")
+    assert "{answer: Category}" in cli("score rows.csv --reward label --output scored.jsonl", code=2)
+
+
+def test_lists_of_class_labels_are_read_as_their_names(cli):  # noqa: F811
+    write_classes("rows.parquet", [[0], [1], [], [2]], response=["cold", "hot", "hot", "hot"])
+    cli("score rows.parquet --reward label --output scored.jsonl")
+    assert [row["reward"] for row in read("scored.jsonl")] == [1, 0, None, 1]
+
+
+@pytest.mark.parametrize(
+    "reward", ["label", 'exact_match --columns={"answer":"label"}', "own.py:named", "own.py:any_key"]
+)
+def test_rows_without_a_label_are_not_scored(invoke, log_lines, reward):  # noqa: F811
+    Path("own.py").write_text(
+        "def named(responses, label):\n    return [float(x == 0) for x in label]\n"
+        "def any_key(responses, **columns):\n    return named(responses, columns['label'])\n"
+    )
+    write_classes("rows.parquet", LABELS, response=["cold"] * 40)
+    flags = ["--reward", *reward.split(" ")]
+    result = invoke("score", "rows.parquet", *flags)
+    assert "16 of 40 rows have no label (-1)" in result.output + "".join(log_lines)
+    scored = datasets.Dataset.from_parquet("rows.parquet").to_dict()
+    assert scored["label"] == LABELS and scored["reward"] == [None if x < 0 else x == 0 for x in LABELS]
+    assert invoke("evaluate", "rows.parquet", "--prompts", write_classes("test.parquet", LABELS), *flags).exit_code == 0
+    evaluated = [row["record"]["question"] for row in read("runs/evaluation/rows.jsonl")]
+    assert evaluated == [f"Day {n}" for n, label in enumerate(LABELS) if label >= 0]
+
+
+@pytest.mark.parametrize("flags", ["--reward mine.py:length", "--reward label --labels none"])
+def test_rows_without_a_label_stay_if_it_is_not_read(cli, flags):  # noqa: F811
+    write_classes("rows.parquet", LABELS, response=["cold"] * 40)
+    assert "40 responses" in cli("score rows.parquet", flags)
+
+
+def test_a_job_of_an_earlier_version_keeps_its_row_numbers(tmp_path):
+    assert not JobRules.read(tmp_path, None).keeps_unlabelled
+    (tmp_path / "rules.json").write_text(json.dumps({"version": None, "sees": {}, "legacy_reading": False}))
+    assert JobRules.read(tmp_path, None).keeps_unlabelled
+
+
+def test_sft_leaves_out_rows_without_a_label(plan):
+    _, text, warnings = plan("--rollouts", write_classes("rows.parquet", LABELS), "--columns", "{response: label}")
+    assert "Prompts: 24 for training" in text and "#   > 0" in text and "rows.parquet, row 1" in warnings
+
+
+@pytest.mark.parametrize("source", ["--prompts", "--rollouts"])
+def test_labels_are_counted_in_the_training_files(plan, source):
+    write("train.jsonl", [{"question": f"Day {n}", "answer": NAMES[n % 3]} for n in range(30)])
+    write("validation.jsonl", [{"question": f"Night {n}", "answer": NAMES[n % 2]} for n in range(8)])
+    text = plan(source, "train.jsonl", "--validation", "validation.jsonl", "--reward", "label")[1]
+    assert "labels     3 in the column 'answer': 'cold' (10), 'mild' (10), 'hot' (10)" in text
+
+
+def test_an_output_named_csv_gets_a_warning(cli, log_lines):  # noqa: F811
+    write("rows.jsonl", [{"question": "Day", "response": "cold", "reward": 1}])
+    assert "will hold JSON Lines" in cli("generate rows.jsonl --output best.csv") + "".join(log_lines)
+
+
+def test_the_proposed_command_continues_sft_on_unused_rows(model, cli):  # noqa: F811
+    labels = [-1 if n % 10 == 0 else int(n % 4 == 1) for n in range(1000)]
+    words = ["--prompts", write_classes("rows.parquet", labels), "--reward", "label", "--max-length", "8"]
+    words += ["--lr", "1e-2", "--max-steps", "1", "model.rs.sft_steps=20", "trainer.rs.report=False"]
+    command = re.search(r"continue   more SFT may help: .*\n\s+\S+ (.*)", in_a_process("train", model, *words))[1]
+    assert command.endswith("model.rs.sft_steps=41")
+    in_a_process(*shlex.split(command))
+    assert OmegaConf.load("runs/rs.yaml").model.data.labelled_column == "label"
+    learned = read("runs/rs/rollouts/sft_rank0.jsonl")
+    assert len({row["step"] for row in learned}) == 40 and {row["response"] for row in learned} == {"cold", "mild"}
+    assert len({row["prompt"] for row in learned}) == len(learned)
