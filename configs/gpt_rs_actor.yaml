@@ -118,8 +118,8 @@ model: # keys that are not listed here come from the checkpoint's own config
     # the labels of a classification dataset, as in --labels, or none; null: megatron-rs train finds them in the data
     labels: null
     label_set: null # written by megatron-rs train: the labels that it has found, with their column and counts
-    # a ClassLabel column whose rows without a label (-1) are left out; null: megatron-rs train takes the column of the
-    # references
+    # a ClassLabel column whose rows without a label (-1) are left out; "": none; null: megatron-rs train takes the
+    # column of the references
     labelled_column: null
     # true: SFT learns the name of each row's label, not its number; null: true with the grader label, or if --labels
     # gives names to numbers

@@ -21,6 +21,7 @@ _UNIQUE_SHARE = 0.1
 _QUOTES_AND_EMPHASIS = " \"'`*_\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb\u300c\u300d"
 _FINAL_PUNCTUATION = ".!?,;:\u3002\u0964"
 _VALUE_AND_NAME = re.compile(r"(-?\d+|[Tt]rue|[Ff]alse)=(.+)")
+_WHOLE_FLOAT = re.compile(r"^(-?\d+)\.0$")  # as pandas writes integers into a CSV file if one is missing
 _ONE_ITEM = re.compile(r"""\[\s*(?:(-?\d+)|"([^"\\]+)"|'([^'\\]+)')\s*\]""")
 _LETTER = r"[[\p{L}\p{N}\p{M}]--[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]]"  # these scripts have no word breaks
 _AFTER_DENIAL = regex.compile(r"(?i)(?<=(?:\bnot|n['\u2019]t|\bnon)[*_]* [*_\"'`]*(?:(?:an?|the) [*_\"'`]*)?)")
@@ -65,6 +66,8 @@ class LabelSet:
             are_labels: the user has said so by choosing the grader `label`. Up to 1,000 numbers then count too.
         """
         spellings = Counter(reference.strip() for reference in references)
+        if are_labels and all(map(_WHOLE_FLOAT.match, spellings)):
+            spellings = Counter({spelling.removesuffix(".0"): count for spelling, count in spellings.items()})
         names: dict[str, str] = {}
         for spelling, _ in spellings.most_common():
             names.setdefault(label_key(spelling), spelling)
@@ -107,7 +110,7 @@ class LabelSet:
 
     def label_for(self, reference: str) -> str | None:
         """Return the label that a value of the reference column stands for; None if it is not in the set."""
-        for text in (reference, only_item(reference)):
+        for text in (reference, only_item(reference), _WHOLE_FLOAT.sub(r"\1", reference)):
             if label := self.names[self.values.index(text)] if text in self.values else self.bare_label(text):
                 return label
         return None

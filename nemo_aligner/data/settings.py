@@ -58,8 +58,8 @@ class DataSettings(OpenSection):
     )
     labelled_column: str | None = Field(
         None,
-        description="a ClassLabel column whose rows without a label (-1) are left out; null: megatron-rs train takes "
-        "the column of the references",
+        description='a ClassLabel column whose rows without a label (-1) are left out; "": none; null: megatron-rs '
+        "train takes the column of the references",
     )
     sft_on_labels: bool | None = Field(
         None,

@@ -52,8 +52,8 @@ class JobRules:
 
     def reading(self, form: RecordForm, paths: Sequence[str], rewards: Rewards) -> RecordForm:
         """Return the command's form with the job's own reading of these files. Raises ConfigError if none is usable."""
-        sources = () if self.keeps_unlabelled else rewards.sources.values()
-        column = find_labelled_column(rewards.labels, paths, form, sources)
+        sources = rewards.sources.values()
+        column = find_labelled_column(rewards.labels, paths, form, sources, must_keep=self.keeps_unlabelled)
         return replace(form, legacy_reading=self.legacy_reading, labelled_column=column)
 
     def applied_to(self, rewards: Rewards, has_environment: bool) -> Rewards:

@@ -89,14 +89,15 @@ def warm_up_in_words(heldout: pd.DataFrame, num_sft_steps: int) -> list[str]:
 def reason_for_more_sft(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int) -> str | None:
     """Say why a classifier's warm-up should be longer; None unless it has unused rows and was still improving.
 
-    The end of the warm-up is compared with the last validation of its first half. The arguments are those of
-    `reasons_to_continue`.
+    The end of the warm-up is compared with the validation nearest to its middle, or with the start if it has had none.
+    The arguments are those of `reasons_to_continue`.
     """
     if "answered" not in heldout or num_seen >= num_prompts or not num_sft_steps:
         return None
     of_step = dict(list(heldout.groupby("step")))
-    middle = max((step for step in of_step if step <= num_sft_steps / 2), default=None)
-    if middle is None or num_sft_steps not in of_step or (of_step[max(of_step)].reward >= PASSES).all():
+    within = (step for step in of_step if 0 < step < num_sft_steps)
+    middle = min(within, key=lambda step: abs(2 * step - num_sft_steps), default=0)
+    if not {middle, num_sft_steps} <= of_step.keys() or (of_step[max(of_step)].reward >= PASSES).all():
         return None
     change, error = difference(of_step[middle], of_step[num_sft_steps])
     if not change > SURE * error:

@@ -14,7 +14,7 @@ from nemo_aligner.literal_text import protected, unprotected
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.run.first_checks import check_reward_settings
 from nemo_aligner.run.label_search import find_labels
-from nemo_aligner.run.unlabelled_rows import find_labelled_column
+from nemo_aligner.run.unlabelled_rows import REFERENCE, find_labelled_column
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import value_at
 
@@ -33,10 +33,7 @@ def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
     given, sources = given_labels(unprotected(value_at(draft.values, LABELS))), Scoring.of(draft.values).sources
     has_responses = draft.settings.model.data.data_impl == "rollouts"
     if draft[LABELLED_COLUMN] is None:
-        targets = ("answer", "response", "completion", *["label"] * (not has_responses)) if _has_sft(request) else ()
-        paths, form = [*data.trained, *data.validation], RecordForm.of(draft.values.model.data)
-        if column := find_labelled_column(given, paths, form, sources.values(), targets):
-            draft.overwrite(LABELLED_COLUMN, protected(column), Origin.AUTOMATIC, "some of its rows have no label")
+        _choose_labelled_column(request, given)
     # Only the first process loads the reward functions now. What all ranks train on must not depend on them.
     may_learn_names = _has_sft(request) and (given or draft[SFT_ON_LABELS])
     asked = [*sources.values()] if is_first_process() and not may_learn_names else []
@@ -58,6 +55,20 @@ def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
             draft.overwrite(SFT_ON_LABELS, True, Origin.AUTOMATIC, "the grader accepts only the names")
         elif given and labels.values and _has_sft(request):
             draft.overwrite(SFT_ON_LABELS, True, Origin.AUTOMATIC, "--labels names the column's values")
+
+
+def _choose_labelled_column(request: TrainRequest, given: list[str] | None) -> None:
+    """Leave out the rows without a label, unless the run began with them: its validation set would keep them."""
+    draft, paths = request.draft, [*request.data.trained, *request.data.validation]
+    began_with_them = request.earlier is not None and request.earlier.model.data.get("labelled_column", "") == ""
+    targets = ["answer", "response", "completion"] if _has_sft(request) else []
+    targets += [REFERENCE] if targets and draft.settings.model.data.data_impl != "rollouts" else []
+    form, sources = RecordForm.of(draft.values.model.data), Scoring.of(draft.values).sources.values()
+    column = find_labelled_column(given, paths, form, sources, targets, must_keep=began_with_them)
+    if began_with_them:
+        draft.overwrite(LABELLED_COLUMN, "", Origin.AUTOMATIC, "as in the resumed run")
+    elif column:
+        draft.overwrite(LABELLED_COLUMN, protected(column), Origin.AUTOMATIC, "some of its rows have no label")
 
 
 def _with_trained(scored: LabelSet | None, trained: LabelSet | None, is_closed: bool) -> LabelSet | None:

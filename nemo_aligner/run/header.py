@@ -29,7 +29,7 @@ from nemo_aligner.overrides import is_overridden
 from nemo_aligner.precision import ROUNDING
 from nemo_aligner.rewards.formula import RewardLines
 from nemo_aligner.run.label_search import labels_line
-from nemo_aligner.run.label_warnings import warn_of_missing_set, warn_of_unused_names
+from nemo_aligner.run.label_warnings import warn_of_missing_set, warn_of_numbers
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted, step_name
 
@@ -101,7 +101,7 @@ def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
     yield labels_line(labels)
     path, form, has_sft = paths_of(section, "train")[0], RecordForm.of(section), has_responses or model.rs.sft_steps
     if has_sft or any(source.reads_labels for source in sources):
-        warn_of_unused_names(labels, path, form)
+        warn_of_numbers(labels, path, form)
     if not has_sft or not (labels.values or model.data.sft_on_labels):
         return
     if has_responses:

@@ -74,7 +74,16 @@ def find_labels(
     else:
         fitting = saved if saved and all(map(saved.label_for, places)) else None
         labels = classes or fitting or LabelSet.from_references((references | uncounted).values(), needs_names)
-    return replace(labels, column=column).counted(references.values()) if labels else None
+    if not labels:
+        return None
+    labels = replace(labels, column=column).counted(references.values())
+    untrained = {name for name, count in zip(labels.names, labels.counts, strict=True) if not count}
+    if needs_names and (found := [each for each in other_places if labels.label_for(each) in untrained]):
+        warn_once(
+            f"{other_places[found[0]]}: no training row has the label {found[0]!r}, so the model cannot learn it; "
+            "write the labels alike in both files, or add rows for it"
+        )
+    return labels
 
 
 def labels_line(labels: LabelSet) -> str:
@@ -154,7 +163,7 @@ def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> Labe
             )
         labels = replace(labels, values=values)
     positions = tuple(map(str, range(len(labels.names))))
-    if not labels.values and "0" in places and not any(map(labels.label_for, places)):
+    if not labels.values and places.keys() & {"0", "0.0"} and not any(map(labels.label_for, places)):
         labels = replace(labels, values=positions)
     for reference in (each for each in places if labels.label_for(each) is None):
         raise ConfigError(
@@ -168,10 +177,11 @@ def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> Labe
 def _classes(names: tuple[str, ...], places: dict[str, str]) -> LabelSet:
     """Return the classes of a ClassLabel column as a label set.
 
-    The set is empty if two names are equal as labels, or if the references are not numbers, as when reading has already
-    replaced the numbers of choices.
+    The set is empty if two names are equal as labels, or if no reference is a number, as when reading has already
+    replaced the numbers of choices. Beside the numbers, another file may have the names.
     """
     positions = tuple(map(str, range(len(names))))
     are_distinct = len(set(map(label_key, names))) == len(names)
-    are_numbers = all(reference.lstrip("-").isdecimal() for reference in places)
-    return LabelSet(names, positions) if are_distinct and are_numbers else LabelSet()
+    others = [reference for reference in places if not reference.lstrip("-").isdecimal()]
+    fits = not others or (len(others) < len(places) and all(map(LabelSet(names).bare_label, others)))
+    return LabelSet(names, positions) if are_distinct and fits else LabelSet()

@@ -25,12 +25,17 @@ def warn_of_missing_set(labels: LabelSet | None, loses_warm_up: bool = False) ->
         )
 
 
-def warn_of_unused_names(
+def warn_of_numbers(
     labels: LabelSet | None, path: str, form: RecordForm, read_row: Callable[[Record, RecordForm], Record] = with_prompt
 ) -> None:
-    """Warn if the labels are numbers, and another column of the file has one name for each of these numbers."""
+    """Warn if the labels are numbers that include -1, or for which another column of the file has one name each."""
     if not labels or labels.has_words or labels.column is None:
         return
+    if "-1" in labels.names:
+        warn_once(
+            f"-1 in the column {labels.column!r} counts as a label; if it marks rows that have none, remove these "
+            "rows, or read the dataset from Parquet or Arrow files with their ClassLabel"
+        )
     file = form.open(path)
     rows = sorted(random.Random(0).sample(range(len(file)), min(len(file), _MOST_COMPARED)))
     records = [record for _, _, record in read_records(file, rows, form, read_row)]

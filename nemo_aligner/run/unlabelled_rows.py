@@ -4,6 +4,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 from nemo_aligner.data.files.records import RecordFile
+from nemo_aligner.data.nlp.columns import has
+from nemo_aligner.data.nlp.prompt_forms import is_implicit_reference
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.labels import LabelSet
@@ -12,6 +14,8 @@ from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.run.label_search import source_column
 from nemo_aligner.run.user_code import UserCode
 
+REFERENCE = "answer, or else label"  # stands for the key that the grader `label` reads
+
 
 def find_labelled_column(
     given: Sequence[str] | None,
@@ -19,6 +23,7 @@ def find_labelled_column(
     form: RecordForm,
     sources: Iterable[RewardSource],
     targets: Collection[str] = (),
+    must_keep: bool = False,
 ) -> str | None:
     """Return the ClassLabel column that has rows without a label and is read as a reference, and warn of these rows.
 
@@ -27,6 +32,7 @@ def find_labelled_column(
     Args:
         given: from `given_labels`. All rows are kept if the labels are turned off, or if -1 is given a name.
         targets: the keys of a record from which SFT learns.
+        must_keep: the command resumes work that was begun with these rows, so they only get a warning.
 
     Raises:
         ConfigError: if no row of a file has a label.
@@ -38,42 +44,51 @@ def find_labelled_column(
     found = [(file, column) for file in files for column in file.columns if file.unlabelled_rows(column)]
     if not found:
         return None
-    named, readable = _keys_read(sources, {key for pair in found for key in _keys_of(*pair, form)})
+    sources = [*sources]
+    functions = [source for source in sources if source.target and not source.is_label_grader]
+    named, readable = _keys_read(functions, {key for pair in found for key in _keys_of(*pair, form)})
+    targets = {*targets, *([REFERENCE] if any(source.is_label_grader for source in sources) else [])}
     for file, column in found:
         # A function that takes all columns may be meant for a split that has no labels at all.
         has_labels = len(file.unlabelled_rows(column)) < len(file)
         if _keys_of(file, column, form) & {*targets, *(readable if has_labels else named)}:
             for each in files:
-                _count_unlabelled(each, column)
-            return column
+                _count_unlabelled(each, column, must_keep)
+            return None if must_keep else column
     return None
 
 
 def _keys_of(file: RecordFile, column: str, form: RecordForm) -> set[str]:
     """Return the keys under which a record has a column of the file."""
     keys = {column, column.lower(), *(key for key, name in form.columns if name.removesuffix(".0") == column)}
-    return keys | {"answer"} if source_column(file[0], "answer", form) == column else keys
+    if (answer := source_column(file[0], "answer", form)) == column:
+        return keys | {"answer", REFERENCE}
+    has_answer = has(file[0], answer) and not is_implicit_reference(answer)
+    return keys | {REFERENCE} if "label" in keys and not has_answer else keys
 
 
 def _keys_read(sources: Iterable[RewardSource], keys: Collection[str]) -> tuple[set[str], set[str]]:
     """Return the keys that the rewards name, and those that they may read from a record with these `keys`."""
     with UserCode() as user_code:
-        functions = [user_code.function(source).signature for source in sources if source.target]
+        functions = [user_code.function(source).signature for source in sources]
     named = {key for function in functions for key in function.record_keys}
     for function in functions:
         function.note_optional_keys(dict.fromkeys(keys))
     return named, {key for function in functions for key in function.record_keys}
 
 
-def _count_unlabelled(file: RecordFile, column: str) -> None:
+def _count_unlabelled(file: RecordFile, column: str, must_keep: bool) -> None:
     if not (rows := file.unlabelled_rows(column)):
         return
-    if len(rows) == len(file):
+    if len(rows) == len(file) and not must_keep:
         raise ConfigError(
             f"{file.place(0)}: -1 stands for no label, and no row has a label in the column {column!r}; use a split "
             "with labels, or `megatron-rs generate` without --reward to predict them"
         )
+    outcome = "they are neither trained on nor scored, and prompt_index does not count them"
+    if must_keep:
+        outcome = "the version that began this work kept them, so it does too; start anew to leave them out"
     log.warning(
-        f"{len(rows):,} of {len(file):,} rows have no label (-1) in the column {column!r}, and are neither trained on "
-        f"nor scored; the first is {file.place(rows[0])}"
+        f"{len(rows):,} of {len(file):,} rows have no label (-1) in the column {column!r}, such as "
+        f"{file.place(rows[0])}; {outcome}"
     )

@@ -184,10 +184,53 @@ def test_the_proposed_command_continues_sft_on_unused_rows(model, cli):  # noqa:
     labels = [-1 if n % 10 == 0 else int(n % 4 == 1) for n in range(1000)]
     words = ["--prompts", write_classes("rows.parquet", labels), "--reward", "label", "--max-length", "8"]
     words += ["--lr", "1e-2", "--max-steps", "1", "model.rs.sft_steps=20", "trainer.rs.report=False"]
-    command = re.search(r"continue   more SFT may help: .*\n\s+\S+ (.*)", in_a_process("train", model, *words))[1]
-    assert command.endswith("model.rs.sft_steps=41")
+    printed = in_a_process("train", model, *words)
+    command = re.search(r"continue   more SFT may help: .*\n\s+\S+ (.*)", printed)[1]
+    assert command.endswith("model.rs.sft_steps=41") and "TEST_FILE --temperature 0" in printed
     in_a_process(*shlex.split(command))
     assert OmegaConf.load("runs/rs.yaml").model.data.labelled_column == "label"
     learned = read("runs/rs/rollouts/sft_rank0.jsonl")
     assert len({row["step"] for row in learned}) == 40 and {row["response"] for row in learned} == {"cold", "mild"}
     assert len({row["prompt"] for row in learned}) == len(learned)
+
+
+@pytest.mark.parametrize("labels", [LABELS, [-1] * 40])
+def test_rows_stay_if_the_grader_reads_another_column(cli, labels):  # noqa: F811
+    write_classes("rows.parquet", labels, answer=["cold", "hot"] * 20, response=["cold"] * 40)
+    cli("score rows.parquet --reward label --output scored.jsonl")
+    assert [row["reward"] for row in read("scored.jsonl")] == [1, 0] * 20
+
+
+def test_a_run_of_an_earlier_version_keeps_its_rows(plan, monkeypatch):
+    given = (
+        "--prompts",
+        write_classes("rows.parquet", LABELS),
+        "--reward",
+        "exact_match",
+        "--columns",
+        "{answer: label}",
+    )
+    earlier = plan(*given)[0]
+    del earlier.model.data.labelled_column
+    monkeypatch.setattr("nemo_aligner.resolver.train_request.earlier_settings", lambda folder: earlier)
+    for _ in range(2):
+        earlier, _, warnings = plan(*given)
+        assert earlier.model.data.labelled_column == "" and "start anew" in warnings
+
+
+def test_validation_labels_in_another_form(plan):
+    write("names.jsonl", [{"question": f"Night {n}", "label": NAMES[n % 2]} for n in range(8)])
+    given = "--validation", "names.jsonl", "--reward", "label"
+    _, text, warnings = plan("--prompts", write_classes("rows.parquet", [0, 1, 2] * 10), *given)
+    assert "#   > cold" in text and not warnings
+    write("numbers.jsonl", tickets([-1, 0, 1], 30))
+    warnings = plan("--prompts", "numbers.jsonl", *given)[2]
+    assert "names.jsonl, line 1: no training row has the label 'cold'" in warnings and "-1 in the column" in warnings
+
+
+@pytest.mark.parametrize("response, flags", [("0", ""), ("cold", "--labels cold,mild")])
+def test_labels_that_pandas_wrote_as_floats(cli, response, flags):  # noqa: F811
+    rows = [f"Day {n},{n % 2}.0,{response}\n" for n in range(20)]
+    Path("rows.csv").write_text("question,label,response\n" + "".join(rows))
+    cli("score rows.csv --reward label --output scored.jsonl", flags)
+    assert [row["reward"] for row in read("scored.jsonl")] == [1, 0] * 10

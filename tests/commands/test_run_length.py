@@ -10,7 +10,7 @@ import pytest
 
 from nemo_aligner.monitoring.summaries import detectable_change
 from nemo_aligner.report import evaluation
-from nemo_aligner.report.best_step import reasons_to_continue, warm_up_in_words
+from nemo_aligner.report.best_step import reason_for_more_sft, reasons_to_continue, warm_up_in_words
 from nemo_aligner.resolver import automatic as train_settings
 from tests.support.commands import DATA, dry_run, in_a_process, invoke  # noqa: F401
 from tests.support.files import files
@@ -209,3 +209,16 @@ def test_a_lora_run_starts_from_the_adapters_of_another(invoke, dry_run, tiny_ne
     in_a_process("train", tiny_nemo, *DATA, "--lora-rank", 4, "--max-length", 4, "--max-steps", 1, "--run", "first")
     cfg, _ = dry_run(tiny_nemo, *DATA, "--lora", "model.peft.restore_from_path=first/checkpoints/first.nemo")
     assert (cfg.model.peft.lora_tuning.adapter_dim, cfg.model.peft.lora_tuning.target_modules) == (4, ["all"])
+
+
+@pytest.mark.parametrize(
+    "solved, num_seen, expected",
+    [
+        ({0: 0, 40: 50, 80: 70, 120: 80}, 100, True),
+        ({0: 0, 80: 80, 120: 80}, 100, False),
+        ({0: 0, 120: 80}, 999, False),
+    ],
+)
+def test_more_sft_is_proposed_only_with_unused_rows_and_a_rising_reward(solved, num_seen, expected):
+    heldout = validations(solved).assign(answered="a")
+    assert (reason_for_more_sft(heldout, num_seen, 999, num_sft_steps=120) is not None) == expected

@@ -9,7 +9,7 @@ from itertools import islice
 
 from nemo_aligner.data.files.json_lines import LONGEST_RECORD
 from nemo_aligner.data.files.unpacking import Content
-from nemo_aligner.log import log, note
+from nemo_aligner.log import log, note_once
 
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _NO_DELIMITER = "\x1f"
@@ -91,7 +91,7 @@ def _has_only_literal_quotes(content: Content) -> bool:
     if literal is None:
         return False
     if (quoted := _lines_of_table(content, Dialect("\t"))) is None:
-        note(f"{content.path}: reading it as TSV without quoting, in which quotes are a part of the text")
+        note_once(f"{content.path}: reading it as TSV without quoting, in which quotes are a part of the text")
     elif merged := set(literal) - set(quoted):
         log.warning(
             f"{content.path}: line {min(merged) - 1} opens a quote that a later line closes, so {len(literal) - 1:,} "

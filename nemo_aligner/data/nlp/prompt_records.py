@@ -121,7 +121,7 @@ class RecordForm:
             accepted_answers=bool(settings.accepted_answers),
             target_labels=saved_labels(data) if settings.sft_on_labels else None,
             response_format=saved_schema(data),
-            labelled_column=unprotected(settings.labelled_column),
+            labelled_column=unprotected(settings.labelled_column) or None,
         )
 
     def mapped(self, row: dict) -> dict:

@@ -68,7 +68,7 @@ class Label(LabelAwareGrader):
         if reference is None:
             if record.keys() & {"answer", label_column(record)}:
                 raise ValueError("no label under 'answer' or 'label'; remove the rows that have no label")
-            columns = dict(record)
+            columns = {key: value for key, value in record.items() if key != "messages"}
             raise ValueError(
                 f"no label under 'answer' or 'label' among the columns {names_in(columns)}; name its column, with an "
                 f"entry such as {{answer: {likely_column(columns, 'label')}}} in --columns"
@@ -154,7 +154,7 @@ def _contexts(sentence: str, labels: LabelSet) -> Iterator[tuple[str, tuple[str,
 
 
 def _words(text: str) -> str:
-    return " ".join(re.findall(r"\w+", text.lower()))
+    return " ".join(word for word in re.findall(r"\w+", text.lower().replace("_", " ")) if word not in ("a", "an"))
 
 
 def _ends_with_label(sentence: str, labels: LabelSet) -> bool:

@@ -78,6 +78,7 @@ def test_label_refuses_an_unclear_reference(record, error):
         (HAM, "It looks like ham at first, with a friendly tone.\nThe answer is spam.", "spam"),
         (HAM, "Ham would be polite, and spam would not. <answer>ham</answer>", "ham"),
         (HAM, "It is spam or ham.", None),
+        (["billing", "account"], "This is a billing message. This is an account message.", None),
         (["animal", "fruit"], "This message is an animal, as one might well say, and a fruit", None),
         (["card", "card not working"], "It is card not working.", "card not working"),
         (["C", "C++", "Java", "Rust", "Go"], "C++", "C++"),
