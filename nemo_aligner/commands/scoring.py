@@ -37,7 +37,7 @@ from nemo_aligner.rewards.arguments import OF_A_RUN
 from nemo_aligner.rewards.failed_grades import FailedGrades, is_graded
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.label_search import find_labels, labels_line
-from nemo_aligner.run.label_warnings import warn_of_missing_set, warn_of_numbers
+from nemo_aligner.run.label_warnings import warn_of_labels
 from nemo_aligner.sampling.journal import DISCARDED, Journal
 from nemo_aligner.storage.claim import report_displaced
 from nemo_aligner.terminal import show
@@ -79,10 +79,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             environment = SavedEnvironmentReward(file, running)
             if running.labels:
                 show(labels_line(running.labels))
-            if needs_names:
-                warn_of_missing_set(running.labels)
-            if any(each.reads_labels for each in rewards.sources.values()):
-                warn_of_numbers(running.labels, str(path), form, _record_of_response)
+            warn_of_labels(running.labels, rewards.sources.values(), str(path), form, _record_of_response)
             for line in environment.in_words():
                 show(line)
             with owner.working(rules, running.settings):

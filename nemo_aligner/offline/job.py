@@ -40,7 +40,7 @@ from nemo_aligner.rewards.function_process import FunctionProcess
 from nemo_aligner.rewards.names import is_judge
 from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.run.label_search import find_labels, labels_line
-from nemo_aligner.run.label_warnings import warn_of_missing_set, warn_of_numbers
+from nemo_aligner.run.label_warnings import warn_of_labels
 from nemo_aligner.run.user_code import Signatures
 from nemo_aligner.sampling.journal import DISCARDED
 from nemo_aligner.settings import check_needs, value_at
@@ -112,10 +112,7 @@ class Job(contextlib.ExitStack):
             self.rewards = stack.enter_context(rewards)
             if self.rewards.labels:
                 say(labels_line(self.rewards.labels))
-            if needs_names:
-                warn_of_missing_set(self.rewards.labels)
-            if any(each.reads_labels for each in ruled.sources.values()):
-                warn_of_numbers(self.rewards.labels, settings.prompts[0], settings.form)
+            warn_of_labels(self.rewards.labels, ruled.sources.values(), settings.prompts[0], settings.form)
             self._resolve_threshold()
             if models:
                 self._try_user_code()

@@ -132,6 +132,7 @@ def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, 
             if change > SURE * error:
                 since = step_name(middle, num_sft_steps) if middle else "the start"
                 reasons.append(f"the reward rose by {with_error(change, error)} since {since}")
-    if num_seen < num_prompts:
+    is_classifier = num_sft_steps and "answered" in heldout  # which gains from unused rows only by SFT
+    if num_seen < num_prompts and not is_classifier:
         reasons.append(f"only {num_seen:,} of {num_prompts:,} prompts were used")
     return reasons

@@ -144,6 +144,7 @@ class RewardFunction:
         optional_keys: those of the prompts' keys that it takes, but does not need. A batch without one has None there.
         is_grader: it is one of this library's.
         is_openai_grader: it runs a grader in OpenAI's form, whose code is the user's; see `try_on`.
+        has_grader_code: such a grader has Python code, which may read any column.
         calls_per_response: the requests that such a grader sends to a model.
         detail_names: the details under which such a grader logs its parts.
         advice: that of a grader; see `Grader`.
@@ -184,6 +185,7 @@ class RewardFunction:
         self.is_openai_grader = self.is_grader and hasattr(function, "try_on")
         self.calls_per_response = getattr(function, "calls_per_response", 0) if self.is_grader else 0
         self.detail_names = [*function.plan.logged_names.values()] if self.is_openai_grader else []
+        self.has_grader_code = self.is_openai_grader and function.has_code
         self._template_keys = function.record_keys if self.is_openai_grader else ()
         parameters = _parameters(source, function, by_name=self._passes_messages)
         named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]

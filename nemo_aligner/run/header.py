@@ -29,7 +29,7 @@ from nemo_aligner.overrides import is_overridden
 from nemo_aligner.precision import ROUNDING
 from nemo_aligner.rewards.formula import RewardLines
 from nemo_aligner.run.label_search import labels_line
-from nemo_aligner.run.label_warnings import warn_of_missing_set, warn_of_numbers
+from nemo_aligner.run.label_warnings import warn_of_labels
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted, step_name
 
@@ -92,16 +92,13 @@ def model_lines(name: str, num_parameters: int, num_adapted: int, run: Sizing, i
 def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
     """Yield the label set, and whether SFT learns its names. Warns if SFT learns numbers that have names."""
     section, model = config.values.model.data, config.settings.model
-    labels, sources = saved_labels(section), config.scoring.sources.values()
+    labels, path, form = saved_labels(section), paths_of(section, "train")[0], RecordForm.of(section)
     has_responses = model.data.data_impl == "rollouts"
-    if any(source.is_label_grader for source in sources):
-        warn_of_missing_set(labels, loses_warm_up=not (has_responses or model.rs.sft_steps))
+    has_sft = has_responses or model.rs.sft_steps > 0
+    warn_of_labels(labels, config.scoring.sources.values(), path, form, has_sft=has_sft)
     if not labels:
         return
     yield labels_line(labels)
-    path, form, has_sft = paths_of(section, "train")[0], RecordForm.of(section), has_responses or model.rs.sft_steps
-    if has_sft or any(source.reads_labels for source in sources):
-        warn_of_numbers(labels, path, form)
     if not has_sft or not (labels.values or model.data.sft_on_labels):
         return
     if has_responses:

@@ -1,7 +1,7 @@
 """Warns before a command starts if a classifier would learn, or be scored on, something that was not meant."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from nemo_aligner.data.nlp.columns import columns_flag
@@ -9,42 +9,58 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.labels import LONGEST_LABEL, MOST_NAMED_LABELS, LabelSet, is_short, value_text
 from nemo_aligner.log import warn_once
+from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.run.label_search import Record, read_records
 from nemo_aligner.words import counted
 
 _MOST_COMPARED = 1000  # rows
 
 
-def warn_of_missing_set(labels: LabelSet | None, loses_warm_up: bool = False) -> None:
-    """Warn that the grader `label` has no label set, unless there is one or the user has turned it off."""
-    if labels is None:
-        warn_once(
-            f"--reward label found no label set, so there is no {'automatic SFT warm-up and no ' * loses_warm_up}table "
-            f"of accuracies. It looks for 2 to {MOST_NAMED_LABELS:,} values of up to {LONGEST_LABEL} characters, of "
-            "which most occur in several rows; list the labels with --labels (model.data.labels)"
-        )
-
-
-def warn_of_numbers(
-    labels: LabelSet | None, path: str, form: RecordForm, read_row: Callable[[Record, RecordForm], Record] = with_prompt
+def warn_of_labels(
+    labels: LabelSet | None,
+    sources: Collection[RewardSource],
+    path: str,
+    form: RecordForm,
+    read_row: Callable[[Record, RecordForm], Record] = with_prompt,
+    has_sft: bool | None = None,
 ) -> None:
-    """Warn if the labels are numbers that include -1, or for which another column of the file has one name each."""
+    """Warn if the grader `label` has no label set, or if the set has numbers that seem to mean something else.
+
+    Args:
+        labels, read_row: the result and the argument of `find_labels`.
+        path: the dataset's first file.
+        has_sft: whether the run has SFT steps; None if the command does not train.
+    """
+    if labels is None and any(source.is_label_grader for source in sources):
+        warn_once(
+            f"--reward label found no label set, so there is no {'automatic SFT warm-up and no ' * (has_sft is False)}"
+            f"table of accuracies. It looks for 2 to {MOST_NAMED_LABELS:,} values of up to {LONGEST_LABEL} characters, "
+            "of which most occur in several rows; list the labels with --labels (model.data.labels)"
+        )
     if not labels or labels.has_words or labels.column is None:
         return
-    if "-1" in labels.names:
+    if (sources or has_sft) and {"-1", "0", "1"} <= {*labels.names} <= {*map(str, range(-1, len(labels.names) - 1))}:
         warn_once(
-            f"-1 in the column {labels.column!r} counts as a label; if it marks rows that have none, remove these "
-            "rows, or read the dataset from Parquet or Arrow files with their ClassLabel"
+            f"-1 in the column {labels.column!r} counts as a label. If it marks rows that have none, remove these "
+            "rows, or read Parquet or Arrow files that have the ClassLabel; otherwise you can ignore this"
         )
+    if has_sft or any(source.reads_labels for source in sources):
+        _warn_of_unused_names(labels, path, form, read_row)
+
+
+def _warn_of_unused_names(
+    labels: LabelSet, path: str, form: RecordForm, read_row: Callable[[Record, RecordForm], Record]
+) -> None:
+    """Warn if a column of the file has one name for each of the labels' numbers."""
     file = form.open(path)
     rows = sorted(random.Random(0).sample(range(len(file)), min(len(file), _MOST_COMPARED)))
     records = [record for _, _, record in read_records(file, rows, form, read_row)]
-    references = [labels.label_for(value_text(record.get(labels.column)) or "") for record in records]
+    references = [labels.label_for(value_text(record.get(str(labels.column))) or "") for record in records]
     for column in file.columns:
         texts = [value_text(record.get(column)) or "" for record in records]
         pairs = {(number, name) for number, name in zip(references, texts, strict=True) if number is not None}
         numbers, names = ({pair[side] for pair in pairs} for side in (0, 1))
-        is_one_to_one = 2 <= len(pairs) == len(numbers) == len(names) < len(records)
+        is_one_to_one = 2 <= len(pairs) == len(numbers) == len(names) < len(records) and names.isdisjoint(numbers)
         if is_one_to_one and all(map(is_short, names)) and LabelSet(tuple(names)).has_words:
             (number, name), flag = min(pairs), columns_flag(form.columns, answer=column)
             warn_once(

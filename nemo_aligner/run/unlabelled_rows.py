@@ -74,7 +74,7 @@ def _keys_read(sources: Iterable[RewardSource], keys: Collection[str]) -> tuple[
     named = {key for function in functions for key in function.record_keys}
     for function in functions:
         function.note_optional_keys(dict.fromkeys(keys))
-    return named, {key for function in functions for key in function.record_keys}
+    return named, {key for each in functions for key in (keys if each.has_grader_code else each.record_keys)}
 
 
 def _count_unlabelled(file: RecordFile, column: str, must_keep: bool) -> None:
@@ -85,7 +85,7 @@ def _count_unlabelled(file: RecordFile, column: str, must_keep: bool) -> None:
             f"{file.place(0)}: -1 stands for no label, and no row has a label in the column {column!r}; use a split "
             "with labels, or `megatron-rs generate` without --reward to predict them"
         )
-    outcome = "they are neither trained on nor scored, and prompt_index does not count them"
+    outcome = "they are neither trained on nor scored, and have no prompt_index (--labels none keeps them)"
     if must_keep:
         outcome = "the version that began this work kept them, so it does too; start anew to leave them out"
     log.warning(

@@ -126,18 +126,19 @@ def test_another_header_is_proposed_by_name(cli):  # noqa: F811
 
 
 def test_lists_of_class_labels_are_read_as_their_names(cli):  # noqa: F811
-    write_classes("rows.parquet", [[0], [1], [], [2]], response=["cold", "hot", "hot", "hot"])
+    write_classes("rows.parquet", [[0], [1], [-1], [2]], response=["cold", "hot", "hot", "hot"])
     cli("score rows.parquet --reward label --output scored.jsonl")
     assert [row["reward"] for row in read("scored.jsonl")] == [1, 0, None, 1]
 
 
 @pytest.mark.parametrize(
-    "reward", ["label", 'exact_match --columns={"answer":"label"}', "own.py:named", "own.py:any_key"]
+    "reward", ["label", 'exact_match --columns={"answer":"label"}', "own.py:named", "own.py:any_key", "own.py:grade"]
 )
 def test_rows_without_a_label_are_not_scored(invoke, log_lines, reward):  # noqa: F811
     Path("own.py").write_text(
         "def named(responses, label):\n    return [float(x == 0) for x in label]\n"
         "def any_key(responses, **columns):\n    return named(responses, columns['label'])\n"
+        "def grade(sample, item):\n    return float(item['label'] == 0)\n"
     )
     write_classes("rows.parquet", LABELS, response=["cold"] * 40)
     flags = ["--reward", *reward.split(" ")]
@@ -225,7 +226,8 @@ def test_validation_labels_in_another_form(plan):
     assert "#   > cold" in text and not warnings
     write("numbers.jsonl", tickets([-1, 0, 1], 30))
     warnings = plan("--prompts", "numbers.jsonl", *given)[2]
-    assert "names.jsonl, line 1: no training row has the label 'cold'" in warnings and "-1 in the column" in warnings
+    assert "names.jsonl, line 1: no training row has the label 'cold'" in warnings
+    assert "-1 in the column" in plan("--prompts", "numbers.jsonl", "--reward", "mine.py:length")[2]
 
 
 @pytest.mark.parametrize("response, flags", [("0", ""), ("cold", "--labels cold,mild")])
@@ -234,3 +236,10 @@ def test_labels_that_pandas_wrote_as_floats(cli, response, flags):  # noqa: F811
     Path("rows.csv").write_text("question,label,response\n" + "".join(rows))
     cli("score rows.csv --reward label --output scored.jsonl", flags)
     assert [row["reward"] for row in read("scored.jsonl")] == [1, 0] * 10
+
+
+def test_an_empty_list_of_classes_is_a_reference(cli):  # noqa: F811
+    Path("own.py").write_text("def count(responses, label):\n    return [len(each) for each in label]\n")
+    write_classes("rows.parquet", [[0, 2], [], [1]], response=NAMES)
+    cli("score rows.parquet --reward own.py:count --output scored.jsonl")
+    assert [row["reward"] for row in read("scored.jsonl")] == [2, 0, 1]

@@ -337,3 +337,22 @@ def test_tsv_with_quoting_is_read_without_a_warning(write, log_lines):
     for count in (1, 3):
         path = write(pd.DataFrame(rows[:count]).to_csv(sep="\t", index=False).encode(), f"{count}.tsv")
         assert list(RecordFile(path)) == rows[:count] and not log_lines
+
+
+@pytest.mark.parametrize("above, header, end", [("An export\n", "text\tlabel", "\tx"), ("", "text", "")])
+def test_tsv_without_quoting_below_a_title_or_with_one_column(write, log_lines, above, header, end):
+    def texts_of(name, *texts):
+        content = f"{above}{header}\n" + "".join(f"{text}{end}\n" for text in texts)
+        return [record["text"] for record in RecordFile(write(content.encode(), name))]
+
+    assert texts_of("word.tsv", "a", '"b" c', "d") == ["a", '"b" c', "d"]
+    assert len(texts_of("span.tsv", "a", '"b', 'c"')) == 2 and "opens a quote" in log_lines[-1]
+
+
+def test_a_stray_quote_in_a_quoted_tsv_file_is_an_error(write):
+    with pytest.raises(ConfigError, match=r"line 3: .* unquoted-tab"):
+        RecordFile(write(b'text\tlabel\n"a"\t"x"\n"b "c" d"\t"x"\n"e"\t"y"\n', "rows.tsv"))
+
+
+def test_a_file_with_commas_may_be_named_tsv(write):
+    assert RecordFile(write(b'text,label\n"a, b",x\nc,y\n', "rows.tsv"))[0] == {"text": "a, b", "label": "x"}

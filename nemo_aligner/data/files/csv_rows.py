@@ -4,7 +4,7 @@ import csv
 import io
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 
 from nemo_aligner.data.files.json_lines import LONGEST_RECORD
@@ -54,8 +54,9 @@ def read_rows(content: Content, dialect: Dialect) -> Iterator[Row]:
                     yield line, cells
                 line = reader.line_num + 1
         except csv.Error as error:
+            of_tsv = f", or pass --delimiter {UNQUOTED_TAB} if quotes are text" if dialect.delimiter == "\t" else ""
             raise ValueError(
-                f"line {line}: {error}; quote cells that contain quotes, and double the inner quotes"
+                f"line {line}: {error}; quote cells that contain quotes, and double the inner quotes{of_tsv}"
             ) from None
 
 
@@ -70,8 +71,8 @@ def find_dialect(content: Content, delimiter: str | None) -> Dialect:
         delimiter = hint[4]
     if delimiter == UNQUOTED_TAB:
         return _try(content, "\t", is_quoted=False)[1]
-    if delimiter in (None, "\t") and "\t" in hint and _has_only_literal_quotes(content):
-        return _try(content, "\t", is_quoted=False)[1]
+    if delimiter in (None, "\t") and (unquoted := _unquoted_tsv(content, is_given=delimiter is not None)):
+        return unquoted
     if delimiter is not None:
         return _try(content, delimiter)[1]
     tried = [_try(content, candidate) for candidate in _DELIMITERS]
@@ -85,26 +86,40 @@ def find_dialect(content: Content, delimiter: str | None) -> Dialect:
     return equal[0]
 
 
-def _has_only_literal_quotes(content: Content) -> bool:
-    """Return whether the lines form a TSV table only if quotes are text. Warns if it has fewer rows with quoting."""
-    literal = _lines_of_table(content, Dialect("\t", is_quoted=False))
-    if literal is None:
-        return False
-    if (quoted := _lines_of_table(content, Dialect("\t"))) is None:
+def _unquoted_tsv(content: Content, is_given: bool) -> Dialect | None:
+    """Return the dialect of a file that is a TSV table only if its quotes are text; otherwise None.
+
+    Warns if the file is a table in both readings, but has fewer rows with quoting.
+
+    Args:
+        is_given: the user has named the tab as the delimiter.
+    """
+    _, dialect = _try(content, "\t", is_quoted=False)
+    first = [cells for _, cells in islice(read_rows(content, dialect), _SAMPLED_ROWS)]
+    is_named = is_given or content.name.lower().endswith((".tsv", ".tab"))
+    header = first[dialect.num_above] if first else [""]
+    has_one_name = len(header) == 1 and _DELIMITERS.keys().isdisjoint(header[0])
+    has_header = (len(header) > 1 or has_one_name) if is_named else (len(header) > 1 and not dialect.num_above)
+    # A writer that encloses a cell in most rows does use quoting, and so a stray quote is damage.
+    num_enclosed = sum(any(len(cell) > 1 and cell[0] == cell[-1] == '"' for cell in cells) for cells in first)
+    if not has_header or 2 * num_enclosed > len(first) or (literal := _lines_of_table(content, dialect)) is None:
+        return None
+    if (quoted := _lines_of_table(content, replace(dialect, is_quoted=True))) is None:
         note_once(f"{content.path}: reading it as TSV without quoting, in which quotes are a part of the text")
-    elif merged := set(literal) - set(quoted):
+        return dialect
+    if merged := set(literal) - set(quoted):
         log.warning(
             f"{content.path}: line {min(merged) - 1} opens a quote that a later line closes, so {len(literal) - 1:,} "
             f"lines are read as {len(quoted) - 1:,} rows; if each line is a row, pass --delimiter {UNQUOTED_TAB}"
         )
-    return quoted is None
+    return None
 
 
 def _lines_of_table(content: Content, dialect: Dialect) -> list[int] | None:
-    """Return the line on which each row begins; None unless all rows can be read and are as wide as the first."""
+    """Return the line on which each row begins; None unless all rows can be read and are as wide as the header."""
     lines, width = [], None
     try:
-        for line, cells in read_rows(content, dialect):
+        for line, cells in islice(read_rows(content, dialect), dialect.num_above, None):
             width = width or len(cells)
             if len(cells) < width or any(cells[width:]):
                 return None

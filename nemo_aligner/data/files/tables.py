@@ -69,11 +69,11 @@ class TableRecords:
             return ()
 
     def unlabelled_rows(self, column: str) -> list[int]:
-        """Return the rows that have -1 or nothing in a ClassLabel column; none for a column of another kind."""
+        """Return the rows that have -1 or null in a ClassLabel column; none for a column of another kind."""
         if column not in self._unlabelled:
             blocks = range(len(self._ends)) if column in self.columns and self.class_names(column) else ()
             values = (value for block in blocks for value in self._blocks.read(block, [column])[column].to_pylist())
-            self._unlabelled[column] = [row for row, value in enumerate(values) if value in (-1, None, [], [-1])]
+            self._unlabelled[column] = [row for row, value in enumerate(values) if value in (-1, None, [-1])]
         return self._unlabelled[column]
 
     def place(self, row: int) -> str:

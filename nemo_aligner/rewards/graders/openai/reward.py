@@ -59,6 +59,11 @@ class OpenAIGrader(Grader):
         return frozenset(str(each.path[0]) for each in self._variables if each.namespace == "item" and each.path)
 
     @property
+    def has_code(self) -> bool:
+        """Return whether a part is Python code, which may read any column."""
+        return any(isinstance(part, OwnFunction | SandboxedSource) for part in self.plan.parts.values())
+
+    @property
     def _variables(self) -> list[Variable]:
         templates = (template for part in self.plan.parts.values() for template in getattr(part, "templates", ()))
         return [variable for template in templates for variable in template.variables]
