@@ -11,6 +11,7 @@ from nemo_aligner.chat.reasoning import SFT_ENDS_REASONING, without_reasoning
 from nemo_aligner.errors import one_line
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.confusion import FEWEST_OF_A_LABEL, listed
+from nemo_aligner.report.references import short_form
 from nemo_aligner.report.run_files import texts_of
 from nemo_aligner.report.scores import PASSES, SURE, first_and_last, with_error
 from nemo_aligner.terminal import INDENT
@@ -72,24 +73,27 @@ def several_labels(rollouts: pd.DataFrame) -> str | None:
 def no_labels(rollouts: pd.DataFrame) -> str | None:
     """Say how many of a model's answers are no label, and which are most common, in words that follow its name.
 
+    That includes answers which name the right label but earn nothing, as "card arrival" does for `card_arrival`.
     Returns None for fewer than a tenth, or if the reward accepts answers in which no single label can be read.
     """
     if "answered" not in rollouts:
         return None
     rollouts = rollouts[rollouts.reference.notna()]
     is_unread, is_rewarded = rollouts.answered.isna(), rollouts.reward > PASSES / 2
-    found = rollouts[is_unread & ~is_rewarded]
+    is_wordy = (rollouts.answered == rollouts.reference) & (rollouts.said != rollouts.reference.map(short_form))
+    found = rollouts[(is_unread & ~is_rewarded) | (is_wordy & (rollouts.reward <= 0))]
     if len(found) < max(FEWEST_OF_A_LABEL, _MANY_UNLABELLED * len(rollouts)) or is_unread[is_rewarded].mean() > 0.5:
         return None
     counts = found.said.value_counts()[:_NUM_COMMON]
     texts = texts_of(found.drop_duplicates("said").set_index("said").loc[counts.index])
     common = ", ".join(
-        f"{one_line(without_reasoning(str(response)), limit=50)!r} ({count:,})"
-        for (_, response, *_), count in zip(texts, counts, strict=True)
+        f"{one_line(without_reasoning(str(response)), limit=50)!r} ({number:,})"
+        for (_, response, *_), number in zip(texts, counts, strict=True)
     )
     num_truncated = found.finished.eq(False).sum()
     truncated = f", and {num_truncated:,} of these are cut off at --max-length" if num_truncated else ""
-    return f"gives no single label in {len(found):,} of {len(rollouts):,} answers{truncated}; most common: {common}"
+    count = f"{len(found):,} of {len(rollouts):,} answers"
+    return f"gives something other than a label in {count}{truncated}; most common: {common}"
 
 
 def remedy(model_reasons: bool) -> str:

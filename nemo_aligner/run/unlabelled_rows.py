@@ -55,6 +55,8 @@ def find_labelled_column(
             for each in files:
                 _count_unlabelled(each, column, must_keep)
             return None if must_keep else column
+        if _keys_of(file, column, form) & readable:
+            log.warning(f"{file.source}: no row has a label (-1) in the column {column!r}, so a reward must not use it")
     return None
 
 
@@ -85,7 +87,7 @@ def _count_unlabelled(file: RecordFile, column: str, must_keep: bool) -> None:
             f"{file.place(0)}: -1 stands for no label, and no row has a label in the column {column!r}; use a split "
             "with labels, or `megatron-rs generate` without --reward to predict them"
         )
-    outcome = "they are neither trained on nor scored, and have no prompt_index (--labels none keeps them)"
+    outcome = "they are neither trained on nor scored, and have no prompt_index"
     if must_keep:
         outcome = "the version that began this work kept them, so it does too; start anew to leave them out"
     log.warning(

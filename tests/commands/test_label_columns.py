@@ -243,3 +243,10 @@ def test_an_empty_list_of_classes_is_a_reference(cli):  # noqa: F811
     write_classes("rows.parquet", [[0, 2], [], [1]], response=NAMES)
     cli("score rows.parquet --reward own.py:count --output scored.jsonl")
     assert [row["reward"] for row in read("scored.jsonl")] == [2, 0, 1]
+
+
+def test_a_function_that_takes_all_columns_is_warned_of_a_split_without_labels(cli, log_lines):  # noqa: F811
+    Path("own.py").write_text("def grade(sample, item):\n    return 1.0\n")
+    write_classes("rows.parquet", [-1] * 3, response=NAMES)
+    printed = cli("score rows.parquet --reward own.py:grade") + "".join(log_lines)
+    assert "3 responses" in printed and "no row has a label (-1)" in printed

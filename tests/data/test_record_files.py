@@ -349,9 +349,10 @@ def test_tsv_without_quoting_below_a_title_or_with_one_column(write, log_lines, 
     assert len(texts_of("span.tsv", "a", '"b', 'c"')) == 2 and "opens a quote" in log_lines[-1]
 
 
-def test_a_stray_quote_in_a_quoted_tsv_file_is_an_error(write):
+@pytest.mark.parametrize("rows", [b'"a"\t"x"\n"b "c" d"\t"x"\n"e"\t"y"\n', b'"a ""b"""\tx\nc\t"cut off\n'])
+def test_a_stray_quote_in_a_quoted_tsv_file_is_an_error(write, rows):
     with pytest.raises(ConfigError, match=r"line 3: .* unquoted-tab"):
-        RecordFile(write(b'text\tlabel\n"a"\t"x"\n"b "c" d"\t"x"\n"e"\t"y"\n', "rows.tsv"))
+        RecordFile(write(b"text\tlabel\n" + rows, "rows.tsv"))
 
 
 def test_a_file_with_commas_may_be_named_tsv(write):

@@ -290,7 +290,7 @@ def test_a_label_that_is_named_but_never_rewarded_gets_a_caution(tmp_path):
 def test_many_answers_that_are_no_label_get_a_caution_with_the_most_common(tmp_path, num_wrong, is_shown):
     said = ["Hmm"] * (num_wrong - 4) + ["Perhaps"] * 4 + SPAM[num_wrong:]
     table = heldout(tmp_path, SPAM, ["maybe"] * 100, said)
-    finding = "gives no single label in 12 of 100 answers; most common: 'Hmm' (8), 'Perhaps' (4)"
+    finding = "gives something other than a label in 12 of 100 answers; most common: 'Hmm' (8), 'Perhaps' (4)"
     for lines in (verdict.collapse_of_run(table), [*verdict.collapses_of_models({"tuned": table[table.step > 0]})]):
         assert (finding in lines[0]) if is_shown else not lines
 
@@ -303,3 +303,9 @@ def test_the_error_of_the_balanced_accuracy_covers_labels_with_one_prompt(tmp_pa
     save_references(tmp_path / "run/rollouts", [], LabelSet(("common", *names)))
     error = (32 * 0.5 * 0.5) ** 0.5 / 33  # of 32 fair coins, among 33 labels
     assert f"{17 / 33:.3f} ± {error:.3f}" in in_words(read_rollouts(tmp_path / "run", "val"))
+
+
+def test_a_label_in_a_spelling_that_earns_nothing_gets_the_caution(tmp_path):
+    references = ["card_lost", "top_up"] * 10
+    table = heldout(tmp_path, references, ["maybe"] * 20, [each.replace("_", " ") for each in references])
+    assert "other than a label in 20 of 20 answers; most common: 'card lost' (10)" in verdict.collapse_of_run(table)[0]

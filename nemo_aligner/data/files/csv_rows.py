@@ -100,9 +100,10 @@ def _unquoted_tsv(content: Content, is_given: bool) -> Dialect | None:
     header = first[dialect.num_above] if first else [""]
     has_one_name = len(header) == 1 and _DELIMITERS.keys().isdisjoint(header[0])
     has_header = (len(header) > 1 or has_one_name) if is_named else (len(header) > 1 and not dialect.num_above)
-    # A writer that encloses a cell in most rows does use quoting, and so a stray quote is damage.
-    num_enclosed = sum(any(len(cell) > 1 and cell[0] == cell[-1] == '"' for cell in cells) for cells in first)
-    if not has_header or 2 * num_enclosed > len(first) or (literal := _lines_of_table(content, dialect)) is None:
+    # A writer that encloses a cell in most rows, or doubles inner quotes, does use quoting; a stray quote is damage.
+    enclosed = ["".join(cell[1:-1] for cell in cells if cell[:1] == cell[-1:] == '"') for cells in first]
+    has_quoting = 2 * sum(map(bool, enclosed)) > len(first) or any('""' in text for text in enclosed)
+    if not has_header or has_quoting or (literal := _lines_of_table(content, dialect)) is None:
         return None
     if (quoted := _lines_of_table(content, replace(dialect, is_quoted=True))) is None:
         note_once(f"{content.path}: reading it as TSV without quoting, in which quotes are a part of the text")
@@ -110,7 +111,8 @@ def _unquoted_tsv(content: Content, is_given: bool) -> Dialect | None:
     if merged := set(literal) - set(quoted):
         log.warning(
             f"{content.path}: line {min(merged) - 1} opens a quote that a later line closes, so {len(literal) - 1:,} "
-            f"lines are read as {len(quoted) - 1:,} rows; if each line is a row, pass --delimiter {UNQUOTED_TAB}"
+            f"lines are read as {len(quoted) - 1:,} rows. That is right for a text with line breaks; if each line is a "
+            f"row, pass --delimiter {UNQUOTED_TAB}"
         )
     return None
 
