@@ -15,7 +15,6 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import pandas as pd
 
 from nemo_aligner.commands.interruptions import ending_in_one_line
-from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
@@ -88,7 +87,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                 journal = _with_usable_scores(journal, environment, file, form)
                 num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
                 with owner.outputs.writing(target) as staged:
-                    write(staged, survey.updates(journal, replace(form, labelled_column=None).open(str(path))))
+                    write(staged, survey.updates(journal, form))
                     if output is None:
                         shutil.copymode(path, staged)
                 skipped = (
@@ -182,10 +181,10 @@ class _Survey:
         reopened = set(itertools.compress(prompts, has_failed))
         return bytes(prompt in reopened for prompt in prompts)
 
-    def updates(self, journal: Journal, whole: RecordFile) -> Iterator[tuple[dict, list[str], dict]]:
-        """Each row of the `whole` file as it is, the keys to remove from it, and the fields to add.
+    def updates(self, journal: Journal, form: RecordForm) -> Iterator[tuple[dict, list[str], dict]]:
+        """Each row of the file as it is, the keys to remove from it, and the fields to add.
 
-        A row that was left out because it has no label gets the reward null.
+        A row that the `form` leaves out because it has no label gets the reward null.
 
         Rows that this library has sampled keep the user's columns under `record`, so their reward fields are
         replaced, except the environment's, which cannot be computed again.
@@ -193,10 +192,10 @@ class _Survey:
         """
         are_users = self._has_details and not (self._is_sampled or self._has_our_details)
         details = "reward_details" if are_users else "details"
-        records, saved = self._file.records, _saved_scores(journal)
-        left_out = set(range(len(whole))).difference(map(records.row_in_source, range(len(records))))
-        for row, fields in enumerate(whole):
-            scores = {"reward": None} if row in left_out else next(saved)
+        whole, saved = replace(form, labelled_column=None).open(self._file.records.source), _saved_scores(journal)
+        left_out = set(whole.unlabelled_rows(form.labelled_column) if form.labelled_column else ())
+        of_rows = ({"reward": None} if row in left_out else next(saved) for row in range(len(whole)))
+        for fields, scores in zip(whole, itertools.chain(of_rows, saved), strict=True):  # no score may be left over
             parts = (key for key in fields if self._is_sampled and key.startswith(PART_PREFIX) and key != COLUMN)
             outdated = [*parts, *(fields.keys() & {details})]
             yield fields, outdated, {details if key == "details" else key: value for key, value in scores.items()}

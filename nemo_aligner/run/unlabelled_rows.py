@@ -21,7 +21,7 @@ def find_labelled_column(
     given: Sequence[str] | None,
     paths: Sequence[str],
     form: RecordForm,
-    sources: Iterable[RewardSource],
+    sources: Collection[RewardSource],
     targets: Collection[str] = (),
     must_keep: bool = False,
 ) -> str | None:
@@ -41,21 +41,25 @@ def find_labelled_column(
         return None
     form = replace(form, labelled_column=None)
     files = [form.open(path) for path in dict.fromkeys(paths)]
-    found = [(file, column) for file in files for column in file.columns if file.unlabelled_rows(column)]
+    found = [
+        (file, column, _keys_of(file, column, form))
+        for file in files
+        for column in file.columns
+        if file.unlabelled_rows(column)
+    ]
     if not found:
         return None
-    sources = [*sources]
     functions = [source for source in sources if source.target and not source.is_label_grader]
-    named, readable = _keys_read(functions, {key for pair in found for key in _keys_of(*pair, form)})
+    named, readable = _keys_read(functions, {key for _, _, keys in found for key in keys})
     targets = {*targets, *([REFERENCE] if any(source.is_label_grader for source in sources) else [])}
-    for file, column in found:
+    for file, column, keys in found:
         # A function that takes all columns may be meant for a split that has no labels at all.
         has_labels = len(file.unlabelled_rows(column)) < len(file)
-        if _keys_of(file, column, form) & {*targets, *(readable if has_labels else named)}:
+        if keys & {*targets, *(readable if has_labels else named)}:
             for each in files:
                 _count_unlabelled(each, column, must_keep)
             return None if must_keep else column
-        if _keys_of(file, column, form) & readable:
+        if keys & readable:
             log.warning(f"{file.source}: no row has a label (-1) in the column {column!r}, so a reward must not use it")
     return None
 
