@@ -46,7 +46,7 @@ class LabelAwareGrader(Grader):
 class Label(LabelAwareGrader):
     """1 if a response is only the reference label, apart from case, quotes, emphasis and final punctuation.
 
-    The reference is the prompt's `answer`; a prompt without one has it in the column `label`, in any case.
+    The reference is the prompt's `answer`; a prompt without one has it in the column `label` (case-insensitive).
     A truncated response gets 0.
     """
 
