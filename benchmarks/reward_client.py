@@ -27,7 +27,7 @@ from omegaconf import OmegaConf
 from pytriton.client import ModelClient
 
 from nemo_aligner.compat import cpu
-from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
+from nemo_aligner.rewards.reward_models.client import RemoteGPTRMClient
 
 
 def serve(port: int, seconds_per_request: float, max_rows: int) -> None:

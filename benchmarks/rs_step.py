@@ -40,7 +40,7 @@ from nemo_aligner.compat import cpu
 from nemo_aligner.data.nlp.builders import build_dataloader, collate_with_pad_to_max_batch
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.monitoring.step_clock import TOTAL, phase_table
-from nemo_aligner.rewards.python_reward import PythonRewardModel, load_reward_function
+from nemo_aligner.rewards.functions.scorer import PythonRewardModel, load_reward_function
 from nemo_aligner.run.setup import FakeCheckpointCallback, FakeScheduler
 
 NUM_ROLLOUTS = 4

@@ -22,6 +22,17 @@ def is_only_dequantized(cfg: Mapping) -> bool:
     return "quantization" in original and "merged_from" not in original and "rs" not in cfg
 
 
+def chosen_rounding(given: Rounding | None = None, *, has_updates: bool = True, cfg: Mapping | None = None) -> Rounding:
+    """Return how weights are rounded to bf16: as `given`, or else stochastically if they may have small updates.
+
+    Args:
+        cfg: that of the archive with the weights. If it `is_only_dequantized`, `given` is ignored.
+    """
+    if cfg is not None and is_only_dequantized(cfg):
+        return "nearest"
+    return given or ("stochastic" if has_updates else "nearest")
+
+
 def trainer_precision(flag: str) -> str | int:
     """Return the value of `trainer.precision` for a value of `--precision`."""
     return "bf16" if is_bf16(flag) else 32

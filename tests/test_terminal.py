@@ -109,7 +109,7 @@ def test_worker_output_stays_whole_while_spinners_start_and_stop(tmp_path):
     (tmp_path / "rewards.py").write_text(REWARD)
     program = f"""if True:
         from threading import Thread
-        from nemo_aligner.rewards.function_process import start_reward_function
+        from nemo_aligner.rewards.functions.process import start_reward_function
         from nemo_aligner.terminal import waiting
         reward = start_reward_function("{tmp_path}/rewards.py:length")
         calls = Thread(target=lambda: [reward(["prompt"], ["response"]) for _ in range(90)])
@@ -125,7 +125,7 @@ def test_worker_output_stays_whole_while_spinners_start_and_stop(tmp_path):
 def test_workers_do_not_write_into_each_others_lines(tmp_path):
     (tmp_path / "rewards.py").write_text("def echo(responses):\n    print(responses[0], end='')\n    return [0.0]\n")
     program = f"""if True:
-        from nemo_aligner.rewards.function_process import start_reward_function
+        from nemo_aligner.rewards.functions.process import start_reward_function
         first, second = (start_reward_function("{tmp_path}/rewards.py:echo") for _ in range(2))
         for worker, text in ((first, "one"), (second, "two"), (first, " and\\n"), (second, " without an end")):
             worker(["prompt"], [text])

@@ -5,7 +5,9 @@ A schema is passed around as its JSON text. jsonschema is imported on first use,
 
 import functools
 import json
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from fractions import Fraction
 from typing import Any
 
 from nemo_aligner.errors import one_line
@@ -107,7 +109,20 @@ def validator_of(schema: str) -> Any:
         kind.check_schema(value)
     except jsonschema.SchemaError as error:
         raise ValueError(f"schema is not a valid JSON Schema: {error.message}") from None
+    if isinstance(value, dict):
+        value.pop("$schema", None)  # a reference to the whole schema would otherwise switch to jsonschema's own class
+    kind = jsonschema.validators.extend(kind, {"multipleOf": _multiple_of})
     return kind(value, registry=referencing.Registry(), format_checker=kind.FORMAT_CHECKER)
+
+
+def _multiple_of(validator: Any, divisor: float, number: Any, _: object) -> Iterator[Exception]:
+    """Check the keyword `multipleOf` with decimal numbers. As binary floats, 19.99 is no multiple of 0.01."""
+    import jsonschema
+
+    if validator.is_type(number, "number") and (
+        abs(number) == math.inf or Fraction(str(number)) % Fraction(str(divisor))
+    ):
+        yield jsonschema.ValidationError(f"{number!r} is not a multiple of {divisor}")
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict:

@@ -7,10 +7,13 @@ import contextlib
 import copy
 import errno
 import functools
+import json
 import os
 import shutil
 import tarfile
 import tempfile
+import zipfile
+import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
@@ -59,6 +62,7 @@ class Checkpoint:
             config = _read_config(self.folder / CONFIG_FILE)
             _forget_missing_original_files(config, self.names)
             _check_config(config, self.names)
+            _note_quantization(config, self.folder)
         for key in _MACHINE_KEYS:
             config.pop(key, None)
         return OmegaConf.create(config)
@@ -219,6 +223,19 @@ def _forget_missing_original_files(config: dict, names: set[str]) -> None:
     files = tokenizer.get("files") if isinstance(tokenizer, dict) else None
     if isinstance(files, dict) and str(files.get(ORIGINAL_FILES)).removeprefix("nemo:") not in names:
         files.pop(ORIGINAL_FILES, None)
+
+
+def _note_quantization(config: dict, folder: Path) -> None:
+    """Add `hf_original.quantization`, which 0.8.0 and 0.9.0 did not write, if the original files are in `folder`."""
+    with contextlib.suppress(
+        LookupError, AttributeError, TypeError, ValueError, OSError, zipfile.BadZipFile, zlib.error
+    ):
+        name = config["tokenizer"]["files"][ORIGINAL_FILES].removeprefix("nemo:")
+        with zipfile.ZipFile(folder / name) as files, files.open("config.json") as file:
+            original = json.loads(file.read(2**24))
+        for section in (original, original.get("text_config") or {}):
+            if found := section.get("quantization_config") or section.get("compression_config"):
+                config["hf_original"].setdefault("quantization", found.get("quant_method") or "a quantized format")
 
 
 def _check_config(config: dict, names: set[str]) -> None:

@@ -3,7 +3,7 @@
 import contextlib
 import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +34,7 @@ from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.loading.trained import base_and_adapters
 from nemo_aligner.log import log, note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
-from nemo_aligner.precision import Rounding, is_bf16
+from nemo_aligner.precision import Rounding, chosen_rounding, is_bf16
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.claim import explaining_a_full_disk, report_displaced
 from nemo_aligner.storage.outputs import Outputs
@@ -52,7 +52,7 @@ class Conversion:
     original: Path | None
     all_stop_strings: bool
     options: ModelOptions = NO_OPTIONS
-    rounding: Rounding = "stochastic"
+    rounding: Rounding = field(default_factory=chosen_rounding)
     with_prompt: bool = False
 
 

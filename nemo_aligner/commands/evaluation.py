@@ -34,6 +34,7 @@ from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.writing import writing
+from nemo_aligner.reference_column import candidate_columns
 from nemo_aligner.report.evaluation import (
     LABEL_SET,
     REWARD_COLUMNS,
@@ -44,7 +45,6 @@ from nemo_aligner.report.evaluation import (
     responses_file,
 )
 from nemo_aligner.report.page import write_page
-from nemo_aligner.report.references import candidate_columns
 from nemo_aligner.report.run_files import PAGE
 from nemo_aligner.report.scores import PASSES
 from nemo_aligner.rewards.failed_grades import FailedGrades
@@ -102,7 +102,7 @@ def evaluate(
             }
             with job.all_ranks():
                 results.folder = from_first_process(lambda: results.checked(job, sampled))
-                stack.enter_context(owner.working(rules, job.rewards.settings))
+                stack.enter_context(owner.working(rules, job.rewards))
                 tallies = [_sample(job, name, results) for name in local]
             if not is_first_process():
                 return
@@ -196,13 +196,15 @@ class _KeptResponses:
         notes += f"; skipped {counted(num_null, 'row')} whose response is null" if num_null else ""
         answered = f"{len(counts)} of {counted(len(self._prompts), 'prompt')}"
         say(f"{path}: {counted(counts.total(), 'response')} to {answered}{notes}")
-        if calls := counts.total() * sum(each.signature.calls_per_response for each in job.rewards.functions.values()):
+        if calls := counts.total() * sum(
+            each.signature.traits.calls_per_response for each in job.rewards.functions.values()
+        ):
             say(f"{INDENT}expect {calls:,} calls of model graders for them")
         if others_are_sampled:
             _tell_other_sampling(path, {"max_length": settings.sampling.max_length, **settings.sampling.params})
 
     def _avoid_own_references(self, job: Job, is_alone: bool) -> None:
-        needs_answer = any("answer" in each.signature.keys for each in job.rewards.functions.values())
+        needs_answer = any("answer" in each.signature.parameters.keys for each in job.rewards.functions.values())
         matches, settings = self._matches("checking"), job.settings
         records = other_references(self._prompts, matches, settings.prompts, settings.form, needs_answer)
         if not records:

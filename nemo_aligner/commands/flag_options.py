@@ -93,7 +93,7 @@ def _take_model_from(context: typer.Context, config: Path | None) -> Path | None
 def _make_reward_optional(context: typer.Context, environment: str | None) -> str | None:
     """An environment may have a reward of its own."""
     if environment is not None and context.command.name == "evaluate":
-        from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+        from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 
         context.default_map = {"reward": [ENVIRONMENT_REWARD]}
     return environment

@@ -50,7 +50,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
                 if is_released_job:
                     sampler = job.sampler(model, folder)
                     from_first_process(lambda: _claim_released_outputs(owner, sampler, selection, paths))
-                stack.enter_context(owner.working(rules, job.rewards.settings))
+                stack.enter_context(owner.working(rules, job.rewards))
                 sampler = job.sampler(model, folder)
                 _sample(job, model, sampler)
             if is_first_process():

@@ -393,8 +393,9 @@ def convert(
     options, base = _checked_options([model], flags), _fetch(original) if original else None
     with _starting():
         from nemo_aligner.commands.convert import Conversion, convert
+        from nemo_aligner.precision import chosen_rounding
 
-    precision, rounding = "32" if precision == "float32" else precision, flags.rounding or "stochastic"
+    precision, rounding = "32" if precision == "float32" else precision, chosen_rounding(flags.rounding)
     job = Conversion(
         model, precision, of_tokenizer, lora, base, flags.all_stop_strings, options, rounding, flags.with_prompt
     )

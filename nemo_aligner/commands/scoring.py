@@ -32,8 +32,8 @@ from nemo_aligner.offline.scorer import RunningRewards, running_rewards
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.writing import rewriter, text_digest
 from nemo_aligner.report.scores import by_prompt, with_error
-from nemo_aligner.rewards.arguments import OF_A_RUN
 from nemo_aligner.rewards.failed_grades import FailedGrades, is_graded
+from nemo_aligner.rewards.functions.parameters import OF_A_RUN
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.label_search import find_labels, labels_line
 from nemo_aligner.run.label_warnings import warn_of_labels
@@ -81,7 +81,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             warn_of_labels(running.labels, rewards.sources.values(), str(path), form, _record_of_response)
             for line in environment.in_words():
                 show(line)
-            with owner.working(rules, running.settings):
+            with owner.working(rules, running):
                 journal = Journal(saved, _identity(environment, file, form))
                 migrate_scores(journal, file, running)
                 journal = _with_usable_scores(journal, environment, file, form)

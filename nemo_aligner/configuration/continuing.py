@@ -33,7 +33,7 @@ from nemo_aligner.configuration.stored_code import check_stored_setting
 from nemo_aligner.flag_names import named
 from nemo_aligner.literal_text import protected, unprotected
 from nemo_aligner.log import log
-from nemo_aligner.rewards.reasoning_view import UNDECIDED
+from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.settings import leaves
 
 # The length of a schedule follows from that of the run.

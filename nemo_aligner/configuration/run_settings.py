@@ -26,7 +26,7 @@ from nemo_aligner.models.settings import (
     OptimizerSettings,
 )
 from nemo_aligner.precision import PRECISION, ROUNDING, is_bf16
-from nemo_aligner.rewards.reasoning_view import UNDECIDED
+from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.settings import leaves, sections
 
 # Keys of `trainer`, and keys and sections of `model`.

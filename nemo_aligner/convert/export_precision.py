@@ -5,7 +5,9 @@ from pathlib import Path
 
 from omegaconf import DictConfig
 
+from nemo_aligner.checkpoint.archive import ORIGINAL_FILES
 from nemo_aligner.convert.hf_to_nemo import QUANTIZED_FROM
+from nemo_aligner.convert.model_card import SOURCE_CARD
 from nemo_aligner.convert.nemo_to_hf import merged_from
 from nemo_aligner.convert.original_files import CONFIG
 from nemo_aligner.hf_weights.quantization import quantization_in
@@ -18,7 +20,7 @@ from nemo_aligner.terminal import INDENT
 def mention_precision(trained: DictConfig, precision: object, rounding: Rounding, original: Path | None = None) -> None:
     """Log advice if quantization or rounding can erase the small weight updates in an export.
 
-    Nothing is logged for an untrained model.
+    For an untrained model, advice is logged only if it is unknown whether that was dequantized.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which were merged into it.
@@ -27,6 +29,11 @@ def mention_precision(trained: DictConfig, precision: object, rounding: Rounding
     """
     is_merged = value_at(trained, "peft.peft_scheme") == "lora" or merged_from(trained) is not None
     if "rs" not in trained and not is_merged:
+        # Only the original config.json shows whether an archive from before 0.10.0 was dequantized.
+        has_config = value_at(trained, f"tokenizer.files.{ORIGINAL_FILES}") and "hf_base_model" in trained
+        is_known = has_config or value_at(trained, QUANTIZED_FROM) or value_at(trained, SOURCE_CARD)
+        if not is_known and rounding == "stochastic" and is_bf16(precision) and not is_bf16(trained.get("precision")):
+            note("precision  bf16, rounded stochastically; for an untrained quantized model, pass --rounding nearest")
         return
     original_format = None if original is None else quantization_in(original)
     if quantization := value_at(trained, QUANTIZED_FROM) if original_format is None else original_format.name:

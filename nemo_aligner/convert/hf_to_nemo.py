@@ -39,7 +39,7 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, build_packed_tokeniz
 from nemo_aligner.models.nlp.gpt.inference_mode import OFF_IN_INFERENCE
 from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import MegatronGPTRewardModel
 from nemo_aligner.models.nlp.gpt.reward_model_classes import RewardModelType
-from nemo_aligner.precision import Rounding, is_only_dequantized
+from nemo_aligner.precision import Rounding, chosen_rounding
 from nemo_aligner.rounding import rounded
 from nemo_aligner.terminal import counting
 
@@ -90,7 +90,7 @@ def convert(
         if expert_lora_layout is not None:
             raise ValueError(f"{source_path} is no PEFT adapter; leave out expert_lora_layout")
         source = open_source(source_path)
-        _convert(source, *options, rounding or "nearest", source.quantization, facts_of_source(source.path))
+        _convert(source, *options, rounding, source.quantization, facts_of_source(source.path))
         return
     output_path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=output_path.parent) as merged:
@@ -101,7 +101,7 @@ def convert(
         _convert(
             open_source(merged),
             *options,
-            rounding or "stochastic",
+            rounding,
             quantization,
             facts_of_source(base.path, Path(source_path)),
             parts,
@@ -115,7 +115,7 @@ def _convert(
     dist_ckpt_format: str,
     tokenizer_path: str | Path | None,
     end_of_turn: int | None,
-    rounding: Rounding,
+    rounding: Rounding | None,
     quantization: str | None,
     card: str,
     merged_from: dict | None = None,
@@ -147,8 +147,8 @@ def _convert(
         destroy_num_microbatches_calculator()  # NeMo would enforce an earlier model's batch sizes
         model_class = MegatronGPTRewardModel if source.config.is_reward_model else ConvertedGPTModel
         model = model_class(cfg, cpu_trainer())
-        has_no_update = source.precision() == "bf16" or is_only_dequantized(cfg)
-        _copy_weights(source, model.get_model_module_list()[0], "nearest" if has_no_update else rounding)
+        rounding = chosen_rounding(rounding, has_updates=bool(merged_from), cfg=cfg)
+        _copy_weights(source, model.get_model_module_list()[0], "nearest" if source.precision() == "bf16" else rounding)
         with open_dict(model.cfg):
             if end_of_turn is not None and _prepare_end_of_turn(model, tokenizer, end_of_turn):
                 model.cfg.hf_base_model = {"name": None, "revision": None}  # it is no longer that model

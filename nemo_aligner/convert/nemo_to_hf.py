@@ -43,7 +43,7 @@ from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, fix_tokenizer_files, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.lora_settings import check_same_model, stored_lora_config
-from nemo_aligner.precision import Rounding, is_only_dequantized
+from nemo_aligner.precision import Rounding, chosen_rounding
 from nemo_aligner.rounding import rounded
 
 # Settings of a reward model's head that a Hugging Face head lacks, and their values without effect.
@@ -176,13 +176,9 @@ def merged_from(cfg: DictConfig) -> str | None:
 
 
 def export_rounding(cfg: DictConfig, lora_path: str | Path | None, given: Rounding | None) -> Rounding:
-    """Return the rounding of an export: the `given` one, or else stochastic after a run or with an adapter.
-
-    A model that `is_only_dequantized` is rounded to nearest, whatever is given.
-    """
-    if lora_path is None and is_only_dequantized(cfg):
-        return "nearest"
-    return given or ("stochastic" if "rs" in cfg or lora_path is not None or merged_from(cfg) else "nearest")
+    """Return the rounding of an export: the `given` one, or else stochastic after a run or with an adapter."""
+    has_updates = "rs" in cfg or lora_path is not None or bool(merged_from(cfg))
+    return chosen_rounding(given, has_updates=has_updates, cfg=cfg if lora_path is None else None)
 
 
 def _check_changed_base(of_adapters: DictConfig, cfg: DictConfig, where: str) -> None:

@@ -14,7 +14,7 @@ from nemo_aligner.convert.read_keys import read_keys, read_rope_keys
 from nemo_aligner.errors import one_line
 from nemo_aligner.hf_weights.quantization import CONFIG_KEYS, modelopt_algorithm, modelopt_refusal, quantization_of
 from nemo_aligner.log import log
-from nemo_aligner.rewards.model_loading import own_class
+from nemo_aligner.rewards.reward_models.loading import own_class
 
 _USED = {
     *KEYS, "architectures", "attention_dropout", "bos_token_id", "eos_token_id", "head_dim", "hidden_act", "id2label",

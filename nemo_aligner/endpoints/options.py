@@ -84,12 +84,19 @@ class RequestForm:
         self.is_settled = self._has_answered = False
 
     def request(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> tuple[ChatPrompt, dict[str, Any]]:
-        """The prompt and all fields to send, given those of this request alone."""
+        """The prompt and all fields to send, given those of this request alone.
+
+        Their `max_tokens` replaces the job's length limit, under the name that the server reads; None leaves it out.
+        """
         if not isinstance(prompt, str) and SYSTEM in _features(prompt, fields) and not self._accepts.get(SYSTEM, True):
             system, first, *others = prompt
             prompt = [{**first, "content": f"{system['content']}\n\n{first['content']}"}, *others]
         own = {name: value for name, value in fields.items() if self._accepts.get(name, True)}
-        return prompt, {**self._fields, **own}
+        if "max_tokens" not in own:
+            return prompt, {**self._fields, **own}
+        limit = own.pop("max_tokens")
+        limits = {name: limit for name in _LIMITS if name in self._fields and limit is not None}
+        return prompt, {**{name: x for name, x in self._fields.items() if name not in _LIMITS}, **limits, **own}
 
     def note_answered(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> None:
         """The arguments of `request`, after the server has answered it."""
@@ -116,7 +123,7 @@ class RequestForm:
         async def suits_job(options: Mapping[str, Any]) -> bool:
             if self._has_answered:
                 return True
-            own = {name: value for name, value in fields.items() if name != "seed"}
+            own = {name: value for name, value in fields.items() if name not in ("seed", "max_tokens")}
             return await send(prompt or self._probe, {**options, **own}) is None
 
         error = await attempt(self._probe, self._fields)

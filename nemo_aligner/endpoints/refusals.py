@@ -3,6 +3,7 @@
 Imports neither torch nor NeMo, as the function's own process does without them.
 """
 
+import contextlib
 import email.utils
 import time
 
@@ -58,8 +59,10 @@ def _status(error: Exception) -> int:
 
 
 def _pause_asked_for(error: Exception) -> float:
-    """Seconds, as the header Retry-After has them, or the time at which they end."""
+    """Seconds, as the header retry-after-ms or Retry-After has them. The latter may have the time at which they end."""
     headers = getattr(getattr(error, "response", None), "headers", None) or getattr(error, "headers", None) or {}
+    with contextlib.suppress(TypeError, ValueError):
+        return max(0.0, float(headers.get("retry-after-ms", "")) / 1000)
     value = headers.get("Retry-After") or ""
     try:
         return max(0.0, float(value))

@@ -21,9 +21,9 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.environments import Environments, Opening, opening_messages
 from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import log, warn_once
-from nemo_aligner.rewards.arguments import RewardFunction
-from nemo_aligner.rewards.environment_state import EnvironmentState
-from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.environments.state import EnvironmentState
+from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.workers.failure import Failure
 from nemo_aligner.workers.pool import Worker, WorkerPool
 
@@ -106,14 +106,15 @@ class EnvironmentPool(Environments):
             raise self._source.error(f"{action} {result.reason}", "fix that code")
         return result
 
-    def needs_reward_added(self, functions: Collection[RewardFunction]) -> bool:
+    def needs_reward_added(self, functions: Collection[Signature]) -> bool:
         """Whether there is a `get_reward` that none of these functions already calls."""
-        return self.has_reward and not any(each.environment_attributes & self._reward_methods for each in functions)
+        used = {name for function in functions for name in function.environment_attributes or ()}
+        return self.has_reward and used.isdisjoint(self._reward_methods)
 
-    def prepare_for(self, functions: Collection[RewardFunction]) -> None:
+    def prepare_for(self, functions: Collection[Signature]) -> None:
         """End episodes as these reward functions need: call `get_reward`, and keep the instance alive."""
         self.takes_reward = any(each.is_environment_reward for each in functions)
-        self.keep_alive = any(each.reads_environments for each in functions)
+        self.keep_alive = any(each.environment_attributes is not None for each in functions)
 
     @property
     def is_closed(self) -> bool:

@@ -21,7 +21,7 @@ from nemo_aligner.memory.estimates import GIB
 from nemo_aligner.memory.sizing import LONGEST_PROMPT
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rewards.graders.classifier import BATCH_TOKENS, RewardModel
-from nemo_aligner.rewards.model_loading import RewardModelFiles
+from nemo_aligner.rewards.reward_models.loading import RewardModelFiles
 from nemo_aligner.rewards.sources import RewardSource
 
 _CONTEXT = GIB * 3 // 4  # of each process that uses a GPU

@@ -321,3 +321,12 @@ def gpus_for_sampling(model: Mapping, weight_bytes: int, there: int, num_tokens:
         if plan_sampling(model, layouts(model, per_node, count // per_node), weight_bytes, there, num_tokens):
             return count
     return None
+
+
+def fit_with_optimizer(stored: Mapping, cfg: Mapping, is_given: Callable[[str], bool], optimizer: str) -> int:
+    """Return how well a run fits in memory with this optimizer: 0 not at all, 1 with short sequences, 2 with all."""
+    run = Sizing.of(cfg).with_settings({OPTIMIZER: optimizer})
+    if (plan := plan_training(stored, run, is_given)) is None:
+        return 0
+    run = run.with_settings(plan)
+    return 2 if memory_of_run(stored, run).in_training(tokens_at_a_time(run), run.streams) <= memory_there(run) else 1

@@ -16,8 +16,9 @@ from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.labels import LabelSet
 from nemo_aligner.log import log
+from nemo_aligner.reference_column import candidate_columns
 from nemo_aligner.report import validation_loss
-from nemo_aligner.report.references import candidate_columns, save_references
+from nemo_aligner.report.references import save_references
 from nemo_aligner.report.run_files import rollout_table
 from nemo_aligner.report.snippet import EPISODE_PROMPT
 from nemo_aligner.rollout import Prompt, Rollout

@@ -13,7 +13,7 @@ import torch
 
 from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.log import log
-from nemo_aligner.report.references import reference_text
+from nemo_aligner.reference_column import reference_text
 from nemo_aligner.report.scores import SURE
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.stored_files import read_record, write_record

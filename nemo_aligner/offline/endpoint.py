@@ -25,7 +25,7 @@ from nemo_aligner.offline.endpoint_episodes import AsyncEnvironments, play, seed
 from nemo_aligner.offline.failures import SAMPLING_FAILED
 from nemo_aligner.offline.request_stream import RequestStream
 from nemo_aligner.offline.settings import Resources, Sampling
-from nemo_aligner.rewards.function_process import TimeLimits
+from nemo_aligner.rewards.functions.process import TimeLimits
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.workers.failure import Failure, failed
 from nemo_aligner.workers.retry import LONGEST_PAUSE_S, pause_s

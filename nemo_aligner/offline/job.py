@@ -35,10 +35,11 @@ from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.work_folder import WorkFolder
-from nemo_aligner.rewards.arguments import OF_TOOLS
-from nemo_aligner.rewards.function_process import FunctionProcess
+from nemo_aligner.precision import chosen_rounding
+from nemo_aligner.rewards.functions.parameters import OF_TOOLS
+from nemo_aligner.rewards.functions.process import FunctionProcess
+from nemo_aligner.rewards.functions.trial import try_function
 from nemo_aligner.rewards.names import is_judge
-from nemo_aligner.rewards.trial import try_function
 from nemo_aligner.run.label_search import find_labels, labels_line
 from nemo_aligner.run.label_warnings import warn_of_labels
 from nemo_aligner.run.user_code import Signatures
@@ -170,7 +171,7 @@ class Job(contextlib.ExitStack):
         from nemo_aligner.offline.endpoint import Endpoint
 
         for name, function in self.rewards.functions.items():
-            if "response_tokens" in function.signature.named:
+            if "response_tokens" in function.signature.parameters.named:
                 raise ConfigError(f"--reward {name} takes token ids, which an endpoint does not return")
         settings, first = self.settings, self.prompts.read(range(1))[0]
         return Endpoint(url, settings.sampling, settings.resources, self.tools, first, self._may_drop_options)
@@ -247,7 +248,7 @@ class Job(contextlib.ExitStack):
 
     def _precision_flags(self, work: WorkFolder) -> dict[str, Any]:
         """Return the values of --precision and --rounding: as given, or else those of the folder's saved responses."""
-        defaults = {"--precision": default_precision(), "--rounding": "stochastic"}
+        defaults = {"--precision": default_precision(), "--rounding": chosen_rounding()}
         otherwise = work.sampled_with() if work.has_responses else defaults
         given = {"--precision": self.settings.precision, "--rounding": self.settings.rounding}
         return {flag: value or otherwise[flag] for flag, value in given.items()}

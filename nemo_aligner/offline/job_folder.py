@@ -9,12 +9,13 @@ from types import TracebackType
 from nemo_aligner.convert.output_folder import rename_folder
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.offline.job_rules import RULES, JobRules
-from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.offline.scorer import RunningRewards
 from nemo_aligner.offline.work_folder import JOB, JOURNALS, MARKERS
+from nemo_aligner.rewards.functions.opening_tag import SAVED_FINDINGS
 from nemo_aligner.storage.claim import Claim, failing
 
 _RECORD = "outputs.json"
-_OWN = (MARKERS, JOURNALS, JOB, RULES, _RECORD, ".partial-*.json", "model_pretrained", ".lock")
+_OWN = (MARKERS, JOURNALS, JOB, RULES, SAVED_FINDINGS, _RECORD, ".partial-*.json", "model_pretrained", ".lock")
 
 
 class JobFolder(Claim):
@@ -39,11 +40,13 @@ class JobFolder(Claim):
         return self._record.exists()
 
     @contextlib.contextmanager
-    def working(self, rules: JobRules, rewards: Rewards) -> Iterator[None]:
-        """Context manager for all that follows the checks. `rewards` are those of `RunningRewards.settings`."""
+    def working(self, rules: JobRules, rewards: RunningRewards) -> Iterator[None]:
+        """Context manager for all that follows the checks. It saves what is decided about the rewards."""
         try:
             if is_first_process():
-                rules.decided(rewards).write(self.folder)
+                rules.decided(rewards.settings).write(self.folder)
+            for function in rewards.functions.values():
+                function.tag.keep_in(self.folder, may_save=is_first_process())
             self.accept()
             yield
         except Exception:

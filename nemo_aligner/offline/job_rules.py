@@ -8,7 +8,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.offline.legacy_jobs import RULES_OF, ReleaseRules, rules_today, version_of_jobs
 from nemo_aligner.offline.settings import Rewards
 from nemo_aligner.offline.work_folder import JOB
-from nemo_aligner.rewards.reasoning_view import Sees
+from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.run.unlabelled_rows import find_labelled_column
 from nemo_aligner.stored_files import read_record, write_record

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from nemo_aligner.device import default_precision
-from nemo_aligner.rewards.reasoning_view import Sees
+from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.stored_files import read_record
 
 

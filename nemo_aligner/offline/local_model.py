@@ -24,7 +24,7 @@ from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.offline.layout import layout_of
 from nemo_aligner.offline.settings import Resources, Sampling
-from nemo_aligner.precision import PRECISION, ROUNDING, Rounding, trainer_precision
+from nemo_aligner.precision import PRECISION, ROUNDING, Rounding, chosen_rounding, trainer_precision
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.run.policy import restore_policy
 
@@ -54,14 +54,14 @@ def local_model(
     sizes: tuple[int, int],
     legacy_reading: bool = False,
     precision: str | None = None,
-    rounding: Rounding = "stochastic",
+    rounding: Rounding | None = None,
 ) -> Iterator["LocalModel"]:
     """Context manager in which the model is loaded and ready to sample. Collective over the job.
 
     Args:
         sizes: from `parallel_sizes`.
         legacy_reading: see `DataSettings`.
-        precision, rounding: as the flags of these names; None is the machine's default precision.
+        precision, rounding: as the flags of these names; None is the default.
     """
     num_nodes, per_node = layout_of(resources)
     if parallel_state.is_initialized() and sizes != (
@@ -76,7 +76,7 @@ def local_model(
         f"model.pipeline_model_parallel_size={sizes[1]}",
         f"model.global_batch_size={num_nodes * per_node}",
         f"model.rs.generation.speculative_samples={may_speculate}",
-        f"{ROUNDING}={rounding}",
+        f"{ROUNDING}={chosen_rounding(rounding)}",
         *([] if precision is None else [f"{PRECISION}={trainer_precision(precision)}"]),
     )
     with uninitialized_weights():

@@ -46,7 +46,11 @@ class FileCheck:
     def check_columns(self, rewards: RunningRewards) -> None:
         """Raise ConfigError for a function that asks for what the file does not have."""
         for name, column in (("raw_response", "raw_responses"), ("response_tokens", "response_tokens")):
-            asking = [target for target, function in rewards.functions.items() if column in function.signature.named]
+            asking = [
+                target
+                for target, function in rewards.functions.items()
+                if column in function.signature.parameters.named
+            ]
             if asking and name in self._lacking:
                 raise ConfigError(
                     f"{asking[0]} takes {column}, but the file has no {name}; `megatron-rs generate` writes it"

@@ -9,15 +9,15 @@ from itertools import chain, islice
 from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.labels import LabelSet
 from nemo_aligner.offline.settings import Rewards
-from nemo_aligner.rewards.arguments import check_records
 from nemo_aligner.rewards.build import build_scorer
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.formula import RewardLines
-from nemo_aligner.rewards.function_process import FunctionProcess
-from nemo_aligner.rewards.function_workers import default_num_workers, start_processes
+from nemo_aligner.rewards.functions.instances import default_num_workers, start_processes
+from nemo_aligner.rewards.functions.process import FunctionProcess
+from nemo_aligner.rewards.functions.signature import check_records
+from nemo_aligner.rewards.functions.trial import try_openai_grader
 from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rewards.sources import RewardSource
-from nemo_aligner.rewards.trial import try_openai_grader
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, Signatures, UserCode
 
 
@@ -60,7 +60,7 @@ def running_rewards(
 
     Args:
         records: the prompts, each with its place.
-        given: see `RewardFunction.problem_with`.
+        given: see `Signature.problem_with`.
         has_local_model: see `default_num_workers`.
         tools: their environment's reward may be added, under the name "environment".
         signatures: as the first rank has found them; no process is started then until it is loaded or called.

@@ -10,8 +10,8 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.labels import LabelSet
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.precision import Rounding
+from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.names import is_majority_vote
-from nemo_aligner.rewards.reasoning_view import Sees
 from nemo_aligner.rewards.sources import RewardSource
 
 Format = Literal["rollouts", "sft", "preference"]

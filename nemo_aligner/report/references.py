@@ -1,33 +1,15 @@
-"""The reference answer of a prompt, and short forms in which references and responses are compared."""
+"""The short forms in which a report compares references and responses, and the columns that a run saves for it."""
 
 import zlib
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from nemo_aligner.labels import LabelSet, label_column, value_text
+from nemo_aligner.labels import LabelSet, label_key
+from nemo_aligner.reference_column import reference_text
 from nemo_aligner.stored_files import read_record, write_record
 
-_NO_REFERENCES = {"prompt", "question", "text", "messages", "reward_model"}
 _FILE = "reward_columns.json"
 _LONGEST = 60  # characters
-_AROUND = " \"'`*"
-
-
-def candidate_columns(read: Collection[str]) -> list[str]:
-    """Of the names that a reward reads, those that may hold the references. Empty if `answer` is among them."""
-    return [] if "answer" in read else sorted({*read} - _NO_REFERENCES)
-
-
-def reference_column(record: Mapping[str, object], columns: Collection[str]) -> str | None:
-    """Return the only one of the `candidate_columns` that a record has, or else `answer` or `label`; None if null."""
-    present = [name for name in columns if name in record]
-    names = present if len(present) == 1 else ("answer", label_column(record))
-    return next((name for name in names if value_text(record.get(name)) is not None), None)
-
-
-def reference_text(record: Mapping[str, object], columns: Collection[str]) -> str | None:
-    """Return the `value_text` of a record's `reference_column`."""
-    return value_text(record.get(reference_column(record, columns) or ""))
 
 
 def reference_of(record: Mapping[str, object], columns: Collection[str]) -> str | None:
@@ -37,9 +19,8 @@ def reference_of(record: Mapping[str, object], columns: Collection[str]) -> str 
 
 
 def short_form(text: str) -> str:
-    """In lower case, without quotes or a full stop around it. A long text keeps its two ends, and a checksum."""
-    plain = " ".join(text.encode(errors="replace").decode().lower().split())  # Arrow rejects surrogates
-    plain = plain.lstrip(_AROUND).rstrip(f"{_AROUND}.!") or plain
+    """Return the `label_key` of a text. Of a long one, only the two ends and a checksum are kept."""
+    plain = label_key(text.encode(errors="replace").decode())  # Arrow rejects surrogates
     if len(plain) <= _LONGEST:
         return plain
     return f"{plain[: _LONGEST // 2]} … {plain[-_LONGEST // 2 :]} #{zlib.crc32(plain.encode()):08x}"

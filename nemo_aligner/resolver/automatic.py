@@ -45,7 +45,7 @@ from nemo_aligner.report.scores import TARGET_ERROR
 from nemo_aligner.resolver import classification
 from nemo_aligner.resolver.precision import for_precision, optimizer_for_rounding, possible_rounding
 from nemo_aligner.resolver.train_request import SAMPLES_PER_KEPT, Data
-from nemo_aligner.rewards.function_workers import default_num_workers
+from nemo_aligner.rewards.functions.instances import default_num_workers
 from nemo_aligner.rewards.names import built_in_threshold, calls_a_model, is_judge, is_majority_vote
 from nemo_aligner.rewards.sources import function_sections, reward_sources
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of

@@ -20,7 +20,7 @@ from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.offline.settings import OfflineSettings, Rewards
 from nemo_aligner.resolver.config_file import fill_null_sections, read_file
 from nemo_aligner.resolver.reward_flags import check_environment_weight, implied_limits, reward_options
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.settings import RewardFunction, WeightedReward
 from nemo_aligner.rewards.sources import ONLY, RewardSource, name_of
 from nemo_aligner.settings import value_at

@@ -20,7 +20,7 @@ from nemo_aligner.resolver.reward_flags import (
     reward_options,
     threshold_of,
 )
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import built_in_threshold
 from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.settings import check_needs

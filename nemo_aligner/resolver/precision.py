@@ -1,6 +1,7 @@
 """The automatic settings of `megatron-rs train` that concern its precision and its rounding to bf16."""
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from omegaconf import DictConfig
@@ -9,11 +10,10 @@ from nemo_aligner.configuration.continuing import AS_BEFORE
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
-from nemo_aligner.memory.estimates import memory_of_run, memory_there, tokens_at_a_time
-from nemo_aligner.memory.plan import plan_training
-from nemo_aligner.memory.sizing import OPTIMIZER, Sizing
+from nemo_aligner.memory.plan import fit_with_optimizer
+from nemo_aligner.memory.sizing import OPTIMIZER
 from nemo_aligner.optim.settings import kind_of, rounding_obstacle
-from nemo_aligner.precision import O2, PRECISION, ROUNDING, is_bf16
+from nemo_aligner.precision import O2, PRECISION, ROUNDING, chosen_rounding, is_bf16
 from nemo_aligner.settings import value_at
 
 _MCORE = "mcore_distributed_optim"
@@ -29,7 +29,7 @@ def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
     elif draft[O2] != in_bf16:
         yield Choice(O2, in_bf16, "bf16 weights need master weights, and float32 weights do not")
     if earlier is None:
-        yield Choice(ROUNDING, "stochastic", "so that bf16 keeps small updates")
+        yield Choice(ROUNDING, chosen_rounding(), "so that bf16 keeps small updates")
     else:
         yield Choice(ROUNDING, value_at(earlier, ROUNDING, "nearest"), AS_BEFORE)
 
@@ -38,17 +38,9 @@ def optimizer_for_rounding(stored: DictConfig, draft: Draft) -> Iterator[Choice]
     """Replace an optimizer that cannot round stochastically, unless only it fits the model with the config `stored`."""
     needs_dither = draft[ROUNDING] == "stochastic" and _has_bf16_weights(draft.values)
     is_unable = needs_dither and not kind_of(draft[OPTIMIZER]).can_dither
-    if is_unable and _fit(stored, draft, _MCORE) >= _fit(stored, draft, draft[OPTIMIZER]):
+    fit = partial(fit_with_optimizer, stored, draft.values, lambda key: draft.origin(key) > Origin.AUTOMATIC)
+    if is_unable and fit(_MCORE) >= fit(draft[OPTIMIZER]):
         yield Choice(OPTIMIZER, _MCORE, "Apex's optimizer does not round stochastically")
-
-
-def _fit(stored: DictConfig, draft: Draft, optimizer: str) -> int:
-    """Return how well a run fits in memory with this optimizer: 0 not at all, 1 with short sequences, 2 with all."""
-    run = Sizing.of(draft.values).with_settings({OPTIMIZER: optimizer})
-    if (plan := plan_training(stored, run, lambda key: draft.origin(key) > Origin.AUTOMATIC)) is None:
-        return 0
-    run = run.with_settings(plan)
-    return 2 if memory_of_run(stored, run).in_training(tokens_at_a_time(run), run.streams) <= memory_there(run) else 1
 
 
 def possible_rounding(draft: Draft) -> Iterator[Choice]:

@@ -21,7 +21,7 @@ from nemo_aligner.resolver import automatic
 from nemo_aligner.resolver.config_file import as_yaml
 from nemo_aligner.resolver.stored_run import KIND_OF_RUN
 from nemo_aligner.resolver.train_request import TrainRequest
-from nemo_aligner.rewards.reasoning_view import UNDECIDED
+from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.settings import value_at
 
 

@@ -7,10 +7,10 @@ from typing import Any, get_args
 from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.function_process import TimeLimits
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.functions.opening_tag import TagForm
+from nemo_aligner.rewards.functions.process import TimeLimits
 from nemo_aligner.rewards.names import full_target, reward_names
-from nemo_aligner.rewards.opening_tag import TagForm
 
 
 def declared_rewards(flags: Flags) -> dict[str, dict[str, Any]]:

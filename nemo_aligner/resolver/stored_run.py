@@ -77,7 +77,9 @@ def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[
         for path in (*request.data.trained, *request.data.validation)
     }
     functions = {each.target: user_code.function(each).signature for each in sources if each.target}
-    own = {target: each for target, each in functions.items() if each.is_openai_grader or not each.is_grader}
+    own = {
+        target: each for target, each in functions.items() if each.traits.is_openai_grader or not each.traits.is_grader
+    }
     inputs |= {f"the code of {target}": each.code_digest for target, each in own.items()}
     tools = user_code.tools(scoring)
     return inputs | ({} if tools is None else {"the code of the tools": tools.description})

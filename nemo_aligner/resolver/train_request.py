@@ -42,7 +42,7 @@ from nemo_aligner.resolver.reward_flags import (
     reward_options,
     threshold_of,
 )
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
 from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, ONLY, function_sections, reads_alternatives
 from nemo_aligner.settings import leaves, value_at

@@ -1,1 +1,1 @@
-"""Every kind of reward behind one `Scorer` interface; `arguments.py` and `texts.py` define a function's input."""
+"""Every kind of reward behind one `Scorer` interface; the folders have the kinds."""

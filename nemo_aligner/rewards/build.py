@@ -12,9 +12,9 @@ from omegaconf import DictConfig
 from nemo_aligner.data.settings import saved_schema
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.function_process import FunctionProcess
-from nemo_aligner.rewards.function_workers import start_processes
-from nemo_aligner.rewards.python_reward import PythonRewardModel
+from nemo_aligner.rewards.functions.instances import start_processes
+from nemo_aligner.rewards.functions.process import FunctionProcess
+from nemo_aligner.rewards.functions.scorer import PythonRewardModel
 from nemo_aligner.rewards.schema_gate import SchemaGate
 from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rewards.settings import RemoteSettings
@@ -22,7 +22,7 @@ from nemo_aligner.rewards.sources import ONLY, RewardSource, name_of, reward_sou
 from nemo_aligner.rewards.weighted_sum import WeightedSum
 
 if TYPE_CHECKING:
-    from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
+    from nemo_aligner.rewards.reward_models.client import RemoteGPTRMClient
 
 # An unreachable server is reported after this long, whether or not the run keeps waiting for it.
 PROBE_S = 5.0
@@ -73,9 +73,9 @@ def build_scorer(
         if source.target is not None:
             processes = processes_of(source)
             for process in processes:
-                process.is_penalty = source.weight < 0
+                process.tag = processes[0].tag
             return PythonRewardModel(processes, tokenizer, end_strings)
-        from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
+        from nemo_aligner.rewards.reward_models.client import RemoteGPTRMClient
 
         assert source.remote_rm is not None
         return RemoteGPTRMClient(source.remote_rm)

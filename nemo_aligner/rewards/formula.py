@@ -2,8 +2,8 @@
 
 from collections.abc import Callable, Iterator, Mapping
 
-from nemo_aligner.rewards.arguments import RewardFunction
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.names import GRADERS, short_name
 from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.terminal import INDENT
@@ -28,7 +28,7 @@ _VIEWS = {
 
 def reward_in_words(
     sources: Mapping[str, RewardSource],
-    functions: Mapping[str, RewardFunction],
+    functions: Mapping[str, Signature],
     has_environment_reward: bool,
     schema: str,
     may_reason: bool,
@@ -44,40 +44,30 @@ def reward_in_words(
         num_responses: how many the command will score at most.
     """
     if sources:
-        yield from _formula_lines(sources, functions, has_environment_reward, may_reason, num_responses)
+        yield f"reward     {' + '.join(map(_term, sources.values()))}"
+    for name, function in functions.items():
+        title = _name(sources[name])
+        if may_reason and not function.is_environment_reward:
+            yield f"{INDENT}{title} {_view(title, function)}"
+        if function.traits.in_words:
+            yield f"{INDENT}{title} {function.traits.in_words}"
+    if calls := num_responses * sum(function.traits.calls_per_response for function in functions.values()):
+        yield f"{INDENT}expect up to {calls:,} calls of model graders; --kwargs '{{token_budget: N}}' stops earlier"
+    is_added = any(source.target == ENVIRONMENT_REWARD for source in sources.values())
+    if sources and has_environment_reward and not is_added:
+        yield f"{INDENT}the environment's get_reward is not added (--environment-weight 1 adds it)"
+    elif is_added and len(sources) > 1:
+        yield f"{INDENT}--environment-weight sets the weight of get_reward; 0 leaves it out"
     if schema:
         invalid = "; other answers score 0" if sources else ""
         yield f"format     JSON that fits the schema{invalid}"
         yield f"{INDENT}the schema is appended to the system message; do the same at inference"
 
 
-def _formula_lines(
-    sources: Mapping[str, RewardSource],
-    functions: Mapping[str, RewardFunction],
-    has_environment_reward: bool,
-    may_reason: bool,
-    num_responses: int,
-) -> Iterator[str]:
-    yield f"reward     {' + '.join(map(_term, sources.values()))}"
-    for name, function in functions.items():
-        title = _name(sources[name])
-        if may_reason and not function.is_environment_reward:
-            yield f"{INDENT}{title} {_view(title, function)}"
-        if function.in_words:
-            yield f"{INDENT}{title} {function.in_words}"
-    if calls := num_responses * sum(function.calls_per_response for function in functions.values()):
-        yield f"{INDENT}expect up to {calls:,} calls of model graders; --kwargs '{{token_budget: N}}' stops earlier"
-    is_added = any(source.target == ENVIRONMENT_REWARD for source in sources.values())
-    if has_environment_reward and not is_added:
-        yield f"{INDENT}the environment's get_reward is not added (--environment-weight 1 adds it)"
-    elif is_added and len(sources) > 1:
-        yield f"{INDENT}--environment-weight sets the weight of get_reward; 0 leaves it out"
-
-
-def _view(title: str, function: RewardFunction) -> str:
-    if title in _READ_ANSWERS or function.is_openai_grader:
+def _view(title: str, function: Signature) -> str:
+    if title in _READ_ANSWERS or function.traits.is_openai_grader:
         return "grades the answer, never the reasoning"
-    if function.is_grader and "://" in title:
+    if function.traits.is_grader and "://" in title:
         return "gets reasoning and answer apart (`serve --reward-sees` sets what it sees)"
     seen, other = _VIEWS[function.view]
     also = "".join(f", and {argument}" for argument in function.reasoning_arguments)

@@ -2,7 +2,7 @@
 
 import re
 
-from nemo_aligner.rewards.reasoning_view import identity_suffix
+from nemo_aligner.rewards.functions.reasoning_view import identity_suffix
 
 _TAG = re.compile(r"<(\w+)\.\w+ version 1>")
 # By release and module: the checksums under which that release saved the verdicts of what is now version 1.

@@ -10,7 +10,7 @@ from nemo_aligner.distributed.agreement import share_from_source
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.log import warn_once
 from nemo_aligner.rewards.scorer import Scorer, ScoresFuture
-from nemo_aligner.rewards.scoring import Scores
+from nemo_aligner.rewards.scores import Scores
 from nemo_aligner.rollout import RolloutBatch
 
 

@@ -8,7 +8,7 @@ import torch
 
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import FutureResult, share_from_source
-from nemo_aligner.rewards.scoring import Scores
+from nemo_aligner.rewards.scores import Scores
 from nemo_aligner.rollout import Rollout, RolloutBatch
 
 

@@ -7,12 +7,12 @@ from omegaconf import DictConfig
 
 from nemo_aligner.data.settings import saved_labels
 from nemo_aligner.labels import LabelSet
-from nemo_aligner.rewards.arguments import RewardFunction
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.function_process import FunctionProcess, TimeLimits, plain_dict
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.functions.process import FunctionProcess, TimeLimits, plain_dict
+from nemo_aligner.rewards.functions.reasoning_view import Sees
+from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.names import full_target, implied_kwargs, reward_names, short_name
-from nemo_aligner.rewards.reasoning_view import Sees
 
 ACCEPTED_ANSWERS = "model.data.accepted_answers"  # unless it is given, it follows `reads_alternatives`
 ONLY = "model.rs.reward"  # the section of a single reward
@@ -37,12 +37,12 @@ class RewardSource:
     name: str = ""  # tells equal rewards apart, each of which has its own processes
     labels: tuple[str, ...] = ()  # the entries of the label set, for a grader that reads one
 
-    def start(self, signature: RewardFunction | None = None) -> FunctionProcess:
+    def start(self, signature: Signature | None = None) -> FunctionProcess:
         """A process of the function's own; with `signature`, one that is not started yet (see `FunctionProcess`)."""
         limits = TimeLimits(self.first_timeout_s, self.timeout_s, self.total_timeout_s)
         source = Source(self.key, self.full_target)
         return FunctionProcess(
-            source, self.full_kwargs, limits, self.key != ONLY, self.completions, self.sees, signature
+            source, self.full_kwargs, limits, self.key != ONLY, self.completions, self.sees, signature, self.weight < 0
         )
 
     @property

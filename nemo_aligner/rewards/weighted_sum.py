@@ -7,7 +7,7 @@ import torch
 
 from nemo_aligner.errors import RewardError
 from nemo_aligner.rewards.scorer import Adapter, Scorer, ScoresFuture
-from nemo_aligner.rewards.scoring import Scores
+from nemo_aligner.rewards.scores import Scores
 
 
 class WeightedSum(Scorer):

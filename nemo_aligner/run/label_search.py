@@ -11,7 +11,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm, columns_to_check, r
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.labels import MOST_LABELS, LabelSet, is_short, label_key, only_item, value_text
 from nemo_aligner.log import warn_once
-from nemo_aligner.report.references import reference_column
+from nemo_aligner.reference_column import reference_column
 
 Record = dict[str, Any]
 _MOST_READ = 20_000  # rows of each file

@@ -29,7 +29,7 @@ from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
 from nemo_aligner.optim.settings import rounding_obstacle
-from nemo_aligner.precision import O2, ROUNDING, Rounding, is_bf16
+from nemo_aligner.precision import O2, ROUNDING, Rounding, chosen_rounding, is_bf16
 from nemo_aligner.run.setup import create_trainer, drop_distributed_optimizer_keys, init_distributed, init_peft
 from nemo_aligner.settings import value_at
 
@@ -111,7 +111,7 @@ def _default_rounding(cfg: DictConfig) -> Rounding:
         raise ConfigError(f"{ROUNDING}: {given!r} is neither stochastic nor nearest")
     if obstacle := rounding_obstacle(cfg.trainer.precision, value_at(cfg, O2), cfg.model.optim.name):
         log.warning(f"bf16 rounds to nearest, which loses small updates; stochastic rounding needs {obstacle}")
-    return "nearest" if obstacle else "stochastic"
+    return "nearest" if obstacle else chosen_rounding()
 
 
 def context_of(stored: DictConfig) -> dict[str, int]:

@@ -22,14 +22,14 @@ from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.reward_model_classes import REWARD_MODEL_CLASS_DICT, RewardModelType
 from nemo_aligner.models.restore import load_and_override_model_config, load_from_nemo
-from nemo_aligner.rewards.function_process import TimeLimits
-from nemo_aligner.rewards.function_server import PythonRewardServer
+from nemo_aligner.rewards.functions.process import TimeLimits
+from nemo_aligner.rewards.functions.scorer import start_reward_function
+from nemo_aligner.rewards.functions.server import PythonRewardServer
+from nemo_aligner.rewards.functions.trial import try_openai_grader
 from nemo_aligner.rewards.graders.openai.job_file import read_job
-from nemo_aligner.rewards.model_inputs import InputOptions
-from nemo_aligner.rewards.model_server import RewardModelServer
 from nemo_aligner.rewards.names import full_target, implied_kwargs
-from nemo_aligner.rewards.python_reward import start_reward_function
-from nemo_aligner.rewards.trial import try_openai_grader
+from nemo_aligner.rewards.reward_models.inputs import InputOptions
+from nemo_aligner.rewards.reward_models.server import RewardModelServer
 from nemo_aligner.run.setup import init_distributed
 from nemo_aligner.servers.endpoint import check_port_is_free
 from nemo_aligner.terminal import show
@@ -47,8 +47,8 @@ def serve_function(cfg: DictConfig) -> None:
     implied = implied_kwargs(reward.target) if reward.target else {}
     function = start_reward_function(target, {**implied, **(reward.kwargs or {})}, "reward", limits, sees=reward.sees)
     try_openai_grader(reward.target, function, [], "")
-    if function.signature.is_openai_grader and function.signature.in_words:
-        show(f"{reward.target} {function.signature.in_words}")
+    if function.signature.traits.is_openai_grader and function.signature.traits.in_words:
+        show(f"{reward.target} {function.signature.traits.in_words}")
         if read_job(reward.target).response_format:
             log.warning(
                 f"a server does not apply its job's response format; give clients --response-format {reward.target}"

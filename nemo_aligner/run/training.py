@@ -51,7 +51,7 @@ from nemo_aligner.models.restore import load_from_nemo
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.report.run_files import read_metrics
 from nemo_aligner.rewards.build import build_reward
-from nemo_aligner.rewards.trial import check_references
+from nemo_aligner.rewards.functions.trial import check_references, try_opening_tag
 from nemo_aligner.run.header import show_header
 from nemo_aligner.run.left_out import warn_of_left_out
 from nemo_aligner.run.model_record import save_usage, scores_in_words
@@ -170,9 +170,14 @@ def check_user_code(config: RunConfig, user_code: UserCode, model: str | None = 
     records, scoring = list(first_scored_records(config.values.model.data, NUM_CHECKED_RECORDS)), config.scoring
     model = model or config.settings.pretrained_checkpoint.restore_from_path
     check_chat_template(model, prompts_to_render(config.values.model.data), RecordForm.of(config.values.model.data))
-    functions = user_code.try_out(scoring, records, lambda *given: _tokenized(load_tokenizer(model), *given))
+    tokenize, tools = lambda *given: _tokenized(load_tokenizer(model), *given), user_code.tools(scoring)
+    functions = user_code.try_out(scoring, records, tokenize)
     check_references(functions, chain(records, used_prompts(config)), len(user_code.reward_sources(scoring)))
     warn_of_hidden_keys(functions, records)
+    if (folder := config.settings.exp_manager.explicit_log_dir) is not None:
+        user_code.keep_tag_choices_in(Path(folder), may_save=False)
+    for function in functions.values() if is_first_process() else ():  # the other ranks read the saved result
+        try_opening_tag(function, records, tokenize, tools and tools.begun)
     data, max_length = config.values.model.data, config.settings.model.rs.length_params.max_length
     if data.data_impl != "mmap":
         paths = [*paths_of(data, "train"), *paths_of(data, "validation")]
@@ -224,6 +229,7 @@ def _set_up(
     init_distributed(trainer, model, cfg.model.get("transformer_engine", False))
     _join_user_code(config, user_code, model.tokenizer)
     trainer.tracked_settings |= user_code.reward_rules(scoring)
+    user_code.keep_tag_choices_in(log_dir, may_save=is_first_process())
 
     train_ds, train_dataloader, val_dataloader = build_data(
         cfg, model, resumed_state, log_dir, supervisor.trainer_class is not None

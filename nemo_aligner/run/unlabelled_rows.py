@@ -80,7 +80,7 @@ def _keys_read(sources: Iterable[RewardSource], keys: Collection[str]) -> tuple[
     named = {key for function in functions for key in function.record_keys}
     for function in functions:
         function.note_optional_keys(dict.fromkeys(keys))
-    return named, {key for each in functions for key in (keys if each.has_grader_code else each.record_keys)}
+    return named, {key for each in functions for key in (keys if each.traits.has_code else each.record_keys)}
 
 
 def _count_unlabelled(file: RecordFile, column: str, must_keep: bool) -> None:

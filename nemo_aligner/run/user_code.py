@@ -5,26 +5,27 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import product
+from pathlib import Path
 
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.environments.pool import EnvironmentPool, pool_of
 from nemo_aligner.environments.settings import KEY, AddReward, EnvironmentSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from nemo_aligner.report.references import candidate_columns
-from nemo_aligner.rewards.arguments import RewardFunction
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
+from nemo_aligner.reference_column import candidate_columns
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.formula import RewardLines, reward_in_words
-from nemo_aligner.rewards.function_process import FunctionProcess
-from nemo_aligner.rewards.reasoning_view import UNDECIDED
+from nemo_aligner.rewards.functions.process import FunctionProcess
+from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
+from nemo_aligner.rewards.functions.signature import Signature
+from nemo_aligner.rewards.functions.trial import Records, Tokenize, try_functions
 from nemo_aligner.rewards.sources import RewardSource, with_environment_reward
-from nemo_aligner.rewards.trial import Records, Tokenize, try_functions
 
 # Of each file, for a user's function: a later prompt without a key that it needs stops the run when it is scored.
 NUM_CHECKED_RECORDS = 1000
 
 _Identity = tuple[str, str, str | None]  # the key, name and target of a source
-Signatures = dict[_Identity, RewardFunction]
+Signatures = dict[_Identity, Signature]
 
 
 class UserCode(contextlib.ExitStack):
@@ -55,7 +56,8 @@ class UserCode(contextlib.ExitStack):
     def function(self, source: RewardSource) -> FunctionProcess:
         """The process of a reward function. Raises ConfigError if the function cannot be loaded."""
         identity = source.key, source.name, source.target
-        source = replace(source, remote_rm=None, weight=1.0, num_workers=1)  # the process depends on none of them
+        # Of these settings, the process depends only on the sign of the weight.
+        source = replace(source, remote_rm=None, weight=-1.0 if source.weight < 0 else 1.0, num_workers=1)
         if identity in self._functions:
             known, process = self._functions[identity]
             if source in (known, replace(known, sees=process.signature.view)):
@@ -64,6 +66,11 @@ class UserCode(contextlib.ExitStack):
         process = self.enter_context(contextlib.closing(source.start(self._adopted.get(identity))))
         self._functions[identity] = source, process
         return process
+
+    def keep_tag_choices_in(self, folder: Path, may_save: bool) -> None:
+        """Call `TagChoice.keep_in` for the functions that were asked for so far."""
+        for _, process in self._functions.values():
+            process.tag.keep_in(folder, may_save)
 
     def reward_columns(self, sources: Collection[RewardSource], record: dict) -> list[str]:
         """Return the `candidate_columns` that these rewards read from a prompt's record.

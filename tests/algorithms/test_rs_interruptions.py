@@ -17,7 +17,7 @@ from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import ConfigError, PromptError
 from nemo_aligner.log import log
 from nemo_aligner.monitoring.rollout_log import RolloutLog
-from nemo_aligner.rewards.python_reward import (
+from nemo_aligner.rewards.functions.scorer import (
     PythonRewardModel,
     RewardError,
     load_reward_function,

@@ -58,3 +58,11 @@ def test_a_reference_to_an_anchor_is_not_the_whole_schema():
 def test_invalid_answers(answer, problem):
     assert problem in violation(answer, json.dumps(SCHEMA))
     assert violation(' {"schema": 1}\n', json.dumps(SCHEMA)) is None
+
+
+@pytest.mark.parametrize("draft", [{}, {"$schema": "http://json-schema.org/draft-07/schema#"}])
+def test_multiple_of_is_decimal(draft):
+    schema = json.dumps({**draft, "multipleOf": 0.01, "items": {"$ref": "#"}})
+    assert all(violation(f"{cents / 100}", schema) is None for cents in range(-50, 3000))
+    assert violation("[19.99, 1e300]", schema) is None
+    assert all("not a multiple" in violation(text, schema) for text in ("19.991", "[1e-9]", "1e999"))

@@ -12,7 +12,7 @@ from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.tool_chat import ToolChat
-from nemo_aligner.rewards.python_reward import decode_rollouts
+from nemo_aligner.rewards.functions.scorer import decode_rollouts
 from nemo_aligner.rollout import Prompt, Rollout
 from tests.support.templates import END, HARMONY, SPECIAL, TAGS, TEMPLATES, WITHOUT_THINKING, ByteTokenizer, template
 

@@ -15,8 +15,8 @@ from nemo_aligner.launch.launcher import is_first_process, started_layout
 from nemo_aligner.package_info import __version__
 from nemo_aligner.resolver import automatic as train_settings
 from nemo_aligner.resolver.stored_run import StoredRun
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.function_workers import default_num_workers
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.functions.instances import default_num_workers
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.run.first_checks import check_files_and_rewards
 from nemo_aligner.run.user_code import UserCode

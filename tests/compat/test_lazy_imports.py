@@ -58,5 +58,5 @@ print(torch.allclose(bias_swiglu(x, bias), torch.nn.functional.silu(gate) * valu
 
 
 def test_the_process_of_a_function_imports_no_settings():
-    code = "import sys, nemo_aligner.rewards.worker; print({'omegaconf', 'pydantic'} & sys.modules.keys())"
+    code = "import sys, nemo_aligner.rewards.functions.worker; print({'omegaconf', 'pydantic'} & sys.modules.keys())"
     assert run_python(code) == ["set()"]

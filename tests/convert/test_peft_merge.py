@@ -17,7 +17,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading.chat_template import tokenizer_of_model
 from nemo_aligner.loading.options import NO_OPTIONS
 from nemo_aligner.loading.origin import origin_in_words
-from nemo_aligner.rewards.model_loading import RewardModelFiles
+from nemo_aligner.rewards.reward_models.loading import RewardModelFiles
 from tests.support.adapters import adapted, randomize_
 from tests.support.families import MODELS, family
 from tests.support.peft_adapters import save_adapter

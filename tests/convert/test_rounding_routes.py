@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 from megatron.core import parallel_state
+from omegaconf import OmegaConf
 from safetensors.torch import load_file, save_file
 
 from nemo_aligner import load_policy
@@ -92,6 +93,16 @@ def test_dequantized_weights_are_rounded_to_nearest(models, tmp_path):
     for precision in ("32", "bf16"):
         hf_to_nemo.convert(tmp_path / "fp8", tmp_path / f"{precision}.nemo", precision)
     assert_equal(loaded_in_bf16(tmp_path / "bf16.nemo"), loaded_in_bf16(tmp_path / "32.nemo", "nearest"))
+
+
+def test_an_archive_from_before_0_10_is_known_to_be_dequantized_by_its_original_config(models, tmp_path):
+    save_fp8(models / "base", tmp_path / "fp8")
+    hf_to_nemo.convert(tmp_path / "fp8", tmp_path / "32.nemo", "32")
+    shutil.unpack_archive(tmp_path / "32.nemo", tmp_path / "old", "tar")
+    config = OmegaConf.load(tmp_path / "old/model_config.yaml")
+    del config.hf_original.quantization
+    OmegaConf.save(config, tmp_path / "old/model_config.yaml")
+    assert_equal(loaded_in_bf16(tmp_path / "old"), loaded_in_bf16(tmp_path / "32.nemo", "nearest"))
 
 
 def test_a_merged_peft_adapter_keeps_its_update(models, tmp_path):

@@ -67,10 +67,40 @@ def test_sft_learns_the_preferred_output(tmp_path, columns, data_impl):
     assert targets(TOKENIZER, tmp_path, [PAIR], data_impl, columns=columns) == ["BETTER<|e|>"]
 
 
-@pytest.mark.parametrize("answer", [[{"role": "assistant"}], {"role": "assistant", "text": "BETTER"}])
+@pytest.mark.parametrize("answer", [[{"role": "assistant"}], {"role": "assistant", "answer": "BETTER"}])
 def test_a_preferred_output_without_content_is_an_error(tmp_path, answer):
     with pytest.raises(ConfigError, match=r"line 1.*neither content nor tool_calls"):
         targets(TOKENIZER, tmp_path, [{**PAIR, "preferred_output": answer}])
+
+
+@pytest.mark.parametrize("columns", [None, {"messages": "input.messages", "response": "preferred_output"}])
+@pytest.mark.parametrize("key", ["text", "value"])
+@pytest.mark.parametrize("as_list", [True, False])
+def test_a_preferred_answer_may_have_its_text_under_another_key(tmp_path, columns, key, as_list):
+    message = {"role": "assistant", key: "BETTER"}
+    row = {**PAIR, "preferred_output": [message] if as_list else message}
+    assert targets(TOKENIZER, tmp_path, [row], columns=columns) == ["BETTER<|e|>"]
+
+
+@pytest.mark.parametrize(
+    ("row", "columns"),
+    [
+        ({**PAIR, "preferred_output": None}, ()),
+        ({**PAIR, "preferred_output": None}, (("messages", "input.messages"), ("response", "preferred_output"))),
+        ({**PAIR, "preferred_output": None}, (("messages", "input.messages"),)),
+        ({"messages": PAIR["input"]["messages"], "mine": None}, (("response", "mine"),)),
+        ({"messages": PAIR["input"]["messages"][:2], "mine": None}, (("response", "mine"),)),
+        ({"messages": PAIR["input"]["messages"], "response": None}, ()),
+    ],
+)
+@pytest.mark.parametrize("is_sft", [True, False])
+def test_an_earlier_turn_does_not_replace_a_null_response(row, columns, is_sft):
+    assert read_response(row, RecordForm(columns), may_be_answer=is_sft)[1]["response"] is None
+
+
+def test_sft_keeps_a_long_prompt_whose_answer_fits(tmp_path):
+    rows = [{"messages": [user("x" * 70_000), assistant("ok")]}]
+    assert targets(TOKENIZER, tmp_path, rows) == ["ok<|e|>"]
 
 
 def test_an_empty_preferred_output_is_an_error(tmp_path):

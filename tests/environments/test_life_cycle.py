@@ -11,9 +11,9 @@ from nemo_aligner.chat.messages import Call
 from nemo_aligner.environments.pool import with_tools
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.generation.environments import Outcome
-from nemo_aligner.rewards.environment_state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.python_reward import start_reward_function
-from nemo_aligner.rewards.trl import ChatText
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.functions.scorer import start_reward_function
+from nemo_aligner.rewards.functions.trl import ChatText
 from tests.support.episodes import CHAT, ask, play, score
 
 CODE = '''
@@ -137,7 +137,7 @@ def test_an_instance_that_hangs_is_closed(closing):
 
 def test_a_reward_queries_the_live_instance(closing):
     pool, function = closing(with_tools("office.py:Desk", ())), closing(start_reward_function("office.py:notes"))
-    pool.keep_alive = function.signature.reads_environments
+    pool.keep_alive = function.signature.environment_attributes is not None
     states = [play(pool, "abc", episode=0), play(pool, "a", "b", "cd", episode=1)]
     assert score(function, states).rewards.tolist() == [1 + 3, 3 + 4]
     pool.drop(0)

@@ -12,7 +12,7 @@ from nemo_aligner.convert.hf_source import open_source, source_config
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.into_original import export_into_original
 from nemo_aligner.convert.nemo_to_hf import export
-from nemo_aligner.rewards.model_loading import RewardModelFiles
+from nemo_aligner.rewards.reward_models.loading import RewardModelFiles
 from tests.support.families import MODELS
 from tests.support.quantized import copy_tokenizer, dequantized_by_transformers, save_bitsandbytes, save_fp8
 from tests.support.tiny import save_tiny_llama

@@ -7,8 +7,8 @@ import joblib
 import pytest
 import torch
 
-from nemo_aligner.rewards.function_process import start_reward_function
-from nemo_aligner.rewards.function_workers import FunctionWorkers, default_num_workers
+from nemo_aligner.rewards.functions.instances import FunctionWorkers, default_num_workers
+from nemo_aligner.rewards.functions.process import start_reward_function
 from nemo_aligner.workers import retry
 from tests.support.files import read, write
 

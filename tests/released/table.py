@@ -187,7 +187,8 @@ def _scripts() -> dict[str, dict[str, list]]:
 
 def _tensors() -> dict[str, list[str]]:
     """What the servers take and answer, with the dtype names of NumPy 1."""
-    from nemo_aligner.rewards import function_server, model_server
+    from nemo_aligner.rewards.functions import server as function_server
+    from nemo_aligner.rewards.reward_models import server as model_server
 
     return {
         f"{server.__name__.rpartition('.')[2]} {kind}": [

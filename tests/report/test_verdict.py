@@ -260,7 +260,7 @@ def test_many_labels_show_the_worst_confusions(tmp_path):
 @pytest.mark.parametrize("varied", [False, True])
 def test_references_that_the_model_does_not_say_are_judged_by_the_rewards(tmp_path, varied):
     numbers, said = [0] * 85 + [1] * 15, [f"Fine, {'x' * index * varied}" for index in range(100)]
-    collapsed = heldout(tmp_path, numbers, said[:50] + ["Fine!!?"] * 50, reward=lambda _, right: 1.2 - right)
+    collapsed = heldout(tmp_path, numbers, said[:50] + ["All fine"] * 50, reward=lambda _, right: 1.2 - right)
     assert "right only where the reference is '0'" in verdict.collapse(collapsed)
     good = heldout(tmp_path / "good", numbers, SPAM, reward=lambda _, right: 1 + 4 * right)
     assert verdict.collapse(good) is None

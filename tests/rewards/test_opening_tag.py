@@ -7,14 +7,15 @@ import numpy as np
 import pytest
 
 from nemo_aligner.chat.reasoning import Message
-from nemo_aligner.rewards import function_process
-from nemo_aligner.rewards.arguments import load_function
-from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.function_process import start_reward_function
-from nemo_aligner.rewards.function_server import PythonRewardServer
+from nemo_aligner.rewards.functions import opening_tag
+from nemo_aligner.rewards.functions.call import load_function
+from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.functions.opening_tag import TagChoice
+from nemo_aligner.rewards.functions.process import start_reward_function
+from nemo_aligner.rewards.functions.server import PythonRewardServer
+from nemo_aligner.rewards.functions.texts import response_text
 from nemo_aligner.rewards.graders.server import _texts
 from nemo_aligner.rewards.names import GRADERS
-from nemo_aligner.rewards.texts import response_text
 from tests.support.letter_tokenizer import LetterTokenizer
 
 PROMPT = "assistant:<think>\n"
@@ -24,7 +25,7 @@ import re, time
 calls = []
 def is_whole(text):
     return float(bool(re.fullmatch(r"<think>(?!.*<think>).*?</think>.*", text, re.DOTALL)))
-def f(completions):
+def f(completions, answer=None):
     calls.append(completions)
     return [{} for x in completions]
 """
@@ -34,8 +35,12 @@ def opened(*texts):
     return [response_text(Message.parse({"role": "assistant", "content": x}, PROMPT, is_exact=True)) for x in texts]
 
 
-def scores(function, *texts):
-    return function([PROMPT] * len(texts), opened(*texts), records=[{"text": PROMPT}] * len(texts))
+def scores(function, *texts, **record):
+    return function([PROMPT] * len(texts), opened(*texts), records=[{"text": PROMPT, **record}] * len(texts))
+
+
+def scored_texts(function):
+    return [text for batch in function.function.__globals__["calls"] for text in batch]
 
 
 @pytest.fixture
@@ -94,7 +99,7 @@ def test_each_function_gets_the_form_that_it_expects(load, sees, expression, exp
 
 
 @pytest.mark.parametrize("bonus", ["0", "len(x) / 1000"])
-def test_the_search_waits_for_a_correct_response(load, bonus):
+def test_a_format_check_times_accuracy_is_right_once_a_response_is_correct(load, bonus):
     function = load(f'is_whole("<think>" + x) * x.endswith("8") - {bonus}')
     scores(function, *[WRONG] * 300)
     assert scores(function, RIGHT)[0] > 0.9
@@ -102,7 +107,9 @@ def test_the_search_waits_for_a_correct_response(load, bonus):
 
 @pytest.mark.parametrize("expression", ['1 - is_whole(f"<think>{x}")', "1 - is_whole(x)"])
 def test_a_function_with_a_negative_weight_prefers_lower_scores(load, expression):
-    assert load(expression)([PROMPT] * 2, opened(RIGHT, TRUNCATED), is_penalty=True) == [0, 1]
+    function = load(expression)
+    function.tag = TagChoice(function.signature, is_penalty=True)
+    assert scores(function, RIGHT, TRUNCATED) == [0, 1]
 
 
 def test_a_response_with_its_own_opening_tag_decides_nothing(load):
@@ -110,23 +117,61 @@ def test_a_response_with_its_own_opening_tag_decides_nothing(load):
     assert scores(function, "I write <think>.</think>8") == [0] and scores(function, RIGHT) == [1]
 
 
-@pytest.mark.parametrize(("expression", "num_responses"), [("is_whole(x)", 1), ("time.sleep(0.006) or 1", 128)])
-def test_a_function_is_called_once_per_batch_after_the_search(load, expression, num_responses):
+@pytest.mark.parametrize("expression", ["is_whole(x)", 'is_whole(f"<think>{x}")', '"</think>" in x', "len(x)"])
+def test_a_real_response_is_scored_once_after_a_short_trial(load, expression):
     function = load(expression)
-    scores(function, *[RIGHT, WRONG] * num_responses)
-    (calls := function._function.__globals__["calls"]).clear()
-    scores(function, RIGHT)
-    assert calls == [[f"<think>\n{RIGHT}"]]
+    for _ in range(3):
+        scores(function, RIGHT, WRONG, TRUNCATED)
+    texts = scored_texts(function)
+    assert sum("Four" in text for text in texts) == 9 and len(texts) <= 9 + 14
+
+
+def test_responses_are_scored_twice_only_while_all_scores_are_zero(load, log_lines):
+    function = load('"</think>" in x and x.endswith("8")')
+    for text in (WRONG, RIGHT, WRONG):
+        scores(function, text)
+    assert [text[-1] for text in scored_texts(function) if "Four" in text] == [*"9989"]
+    assert sum("only zeros or errors" in line for line in log_lines) == 1
+
+
+@pytest.mark.parametrize("accuracy", ["1", 'x.endswith("8")'])
+@pytest.mark.parametrize("words", ["n < 20", "n < 200", "n < 2000", "not 100 < n < 1000"])
+def test_a_minimum_of_reasoning_is_not_evaded(load, words, accuracy):
+    lengths = '(len(each.split()) for each in re.findall("(?s)<think>(.*)</think>", x))'
+    function = load(f'("</think>" in x and not any({words} for n in {lengths})) * {accuracy}')
+    assert scores(function, RIGHT, WRONG) == [0, 0]
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ('1 if is_whole(f"<think>{x}") and x.endswith(answer[0]) else -1', [1, -1]),
+        ('is_whole(f"<think>{x}") * (len(x) < 200)', [1, 1]),
+        ("-abs(len(x) - 500)", [-467, -467]),
+    ],
+)
+def test_offsets_and_lengths_do_not_mislead_the_trial(load, expression, expected):
+    assert scores(load(expression), RIGHT, WRONG, answer="8") == expected
+
+
+@pytest.mark.parametrize("expression", ['is_whole(f"<think>{x}")', 'is_whole(f"<think>{x}") * x.endswith("8")'])
+def test_a_saved_finding_is_used_without_a_trial(load, tmp_path, expression):
+    first, second = load(expression), load(expression)
+    first.tag.keep_in(tmp_path, may_save=True)
+    assert scores(first, RIGHT) == [1]
+    first.function.__globals__["calls"].clear()
+    second.tag.keep_in(tmp_path, may_save=False)
+    assert scores(second, RIGHT) == [1] and scored_texts(second) == [RIGHT]
 
 
 @pytest.mark.parametrize(("sees", "tag"), [("full_with_tag", "<think>\n"), ("full_without_tag", "")])
 def test_a_given_form_is_not_searched_for(load, sees, tag):
     function = load('(str(x), x[0]["content"], "<think>" + x)', sees)
     assert scores(function, RIGHT) == [(tag + RIGHT, tag + RIGHT, f"<think>{RIGHT}")]
-    assert len(function._function.__globals__["calls"]) == 1
+    assert len(function.function.__globals__["calls"]) == 1
 
 
-@pytest.mark.parametrize("expression", ['x.split("</think>")[0].startswith("Four")', '1 - is_whole(f"<think>{x}")'])
+@pytest.mark.parametrize("expression", ['x.split("</think>")[-1] != ""', '1 - is_whole(f"<think>{x}")'])
 def test_scores_that_show_no_preference_get_a_warning(target, expression, log_lines):
     with contextlib.closing(start_reward_function(target(expression))) as function:
         scores(function, RIGHT)
@@ -134,9 +179,9 @@ def test_scores_that_show_no_preference_get_a_warning(target, expression, log_li
     assert "do not show whether it expects" in line
 
 
-def test_a_function_whose_scores_are_right_in_both_forms_gets_no_warning(target, log_lines):
-    with contextlib.closing(start_reward_function(target('1 - is_whole("<think>" + x)'))) as function:
-        assert scores(function, RIGHT, TRUNCATED) == [0, 1]
+def test_a_function_whose_scores_show_the_form_gets_no_warning(target, log_lines):
+    with contextlib.closing(start_reward_function(target("is_whole(x)"))) as function:
+        assert scores(function, RIGHT, TRUNCATED) == [1, 0]
     assert not log_lines
 
 
@@ -161,22 +206,19 @@ def test_a_penalty_that_needs_the_tag_is_not_evaded(load):
     assert scores(load('-("<think>" in x and "five" in x)'), RIGHT, WRONG) == [0, -1]
 
 
-def test_a_function_with_state_that_is_called_in_place_keeps_the_tag_and_is_not_compared_again(load):
-    function = load('len(calls) + 10 * ("<think>" in x)')
-    assert scores(function, RIGHT) + scores(function, RIGHT) + scores(function, RIGHT) == [11, 13, 14]
-    assert function.tag_search.is_unclear
+def test_a_function_with_state_in_this_process_keeps_the_tag_and_notices_only_the_trial(load):
+    function = load('len(calls) + 100 * ("<think>" in x)')
+    assert scores(function, RIGHT) + scores(function, RIGHT) == [110, 111]
 
 
 @pytest.fixture
-def in_worker(tmp_path, monkeypatch):
-    """Returns a function's scores for RIGHT and WRONG in each of three batches, and the notes in the terminal."""
+def in_worker(tmp_path):
+    """Returns a function's scores for RIGHT and WRONG in each of three batches."""
 
     def run(setup, expression):
-        notes = []
-        monkeypatch.setattr(function_process, "note_once", notes.append)
         (tmp_path / "mine.py").write_text(f"{setup}\n{CODE.format(expression)}")
         with contextlib.closing(start_reward_function(f"{tmp_path}/mine.py:f")) as function:
-            return [scores(function, RIGHT, WRONG) for _ in range(3)], "\n".join(notes)
+            return [scores(function, RIGHT, WRONG) for _ in range(3)]
 
     return run
 
@@ -193,9 +235,8 @@ def in_worker(tmp_path, monkeypatch):
         ("import numpy; total = numpy.zeros(1)", "total.__iadd__(1)[0]", [[1, 2], [3, 4], [5, 6]]),
     ],
 )
-def test_the_search_leaves_the_state_of_a_function_unchanged(in_worker, setup, expression, expected):
-    found, notes = in_worker(setup, expression)
-    assert found == expected and "cannot run in a fork" not in notes
+def test_the_trial_leaves_the_state_of_a_function_unchanged(in_worker, setup, expression, expected):
+    assert in_worker(setup, expression) == expected
 
 
 @pytest.mark.parametrize(
@@ -210,10 +251,9 @@ def test_the_search_leaves_the_state_of_a_function_unchanged(in_worker, setup, e
     ],
     ids=["open file", "thread", "value that cannot be pickled"],
 )
-def test_a_function_that_cannot_run_in_a_fork_is_compared_in_place(in_worker, setup, expression):
-    found, notes = in_worker(setup, expression)
+def test_a_function_with_resources_gets_its_form(in_worker, setup, expression):
+    found = in_worker(setup, expression)
     assert [x["score"] if isinstance(x, dict) else x for batch in found for x in batch] == [1] * 6
-    assert "cannot run in a fork" in notes
 
 
 def test_a_penalty_for_repeats_that_is_called_in_place_keeps_the_tag(load):
@@ -235,7 +275,7 @@ def test_a_pattern_gets_the_form_that_it_expects(pattern):
 @pytest.mark.parametrize(("expression", "word"), [("is_whole(x)", "with"), ('is_whole(f"<think>{x}")', "without")])
 def test_a_server_finds_the_form_and_says_which(target, expression, word, monkeypatch):
     notes = []
-    monkeypatch.setattr(function_process, "note_once", notes.append)
+    monkeypatch.setattr(opening_tag, "note_once", notes.append)
     sent = [_texts(PROMPT, each, {}) for each in opened(RIGHT, TRUNCATED)]
     request = {
         "sentences": np.array([[each["answer"].encode()] for each in sent], object),
@@ -245,4 +285,4 @@ def test_a_server_finds_the_form_and_says_which(target, expression, word, monkey
         (reply,) = PythonRewardServer(function, LetterTokenizer(), "reward", 0).answer([request])
     assert reply["rewards"].flatten().tolist() == [1, 0]
     assert any(f"gets responses {word} the <think> that the prompt wrote" in line for line in notes)
-    assert "is called several times per batch" in notes[0]
+    assert "made-up responses" in notes[0]

@@ -14,9 +14,9 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from nemo_aligner.rewards.arguments import check_records
-from nemo_aligner.rewards.python_reward import RewardError, decode_rollouts, load_reward_function, score
-from nemo_aligner.rewards.scoring import scores_of
+from nemo_aligner.rewards.functions.scorer import RewardError, decode_rollouts, load_reward_function, score
+from nemo_aligner.rewards.functions.scoring import scores_of
+from nemo_aligner.rewards.functions.signature import check_records
 from nemo_aligner.rollout import RolloutBatch
 from tests.support.tokenizers_like import END, llama_3
 
@@ -102,7 +102,7 @@ def test_function_with_open_keywords_gets_everything(reward_file):
     )
     function = load_reward_function(f"{file}:reward", {"scale": 1})
     score_with(function)
-    (rest,) = function._function.__globals__["seen"]
+    (rest,) = function.function.__globals__["seen"]
     expected = {**COLUMNS, "completion_ids": COLUMNS["response_tokens"], "responses": RESPONSES}
     expected |= {"completions": RESPONSES, "text": PROMPTS, "answer": ["two", "four"], "scale": 1}
     expected |= {"log_metric": [None, None], "log_extra": [None, None]}  # which are columns, too
@@ -568,14 +568,15 @@ def test_of_several_rewards_each_applies_to_the_prompts_that_have_what_it_needs(
         "any": load_reward_function(f"{graders}Pattern", {"pattern": "five"}),
     }  # fmt: skip
     records = [("a", {"answer": "five"}), ("b", {"answer": None}), ("c", {"tests": "1"})]
-    check_records(functions, records)
-    assert [[function.applies_to(record) for _, record in records] for function in functions.values()] == [
+    signatures = {name: function.signature for name, function in functions.items()}
+    check_records(signatures, records)
+    assert [[each.applies_to(record) for _, record in records] for each in signatures.values()] == [
         [True, True, False], [True, False, False], [True, True, True],
     ]  # fmt: skip
     with pytest.raises(ConfigError, match=r"^maths: c: the reward function takes 'answer', which the prompt's keys"):
-        check_records({"maths": functions["maths"]}, records)
+        check_records({"maths": signatures["maths"]}, records)
     with pytest.raises(ConfigError, match=r"^maths: c: the reward function takes 'answer'"):
-        check_records(functions, records[2:])
+        check_records(signatures, records[2:])
     functions["exact"].is_one_of_several = True
     own = [record for _, record in records[::-1]]
     columns = {"response_tokens": [[1]] * 3, "records": own, "finished": [True] * 3}
@@ -587,5 +588,5 @@ def test_of_several_rewards_each_applies_to_the_prompts_that_have_what_it_needs(
 def test_a_batch_of_one_task_has_the_columns_of_all(reward_file):
     file = reward_file("def f(responses, tests=None, **kwargs):\n    return [float(t is None) for t in tests]\n")
     function = load_reward_function(f"{file}:f")
-    check_records({"f": function}, [("a", {"answer": "1"}), ("b", {"tests": "2"})])
+    check_records({"f": function.signature}, [("a", {"answer": "1"}), ("b", {"tests": "2"})])
     assert score(function, PROMPTS, RESPONSES, **{**COLUMNS, "records": [{"answer": "1"}] * 2}).tolist() == [1.0, 1.0]

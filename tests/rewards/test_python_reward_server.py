@@ -19,10 +19,10 @@ from tritonclient.utils import InferenceServerException
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
-from nemo_aligner.rewards import function_server
-from nemo_aligner.rewards.function_server import PythonRewardServer
-from nemo_aligner.rewards.python_reward import RewardError, load_reward_function
-from nemo_aligner.rewards.scoring import Scores
+from nemo_aligner.rewards.functions import server as function_server
+from nemo_aligner.rewards.functions.scorer import RewardError, load_reward_function
+from nemo_aligner.rewards.functions.scoring import Scores
+from nemo_aligner.rewards.functions.server import PythonRewardServer
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.wire import TensorSpec
 from tests.support.launch import ForkedScript, environment
@@ -76,7 +76,7 @@ def make(functions, tokenizer):
 
     def build(name, **settings):
         function = load_reward_function(f"{functions}:{name}")
-        seen = function._function.__globals__["seen"]
+        seen = function.function.__globals__["seen"]
         seen.clear()
         return PythonRewardServer(function, tokenizer, "reward_model", 0, (END, "DONE"), **settings), seen
 

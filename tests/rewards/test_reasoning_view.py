@@ -3,9 +3,9 @@
 import pytest
 
 from nemo_aligner.chat.reasoning import Message
-from nemo_aligner.rewards.arguments import load_function
-from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.texts import response_text
+from nemo_aligner.rewards.functions.call import load_function
+from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.functions.texts import response_text
 
 TEXT = "<think>so</think>8"
 RESPONSE = response_text(Message.parse({"role": "assistant", "content": TEXT}))
@@ -61,5 +61,5 @@ def test_reasoning_that_came_apart_stays_apart_as_in_0_4(load):
 @pytest.mark.parametrize("view", ["raw_responses", "response_tokens", "reasoning"])
 def test_a_column_can_follow_another_view_of_the_responses(load, view):
     function, record = load(f"def f({view}, answer):\n    return answer\n"), {"answer": "billing"}
-    assert function.problem_with(record) is None and "answer" in function.record_keys
+    assert function.signature.problem_with(record) is None and "answer" in function.signature.record_keys
     assert function([""], [RESPONSE], records=[record], raw_responses=[TEXT], response_tokens=[[1]]) == ["billing"]

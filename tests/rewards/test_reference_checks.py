@@ -11,7 +11,7 @@ from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.data.nlp.builders import build_train_valid_test_rlhf_datasets
 from nemo_aligner.data.nlp.samplers import RandomBatchSampler
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.python_reward import load_reward_function
+from nemo_aligner.rewards.functions.scorer import load_reward_function
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.used_prompts import used_prompts
 from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, UserCode
@@ -62,5 +62,5 @@ def test_the_checked_prompts_are_those_that_the_sampler_takes(tmp_path, files):
 
 
 def test_missing_column_suggests_mapping():
-    problem = load_reward_function(GRADER, {}).problem_with({"text": "Tree?", "gold": "oak", "id": 3})
+    problem = load_reward_function(GRADER, {}).signature.problem_with({"text": "Tree?", "gold": "oak", "id": 3})
     assert "--columns '{answer: gold}'" in problem

@@ -12,8 +12,8 @@ from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
 from nemo_aligner.errors import RewardError
-from nemo_aligner.rewards import remote_reward
-from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
+from nemo_aligner.rewards.reward_models import client as remote_reward
+from nemo_aligner.rewards.reward_models.client import RemoteGPTRMClient
 from nemo_aligner.servers import http_communicator
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
 from tests.support.ports import free_port
@@ -28,7 +28,7 @@ ROLLOUTS = {"response_tokens": TOKENS, "response_lengths": LENGTHS}
 def serve(port):
     """A reward server in one process: a row's reward is the sum of its ids, and id 66 makes the forward pass fail."""
     from nemo_aligner.compat import cpu
-    from nemo_aligner.rewards.model_server import RewardModelServer
+    from nemo_aligner.rewards.reward_models.server import RewardModelServer
 
     cpu.enable()
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)

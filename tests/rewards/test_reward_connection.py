@@ -5,7 +5,7 @@ from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
 from nemo_aligner.errors import RewardError
-from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
+from nemo_aligner.rewards.reward_models.client import RemoteGPTRMClient
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
 from tests.support.launch import run_ranks
 

@@ -13,8 +13,8 @@ from megatron.core import parallel_state
 
 from nemo_aligner.distributed.agreement import fail_on_all_ranks, share_from_source
 from nemo_aligner.errors import RewardError
-from nemo_aligner.rewards.python_reward import PythonRewardModel
-from nemo_aligner.rewards.remote_reward import RMFutureResult, get_future_result
+from nemo_aligner.rewards.functions.scorer import PythonRewardModel
+from nemo_aligner.rewards.reward_models.client import RMFutureResult, get_future_result
 from tests.support.launch import run_ranks
 
 

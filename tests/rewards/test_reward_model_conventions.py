@@ -18,10 +18,10 @@ from tokenizers import processors
 from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards import classifier_server
 from nemo_aligner.rewards.graders.classifier import RewardModel
-from nemo_aligner.rewards.model_inputs import InputOptions, ModelInputs
-from nemo_aligner.rewards.model_server import RewardModelServer
+from nemo_aligner.rewards.reward_models import classifier_server
+from nemo_aligner.rewards.reward_models.inputs import InputOptions, ModelInputs
+from nemo_aligner.rewards.reward_models.server import RewardModelServer
 from nemo_aligner.run import serving
 from tests.support import hub_server
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding

@@ -13,7 +13,7 @@ import torch
 from megatron.core import parallel_state
 from tritonclient.utils import InferenceServerException
 
-from nemo_aligner.rewards.model_server import RewardModelServer
+from nemo_aligner.rewards.reward_models.server import RewardModelServer
 from nemo_aligner.servers.constants import ServerSignal
 from tests.support.launch import run_ranks
 from tests.support.serving import MODEL, bytes_column, client, server_process, tokens_request

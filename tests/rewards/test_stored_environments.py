@@ -5,9 +5,9 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from nemo_aligner.rewards.environment_state import EnvironmentState
-from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.stored_environments import can_be_restored, environment_as_plain, environment_from_plain
+from nemo_aligner.rewards.environments.state import EnvironmentState
+from nemo_aligner.rewards.environments.stored import can_be_restored, environment_as_plain, environment_from_plain
+from nemo_aligner.rewards.functions.find import Source
 
 OURS = Source("model.rs.environment", "argparse.Namespace")
 

@@ -7,8 +7,8 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards import trial
-from nemo_aligner.rewards.trial import MADE_UP
+from nemo_aligner.rewards.functions import trial
+from nemo_aligner.rewards.functions.trial import MADE_UP
 from nemo_aligner.run.user_code import UserCode
 
 REWARDS = """

@@ -1,7 +1,7 @@
 """Play and score scripted episodes in a pool of environments."""
 
 from nemo_aligner.chat.messages import Call
-from nemo_aligner.rewards.scoring import scores_of
+from nemo_aligner.rewards.functions.scoring import scores_of
 
 CHAT = {"messages": [{"role": "user", "content": "?"}]}
 

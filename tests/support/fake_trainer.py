@@ -8,7 +8,7 @@ from nemo_aligner.data.nlp.builders import build_dataloader, collate_with_pad_to
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
 from nemo_aligner.monitoring.health import ALL_EQUAL
-from nemo_aligner.rewards.python_reward import RewardError
+from nemo_aligner.rewards.functions.scorer import RewardError
 
 EOS = 9  # neither 0 nor 1, so that a mask padded with it, or with the default padding, is noticed
 

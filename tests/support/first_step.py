@@ -11,7 +11,7 @@ from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.generation.rollouts import RolloutGenerator
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.models.nlp.gpt.passes import PackedPasses
-from nemo_aligner.rewards.python_reward import PythonRewardModel, load_reward_function
+from nemo_aligner.rewards.functions.scorer import PythonRewardModel, load_reward_function
 from tests.support.allocations import Allocations
 from tests.support.fake_trainer import Checkpoints, Logger, Prompts
 from tests.support.families import MODELS

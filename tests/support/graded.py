@@ -4,7 +4,7 @@ import functools
 import json
 from pathlib import Path
 
-from nemo_aligner.rewards.python_reward import score, start_reward_function
+from nemo_aligner.rewards.functions.scorer import score, start_reward_function
 
 _KNOWN_ERRORS = Path(__file__).parents[1] / "rewards/graders/known_errors.jsonl"
 _ERRORS = {

@@ -4,8 +4,9 @@ import json
 from pathlib import Path
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
+from nemo_aligner.rewards.functions.call import wait_for
+from nemo_aligner.rewards.functions.scorer import load_reward_function
 from nemo_aligner.rewards.names import full_target
-from nemo_aligner.rewards.python_reward import load_reward_function
 
 CHAT = [{"role": "developer", "content": "Reply in JSON."}, {"role": "user", "content": "Which city?"}]
 ROW = {"messages": CHAT, "city": "Oslo"}
@@ -65,4 +66,4 @@ def scores(grader, responses, row=ROW, **options):
 def tried(grader, rows=(ROW,), schema=None):
     """The warnings of a dry run."""
     records = [(f"line {number}", record_of(row)) for number, row in enumerate(rows, 1)]
-    return loaded(grader).try_on(records, json.dumps(schema) if schema else "")
+    return wait_for(loaded(grader).function.try_on(records, json.dumps(schema) if schema else ""))

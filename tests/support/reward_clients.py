@@ -5,7 +5,7 @@ import torch
 from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
-from nemo_aligner.rewards.remote_reward import RemoteGPTRMClient
+from nemo_aligner.rewards.reward_models.client import RemoteGPTRMClient
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from nemo_aligner.environments.pool import having_tools
-from nemo_aligner.rewards.function_process import start_reward_function
+from nemo_aligner.rewards.functions.process import start_reward_function
 from nemo_aligner.workers import process
 from tests.support.launch import GROUP, ForkedScript, environment
 from tests.support.ports import free_port

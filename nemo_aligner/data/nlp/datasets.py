@@ -10,6 +10,7 @@ from omegaconf import OmegaConf
 from torch.utils.data import Dataset
 
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_known_text, with_text
+from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.data.nlp.samplers import PaddingRow
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import named
@@ -67,7 +68,9 @@ class RLHFDataset(Dataset):
         if self.apply_ftfy and importlib.util.find_spec("ftfy") is None:
             raise ValueError("model.data.apply_ftfy needs the package ftfy; install it or set the switch to False")
         self._legacy_reading = bool(cfg.data.get("legacy_reading"))
-        self.max_prompt_length = _longest_prompt(cfg, seq_length)
+        # Nothing is sampled for a file of responses, whose own lengths count.
+        self.max_prompt_length = seq_length - 1 if isinstance(data, RolloutFile) else _longest_prompt(cfg, seq_length)
+        self._response_limit = None if isinstance(data, RolloutFile) else named("model.rs.length_params.max_length")
         self._stand_ins: dict[int, int] = {}
         self._kept: dict[int, tuple[str | None, list[int]]] = {}
 
@@ -146,7 +149,7 @@ class RLHFDataset(Dataset):
         if count:
             log.warning(
                 f"{self.name}: {count} of {prompts} are empty or longer than {self.max_prompt_length} tokens "
-                f"(model.data.seq_length minus {named('model.rs.length_params.max_length')}); they are replaced by "
+                f"(model.data.seq_length minus {self._response_limit or 1}); they are replaced by "
                 "other prompts, which are neither trained on nor counted in validation"
             )
         return count
@@ -201,9 +204,10 @@ class RLHFDataset(Dataset):
         raise RuntimeError(self._none_is_admissible("every prompt"))
 
     def _none_is_admissible(self, prompts: str) -> str:
+        lower = f" or lower {self._response_limit}" if self._response_limit else ""
         return (
             f"{self.name}: {prompts} is empty or longer than {self.max_prompt_length} tokens; shorten the prompts, "
-            f"raise model.data.seq_length or lower {named('model.rs.length_params.max_length')}"
+            f"{'' if lower else 'or '}raise model.data.seq_length{lower}"
         )
 
 

@@ -18,7 +18,7 @@ def has_item(row: Mapping[str, Any]) -> bool:
 
 def is_preference_pair(row: Mapping[str, Any]) -> bool:
     """Return whether a row has OpenAI's preference format."""
-    return isinstance(row.get("input"), dict) and "messages" in row["input"] and row.get(PREFERRED) is not None
+    return isinstance(row.get("input"), dict) and "messages" in row["input"] and PREFERRED in row
 
 
 def with_preferred_completion(row: Row) -> Row:
@@ -41,8 +41,13 @@ def check_preferred_answer(row: Mapping[str, Any], response: object) -> None:
     if response == []:
         raise ValueError(f"{PREFERRED} is empty; add the assistant's message, or remove the row")
     for message in response if isinstance(response, list) else [response]:
-        if isinstance(message, dict) and message.get("content") is None and not message.get("tool_calls"):
+        if isinstance(message, dict) and not _has_answer(message):
             raise ValueError(f"a message in {PREFERRED} has neither content nor tool_calls; add one, or remove the row")
+
+
+def _has_answer(message: Mapping[str, Any]) -> bool:
+    has_text = any(message.get(key) is not None for key in ("content", "text", "value"))
+    return has_text or any(message.get(key) for key in ("tool_calls", "function_call"))
 
 
 def item_of(record: Mapping[str, Any]) -> Row:

@@ -203,7 +203,9 @@ def read_response(
     is_text = is_text and (form.legacy_reading or not fields["prompt"].strip())  # an empty one is no question
     if is_text and not {"text", "messages"} & fields.keys():
         fields["text"] = fields.pop("prompt")
-    if response is None and ends_in_null(fields.get(chat_column(fields) or "")):
+    chat = fields.get(chat_column(fields) or "")
+    is_null = response is None and column in of_response and not is_sampled
+    if (response is None and ends_in_null(chat)) or (is_null and _has_no_response(chat, column in dict(form.columns))):
         return read_mapped(fields, form)[0], _null_response()
     is_in_chat = response is None
     all_turns = form.assistant_turns == "all" and not is_preference_pair(line)  # whose history is not preferred
@@ -259,6 +261,12 @@ def read_response(
         **({"is_sampled": True} if reasoning and is_sampled else {}),
         **own,
     }
+
+
+def _has_no_response(chat: object, is_mapped: bool) -> bool:
+    """Return whether a chat's assistant turns are only history, beside a response column that is null."""
+    roles = [message["role"] for message in as_chat(chat)] if chat else []
+    return "assistant" in roles and (is_mapped or roles[-1] == "user")
 
 
 def _without_answer(line: dict) -> dict:

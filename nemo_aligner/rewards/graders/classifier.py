@@ -9,9 +9,9 @@ from typing import Any
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
+from nemo_aligner.rewards.functions.texts import whole_chat
 from nemo_aligner.rewards.graders.grader import Grader
-from nemo_aligner.rewards.model_inputs import Chat, Encoding, InputOptions, ModelInputs, Reads
-from nemo_aligner.rewards.texts import whole_chat
+from nemo_aligner.rewards.reward_models.inputs import Chat, Encoding, InputOptions, ModelInputs, Reads
 from nemo_aligner.workers.process import index_in_worker
 
 # Batches are sorted by length, so small ones have less padding. A CPU gains nothing from large ones.
@@ -145,7 +145,7 @@ class RewardModel(Grader):
 
     @functools.cached_property
     def _files(self) -> Any:
-        from nemo_aligner.rewards.model_loading import RewardModelFiles  # imports torch
+        from nemo_aligner.rewards.reward_models.loading import RewardModelFiles  # imports torch
 
         return RewardModelFiles(self.model, self.base_model)
 

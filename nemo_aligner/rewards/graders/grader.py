@@ -1,16 +1,14 @@
 """What the rewards of this folder have in common."""
 
-from typing import ClassVar
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
+from nemo_aligner.rewards.functions.signature import Traits
 from nemo_aligner.settings import Section
 
 
 class Grader(Section):
     """A reward that is set up by the fields of a dataclass.
-
-    A grader may have `check_record`, which raises a ValueError for a prompt whose responses it could not judge. It
-    may have `advice`, which returns a warning or None for a response that has scored 0, and its prompt's record.
-    A grader with `try_on` runs a user's definition, and is tried before a model loads; see `OpenAIGrader`.
 
     Attributes:
         reward_if_right: what a right response gets; None if no reward says that a response is right.
@@ -23,3 +21,22 @@ class Grader(Section):
     limits: ClassVar[tuple[str, ...]] = ()
     reads_tags: ClassVar[bool] = False
     reward_if_right: ClassVar[float | None] = 1
+
+    @property
+    def in_words(self) -> str | None:
+        """What a command says about the grader at its start."""
+        return None
+
+    def check_record(self, record: Mapping[str, Any]) -> None:
+        """Raise ValueError for a prompt whose responses the grader could not score."""
+
+    def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
+        """Return a warning about a response that has scored 0, or None."""
+        return None
+
+    @property
+    def traits(self) -> Traits:
+        """What other processes know of the grader. A method takes the whole grader there, so a default is left out."""
+        check_record = None if type(self).check_record is Grader.check_record else self.check_record
+        advice = None if type(self).advice is Grader.advice else self.advice
+        return Traits(True, self.reads_tags, self.in_words, check_record, advice)

@@ -22,6 +22,8 @@ class ValidJSON(Grader):
     as are NaN and Infinity, which JSON does not have.
     """
 
+    version = 2
+
     schema: dict[str, Any] | None = Field(None, description="JSON Schema for all prompts")
 
     def __post_init__(self):

@@ -75,13 +75,18 @@ class JudgeRequests:
         is_paid = not all(isinstance(value, RequestFailed) for value in values)
         return list(map(_postponed, values)) if is_paid else values
 
-    async def ask(self, chat: list[dict], key: Hashable) -> Any:
-        """Return the first choice of the reply. `key` identifies the request across calls. Raises RequestFailed."""
+    async def ask(self, chat: list[dict], key: Hashable, fields: Mapping[str, Any] | None = None) -> Any:
+        """Return the first choice of the reply. Raises RequestFailed.
+
+        Args:
+            key: identifies the request across calls.
+            fields: those of this request alone; see `RequestForm.request`.
+        """
         if self._service.usage.total() >= (self._token_budget or math.inf):
             spent = f"has spent its token_budget={self._token_budget} (each run of the command gets a new one)"
             raise RequestFailed(Failure("error", spent))
         attempts = self._unanswered.pop(key, Attempts())
-        reply = await self._service.attempt(chat, {}, attempts)
+        reply = await self._service.attempt(chat, fields or {}, attempts)
         if not isinstance(reply, Failure):
             return reply.choices[0]
         if reply.kind == "busy":

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.rewards.arguments import load_function
-from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.functions.call import load_function
+from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.graders import limited
 from nemo_aligner.rewards.graders.answers import after_thinking
 from nemo_aligner.rewards.graders.right_answers import right_answers, right_choice
@@ -99,7 +99,9 @@ def test_choices_as_they_are_published(answer, choices, label):
 
 def test_an_answer_that_cannot_be_graded_is_refused_before_a_run():
     def problem(grader: str, **record) -> str | None:
-        return load_function(Source("reward", f"nemo_aligner.rewards.graders.{grader}"), {}).problem_with(record)
+        return load_function(Source("reward", f"nemo_aligner.rewards.graders.{grader}"), {}).signature.problem_with(
+            record
+        )
 
     assert problem("maths.MathAnswer", answer="#### 4") is None
     assert "the prompt's answer is empty: nan" in problem("maths.MathAnswer", answer=math.nan)

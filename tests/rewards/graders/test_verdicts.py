@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.rewards.python_reward import load_reward_function
+from nemo_aligner.rewards.functions.scorer import load_reward_function
 from tests.support.graded import is_known_error
 from tests.support.tiers import exhaustive_except
 

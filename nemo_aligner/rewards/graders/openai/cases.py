@@ -1,13 +1,17 @@
 """The arguments of an OpenAI grader, `sample` and `item`, and its result for one response."""
 
 import contextlib
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from nemo_aligner.chat.messages import api_call, calls_of
 from nemo_aligner.chat.response_format import parse_json
-from nemo_aligner.rewards.texts import assistant_turns
+from nemo_aligner.rewards.functions.texts import assistant_turns
+
+if TYPE_CHECKING:
+    from nemo_aligner.rewards.graders.openai.templates import Template
 
 SAMPLE_KEYS = ("output_text", "output_json", "output_tools", "choices")
 
@@ -27,32 +31,43 @@ class Grade:
         score: None if the part has failed.
         error: why it has failed.
         cause: of a Python grader's error. "answer": an unexpected answer may have caused it. "code": it looks like a
-            mistake, such as a NameError. "sandbox": the code has tried something that is forbidden.
-        missing: in a dry run, the path of the key of `item` on which Python code has failed.
+            mistake, such as a NameError. "type": a TypeError or AttributeError, which can be either. "sandbox": the
+            code has tried something that is forbidden.
+        missing: in a dry run, the path of the key on which Python code has failed, from "sample" or "item".
     """
 
     score: float | None = None
     error: str = ""
-    cause: Literal["answer", "code", "sandbox"] = "answer"
+    cause: Literal["answer", "code", "type", "sandbox"] = "answer"
     missing: Sequence[str] = ()
 
 
-class Part(Protocol):
-    """A grader of any type but `multi`."""
+class Part:
+    """A grader of any type but `multi`.
+
+    Attributes:
+        templates: its texts with variables.
+        destination: the model and the server that it asks, in words; empty if it asks none.
+    """
+
+    templates: Sequence["Template"] = ()
+    destination = ""
 
     async def grade(self, cases: Sequence[Case]) -> Sequence[Grade | Exception]:
         """Return a result for each case. An exception is a service's failure, which the caller may retry."""
+        raise NotImplementedError
 
 
-def sample_of(response: str) -> dict[str, Any]:
+def sample_of(response: str, references: Sequence[str] = ()) -> dict[str, Any]:
     """Return OpenAI's `sample` for an entry of a reward's `responses`. It has `output_json` only if the text is JSON.
 
     Of an episode, the text is that of the last turn, and `output_tools` has the calls of all turns.
+    For `references`, see `_spelled_like`.
     """
     turns = assistant_turns(response)
     text = turns[-1]["content"] if turns and turns[-1].get("tool_calls") else str(response)
-    calls = [call for turn in turns for call in _api_calls(turn)]
-    last_calls = _api_calls(turns[-1]) if turns else []
+    calls = [call for turn in turns for call in _api_calls(turn, references)]
+    last_calls = _api_calls(turns[-1], references) if turns else []
     message = {"role": "assistant", "content": text, **({"tool_calls": last_calls} if last_calls else {})}
     choice = {"index": 0, "message": message, "finish_reason": "tool_calls" if last_calls else "stop"}
     sample = {"output_text": text, "output_tools": calls, "choices": [choice]}
@@ -61,8 +76,28 @@ def sample_of(response: str) -> dict[str, Any]:
     return sample
 
 
-def _api_calls(turn: Mapping[str, Any]) -> list[dict]:
+def _api_calls(turn: Mapping[str, Any], references: Sequence[str]) -> list[dict]:
     try:
-        return list(map(api_call, calls_of(turn)))
+        calls = list(map(api_call, calls_of(turn)))
     except ValueError:  # a file's malformed call is the grader's to judge
         return list(turn["tool_calls"])
+    for call in calls:
+        call["function"]["arguments"] = _spelled_like(call["function"]["arguments"], references)
+    return calls
+
+
+def _spelled_like(arguments: str, references: Sequence[str]) -> str:
+    """Return a call's arguments, which are JSON with spaces, in the spelling of a reference that has them or a part.
+
+    A chat template dictates how a model writes a call, so its spelling must not decide the score.
+    """
+    if arguments in references:
+        return arguments
+    for text in references:
+        with contextlib.suppress(ValueError, RecursionError):
+            if json.dumps(json.loads(text), ensure_ascii=False) == arguments:
+                return text
+    compact = json.dumps(json.loads(arguments), ensure_ascii=False, separators=(",", ":"))
+    return (
+        compact if any('"' in text and text in compact and text not in arguments for text in references) else arguments
+    )

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import regex
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.graders.openai.cases import Case, Grade
+from nemo_aligner.rewards.graders.openai.cases import Case, Grade, Part
 from nemo_aligner.rewards.graders.openai.definitions import StringCheck, TextSimilarity
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Template
 
@@ -25,7 +25,7 @@ _WORD = regex.compile(rf"[{_UNSPACED}]|(?:(?![{_UNSPACED}])[{_LETTER}])+")
 _NO_LETTER = regex.compile(rf"[^{_LETTER}]")
 
 
-class Comparison:
+class Comparison(Part):
     """Fills the templates `input` and `reference`, and compares the texts. Raises ConfigError for a missing library."""
 
     def __init__(self, definition: StringCheck | TextSimilarity):

@@ -5,15 +5,16 @@ Each function returns warnings, and raises ConfigError for a grader that could n
 
 import difflib
 import json
-import re
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RESPONSE_KEYS
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.graders.openai.cases import SAMPLE_KEYS, Case, Grade
+from nemo_aligner.rewards.graders.openai.cases import SAMPLE_KEYS, Case
 from nemo_aligner.rewards.graders.openai.made_up import allows_path, samples_for
+from nemo_aligner.rewards.graders.openai.python_graders import PythonCode
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Variable
+from nemo_aligner.rewards.graders.sandboxed.grade_call import EMPTY_FIELDS
 
 Items = Sequence[tuple[str, dict[str, Any]]]  # rows, each with its place
 _MOST_SHAPES = 3  # rows with different columns on which Python code is tried
@@ -44,17 +45,17 @@ def check_variables(variables: Iterable[Variable], items: Items, schema: str) ->
         yield "it reads sample.output_json, but the prompts do not ask for JSON; give a schema with --response-format"
 
 
-def check_fields(fields: Iterable[Variable], items: Items) -> Iterator[str]:
+def _check_fields(fields: Iterable[Variable], items: Items) -> Iterator[str]:
     """Check the fields that Python code names. A missing one is only a warning, since that code may never run."""
     for field in dict.fromkeys(fields):
-        if field.namespace == "sample" and field.path[0] not in SAMPLE_KEYS:
+        if field.namespace == "sample" and field.path[0] not in (*SAMPLE_KEYS, *EMPTY_FIELDS):
             yield f"it reads {field.name}, but sample has only {', '.join(SAMPLE_KEYS)}"
         elif field.namespace == "item" and not any(_has(item, field) for _, item in items):
             yield _lack_of_field(field, items)
             return
 
 
-async def check_code(call: Callable[[Case], Awaitable[Grade | Exception]], items: Items, schema: str) -> list[str]:
+async def check_code(code: PythonCode, items: Items, schema: str) -> list[str]:
     """Call a Python grader on made-up answers, and return warnings about its failures.
 
     Such a grader may raise an exception for any answer that it cannot parse. Failing on all made-up answers is
@@ -63,51 +64,39 @@ async def check_code(call: Callable[[Case], Awaitable[Grade | Exception]], items
     Raises:
         ConfigError: if the grader fails for a reason other than the answer, or if the sandbox blocks its code.
     """
+    unknown = list(_check_fields(code.fields, items))
     shapes: dict[frozenset[str], tuple[str, dict[str, Any]]] = {}
     for place, item in items:
         shapes.setdefault(frozenset(item), (place, item))
     tried = [*shapes.values()][:_MOST_SHAPES]
     cases, failures = [Case(sample, item) for _, item in tried for sample in samples_for(item, schema)], []
     for case in cases:
-        grade = await call(case)
+        grade = await code.dry_run(case)
         if isinstance(grade, Exception):
-            return [f"it could not be tried: {grade}"]
+            return [f"it could not be tried: {grade}", *unknown]
         if grade.cause == "sandbox":
             raise ConfigError(grade.error)
         failures += [grade] if grade.score is None else []
-    errors, fails_always = [*dict.fromkeys(grade.error for grade in failures)], len(failures) == len(cases)
-    is_constant = fails_always and len(errors) == 1
-    mistakes = [grade.error for grade in failures if grade.cause == "code" and (is_constant or not _is_of_type(grade))]
+    fails_always = len(failures) == len(cases)
+    is_constant = fails_always and len({grade.error for grade in failures}) == 1
+    mistakes = [grade.error for grade in failures if grade.cause == "code" or (is_constant and grade.cause == "type")]
     if not fails_always:
-        return [f"on one of the made-up answers, {error}" for error in mistakes[:1]]
-    for path in (failure.missing for failure in failures):
-        field = Variable(".".join(["item", *path]), "item", (*path,))
-        if not any(_has(item, field) for _, item in items):
+        return [f"on one of the made-up answers, {error}" for error in mistakes[:1]] + unknown
+    for failure in (failure for failure in failures if failure.missing):
+        namespace, *path = failure.missing
+        field = Variable(".".join(failure.missing), namespace, (*path,))
+        if namespace == "item" and not any(_has(item, field) for _, item in items):
             raise ConfigError(_lack_of_field(field, items))
-    if mistakes or (is_constant and await _ignores_answer(call, cases[-1], failures[-1])):
+        mistakes += [failure.error] if namespace == "sample" and path[0] not in SAMPLE_KEYS else []
+    no_sample: Any = None  # code that fails in the same way without one never reads the answer
+    if is_constant and await code.dry_run(cases[-1]._replace(sample=no_sample)) == failures[-1]:
+        mistakes.append(failures[-1].error)
+    if mistakes:
         raise ConfigError(
-            f"{[*mistakes, *errors][0]}. It failed on every made-up answer to {tried[0][0]}; correct the code, or if "
+            f"{mistakes[0]}. It failed on every made-up answer to {tried[0][0]}; correct the code, or if "
             "real answers can succeed, have it return 0 for others"
         )
-    return [f"it failed on every made-up answer, so check its first scores: {failures[-1].error}"]
-
-
-def _is_of_type(failure: Grade) -> bool:
-    """Return whether the failure is a TypeError or AttributeError, which an answer of the wrong type can also cause."""
-    return any(kind in failure.error for kind in ("raised TypeError", "raised AttributeError"))
-
-
-async def _ignores_answer(call: Callable[[Case], Awaitable[Grade | Exception]], case: Case, failure: Grade) -> bool:
-    """Return whether code fails before it reads the answer: without any sample, or on a key that no sample has."""
-    no_sample: Any = None
-    without = await call(case._replace(sample=no_sample))
-    if isinstance(without, Grade) and without.error == failure.error:
-        return True
-    key = re.search(r"raised KeyError.*: '(\w+)'$", failure.error)
-    if key is None or key[1] in SAMPLE_KEYS:
-        return False
-    with_key = await call(case._replace(sample={**case.sample, key[1]: case.sample["output_text"]}))
-    return isinstance(with_key, Grade) and with_key.error != failure.error
+    return [f"it failed on every made-up answer, so check its first scores: {failures[-1].error}", *unknown]
 
 
 def _has(item: Mapping[str, Any], variable: Variable) -> bool:

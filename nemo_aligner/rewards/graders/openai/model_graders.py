@@ -13,28 +13,27 @@ from urllib.parse import urlsplit
 from nemo_aligner.chat.reasoning import text_of, without_reasoning
 from nemo_aligner.endpoints.client import ChatClient
 from nemo_aligner.endpoints.options import Option, extra_options
+from nemo_aligner.endpoints.refusals import RequestFailed
 from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.rewards.graders.judge_requests import JudgeRequests
-from nemo_aligner.rewards.graders.openai.cases import Case, Grade
+from nemo_aligner.rewards.graders.openai.cases import Case, Grade, Part
 from nemo_aligner.rewards.graders.openai.definitions import LabelModel, ModelDefinition, ScoreModel
 from nemo_aligner.rewards.graders.openai.options import OPENAI_URL, Options
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Template
 
 _LIMITS = ("max_completions_tokens", "max_completion_tokens", "max_tokens")  # the first is OpenAI's spelling here
 _MAX_TOKENS = 16384  # a reasoning model needs thousands before its reply
+_LOWER_LIMITS = (1024, 4096)  # are tried first, because OpenAI counts a request's limit against the rate limit in full
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
 _FENCED = re.compile(r"```\w*\s*(.*?)\s*```", re.DOTALL)
 _RESULT_LINE = re.compile(r"^[#* ]*(?:score|result|label)[* ]*:[* ]*(.+?)[*. ]*$", re.IGNORECASE | re.MULTILINE)
 
 
-class ModelGrader:
+class ModelGrader(Part):
     """Sends each response, within the grader's messages, to an OpenAI-compatible server.
 
     Args:
         usage: the tokens that all parts of the grader have used, to which the budget applies.
-
-    Attributes:
-        destination: the model and the server, in words.
 
     Raises:
         ConfigError: for a message that is not text, or if the server does not answer a short request.
@@ -42,6 +41,8 @@ class ModelGrader:
 
     def __init__(self, definition: ModelDefinition, options: Options, usage: Counter[str]):
         self._definition = definition
+        self._outcomes = Counter[tuple[int, bool]]()  # the replies for each limit, and whether it sufficed
+        self._too_low: dict[tuple[str, ...], int] = {}  # for unfinished grades, a limit that has cut off the reply
         self._roles = [_role(message) for message in definition.input]
         self.templates = [Template(_content(message.get("content")), is_prose=True) for message in definition.input]
         url, model = options.base_url, options.model or definition.model
@@ -55,7 +56,8 @@ class ModelGrader:
             )
         client = ChatClient(url, model, options.key_variable, options.timeout_s)
         try:
-            fields = _request_options(definition, options.extra_body)
+            self._limits = _limits(definition)
+            fields = _request_options(definition, self._limits[0], options.extra_body)
             self._requests = JudgeRequests(client, fields, options.num_requests, options.token_budget, usage)
             self._requests.check([{"role": role, "content": ""} for role in self._roles])
         except ValueError as error:
@@ -72,13 +74,36 @@ class ModelGrader:
         except MissingVariable as error:
             return Grade(error=str(error))
         chat = [{"role": role, "content": text} for role, text in zip(self._roles, texts, strict=True)]
-        reply = await self._requests.ask(chat, key=texts)
+        reply = await self._ask(chat, texts)
         if reply.finish_reason == "length":
             return Grade(error="the model's reply was truncated; raise sampling_params.max_completions_tokens")
         text = text_of(reply.message.content).strip()
         score = _score(self._definition, _result(text))
         wanted = "number" if isinstance(self._definition, ScoreModel) else "label"
         return Grade(score, "" if score is not None else f"the model's reply has no {wanted}: {quoted(text, 100)}")
+
+    async def _ask(self, chat: list[dict], key: tuple[str, ...]) -> Any:
+        """Return the reply to a chat, with a higher length limit after each reply that is cut off.
+
+        A lower limit is skipped once it has cut off four replies, and more than a quarter. Raises RequestFailed.
+        """
+        for limit in (limit for limit in self._limits if limit > self._too_low.get(key, 0)):
+            is_last = limit == self._limits[-1]
+            if not is_last and self._outcomes[limit, False] > max(3, self._outcomes[limit, True] / 3):
+                continue
+            try:
+                reply = await self._requests.ask(chat, (key, limit), {"max_tokens": limit})
+            except RequestFailed as error:
+                if error.failure.kind != "rejected":
+                    raise
+                # The prompt and the limit may not fit into the context of the server's model together.
+                reply, is_last = await self._requests.ask(chat, key, {"max_tokens": None}), True
+            self._outcomes[limit, reply.finish_reason != "length"] += 1
+            if is_last or reply.finish_reason != "length":
+                break
+            self._too_low[key] = limit
+        self._too_low.pop(key, None)
+        return reply
 
 
 def _role(message: Mapping[str, Any]) -> str:
@@ -103,13 +128,18 @@ def _content(content: object) -> str:
     return text
 
 
-def _request_options(definition: ModelDefinition, extra_body: Mapping[str, Any]) -> dict[str, Option]:
-    """Return the fields of each request. The grader's own are left out, with a warning, if the server rejects them."""
+def _limits(definition: ModelDefinition) -> list[int]:
+    """Return the length limits to try, in ascending order up to the grader's own. Raises ValueError for a wrong one."""
     params = definition.sampling_params
     limit = next((params[key] for key in _LIMITS if key in params), _MAX_TOKENS)
     if not isinstance(limit, int) or limit < 1:
         raise ValueError(f"sampling_params.max_completions_tokens={limit!r} must be a positive whole number")
-    fields = {key: value for key, value in params.items() if key not in _LIMITS}
+    return [*(lower for lower in (*_LOWER_LIMITS, _MAX_TOKENS) if lower < limit), limit]
+
+
+def _request_options(definition: ModelDefinition, limit: int, extra_body: Mapping[str, Any]) -> dict[str, Option]:
+    """Return the fields of each request. The grader's own are left out, with a warning, if the server rejects them."""
+    fields = {key: value for key, value in definition.sampling_params.items() if key not in _LIMITS}
     fields["response_format"] = _reply_format(definition)
     return {
         "max_tokens": Option(limit, f"max_completions_tokens={limit}", is_required=False, may_be_too_high=True),

@@ -8,10 +8,11 @@ import functools
 import inspect
 import json
 import os
+import re
 import sys
 import tempfile
 import textwrap
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,38 +21,74 @@ import joblib
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.graders import sandbox
-from nemo_aligner.rewards.graders.openai.cases import Case, Grade
+from nemo_aligner.rewards.graders.openai.cases import Case, Grade, Part
 from nemo_aligner.rewards.graders.openai.definitions import PythonSource
 from nemo_aligner.rewards.graders.openai.named_fields import named_fields
 from nemo_aligner.rewards.graders.openai.options import Options
+from nemo_aligner.rewards.graders.openai.provided import missing_requirements, nltk_folders, provided_imports
 from nemo_aligner.rewards.graders.openai.templates import Variable
-from nemo_aligner.rewards.graders.sandboxed.grade_call import GradeCall
+from nemo_aligner.rewards.graders.sandboxed.grade_call import EMPTY_FIELDS, GradeCall
 from nemo_aligner.workers.failure import failed
 
-# The packages that OpenAI provides. They are imported once, outside the sandbox, as some take seconds.
-_PROVIDED = {
-    "numpy", "scipy", "sympy", "pandas", "rapidfuzz", "sklearn", "rouge_score", "deepdiff", "jsonschema", "pydantic",
-    "yaml", "nltk", "sqlparse", "rdkit", "skbio", "ast_grep_py",
-}  # fmt: skip
+_SUBSCRIPT = re.compile(r"""\[\s*["'](\w+)["']\s*\]""")
 
 
-class SandboxedSource:
+class PythonCode(Part):
+    """A function `grade(sample, item)`.
+
+    Args:
+        source: that of the file which defines it.
+
+    Attributes:
+        fields: those of `sample` and `item` that the function names.
+        warnings: about the packages and corpora that it lacks.
+    """
+
+    fields: list[Variable]
+
+    def __init__(self, source: str):
+        self._source, self.warnings = source, list(missing_requirements(ast.parse(source)))
+        self._subscripted = EMPTY_FIELDS.keys() & _SUBSCRIPT.findall(source)
+
+    async def dry_run(self, case: Case) -> Grade | Exception:
+        """Grade a made-up answer, and watch for missing keys."""
+        raise NotImplementedError
+
+    async def _graded(self, call: Callable[..., Awaitable[Grade | Exception]], case: Case) -> Grade | Exception:
+        """Grade a case. After a failure or a 0, grade it again if the code reads what OpenAI's `sample` has otherwise.
+
+        Some graders rely on a missing `output_json` or on a number there, and others on finding None in both cases.
+        """
+        grade, sample = await call(case), case.sample
+        if isinstance(grade, Exception) or grade.score or not sample:
+            return grade
+        is_scalar = "output_json" in self._source and not isinstance(sample.get("output_json", {}), dict | list)
+        lacks_key = self._subscripted - sample.keys() - sample["choices"][0]["message"].keys()
+        if not (is_scalar or lacks_key):
+            return grade
+        others = {key: value for key, value in sample.items() if not (key == "output_json" and is_scalar)}
+        second = await call(Case(others, case.item), has_empty_fields=True)
+        return second if isinstance(second, Exception) or second.score is not None else grade
+
+
+class SandboxedSource(PythonCode):
     """Runs a grader's source in a new process for each response. Raises ConfigError if it cannot be run."""
 
     def __init__(self, definition: PythonSource, options: Options):
-        self._source, self._options = definition.source, options
         try:
-            tree = ast.parse(self._source)
+            tree = ast.parse(definition.source)
         except (SyntaxError, ValueError) as error:
             raise ConfigError(f"its source is not valid Python: {error}; correct it") from None
-        self.fields, imported = list(named_fields(tree)), sorted({*_provided_imports(tree)})
+        super().__init__(definition.source)
+        self._options, self.fields = options, list(named_fields(tree))
+        imported = sorted({*provided_imports(tree)})  # once, outside the sandbox, as some take seconds
         is_open = options.sandbox == "none"
         if not is_open and (lack := sandbox.missing()) is not None:
             raise ConfigError(
                 f"the sandbox for its source is unavailable: {lack}; --kwargs '{{sandbox: none}}' runs that code with "
                 "all your permissions"
             )
-        self._corpora = _nltk_folders()
+        self._corpora = nltk_folders()
         path = [str(Path(sys.executable).parent), *([os.environ.get("PATH", os.defpath)] if is_open else [])]
         variables = {"PATH": os.pathsep.join(path), "NLTK_DATA": os.pathsep.join(self._corpora), "OMP_NUM_THREADS": "1"}
         count = options.num_processes or joblib.cpu_count()
@@ -59,24 +96,25 @@ class SandboxedSource:
 
     async def check_loads(self) -> None:
         """Raise ConfigError if running the source fails, or defines no `grade(sample, item)`."""
-        if error := (await self._run(self._launchers[0], None, True)).error:
-            raise ConfigError(error)
+        if error := (await self._run(self._launchers[0], None)).error:
+            raise ConfigError("; ".join([error, *self.warnings]))
 
-    async def dry_run(self, case: Case) -> Grade:
-        return await self._run(self._launchers[0], case, is_dry_run=True)
+    async def dry_run(self, case: Case) -> Grade | Exception:
+        return await self._graded(functools.partial(self._run, self._launchers[0], is_dry_run=True), case)
 
-    async def grade(self, cases: Sequence[Case]) -> list[Grade]:
+    async def grade(self, cases: Sequence[Case]) -> list[Grade | Exception]:
         grades, jobs = {}, enumerate(cases)
 
         async def work(launcher: sandbox.Launcher) -> None:
             for row, case in jobs:
-                grades[row] = await self._run(launcher, case, is_dry_run=False)
+                grades[row] = await self._graded(functools.partial(self._run, launcher), case)
 
         await asyncio.gather(*map(work, self._launchers))
         return [grades[row] for row in range(len(cases))]
 
-    async def _run(self, launcher: sandbox.Launcher, case: Case | None, is_dry_run: bool) -> Grade:
-        job = json.dumps({"source": self._source, "case": case, "is_dry_run": is_dry_run}, default=str).encode()
+    async def _run(self, launcher: sandbox.Launcher, case: Case | None, **options: bool) -> Grade:
+        """Run the source on a case, with the `options` of `GradeCall`."""
+        job = json.dumps({"source": self._source, "case": case, **options}, default=str).encode()
         seconds = self._options.timeout_s
         with tempfile.TemporaryDirectory(prefix="grader-", ignore_cleanup_errors=True) as scratch:
             folders = sandbox.Folders(scratch, self._corpora)
@@ -90,40 +128,29 @@ class SandboxedSource:
                     return Grade(error="its process ended without a score; it crashed, or exceeded a limit")
 
 
-class OwnFunction:
+class OwnFunction(PythonCode):
     """Calls a user's `grade(sample, item)` in the reward's process. `constants` are its further arguments."""
 
     def __init__(self, function: Callable, constants: Mapping[str, Any]):
-        self._function, self.fields = functools.partial(function, **constants), list[Variable]()
+        self._function, self.fields, source = functools.partial(function, **constants), [], ""
         with contextlib.suppress(OSError, TypeError, SyntaxError):  # it has no source of its own
+            defining = inspect.unwrap(function) if inspect.isroutine(function) else type(function)
+            source = "".join(inspect.findsource(defining)[0])
             self.fields += named_fields(ast.parse(textwrap.dedent(inspect.getsource(function))))
+        super().__init__(source)
 
     async def grade(self, cases: Sequence[Case]) -> list[Grade | Exception]:
-        return list(await asyncio.gather(*map(self._grade, cases)))
+        return list(await asyncio.gather(*(self._graded(self._call, case) for case in cases)))
 
     async def dry_run(self, case: Case) -> Grade | Exception:
-        return await self._grade(case, is_dry_run=True)
+        return await self._graded(functools.partial(self._call, is_dry_run=True), case)
 
-    async def _grade(self, case: Case, is_dry_run: bool = False) -> Grade | Exception:
-        call = GradeCall(*copy.deepcopy(case), is_dry_run)  # the responses to a prompt share its row
+    async def _call(self, case: Case, **options: bool) -> Grade | Exception:
+        sample, item = copy.deepcopy(case)  # the responses to a prompt share its row
+        call = GradeCall(sample, item, **options)
         try:
             value = self._function(call.sample, call.item)
             return Grade(**call.returned(await value if inspect.isawaitable(value) else value))
         except (Exception, SystemExit) as error:
             is_temporary = isinstance(error, Exception) and failed(verdict_on(error), "busy")
             return error if isinstance(error, Exception) and is_temporary else Grade(**call.raised(error))
-
-
-def _provided_imports(tree: ast.AST) -> Iterator[str]:
-    for node in ast.walk(tree):
-        names = [alias.name for alias in node.names] if isinstance(node, (ast.Import, ast.ImportFrom)) else []
-        if isinstance(node, ast.ImportFrom):  # a name may be a submodule
-            names = [f"{node.module}.{name}" for name in names]
-        yield from (name for name in names if name.partition(".")[0] in _PROVIDED and "._" not in name)
-
-
-def _nltk_folders() -> list[str]:
-    """Return the folders in which NLTK has downloaded corpora."""
-    usual = (f"{root}/nltk_data" for root in (Path.home(), sys.prefix, "/usr/share", "/usr/local/share"))
-    given = filter(None, os.environ.get("NLTK_DATA", "").split(os.pathsep))
-    return [os.path.abspath(folder) for folder in (*given, *usual) if os.path.isdir(folder)]

@@ -1,18 +1,21 @@
 """The rewards that run OpenAI's graders: one for a saved file, and one for a function `grade(sample, item)`."""
 
 import asyncio
+import contextlib
 import functools
 import hashlib
-import inspect
 import json
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.data.nlp.openai_rows import item_of
 from nemo_aligner.errors import ConfigError, naming, one_line
+from nemo_aligner.rewards.functions.signature import Traits
+from nemo_aligner.rewards.functions.texts import assistant_turns
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.openai import definitions, dry_run
 from nemo_aligner.rewards.graders.openai.arithmetic import Formula
@@ -21,8 +24,8 @@ from nemo_aligner.rewards.graders.openai.comparisons import Comparison
 from nemo_aligner.rewards.graders.openai.job_file import JobFile, read_job
 from nemo_aligner.rewards.graders.openai.options import Options
 from nemo_aligner.rewards.graders.openai.plan import Plan
-from nemo_aligner.rewards.graders.openai.python_graders import OwnFunction, SandboxedSource
-from nemo_aligner.rewards.graders.openai.templates import Variable
+from nemo_aligner.rewards.graders.openai.python_graders import OwnFunction, PythonCode, SandboxedSource
+from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Variable
 from nemo_aligner.words import counted
 
 
@@ -33,7 +36,7 @@ class OpenAIGrader(Grader):
     plan: Plan
 
     async def __call__(self, responses: Sequence[str], records: Sequence[Mapping]) -> list[dict[str, Any] | Exception]:
-        cases, parts = list(map(Case, map(sample_of, responses), map(item_of, records))), self.plan.parts
+        cases, parts = list(map(self._case, responses, map(item_of, records))), self.plan.parts
         rows = [self._postponed.pop(repr(case), {}) if self._postponed else {} for case in cases]
 
         async def fill(name: str) -> None:
@@ -53,20 +56,40 @@ class OpenAIGrader(Grader):
         """Return the finished parts of responses that will be retried for another part. They may have been paid for."""
         return {}
 
-    @property
-    def record_keys(self) -> frozenset[str]:
-        """Return the columns that the templates read."""
-        return frozenset(str(each.path[0]) for each in self._variables if each.namespace == "item" and each.path)
+    def _case(self, response: str, item: dict[str, Any]) -> Case:
+        """Return the grader's arguments for a response. Its tool calls are spelled like the row's or grader's texts."""
+        if not any(turn.get("tool_calls") for turn in assistant_turns(response)):
+            return Case(sample_of(response), item)
+        references = list(_texts_in([item[key] for key in item if key not in ("messages", "tools")]))
+        for template in (template for part in self.plan.parts.values() for template in part.templates):
+            with contextlib.suppress(MissingVariable):
+                references.append(template.fill(Case({}, item)))
+        return Case(sample_of(response, references), item)
 
     @property
-    def has_code(self) -> bool:
-        """Return whether a part is Python code, which may read any column."""
-        return any(isinstance(part, OwnFunction | SandboxedSource) for part in self.plan.parts.values())
+    def traits(self) -> Traits:
+        """Also the columns that the templates read, whether Python code may read others, and the requests to models."""
+        return replace(
+            super().traits,
+            is_openai_grader=True,
+            has_code=any(isinstance(part, PythonCode) for part in self.plan.parts.values()),
+            calls_per_response=len(self._destinations),
+            detail_names=[*self.plan.logged_names.values()],
+            record_keys=frozenset(str(x.path[0]) for x in self._variables if x.namespace == "item" and x.path),
+        )
+
+    @property
+    def digest(self) -> str | None:
+        """A checksum of the grader's definition; None if that is a function in the user's files."""
+        return None
+
+    @property
+    def _destinations(self) -> list[str]:
+        return [part.destination for part in self.plan.parts.values() if part.destination]
 
     @property
     def _variables(self) -> list[Variable]:
-        templates = (template for part in self.plan.parts.values() for template in getattr(part, "templates", ()))
-        return [variable for template in templates for variable in template.variables]
+        return [x for part in self.plan.parts.values() for template in part.templates for x in template.variables]
 
     async def try_on(self, records: Sequence[tuple[str, Mapping]], schema: str) -> list[str]:
         """Check the grader against prompts' records, each with its place, and return warnings.
@@ -86,10 +109,9 @@ class OpenAIGrader(Grader):
             with naming(place):
                 if isinstance(part, SandboxedSource):
                     await part.check_loads()
-                if items and isinstance(part, (SandboxedSource, OwnFunction)):
-                    found = await dry_run.check_code(part.dry_run, items, schema)
-                    found += dry_run.check_fields(part.fields, items)
-                elif hasattr(part, "destination") and not _reads_sample(part):
+                if isinstance(part, PythonCode):
+                    found = [*part.warnings, *(await dry_run.check_code(part, items, schema) if items else ())]
+                elif part.destination and not _reads_sample(part):
                     found = ["its model never gets the response; write {{sample.output_text}}, with double braces"]
             warnings += (f"{place}: {warning}" if place else warning for warning in found)
         return warnings
@@ -99,9 +121,8 @@ class FunctionGrader(OpenAIGrader):
     """A user's function `grade(sample, item)`. `constants` are its further arguments."""
 
     def __init__(self, function: Callable, constants: Mapping[str, Any]):
-        """Raises TypeError if the function cannot be called with these."""
-        inspect.signature(function).bind({}, {}, **constants)
-        self.plan = Plan({"": OwnFunction(function, constants)})
+        part = OwnFunction(function, constants)
+        self.plan, self.names_fields = Plan({"": part}), bool(part.fields)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,15 +173,6 @@ class SavedGrader(Options, OpenAIGrader):
         raise ConfigError("a multi grader cannot contain another one; merge their parts and formulas")
 
     @property
-    def _destinations(self) -> list[str]:
-        return [part.destination for part in self.plan.parts.values() if hasattr(part, "destination")]
-
-    @property
-    def calls_per_response(self) -> int:
-        """Return the number of requests to a model that grading a response takes."""
-        return len(self._destinations)
-
-    @property
     def digest(self) -> str:
         """Return a checksum of the grader's definition and of the models that it asks."""
         content = json.dumps([read_job(self.file).grader, self._destinations], default=str)
@@ -175,11 +187,18 @@ class SavedGrader(Options, OpenAIGrader):
         if any(isinstance(part, SandboxedSource) for part in parts):
             words.append(f"its code runs {'with all your permissions' if self.sandbox == 'none' else 'in a sandbox'}")
         if self._destinations:
-            calls = counted(self.calls_per_response, "call")
+            calls = counted(len(self._destinations), "call")
             words.append(f"it sends each response to {' and '.join(dict.fromkeys(self._destinations))} ({calls})")
         return "; ".join(words)
 
 
 def _reads_sample(part: Part) -> bool:
-    variables = (variable for template in getattr(part, "templates", ()) for variable in template.variables)
+    variables = (variable for template in part.templates for variable in template.variables)
     return any(variable.namespace == "sample" for variable in variables)
+
+
+def _texts_in(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    for inner in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
+        yield from _texts_in(inner)

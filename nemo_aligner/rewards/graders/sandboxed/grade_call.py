@@ -1,15 +1,25 @@
 """One call of an OpenAI grader's `grade(sample, item)`. The sandbox imports this, so it needs only Python itself."""
 
+import copy
 import math
 import sys
 import traceback
 from typing import Any
 
 _LONGEST = 200  # characters of an error
+# The keys that OpenAI's `sample` and its message have even if they are empty
+EMPTY_FIELDS: dict = {"output_json": None, "output_audio": None, "output_reasoning_summary": None, "tool_calls": []}
+
+
+class _WithEmptyFields(dict):
+    """A dict in which a subscript finds the `EMPTY_FIELDS`. `in` and `get` do not, since graders test with them."""
+
+    def __missing__(self, key: str) -> object:
+        return copy.copy(EMPTY_FIELDS[key])
 
 
 class _MissingField(KeyError):
-    """A key that the grader's code spells out is not in `item`. `path` leads to it."""
+    """A key that the grader's code spells out is missing. `path` leads to it from "sample" or "item"."""
 
     path: list[str]
 
@@ -37,11 +47,17 @@ class GradeCall:
     """Holds the arguments, and turns the outcome into the fields of a `Grade`.
 
     Args:
-        is_dry_run: watch for keys that `item` lacks. Real calls get plain dicts, since graders may compare types.
+        is_dry_run: watch for missing keys. Real calls get plain dicts, since graders may compare types.
+        has_empty_fields: see `EMPTY_FIELDS`.
     """
 
-    def __init__(self, sample: dict | None, item: dict, is_dry_run: bool):
-        self.sample, self.item = sample, _Watched(item, []) if is_dry_run else item
+    def __init__(self, sample: dict, item: dict, is_dry_run: bool = False, has_empty_fields: bool = False):
+        if has_empty_fields:
+            sample = _WithEmptyFields(sample)
+            sample["choices"][0]["message"] = _WithEmptyFields(sample["choices"][0]["message"])
+        elif is_dry_run:
+            sample = sample and _Watched(sample, ["sample"])
+        self.sample, self.item = sample, _Watched(item, ["item"]) if is_dry_run else item
 
     def returned(self, value: Any) -> dict[str, Any]:
         """Return the fields for the function's result, which must be a finite number."""
@@ -50,7 +66,8 @@ class GradeCall:
             return {"score": score}
         cause = "answer" if value is None or (is_number and not math.isfinite(value)) else "code"
         shown = value if is_number or value is None else f"a {type(value).__name__}"
-        return {"error": f"grade returned {shown}, which is not a finite number", "cause": cause}
+        remedy = "; a function for batches names its parameters prompts and responses" if type(value) is list else ""
+        return {"error": f"grade returned {shown}, which is not a finite number{remedy}", "cause": cause}
 
     def raised(self, error: BaseException) -> dict[str, Any]:
         """Return the fields for an exception of the function."""
@@ -60,7 +77,8 @@ class GradeCall:
         is_mistake = isinstance(error, (NameError, ImportError, TypeError, AttributeError))
         # An answer without the expected form leaves a variable unset, or None.
         is_mistake &= not (runs_the_answer or isinstance(error, UnboundLocalError) or "NoneType" in str(error))
-        return {"error": f"grade {described(error)}", "cause": "code" if is_mistake else "answer", "missing": missing}
+        cause = "type" if isinstance(error, (TypeError, AttributeError)) else "code"
+        return {"error": f"grade {described(error)}", "cause": cause if is_mistake else "answer", "missing": missing}
 
 
 def _own(frames: list[Any]) -> list[Any]:
@@ -73,4 +91,5 @@ def described(error: BaseException) -> str:
     lines = dict([*traceback.walk_tb(error.__traceback__)][1:])
     place = "".join(f" in line {lines[frame]}" for frame in _own([*lines])[-1:])
     remedy = "; install that package" if isinstance(error, ModuleNotFoundError) else ""
-    return f"raised {type(error).__name__}{place}: {' '.join(str(error).split())[:_LONGEST]}{remedy}"
+    kind = KeyError if isinstance(error, _MissingField) else type(error)
+    return f"raised {kind.__name__}{place}: {' '.join(str(error).split())[:_LONGEST]}{remedy}"

@@ -4,8 +4,9 @@ import json
 
 import pytest
 
+from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.function_process import start_reward_function
+from nemo_aligner.rewards.functions.process import start_reward_function
 from nemo_aligner.rewards.names import built_in_threshold, full_target, is_judge
 from tests.support.mock_endpoint import error, reply, server  # noqa: F401
 from tests.support.openai_graders import ROW, check, loaded, multi, record_of, saved, scores, values
@@ -58,7 +59,7 @@ def test_labels(echo):
 
 def test_parts_share_the_budget(echo):
     function = loaded(multi("a + b", a=SCORE, b=SCORE), token_budget=20)
-    assert f"teacher at {echo.url} (2 calls)" in function.in_words
+    assert f"teacher at {echo.url} (2 calls)" in function.signature.traits.in_words
     assert function([""], ["1"], records=[record_of(ROW)])[0]["score"] == 2
     (failure,) = function([""], ["1"], records=[record_of(ROW)])
     assert "token_budget=20" in str(failure) and len(echo.requests) == 2
@@ -91,3 +92,37 @@ def test_another_model_can_be_named(echo):
     with pytest.raises(ConfigError, match=r"no such model; it has teacher.*\{model: NAME\}"):
         loaded({**SCORE, "model": "gpt-4o"})
     assert scores({**SCORE, "model": "gpt-4o"}, ["1"], model="teacher") == [1]
+
+
+def limits_of(server):  # noqa: F811
+    return [request.get("max_tokens", request.get("max_completion_tokens")) for request in server.requests]
+
+
+@pytest.mark.parametrize("name", ["max_tokens", "max_completion_tokens"])
+def test_the_limit_rises_only_after_a_truncated_reply(echo, name):
+    echo.greet = lambda request: reply("OK") if name in request else error(400, "unknown field")
+    echo.answer = lambda request: reply(
+        "3", "stop" if request[name] > int(request["messages"][-1]["content"]) else "length"
+    )
+    found = values(SCORE, ["10", "2000", "11", "20000"], num_requests=1)
+    assert [value["score"] for value in found] == [3, 3, 3, 0] and "truncated" in found[-1]["grader_error"]
+    assert limits_of(echo) == [1024, 1024, 4096, 1024, 1024, 4096, 16384]
+
+
+def test_a_limit_that_is_often_too_low_is_skipped(echo):
+    echo.answer = lambda request: reply("3", "stop" if request["max_tokens"] > 2000 else "length")
+    assert scores(SCORE, [*"abcdef"], num_requests=1) == [3] * 6
+    assert limits_of(echo) == [1024, 4096] * 4 + [4096] * 2
+
+
+def test_a_limit_that_does_not_fit_beside_the_prompt_is_left_out(echo):
+    echo.answer = lambda request: error(400, "too long") if "max_tokens" in request else reply("3")
+    assert scores(SCORE, ["a"]) == [3]
+
+
+@pytest.mark.parametrize(
+    ("headers", "seconds"), [({"retry-after-ms": "1500", "Retry-After": "9"}, 1.5), ({"Retry-After": "9"}, 9)]
+)
+def test_the_pause_that_a_server_asks_for(headers, seconds):
+    refusal = type("Refusal", (Exception,), {"status_code": 429, "headers": headers})()
+    assert verdict_on(refusal).retry_after_s == seconds

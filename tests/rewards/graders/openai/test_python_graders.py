@@ -1,6 +1,7 @@
 """A saved source runs in the sandbox, and a user's own grade(sample, item) like any reward function."""
 
 import errno
+import importlib.util
 import os
 import shutil
 import socket
@@ -9,10 +10,13 @@ from pathlib import Path
 import psutil
 import pytest
 
+from nemo_aligner.chat.messages import Call, assistant_message
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.functions.scorer import load_reward_function
+from nemo_aligner.rewards.functions.texts import with_parsed_turns
 from nemo_aligner.rewards.graders import sandbox
-from nemo_aligner.rewards.python_reward import load_reward_function
-from tests.support.openai_graders import ROW, SCHEMA, python, record_of, scores, tried, values
+from nemo_aligner.rewards.graders.openai import provided
+from tests.support.openai_graders import ROW, SCHEMA, check, python, record_of, scores, tried, values
 
 RUNS_THE_ANSWER = python(
     "import subprocess, tempfile",
@@ -174,10 +178,66 @@ def test_a_function_of_the_columns_sample_and_item_is_no_openai_grader():
 @pytest.mark.parametrize("prefix", ["", "async "])
 def test_own_function(prefix):
     name = f"own_{prefix.strip()}.py"
-    Path(name).write_text(f"{prefix}def grade(sample, item, unit):\n    return unit / len(item.pop('city'))\n")
+    body = "return unit / len(item['city'] and item.pop('city'))"
+    Path(name).write_text(f"{prefix}def grade(sample, item, unit):\n    {body}\n")
     function = load_reward_function(f"{name}:grade", {"unit": 2})
     records = [record_of(ROW)] * 2 + [record_of({**ROW, "city": ""})]
     found = function([""] * 3, ["a"] * 3, records=records)
     assert [value["score"] for value in found] == [0.5, 0.5, 0] and "ZeroDivisionError" in found[2]["grader_error"]
     with pytest.raises(ConfigError, match="missing a required argument: 'unit'"):
         load_reward_function(f"{name}:grade")
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ('sample["output_json"] is None', [1, 1, 0]),
+        ('sample["choices"][0]["message"]["tool_calls"] == []', [1, 1, 1]),
+        ('sample["output_reasoning_summary"] is None', [1, 1, 1]),
+        ('(sample.get("output_json") or {}).get("n", 2)', [2, 2, 3]),
+        ('"output_json" in sample and sample["output_json"] != 5', [0, 1, 1]),
+        ('sample.get("output_json", 4) == 12', [0, 1, 0]),
+        ('"tool_calls" in sample["choices"][0]["message"]', [0, 0, 0]),
+    ],
+)
+def test_empty_fields_of_the_sample(expression, expected):
+    grader = python("try:", f"    return float({expression})", "except Exception:", "    return 0")
+    assert scores(grader, ["Oslo", "12", '{"n": 3}']) == expected
+
+
+@pytest.mark.parametrize(
+    ("grader", "reference"),
+    [
+        (python('return sample["output_tools"][0]["function"]["arguments"] == item["city"]'), '{"city":"\\u00c5s"}'),
+        (check("{{sample.output_tools[0].function.arguments}}"), '{"city": "Ås"}'),
+        (check("{{sample.output_tools[0].function.arguments}}", '{"city":"{{item.city}}"}'), "Ås"),
+        (check("{{sample.output_tools[0].function.arguments}}", operation="like"), '"city":"Ås"'),
+    ],
+)
+def test_the_spelling_of_tool_arguments_does_not_decide(grader, reference):
+    calls = [with_parsed_turns("", [assistant_message("", [Call("f", {"city": city})])]) for city in ("Ås", "Oslo")]
+    assert scores(grader, calls, {**ROW, "city": reference}) == [1, 0]
+
+
+def test_missing_packages_and_corpora_are_named(monkeypatch):
+    find_spec = importlib.util.find_spec
+    monkeypatch.setattr(
+        importlib.util, "find_spec", lambda name, *more: None if name == "skbio" else find_spec(name, *more)
+    )
+    monkeypatch.setattr(provided, "nltk_folders", list)
+    lines = "    import nltk, skbio", "    return len(nltk.word_tokenize(sample['output_text']))"
+    packages, corpora = tried(python("try:", *lines, "except Exception:", "    return 0"))
+    assert packages.endswith("run pip install scikit-bio") and corpora.endswith("nltk.downloader punkt_tab")
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "def f(sample, item):\n    return [int(text) for text in item]",
+        "async def f(sample, item):\n    return [int(text) for text in item]",
+        "def f(sample, item, city):\n    return [int(text) * (each == 'Oslo') for text, each in zip(item, city)]",
+    ],
+)
+def test_a_batch_function_may_have_the_parameters_of_a_grader(code):
+    Path("batch.py").write_text(code)
+    assert load_reward_function("batch.py:f")(["a", "b"], ["1", "2"], records=[ROW] * 2) == [1, 2]

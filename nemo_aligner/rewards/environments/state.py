@@ -6,13 +6,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from nemo_aligner.rewards.environment_objects import detached_copy, mirror
-from nemo_aligner.rewards.find_function import Source, find_named
-from nemo_aligner.rewards.live_environment import live_class
-from nemo_aligner.rewards.object_state import attributes_of, pickled
+from nemo_aligner.rewards.environments.live import live_class
+from nemo_aligner.rewards.environments.object_state import attributes_of, pickled
+from nemo_aligner.rewards.environments.objects import detached_copy, mirror
+from nemo_aligner.rewards.functions.find import Source, find_named
 from nemo_aligner.workers.failure import Failure
 
+# Saved configs and rewards name the function by this path and this checksum, so both stay fixed.
 ENVIRONMENT_REWARD = "nemo_aligner.rewards.environment_state.environment_reward"
+ENVIRONMENT_REWARD_DIGEST = "70f793a9f3d80e00d885235d38b24f16dd1f5b9d057e397c8bd900c7760bd02a"
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from megatron.core import parallel_state
 
 from nemo_aligner.distributed.collectives import run_distributed_inference
 from nemo_aligner.log import log
-from nemo_aligner.rewards.model_inputs import InputOptions, ModelInputs
+from nemo_aligner.rewards.reward_models.inputs import InputOptions, ModelInputs
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.constants import ServerSignal
 from nemo_aligner.servers.endpoint import MAX_BATCH, ServerFailure  # noqa: F401

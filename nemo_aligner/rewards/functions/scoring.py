@@ -5,7 +5,6 @@ import functools
 import math
 import numbers
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -15,62 +14,16 @@ from nemo_aligner.data.nlp.original_columns import AS_WRITTEN
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import RewardError, one_line
 from nemo_aligner.log import log, warn_once
-from nemo_aligner.rewards.arguments import OF_A_RUN, OF_TOOLS, RewardFunction, as_list
-from nemo_aligner.rewards.environment_state import EnvironmentState
-from nemo_aligner.rewards.function_process import FunctionProcess
-from nemo_aligner.rewards.texts import Answer
+from nemo_aligner.rewards.environments.state import EnvironmentState
+from nemo_aligner.rewards.functions.call import RewardFunction, as_list
+from nemo_aligner.rewards.functions.parameters import OF_A_RUN, OF_TOOLS
+from nemo_aligner.rewards.functions.process import FunctionProcess
+from nemo_aligner.rewards.functions.signature import Signature
+from nemo_aligner.rewards.functions.texts import Answer
+from nemo_aligner.rewards.scores import Scores
 from nemo_aligner.workers.failure import Failure, failed
 
 FLOAT32_MAX = torch.finfo(torch.float32).max
-
-
-@dataclass
-class Scores:
-    """What a reward function said of B responses.
-
-    Attributes:
-        rewards: [B] float32 on the CPU; NaN where there is none. If neither `lost` nor `unjudged` says why, the reward
-            does not apply to that response.
-        lost: responses, by index, over which the function's process was lost, or which a service turned away to the
-            end, and why. They may be judged later.
-        unjudged: likewise those that cannot be judged.
-        details: what the function returned beside the scores: numbers, truth values, texts; B dicts.
-        parts: the rewards of which these are a weighted sum, by name, unweighted; like `rewards`.
-    """
-
-    rewards: torch.Tensor
-    lost: dict[int, str] = field(default_factory=dict)
-    unjudged: dict[int, str] = field(default_factory=dict)
-    details: list[dict] = field(default_factory=list)
-    parts: dict[str, torch.Tensor] = field(default_factory=dict)
-
-    def notes(self) -> list[dict[str, str | dict]]:
-        """All but the rewards, by response: each under the name that it has here, if there is any."""
-        given: dict[str, Mapping] = {
-            "lost": self.lost,
-            "unjudged": self.unjudged,
-            "details": dict(enumerate(self.details)),
-        }
-        return [{name: of[row] for name, of in given.items() if of.get(row)} for row in range(len(self.rewards))]
-
-    def spread(self, rows: Sequence[int], size: int) -> "Scores":
-        """These as the scores of `rows` among `size` responses; the reward does not apply to the others."""
-        scores = Scores(torch.full((size,), math.nan), details=[{} for _ in range(size)])
-        scores.rewards[list(rows)] = self.rewards
-        scores.lost, scores.unjudged = (
-            {rows[row]: reason for row, reason in of.items()} for of in (self.lost, self.unjudged)
-        )
-        for row, details in zip(rows, self.details, strict=True):
-            scores.details[row] = details
-        return scores
-
-    @classmethod
-    def of(cls, rewards: torch.Tensor, notes: Sequence[Mapping]) -> "Scores":
-        """`notes`: from the method of that name."""
-        lost, unjudged = (
-            {row: note[name] for row, note in enumerate(notes) if name in note} for name in ("lost", "unjudged")
-        )
-        return cls(rewards, lost, unjudged, [note.get("details", {}) for note in notes])
 
 
 def score(function: Callable, prompts: list[str], responses: list[str], *, lost: dict | None = None, **columns):
@@ -129,7 +82,7 @@ def scores_of(
             given = {"prompts": prompts, "responses": responses, **columns}
             return scores_of(function, **_of_rows(given, rows)).spread(rows, len(prompts))
     name_row = functools.partial(_name_row, prompts, responses, records, getattr(signature, "record_keys", ()))
-    if isinstance(signature, RewardFunction):
+    if isinstance(signature, Signature):
         if signature.misses_reasoning and any(isinstance(each, Answer) for each in responses):
             warn_once(
                 "reward functions get a response's answer without its reasoning; to judge the reasoning or its length, "
@@ -141,7 +94,7 @@ def scores_of(
             if (problem := signature.problem_with(record, known)) is not None:
                 raise RewardError(f"{name_row(row)}: {problem}")
         whole = {id(record): {**dict.fromkeys(signature.optional_keys), **record} for record in records}
-        for record in () if signature.is_grader else whole.values():
+        for record in () if signature.traits.is_grader else whole.values():
             record.pop(AS_WRITTEN, None)  # only OpenAI's graders read it, also behind a server
         columns["records"] = [whole[id(record)] for record in records]  # rollouts of one prompt still share one
         kept = {*signature.columns, "records", "step", *OF_TOOLS}
@@ -159,7 +112,7 @@ def scores_of(
         first = _first_failing_row(function, prompts, responses, columns)
         where = f"; the batch begins with {name_row(0)}" if first is None else f" for {name_row(first)}"
         raise RewardError(problem + where) from cause
-    if advice := getattr(signature, "advice", None):
+    if isinstance(signature, Signature) and (advice := signature.traits.advice):
         zeros = (row for row, value in enumerate(values) if value == 0 and finished[row])
         if warning := next(filter(None, (advice(responses[row], records[row]) for row in zeros)), None):
             warn_once(warning)
@@ -204,8 +157,8 @@ def _read(values, num_rows: int, name_row: Callable[[int], str]) -> Scores:
 
 
 def signature_of(function: Callable) -> Any:
-    """What tells a function's `columns` and `description`: itself, unless it is in a process of its own."""
-    return function.signature if isinstance(function, FunctionProcess) else function
+    """What tells a function's `columns` and `description`: its `Signature`, or a plain function itself."""
+    return function.signature if isinstance(function, FunctionProcess | RewardFunction) else function
 
 
 def _detail(value) -> float | str | None:

@@ -6,16 +6,20 @@ nor NeMo.
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
+from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.log import log, warn_once
-from nemo_aligner.rewards.arguments import NO_KEYS, OF_A_RUN, check_records
-from nemo_aligner.rewards.environment_state import EnvironmentState
-from nemo_aligner.rewards.function_process import FunctionProcess
-from nemo_aligner.rewards.trl import Step
+from nemo_aligner.rewards.environments.state import EnvironmentState
+from nemo_aligner.rewards.functions.opening_tag import MADE_UP
+from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN
+from nemo_aligner.rewards.functions.process import FunctionProcess
+from nemo_aligner.rewards.functions.signature import Signature, check_records
+from nemo_aligner.rewards.functions.texts import response_text
+from nemo_aligner.rewards.functions.trl import Step
 from nemo_aligner.workers.failure import Failure
 
-MADE_UP = "This is a made-up answer."
 _FIRST_STEP = Step(0)
 
 Records = Sequence[tuple[str, dict]]  # of prompts, each with its place
@@ -33,7 +37,7 @@ def check_references(
     Raises:
         ConfigError: one line with the grader, the place and the fix.
     """
-    graders = {name: process.signature for name, process in functions.items() if process.signature.is_grader}
+    graders = {name: process.signature for name, process in functions.items() if process.signature.traits.is_grader}
     if graders:
         check_records(graders, records, has_others=len(graders) < num_rewards)
 
@@ -77,7 +81,7 @@ def try_openai_grader(name: str, function: FunctionProcess, records: Records, sc
     Raises:
         ConfigError: one line with the grader's `name`, its mistake and the fix.
     """
-    result = function.try_on(records, schema) if function.signature.is_openai_grader else []
+    result = function.try_on(records, schema) if function.signature.traits.is_openai_grader else []
     if not isinstance(result, list):
         raise ConfigError(f"{name}: {f'the grader {result.reason}' if isinstance(result, Failure) else result}")
     for warning in result:
@@ -113,26 +117,22 @@ def try_function(
         ConfigError: one line with the function, its mistake and the place.
     """
     signature = function.signature
-    if signature.is_grader:
+    if signature.traits.is_grader:
         return
     where, record = next((where, record) for where, record in records if signature.applies_to(record))
-    text, tokens = record["text"] if "text" in record else record["messages"][-1]["content"], [0]
-    if signature.reads_tokens and ("messages" in record or "response_tokens" in signature.named):
-        if tokenize is None:
-            return
-        try:
-            text, tokens = tokenize(record, MADE_UP)
-        except ConfigError:  # of the tokenizer, which the run will report if it needs it
-            return
-    record = {"text": text, **dict.fromkeys(signature.optional_keys), **record}
-    columns = {"raw_responses": [MADE_UP], "response_tokens": [tokens], "finished": [True], "step": [step]}
-    if begun is not None:
-        columns["environments"] = [begun(record)]
+    takes = signature.parameters
+    needs_text = "messages" in record and (takes.uses_all or "prompts" in takes.named)
+    needs_tokenizer = needs_text or "response_tokens" in takes.named
+    if needs_tokenizer and tokenize is None:
+        return
+    if (columns := _made_up_batch(signature, record, tokenize if needs_tokenizer else None, step, begun)) is None:
+        return
+    record = columns["records"][0]
     asked = {name: value for name, value in record.items() if name in signature.record_keys}
     tried = f"it was tried on {where}, with the response {MADE_UP!r}"
     if asked:
         tried += f" and {one_line(repr(asked), 120)}"
-    answers = function([text], [MADE_UP], records=[record], **columns)
+    answers = function(**columns)
     answer = answers if isinstance(answers, Failure) else answers[0]
     if isinstance(answer, Failure):
         if answer.kind in ("error", "lost"):
@@ -142,3 +142,30 @@ def try_function(
     score = answer["score"] if isinstance(answer, dict) and "score" in answer else answer
     if score is not None and not (isinstance(score, (int, float)) and math.isfinite(score)):
         raise ConfigError(f"{name}: the function returned {one_line(repr(answer), 80)}, which is not a number; {tried}")
+
+
+def try_opening_tag(function: FunctionProcess, records: Records, tokenize: Tokenize, begun: Begun | None) -> None:
+    """Decide before a run whether a function gets the opening reasoning tag, if its first prompt writes one."""
+    record = next((record for _, record in records if function.signature.applies_to(record)), None)
+    if record is None or not function.tag.applies_to([record]):
+        return
+    if (columns := _made_up_batch(function.signature, record, tokenize, _FIRST_STEP, begun)) is not None:
+        message = Message.parse({"role": "assistant", "content": MADE_UP}, columns["prompts"][0], is_exact=True)
+        function.choose_tag({**columns, "responses": [response_text(message)]})
+        function.load()
+
+
+def _made_up_batch(
+    signature: Signature, record: dict, tokenize: Tokenize | None, step: int | None, begun: Begun | None
+) -> dict[str, Any] | None:
+    """Return the columns of one made-up response to a record's prompt; None if the tokenizer cannot be used."""
+    text, tokens = record["text"] if "text" in record else record["messages"][-1]["content"], [0]
+    try:
+        text, tokens = (text, tokens) if tokenize is None else tokenize(record, MADE_UP)
+    except ConfigError:  # the run will report it if it needs the tokenizer
+        return None
+    record = {"text": text, **dict.fromkeys(signature.optional_keys), **record}
+    row = {"prompts": text, "responses": MADE_UP, "raw_responses": MADE_UP, "response_tokens": tokens}
+    row |= {"records": record, "finished": True, "step": step}
+    row |= {} if begun is None else {"environments": begun(record)}
+    return {name: [value] for name, value in row.items()}

@@ -8,9 +8,10 @@ from typing import Any, Generic, TypeVar
 import joblib
 import torch
 
-from nemo_aligner.rewards.function_process import FunctionProcess
+from nemo_aligner.rewards.functions.process import FunctionProcess
+from nemo_aligner.rewards.functions.scoring import signature_of
 from nemo_aligner.rewards.names import GRADERS, built_in_threshold, full_target, is_judge
-from nemo_aligner.rewards.scoring import Scores, signature_of
+from nemo_aligner.rewards.scores import Scores
 
 _MAX_GRADER_WORKERS = 8
 Function = TypeVar("Function", bound=Callable)

@@ -1,11 +1,11 @@
 """Keeps the promise of version 0.9.0 that `"<think>" + completion` does not double the tag.
 
-`TagSearch` decides from ordinary strings. A function that is given the tag gets these texts, because it may add the tag
-although its scores do not show that, as with a reward for the length of the reasoning.
+A function that is given the tag gets these texts, because it may add the tag although its scores do not show that, as
+with a reward for the length of the reasoning.
 """
 
-from nemo_aligner.rewards.texts import opening_tag_of, with_reasoning
-from nemo_aligner.rewards.trl import ChatText
+from nemo_aligner.rewards.functions.texts import opening_tag_of, with_reasoning
+from nemo_aligner.rewards.functions.trl import ChatText
 
 
 class _TaggedText(ChatText):

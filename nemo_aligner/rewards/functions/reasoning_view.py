@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from nemo_aligner.rewards.find_function import GRADERS, Source, files_of
+from nemo_aligner.rewards.functions.find import GRADERS, Source, files_of
 
-# With "full", `TagSearch` chooses between the next two.
+# With "full", `TagChoice` chooses between the next two.
 # "auto_0.5" counts comments too. "as_sent" has the reasoning only where its source had it within the text, as in 0.4.0.
 Sees = Literal["auto", "answer", "full", "full_with_tag", "full_without_tag", "auto_0.5", "as_sent"]
 UNDECIDED = ("auto", "auto_0.5", None)

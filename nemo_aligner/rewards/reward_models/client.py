@@ -18,7 +18,7 @@ from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import fail_on_all_ranks, is_replica_source, share_from_source
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.rewards.scorer import Scorer, ScoresFuture
-from nemo_aligner.rewards.scoring import Scores
+from nemo_aligner.rewards.scores import Scores
 from nemo_aligner.rewards.settings import RemoteSettings
 from nemo_aligner.servers.http_communicator import HTTPCommunicator, not_there
 

@@ -1,18 +1,17 @@
 """Runs in a reward function's worker process, which imports neither torch nor NeMo unless the function does."""
 
 import math
-import sys
+import re
 
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import one_line
-from nemo_aligner.rewards.arguments import RewardFunction, as_list, load_function
-from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.live_environment import EnvironmentGone
-from nemo_aligner.rewards.opening_tag import TagSearch
-from nemo_aligner.rewards.reasoning_view import Sees
+from nemo_aligner.rewards.environments.live import EnvironmentGone
+from nemo_aligner.rewards.functions.call import as_list, load_function, wait_for
+from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.functions.reasoning_view import Sees
+from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.workers.failure import Failure, describe, failed, location
 from nemo_aligner.workers.service import Service
-from nemo_aligner.workers.snapshot import open_resources
 
 
 class RewardService(Service):
@@ -23,27 +22,22 @@ class RewardService(Service):
     def __init__(self, source: Source, constants: dict, completions: str, sees: Sees):
         self._source, self._constants, self._completions, self._sees = source, constants, completions, sees
 
-    def load(self) -> RewardFunction:
-        """Import the function. The caller receives its signature, without the function itself."""
-        search = TagSearch(open_resources() if sys.platform == "linux" else None)
+    def load(self) -> Signature:
+        """Import the function, and return its signature."""
         self._function = load_function(self._source, self._constants, self._completions, self._sees)
-        self._function.on_error, self._function.tag_search = _failure_or_raise, search
-        return self._function
+        self._function.on_error = _failure_or_raise
+        return self._function.signature
 
     def try_on(self, records: list[tuple[str, dict]], schema: str) -> list[str]:
         """Return the warnings of `OpenAIGrader.try_on`."""
-        return self._function.try_on(records, schema)
+        return wait_for(self._function.function.try_on(records, schema))
 
-    def tag_search(self) -> TagSearch:
-        """Return the current state of the search for the form that the function expects."""
-        return self._function.tag_search
-
-    def score(self, arguments: dict) -> list | Failure:
+    def score(self, arguments: dict, view: Sees) -> list | Failure:
         """The function's values as plain Python objects, or a `Failure` of the whole call."""
         try:
-            values = self._function(**arguments)
+            values = self._function.call(arguments, view)
         except (Exception, SystemExit) as error:
-            reason = describe(error) + location(error) + self._function.hint(error)
+            reason = describe(error) + location(error) + _hint(self._function.signature, error)
             return _failure(error) or Failure("error", reason)
         try:
             values = as_list(values, len(arguments["prompts"]))
@@ -51,6 +45,15 @@ class RewardService(Service):
             return Failure("error", str(error))
         plain = [_plain(value) for value in values]
         return next((value for value in plain if failed(value, "error")), plain)
+
+
+def _hint(signature: Signature, error: BaseException) -> str:
+    """Return advice to append to an error that may come from treating a string as a list of messages."""
+    is_about_str = isinstance(error, (TypeError, AttributeError)) and re.search(r"\bstr(ing)?\b", str(error))
+    if signature.passes_messages or not is_about_str or "completions" not in signature.parameters.rollout_columns:
+        return ""
+    remedy = f"set {signature.source.key}.completions=messages (--completions messages)"
+    return f"; if it expects lists of messages, as in TRL, {remedy}"
 
 
 def _failure(error: BaseException) -> Failure | None:

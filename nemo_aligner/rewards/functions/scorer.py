@@ -1,49 +1,6 @@
-"""Rewards from a user-defined function.
+"""The `Scorer` for a user's Python function. docs/rewards.md describes the function's parameters and return values.
 
-    model.rs.reward:
-      target: package.module.function     # or path/to/file.py:function
-      kwargs: {weight: 0.5}               # optional, passed unchanged
-
-The function is called with a batch of B responses and returns one number for each. Its parameters say by their names
-what it gets, as in TRL:
-
-    def reward(prompts, completions, answer, weight, **kwargs):
-        return [weight * (right in completion) for completion, right in zip(completions, answer)]
-
-    prompts          list[str]        as in the prompt file
-    responses        list[str]        the answers, without special tokens; also under TRL's name, completions
-    reasoning        list[str]        what preceded each answer, unless the prompts have a key of that name
-    raw_responses    list[str]        the responses with reasoning and special tokens, without what ended them
-    response_tokens  list[list[int]]  ids of the response alone, including the token(s) that ended it; or completion_ids
-    records          list[dict]       the prompt's line of the JSONL file; rollouts of one prompt share one dict
-    finished         list[bool]       False if the response was cut off at the length limit
-    step             list[int]        steps that the run has done, the same for all; not where there is no run
-    any other name   list             that key of the prompts' lines
-    **kwargs                          everything else of the above
-
-With `sees: full`, `responses` have their reasoning in tags. That is the default if the function's code or kwargs
-mention a reasoning tag. If the chat template wrote the opening tag, responses are scored with and without it to find
-the form that the function expects; see `opening_tag.py`.
-
-Every prompt must have the keys that the function names. Only parameters with a default value, and `**kwargs`, can do
-without; they get `None` for a prompt that lacks the key. If the first two names are none of these, as in
-`reward(queries, outputs)`, they are the prompts and the responses. A function with a parameter `solution_str`, as verl
-has it, is called for one response at a time. `trl.py` has what else functions written for TRL may ask for.
-
-The function returns a list or tuple of B numbers, or a 1-D tensor or array. Instead of a number, there may be
-
-    a dict           with the number under `score`; the rest is logged with the response, numbers as curves, too
-    None             the reward does not apply to this response, as in TRL: if there are others, these decide
-    an exception     this response could not be judged, whatever other rewards say of it; a service that was busy is
-                     asked again
-
-A rollout without a reward is counted, but never selected or trained on. NaN, infinity, a wrong count, a non-number and
-an exception that the function raises stop the run with a `RewardError` that names the prompt.
-
-The function runs in the main thread of a process of its own for each replica, on that replica's rollouts, while the
-next ones are generated; calls never overlap, unless `num_workers` asks for several processes. A response over which the
-process hangs or crashes is not judged. A function that is given from Python, not by its name, runs in a thread of the
-trainer instead.
+It runs in worker processes if a config names it, and in a thread of the trainer if a program passes the object.
 """
 
 import copy
@@ -58,13 +15,15 @@ from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.errors import RewardError
 from nemo_aligner.generation.completions import Detokenizer
-from nemo_aligner.rewards.arguments import RewardFunction, load_function
-from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.function_process import FunctionProcess, plain_dict, start_reward_function
-from nemo_aligner.rewards.function_workers import FunctionWorkers
+from nemo_aligner.rewards.functions.call import RewardFunction, load_function
+from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.functions.instances import FunctionWorkers
+from nemo_aligner.rewards.functions.process import FunctionProcess, plain_dict, start_reward_function
+from nemo_aligner.rewards.functions.scoring import score, scores_of
+from nemo_aligner.rewards.functions.signature import Signature
+from nemo_aligner.rewards.functions.texts import text_columns
 from nemo_aligner.rewards.scorer import Scorer, ScoresFuture
-from nemo_aligner.rewards.scoring import Scores, score, scores_of
-from nemo_aligner.rewards.texts import text_columns
+from nemo_aligner.rewards.scores import Scores
 from nemo_aligner.rollout import Rollout, RolloutBatch
 
 __all__ = ["PythonRewardModel", "RewardError", "load_reward_function", "score", "start_reward_function"]
@@ -134,11 +93,11 @@ class PythonRewardModel(Scorer):
             functions, None if is_process else partial(torch.cuda.set_device, current_device())
         )
         self.num_workers = len(functions)
-        self.description = getattr(self._workers.signature, "description", None)
-        self.record_keys = getattr(self._workers.signature, "record_keys", frozenset())
         signature = self._workers.signature
-        self.detail_names = getattr(signature, "detail_names", ())
-        reads_text = isinstance(signature, RewardFunction) and not signature.is_environment_reward
+        self.description = getattr(signature, "description", None)
+        self.record_keys = getattr(signature, "record_keys", frozenset())
+        self.detail_names = signature.traits.detail_names if isinstance(signature, Signature) else ()
+        reads_text = isinstance(signature, Signature) and not signature.is_environment_reward
         self.sees_reasoning = not (reads_text and signature.view == "answer")
         self._detokenizer = Detokenizer(tokenizer, end_strings)
 

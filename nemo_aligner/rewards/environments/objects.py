@@ -9,8 +9,8 @@ import functools
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from nemo_aligner.rewards.live_environment import ENVIRONMENT, LiveLink, Proxy
-from nemo_aligner.rewards.object_state import attributes_of, set_attributes
+from nemo_aligner.rewards.environments.live import ENVIRONMENT, LiveLink, Proxy
+from nemo_aligner.rewards.environments.object_state import attributes_of, set_attributes
 
 # By the id of the mirror, as an attribute would show up in its `vars` and `dir`.
 _LINKS: dict[int, LiveLink] = {}

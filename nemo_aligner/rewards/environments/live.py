@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 
 import cloudpickle
 
-from nemo_aligner.rewards.object_state import attributes_of, pickled, set_attributes
+from nemo_aligner.rewards.environments.object_state import attributes_of, pickled, set_attributes
 
 ENVIRONMENT = 0  # its index among the objects that a server has handed out
 

@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 
 from nemo_aligner.rewards.graders.classifier import RewardModel
-from nemo_aligner.rewards.model_inputs import Chat
+from nemo_aligner.rewards.reward_models.inputs import Chat
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.requests import NOTES, TEXTS, answer_separately, notes_on, read_texts
 from nemo_aligner.servers.settings import EndpointSettings

@@ -1,0 +1,24 @@
+"""The column of a prompt's record that holds its reference answer."""
+
+from collections.abc import Collection, Mapping
+
+from nemo_aligner.labels import label_column, value_text
+
+_NO_REFERENCES = {"prompt", "question", "text", "messages", "reward_model"}
+
+
+def candidate_columns(read: Collection[str]) -> list[str]:
+    """Of the names that a reward reads, those that may hold the references. Empty if `answer` is among them."""
+    return [] if "answer" in read else sorted({*read} - _NO_REFERENCES)
+
+
+def reference_column(record: Mapping[str, object], columns: Collection[str]) -> str | None:
+    """Return the only one of the `candidate_columns` that a record has, or else `answer` or `label`; None if null."""
+    present = [name for name in columns if name in record]
+    names = present if len(present) == 1 else ("answer", label_column(record))
+    return next((name for name in names if value_text(record.get(name)) is not None), None)
+
+
+def reference_text(record: Mapping[str, object], columns: Collection[str]) -> str | None:
+    """Return the `value_text` of a record's `reference_column`."""
+    return value_text(record.get(reference_column(record, columns) or ""))

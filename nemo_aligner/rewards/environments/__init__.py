@@ -1,0 +1,1 @@
+"""An episode's environment, as a reward function sees it."""

@@ -1,0 +1,246 @@
+"""Loads a user's reward function, and calls it with the arguments that its `Signature` names."""
+
+import asyncio
+import contextlib
+import copy
+import functools
+import inspect
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from typing import Any
+
+from nemo_aligner.rewards.environments.attribute_use import attributes_used
+from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD_DIGEST, environment_reward
+from nemo_aligner.rewards.functions import trl
+from nemo_aligner.rewards.functions.find import GRADERS, Source, digest_of_files, find_function, is_grader_class
+from nemo_aligner.rewards.functions.legacy_tag import with_single_tag
+from nemo_aligner.rewards.functions.opening_tag import TagChoice
+from nemo_aligner.rewards.functions.parameters import (
+    PROMPT_KEYS,
+    REASONING,
+    TRL_LOGS,
+    read_parameters,
+    takes_sample_and_item,
+)
+from nemo_aligner.rewards.functions.reasoning_view import Sees, TagMentions
+from nemo_aligner.rewards.functions.signature import Signature, Traits
+from nemo_aligner.rewards.functions.texts import as_sent, with_reasoning
+
+_TEXT_IN_VIEW: dict[Sees, Callable[[str], str]] = {
+    "answer": lambda response: response,
+    "as_sent": as_sent,
+    "full": with_single_tag,
+    "full_with_tag": with_single_tag,
+    "full_without_tag": functools.partial(with_reasoning, has_tag=False),
+}
+
+
+def load_function(source: Source, constants: dict, completions: str = "text", sees: Sees = "auto") -> "RewardFunction":
+    """Import the function that `source` names. Of a class, one instance is made with the constants, and then called.
+
+    Args:
+        constants: arguments that are the same in every call.
+        completions, sees: the settings of these names.
+
+    Raises:
+        ConfigError: one line with the key, its value and the fix.
+    """
+    function: Any = find_function(source)
+    limits = function.limits if is_grader_class(function) else ()
+    decisive = {name: value for name, value in constants.items() if name not in limits}
+    digest, mentions = _digest(source, function), TagMentions.of(source, function, constants)
+    if inspect.isclass(function):
+        function, constants = _instance(source, function, constants), {}
+    if takes_sample_and_item(function) and (grader := _as_openai_grader(source, function, constants)):
+        function, constants = grader, {}
+    traits = function.traits if is_grader_class(type(function)) else Traits()
+    if traits.is_openai_grader:
+        digest, sees = function.digest or digest, "answer"
+    parameters = read_parameters(source, function, constants, by_name=completions == "messages")
+    reads_environments = (
+        parameters.uses_all or "environments" in parameters.keys
+    ) and function is not environment_reward
+    signature = Signature(
+        source=source,
+        identity=f"{source.target} {decisive}",
+        code_digest=digest,
+        parameters=parameters,
+        traits=traits,
+        passes_messages=completions == "messages",
+        sees=sees,
+        mentions=mentions,
+        is_environment_reward=function is environment_reward,
+        environment_attributes=attributes_used(function) if reads_environments else None,
+    )
+    return RewardFunction(function, constants, signature)
+
+
+def _digest(source: Source, function: Any) -> str:
+    """Return the version of a built-in reward, or the checksum of the files of a user's function."""
+    if is_grader_class(function) and function.__module__.startswith(GRADERS):
+        return f"<{function.__module__.rpartition('.')[2]}.{function.__name__} version {function.version}>"
+    return ENVIRONMENT_REWARD_DIGEST if function is environment_reward else str(digest_of_files(source, function))
+
+
+def _instance(source: Source, kind: Any, settings: dict) -> Callable:
+    if is_grader_class(kind):
+        return kind.of(settings, f"{source.key}.kwargs")
+    try:
+        return kind(**settings)
+    except Exception as error:
+        raise source.error(f"{kind.__name__}(**kwargs) raised {type(error).__name__}: {error}", "fix it") from error
+
+
+def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Callable | None:
+    """Return a function of `sample` and `item` as an OpenAI grader; None if it takes lists of prompts and responses.
+
+    It takes lists if it reads no field of the two, and either needs further arguments, which are then columns, or
+    returns an empty list for an empty batch. Raises ConfigError for a grader that needs further arguments.
+    """
+    from nemo_aligner.rewards.graders.openai.reward import FunctionGrader  # other functions start faster without it
+
+    grader = FunctionGrader(function, constants)
+    try:
+        inspect.signature(function).bind({}, {}, **constants)
+    except TypeError as error:
+        if not grader.names_fields:
+            return None
+        remedy = f"set its other arguments in {source.key}.kwargs"
+        raise source.error(f"it cannot be called as grade(sample, item): {error}", remedy) from None
+    if not grader.names_fields:
+        with contextlib.suppress(Exception, SystemExit):
+            as_list(_settled(function([], [], **constants)), 0)
+            return None
+    return grader
+
+
+@functools.cache
+def _event_loop() -> asyncio.AbstractEventLoop:
+    """One for all calls, as clients that a function keeps belong to the loop in which they were first used."""
+    return asyncio.new_event_loop()
+
+
+def wait_for(value: Coroutine) -> Any:
+    return _event_loop().run_until_complete(value)
+
+
+def as_list(values: Any, num_rows: int) -> Sequence:
+    """The rewards that a function returned for so many responses, unchecked.
+
+    Raises:
+        ValueError: with what it returned instead; goes on behind "the reward function".
+    """
+    if getattr(values, "ndim", None) == 1:  # a tensor, an array or a pandas Series
+        values = values.tolist()
+    if not isinstance(values, (list, tuple)):
+        what = f"shape {tuple(values.shape)}" if hasattr(values, "shape") else f"a {type(values).__name__}"
+        raise ValueError(f"returned {what} instead of a list, or a 1-D tensor or array, of {num_rows} numbers")
+    if len(values) != num_rows:
+        raise ValueError(f"returned {len(values)} rewards for {num_rows} responses")
+    return values
+
+
+def _settled(value: Any) -> Any:
+    """Return a function's value once a coroutine has finished, and with the items of a generator in a list."""
+    value = wait_for(value) if inspect.iscoroutine(value) else value
+    return list(value) if isinstance(value, Iterator) else value
+
+
+def _raise(error: Exception) -> Any:
+    raise error
+
+
+class RewardFunction:
+    """A user's function in this process.
+
+    Attributes:
+        tag: decides whether responses include the opening reasoning tag of their prompt.
+        on_error: makes the value of a response from what the function raised for it, if it is called for one response
+            at a time; by default, that ends the call.
+    """
+
+    def __init__(self, function: Any, constants: dict, signature: Signature):
+        self.function, self._constants, self.signature = function, constants, signature
+        self.tag, self.on_error = TagChoice(signature), _raise
+
+    @property
+    def description(self) -> str:
+        """See `Signature.description`."""
+        return self.signature.description
+
+    def __call__(
+        self, prompts: list[str], responses: list[str], *, records: Sequence[dict] = (), **columns: Any
+    ) -> Any:
+        """Call the function on a batch of B rollouts, and return its result.
+
+        `columns` must contain the rollout columns in `signature.columns`; others are optional. Outside a training run,
+        the column `step` may be missing or contain None.
+        """
+        return self.tag.value_of(self.call, {**columns, "prompts": prompts, "responses": responses, "records": records})
+
+    def call(self, columns: Mapping[str, Any], view: Sees) -> Any:
+        """Call the function once, with these columns and this part of each response."""
+        takes, num_rows, log = self.signature.parameters, len(columns["prompts"]), trl.CallLog()
+        steps = columns.get("step") or [None] * num_rows
+        arguments = self._arguments(columns, list(map(_TEXT_IN_VIEW[view], columns["responses"])), steps)
+        as_in_trl = takes.takes_all and not takes.takes_one
+        logs = [name for name in TRL_LOGS if name in takes.logs or (as_in_trl and name not in arguments)]
+        shared: dict[str, object] = {name: trl.Log(getattr(log, name), num_rows) for name in logs}
+        is_training = bool(steps) and isinstance(steps[0], trl.Step)
+        if ((as_in_trl and is_training) or "trainer_state" in takes.keys) and steps and None not in steps:
+            shared["trainer_state"] = trl.TrainerState(steps)
+        if not takes.takes_one:
+            return log.beside(_settled(self._invoke({**arguments, **shared})))
+        values = []
+        for row in range(num_rows):
+            try:
+                values.append(self._invoke({**{name: column[row] for name, column in arguments.items()}, **shared}))
+            except Exception as error:
+                values.append(self.on_error(error))
+        return log.beside(wait_for(self._gathered(values)) if any(map(inspect.iscoroutine, values)) else values)
+
+    def _arguments(self, rollouts: Mapping[str, Any], shown: list[str], steps: Sequence[int | None]) -> dict[str, Any]:
+        """Return the columns that the function takes, under its own names. `shown` replaces the responses."""
+        signature, takes = self.signature, self.signature.parameters
+        records = [signature.flat(record) for record in rollouts["records"] or [{}] * len(steps)]
+        known = [
+            record if step is None else {"step": int(step), **record}
+            for step, record in zip(steps, records, strict=True)
+        ]
+        keys = dict.fromkeys(key for record in known for key in record if takes.takes_all or key in takes.keys)
+        arguments: dict[str, Any] = {key: [record.get(key) for record in known] for key in keys}
+        has_column = any(REASONING in record for record in rollouts["records"])
+        if signature.takes_reasoning and (signature.sees == "auto_0.5" or not has_column):
+            pairs = zip(rollouts["records"] or records, rollouts["responses"], strict=True)
+            arguments[REASONING] = [record.get(REASONING) or getattr(text, "reasoning", "") for record, text in pairs]
+        rollouts = {**rollouts, "responses": shown}
+        # Copies, as the function may change its lists, and may be called again.
+        arguments |= {name: copy.copy(rollouts[column]) for name, column in takes.rollout_columns.items()}
+        present = (name for name in takes.keys_if_present if any(name in record for record in records))
+        arguments |= {name: [record.get(name) for record in records] for name in present if name not in PROMPT_KEYS}
+        if "completions" in arguments:
+            arguments["completions"] = list(map(trl.completion, arguments["completions"]))
+            if "prompts" in arguments:
+                arguments["prompts"] = list(map(trl.prompt, arguments["prompts"], records))
+            for name in arguments.keys() & {"completions", "prompts"} if signature.passes_messages else ():
+                arguments[name] = list(map(trl.as_messages, arguments[name], records))
+        states = rollouts.get("environments")
+        if states is not None and "environments" not in arguments and (takes.takes_all or "environments" in takes.keys):
+            as_objects = signature.environment_attributes is not None
+            arguments["environments"] = [state and state.for_reward() for state in states] if as_objects else states
+        return arguments
+
+    def _invoke(self, arguments: dict) -> Any:
+        arguments = {**arguments, **self._constants}
+        by_position = [arguments.pop(name) for name in self.signature.parameters.by_position if name in arguments]
+        return self.function(*by_position, **arguments)
+
+    async def _gathered(self, values: list) -> list:
+        """Return the values of asynchronous calls, which wait together."""
+
+        async def awaited(value: Any) -> Any:
+            try:
+                return await value if inspect.iscoroutine(value) else value
+            except Exception as error:
+                return self.on_error(error)
+
+        return await asyncio.gather(*map(awaited, values))

@@ -1,0 +1,265 @@
+"""Decides whether a reward function gets a response with the opening reasoning tag that its prompt has written.
+
+Some functions require that tag, and others add it themselves, as they must with TRL. A function keeps the tag unless
+a response scores better without it, and `_confirmed` agrees. A function that this misjudges needs
+--reward-sees; add no rule for it. Imports neither torch nor NeMo.
+"""
+
+import contextlib
+import hashlib
+import math
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from numbers import Real
+from pathlib import Path
+from typing import Any, Literal
+
+from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.endpoints.refusals import verdict_on
+from nemo_aligner.log import note_once, warn_once
+from nemo_aligner.rewards.functions.reasoning_view import Sees
+from nemo_aligner.rewards.functions.signature import Signature
+from nemo_aligner.rewards.functions.texts import Answer, opening_tag_of, response_text
+from nemo_aligner.stored_files import read_record, write_record
+from nemo_aligner.workers.failure import failed
+
+TagForm = Literal["full_with_tag", "full_without_tag"]
+# With the last two the function keeps the tag. "zeros" has only had zeros or errors with it, and is not final.
+Finding = Literal["with", "without", "unclear", "zeros"]
+Columns = Mapping[str, Any]
+Call = Callable[[Columns, Sees], Any]
+
+MADE_UP = "This is a made-up answer."
+SAVED_FINDINGS = "opening_tag_*.json"  # in the folder of a run or job
+_STEP = " Let me check this step again."  # six words
+_NO_SCORE = -math.inf
+
+
+class _OutageError(Exception):
+    """The function's process or service has failed, which says nothing about the tag."""
+
+
+class TagChoice:
+    """The decision for one reward function. All of its worker processes share it.
+
+    Args:
+        is_penalty: the function has a negative weight, so its lower scores are the better ones.
+    """
+
+    def __init__(self, signature: Signature, is_penalty: bool = False):
+        self._signature, self._sign = signature, -1 if is_penalty else 1
+        self._name = "pattern" if signature.traits.is_grader else signature.source.target
+        self._finding: Finding | None = None
+        self._folder: Path | None = None
+        self._may_save, self._lock = False, threading.Lock()
+
+    def keep_in(self, folder: Path, may_save: bool) -> None:
+        """Use the finding that a run's or job's folder has for this code. With `may_save`, write findings there."""
+        self._folder, self._may_save = folder, may_save
+        self._note(self._saved() or self._finding)
+
+    def applies_to(self, records: Sequence[Mapping]) -> bool:
+        """Return whether the function reads the reasoning of these records' responses, and no form is given."""
+        signature = self._signature
+        reads_tags = signature.traits.reads_tags and "responses" in signature.columns
+        return reads_tags and signature.view_for(records) == "full"
+
+    def run_trial(self, call: Call, columns: Columns) -> bool:
+        """Score made-up responses to a batch's first prompt that opens reasoning, unless there is a finding already.
+
+        Returns:
+            Whether the function was called.
+        """
+        row = next((row for row, each in enumerate(columns["responses"]) if opening_tag_of(each)), None)
+        if row is None or not self.applies_to(columns["records"]):
+            return False
+        tag = opening_tag_of(columns["responses"][row])
+        with self._lock:
+            if self._finding in (None, "zeros"):  # another rank may know more
+                self._finding = self._saved() or self._finding
+            if is_new := self._finding is None:
+                note_once(
+                    f"reward     trying {self._name} on up to 14 made-up responses, to find out whether it expects the "
+                    f"{tag.strip()} that the prompt wrote; --reward-sees full_with_tag or full_without_tag skips this"
+                )
+                self._note(self._trial(call, _one_row(columns, row), tag))
+        self._report(tag.strip())
+        return is_new
+
+    def value_of(self, call: Call, columns: Columns) -> Any:
+        """Return the function's value for a batch, in the form that it expects. Its exception is raised."""
+        self.run_trial(call, columns)
+        if self._finding is None or not self.applies_to(columns["records"]):
+            return call(columns, self._signature.view_for(columns["records"]))
+        if self._finding != "zeros":
+            return call(columns, "full_without_tag" if self._finding == "without" else "full_with_tag")
+        value = self._value_after_zeros(call, columns)
+        if isinstance(value, BaseException):
+            raise value
+        return value
+
+    def _trial(self, call: Call, example: Columns, tag: str) -> Finding:
+        """Compare the two forms on four responses with the reference answer, if the function reads one."""
+        record = self._signature.flat(next(iter(example["records"]), {}))
+        values = map(record.get, (*self._signature.parameters.keys, "answer"))
+        answer = next((str(value) for value in values if isinstance(value, str | Real)), MADE_UP)
+        texts = [(1, answer), (1, f"<answer>\n{answer}\n</answer>"), (1, f"\\boxed{{{answer}}}"), (100, answer)]
+        tagged = [_made_up(tag, (_STEP * count).strip(), text) for count, text in texts]
+        # A word takes the place of the tag, so that a reward for the length prefers neither form.
+        untagged = [_extended(each, " " + "x" * (len(tag) - 1)) for each in tagged]
+        with contextlib.suppress(_OutageError):
+            with_tag = [self._score(call, example, each, "full_with_tag") for each in tagged]
+            without_tag = [self._score(call, example, each, "full_without_tag") for each in untagged]
+            if (best := max(without_tag)) > max(with_tag):
+                row = without_tag.index(best)
+                return self._confirmed(call, example, untagged[row], best, with_tag[row])
+            if (best := max(with_tag)) > max(without_tag):
+                unclosed = _unclosed(tagged[with_tag.index(best)])
+                return "with" if self._score(call, example, unclosed, "full_with_tag") < best else "unclear"
+            return "zeros" if _are_zeros(with_tag) else "unclear"
+        return "zeros"
+
+    def _value_after_zeros(self, call: Call, columns: Columns) -> Any:
+        """Return the value or exception for a batch. If all of its scores with the tag are zero, try the other form."""
+        responses, value = columns["responses"], _attempt(call, columns, "full_with_tag")
+        with_tag = self._scores(value, len(responses))
+        rows = [row for row, each in enumerate(responses) if _is_regular(each)]
+        if not _are_zeros(with_tag):
+            with self._lock:
+                self._note("unclear" if self._finding == "zeros" else self._finding)
+        elif rows and not _is_outage(value):
+            warn_once(
+                f"{self._name} has given only zeros or errors so far, so until that changes, it scores each response "
+                "twice, with and without the opening tag; --reward-sees full_with_tag or full_without_tag avoids that"
+            )
+            other = _attempt(call, columns, "full_without_tag")
+            without_tag = self._scores(other, len(responses))
+            row = max(rows, key=without_tag.__getitem__)
+            with self._lock:
+                if self._finding == "zeros" and without_tag[row] > with_tag[row]:
+                    example = _one_row(columns, row)
+                    self._note(self._confirmed(call, example, responses[row], without_tag[row], with_tag[row]))
+            self._report(opening_tag_of(responses[row]).strip())
+            return other if self._finding == "without" else value
+        return value
+
+    def _confirmed(self, call: Call, example: Columns, response: Answer, untagged: float, tagged: float) -> Finding:
+        """Return "without" if a response's better score without the tag is real, and otherwise "unclear".
+
+        That score is not real if the function merely fails to find the reasoning, as a penalty for long reasoning does
+        when it searches for `<think>...</think>`. So two things must hold:
+
+        - Without the opening tag, removing the closing tag lowers the score; or it changes the score in neither form.
+        - With the opening tag, neither shorter nor longer reasoning reaches that score.
+        """
+        unclosed = _unclosed(response)
+        emptied = _edited(response, lambda block: block[_end_of_reasoning(response) :])
+        resized = [emptied, *(_extended(response, _STEP * count) for count in (10, 50, 600))]
+        with contextlib.suppress(_OutageError):
+            score = self._score(call, example, unclosed, "full_without_tag")
+            is_real = score < untagged or (
+                score == untagged and self._score(call, example, unclosed, "full_with_tag") == tagged
+            )
+            if is_real and all(self._score(call, example, each, "full_with_tag") < untagged for each in resized):
+                return "without"
+        return "unclear"
+
+    def _score(self, call: Call, example: Columns, response: Answer, form: TagForm) -> float:
+        """Return the score of a response to the prompt of a batch with one row. Raises _OutageError."""
+        own = {"responses": [response], "raw_responses": [str(response.sent)], "finished": [True]}
+        if _is_outage(value := _attempt(call, {**example, **own}, form)):
+            raise _OutageError
+        return self._scores(value, 1)[0]
+
+    def _scores(self, value: Any, count: int) -> list[float]:
+        """Return the scores in a function's value, so that higher is better. One that is no number is the lowest."""
+        values = value.tolist() if getattr(value, "ndim", None) == 1 else value
+        if not isinstance(values, list | tuple) or len(values) != count:
+            return [_NO_SCORE] * count
+        scores: Any = (each.get("score") if isinstance(each, Mapping) else each for each in values)
+        numbers = (each.item() if math.prod(getattr(each, "shape", [0])) == 1 else each for each in scores)
+        return [self._sign * float(x) if isinstance(x, Real) and math.isfinite(x) else _NO_SCORE for x in numbers]
+
+    def _report(self, tag: str) -> None:
+        if self._finding in ("with", "without"):
+            other = "without" if self._finding == "with" else "with"
+            note_once(
+                f"reward     {self._name} gets responses {self._finding} the {tag} that the prompt wrote "
+                f"(--reward-sees full_{other}_tag changes that)"
+            )
+        else:
+            warn_once(
+                f"the scores of {self._name} do not show whether it expects the {tag} that the prompt wrote, so it "
+                "gets the tag. If it adds the tag itself or expects none, pass --reward-sees full_without_tag; "
+                "otherwise pass full_with_tag"
+            )
+
+    def _file(self) -> Path | None:
+        key = hashlib.sha256(ascii((self._signature.description, self._sign)).encode()).hexdigest()[:16]
+        return self._folder and self._folder / SAVED_FINDINGS.replace("*", key)
+
+    def _saved(self) -> Finding | None:
+        return read_record(file).get("finding") if (file := self._file()) else None
+
+    def _note(self, finding: Finding | None) -> None:
+        self._finding = finding
+        if finding and self._may_save and (file := self._file()) and finding != self._saved():
+            write_record(file, {"reward": self._name, "finding": finding})
+
+
+def _attempt(call: Call, columns: Columns, form: TagForm) -> Any:
+    """Return the function's value or its exception, which may be its way to reject this form."""
+    try:
+        return call(columns, form)
+    except (Exception, SystemExit) as error:
+        return error
+
+
+def _is_outage(value: Any) -> bool:
+    values = value if isinstance(value, list) else [value]
+    return any(failed(verdict_on(x) if isinstance(x, Exception) else x, "busy", "lost") for x in values)
+
+
+def _are_zeros(scores: Sequence[float]) -> bool:
+    return all(score in (0, _NO_SCORE) for score in scores)
+
+
+def _is_regular(response: str) -> bool:
+    """Return whether the prompt wrote the opening tag, and the response has an answer and no opening tag of its own."""
+    tag = opening_tag_of(response).strip()
+    return isinstance(response, Answer) and bool(tag and response.strip()) and tag not in response.source[0].inline
+
+
+def _one_row(columns: Columns, row: int) -> Columns:
+    return {name: column and column[row : row + 1] for name, column in columns.items()}
+
+
+def _closing_tag(opening: str) -> str:
+    """Return `</think>` for `<think>`, and `[/THINK]` for `[THINK]`."""
+    return f"{opening[0]}/{opening[1:].strip()}"
+
+
+def _made_up(tag: str, reasoning: str, answer: str) -> Any:
+    return response_text(Message(answer, reasoning, f"{reasoning}\n{_closing_tag(tag)}\n", prefill=tag))
+
+
+def _end_of_reasoning(response: Answer) -> int:
+    return len(response.source[0].block.partition(_closing_tag(response.opening_tag))[0].rstrip())
+
+
+def _unclosed(response: Answer) -> Answer:
+    closing = _closing_tag(response.opening_tag)
+    return _edited(response, lambda block: block.replace(closing, "x" * len(closing), 1))
+
+
+def _extended(response: Answer, words: str) -> Answer:
+    end = _end_of_reasoning(response)
+    return _edited(response, lambda block: block[:end] + words + block[end:])
+
+
+def _edited(response: Answer, edit: Callable[[str], str]) -> Any:
+    """Return a response in whose last turn `edit` has changed the reasoning block."""
+    answer, turns = response.source
+    answer = replace(answer, block=edit(answer.block))
+    return response_text(answer, turns and [*turns[:-1], answer])

@@ -1,0 +1,177 @@
+"""Reads from the parameters of a user's reward function what it must be given; docs/rewards.md has the rules.
+
+A column is a list with one entry per rollout. The trainer makes the rollout columns, `prompts`, `responses` and others;
+every other name is a key of the prompts' records.
+"""
+
+import dis
+import inspect
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from inspect import Parameter
+
+from nemo_aligner.rewards.functions.find import Source
+
+ROLLOUT_COLUMNS = ("prompts", "responses", "response_tokens", "raw_responses", "records", "finished")
+
+# Rollout columns as other trainers call them.
+TRL_NAMES = {"completions": "responses", "completion_ids": "response_tokens"}
+VERL_NAMES = {"solution_str": "responses", "solution_strs": "responses"}  # one response per call, or a batch
+TRL_LOGS = ("log_metric", "log_extra")
+# Where the prompts have no key of that name: unknown outside a run, and without `model.rs.environment`.
+OF_A_RUN = ("step", "trainer_state")
+OF_TOOLS = ("environments",)
+NO_KEYS = (*OF_A_RUN, *OF_TOOLS)
+
+SINGULAR = {"prompt": "prompts", "response": "responses", "completion": "responses"}
+PROMPT_KEYS = ("text", "prompt")
+REASONING = "reasoning"  # of the response, where the prompt has no key of that name
+_OTHER_VIEWS = frozenset(("raw_responses", "response_tokens", REASONING))
+_COMMON_NAMES = {**{name: name for name in ROLLOUT_COLUMNS}, **TRL_NAMES}
+_KNOWN_NAMES = {**_COMMON_NAMES, **VERL_NAMES}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parameters:
+    """What a reward function's parameters ask for.
+
+    Attributes:
+        rollout_columns: the rollout column of each argument that gets one, also through `**kwargs`.
+        named: the rollout columns that a parameter names.
+        guessed: the entries of `rollout_columns` that follow from a singular name or a parameter's position.
+        keys: the parameters that get a key of the prompts' records.
+        needed_keys: those of `keys` that have no default value.
+        keys_if_present: those of `guessed` that get the prompts' key of their name instead, if there is one.
+        constants: the names of the arguments that are the same in every call.
+        logs: the parameters that get one of TRL's logging functions.
+        by_position: the parameters that cannot be passed by name.
+        takes_reasoning: the parameter `reasoning` has no default value but None.
+        takes_all: there is a `**kwargs`.
+        uses_all: the function's code reads its `**kwargs`.
+        takes_one: the function is called for one response at a time, as in verl.
+    """
+
+    rollout_columns: Mapping[str, str]
+    named: frozenset[str]
+    guessed: Mapping[str, str]
+    keys: list[str]
+    needed_keys: list[str]
+    keys_if_present: list[str]
+    constants: list[str]
+    logs: list[str]
+    by_position: list[str]
+    takes_reasoning: bool
+    takes_all: bool
+    uses_all: bool
+    takes_one: bool
+
+
+def read_parameters(source: Source, function: Callable, constants: Collection[str], by_name: bool) -> Parameters:
+    """Return what a function's parameters ask for. `by_name` passes keywords to a function with `*args, **kwargs`.
+
+    Raises:
+        ConfigError: if the function needs what it cannot be given, or does not take the responses.
+    """
+    parameters = _parameters(source, function, by_name)
+    named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters)
+    free = [p for p in named if p.name not in constants]
+    columns = {p.name: _KNOWN_NAMES[p.name] for p in free if p.name in _KNOWN_NAMES}
+    guessed = _guess(named, columns, constants)
+    columns |= guessed
+    _check(source, [p.name for p in named], columns, constants, takes_all)
+    keys = [p for p in free if p.name not in (*columns, *TRL_LOGS)]
+    unnamed = {name: column for name, column in _COMMON_NAMES.items() if column not in columns.values()}
+    # Beside another view of the responses, a parameter's place counts only if no column has its name.
+    has_view = not _OTHER_VIEWS.isdisjoint(p.name for p in free)
+    return Parameters(
+        rollout_columns=columns | unnamed if takes_all else columns,
+        named=frozenset(columns.values()),
+        guessed=guessed,
+        keys=[p.name for p in keys],
+        needed_keys=[p.name for p in keys if p.default is p.empty and p.name != REASONING],
+        keys_if_present=[name for name in guessed if has_view and name not in SINGULAR],
+        constants=[*constants],
+        logs=[p.name for p in free if p.name in TRL_LOGS],
+        by_position=[p.name for p in named if p.kind is p.POSITIONAL_ONLY],
+        # A default of None only makes the parameter optional; any other is a value that its author means.
+        takes_reasoning=any(p.name == REASONING and (p.default is p.empty or p.default is None) for p in keys),
+        takes_all=takes_all,
+        uses_all=takes_all and _uses(function, parameters[-1].name),
+        takes_one=any(p.name == "solution_str" for p in named),
+    )
+
+
+def takes_sample_and_item(function: Callable) -> bool:
+    """Return whether a function has the parameters of an OpenAI grader, and none that names a rollout column."""
+    try:
+        names = [*inspect.signature(function).parameters]
+    except ValueError:  # which `read_parameters` reports
+        return False
+    return names[:2] == ["sample", "item"] and {*_KNOWN_NAMES, *SINGULAR}.isdisjoint(names)
+
+
+def _check(
+    source: Source, names: list[str], columns: Mapping[str, str], constants: Collection[str], takes_all: bool
+) -> None:
+    """Raise ConfigError if a function with these parameter `names` cannot be called as it was meant to be."""
+    if taken := [name for name in constants if name in _KNOWN_NAMES]:
+        problem = f"{source.key}.kwargs sets {taken}, which the trainer passes itself"
+        raise source.error(problem, "remove them from kwargs")
+    if (unknown := [name for name in constants if name not in names]) and not takes_all:
+        free = [name for name in names if name not in columns]
+        raise source.error(f"{source.key}.kwargs sets {unknown}, which the function does not take", f"it takes {free}")
+    if {"queries", "prompts"} <= set(names):
+        raise source.error("its 'queries' are OpenRLHF's, prompt and response in one", "take 'responses' instead")
+    judged = {*columns.values()} | ({*names} & {*OF_TOOLS, REASONING})
+    if not takes_all and judged <= {"prompts", "records"}:
+        raise source.error(f"none of its arguments {names} is the responses", "call one 'responses'")
+
+
+def _parameters(source: Source, function: Callable, by_name: bool) -> list[Parameter]:
+    try:
+        parameters = list(inspect.signature(function).parameters.values())
+    except ValueError as error:
+        raise source.error("its arguments cannot be inspected", "wrap it in a Python function") from error
+    if parameters and parameters[0].kind is Parameter.VAR_POSITIONAL:  # such as a decorator's `*args, **kwargs`
+        takes_names = parameters[-1].kind is Parameter.VAR_KEYWORD
+        if takes_names and (by_name or _wraps_trl_function(function)):
+            parameters[:1] = [Parameter(name, Parameter.KEYWORD_ONLY) for name in ("prompts", "completions")]
+        else:
+            parameters[:1] = [Parameter(name, Parameter.POSITIONAL_ONLY) for name in ("prompts", "responses")]
+    return parameters
+
+
+def _wraps_trl_function(wrapper: Callable, depth: int = 4) -> bool:
+    """Whether a decorator without `functools.wraps` holds a function that takes `completions`, which TRL names."""
+    held = inspect.getclosurevars(wrapper).nonlocals.values() if inspect.isfunction(wrapper) and depth else ()
+    return any(
+        "completions" in inspect.signature(each).parameters or _wraps_trl_function(each, depth - 1)
+        for each in filter(inspect.isfunction, held)
+    )
+
+
+def _uses(function: Callable, parameter: str) -> bool:
+    """Whether the function's code reads a parameter, or may do so."""
+    code = getattr(inspect.unwrap(function), "__code__", None) or getattr(type(function).__call__, "__code__", None)
+    if code is None:
+        return True
+    loads = (each.argval for each in dis.get_instructions(code) if each.opname.startswith("LOAD"))
+    return any(name == parameter or (isinstance(name, tuple) and parameter in name) for name in loads)
+
+
+def _guess(named: list[Parameter], known: dict[str, str], constants: Collection[str]) -> dict[str, str]:
+    """The rollout columns of parameters that are not named like one: singulars, and those in the first two places.
+
+    Functions for other trainers get everything by name, so their places mean nothing.
+    """
+    places: list = [parameter.name for parameter in named if parameter.kind is not Parameter.KEYWORD_ONLY][:2]
+    if any(name in {**TRL_NAMES, **VERL_NAMES} for name in known):
+        places = [name if name.startswith("_") else None for name in places]
+    by_place = zip(places, ("prompts", "responses"), strict=True) if len(places) == 2 else ()
+    names = {parameter.name for parameter in named} - known.keys() - {*constants} - {*TRL_LOGS, *NO_KEYS, REASONING}
+    guessed: dict[str, str] = {}
+    for name, column in (*SINGULAR.items(), *by_place):
+        if name in names - guessed.keys() and column not in {*known.values(), *guessed.values()}:
+            guessed[name] = column
+    return guessed

@@ -1,0 +1,219 @@
+"""All that is decided about a reward function when it is loaded: its identity, its arguments and what it sees."""
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from nemo_aligner.data.nlp.columns import likely_column
+from nemo_aligner.data.nlp.original_columns import user_columns
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN, PROMPT_KEYS, REASONING, Parameters
+from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
+
+
+@dataclass(frozen=True)
+class Traits:
+    """What a `Grader` declares about itself. A user's function has the defaults.
+
+    Attributes:
+        is_grader: it is a `Grader`.
+        reads_tags, in_words, check_record, advice: see `Grader`; None where the grader keeps the default.
+        is_openai_grader: it runs a user's grader in OpenAI's form; see `OpenAIGrader`, also for the other attributes.
+    """
+
+    is_grader: bool = False
+    reads_tags: bool = True
+    in_words: str | None = None
+    check_record: Callable[[Mapping], None] | None = None
+    advice: Callable[[str, Mapping], str | None] | None = None
+    is_openai_grader: bool = False
+    has_code: bool = False
+    calls_per_response: int = 0
+    detail_names: Sequence[str] = ()
+    record_keys: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Signature:
+    """Describes a reward function without holding it, so it can be sent to other processes.
+
+    Attributes:
+        identity: the function's target and constant arguments, as text.
+        code_digest: identifies the contents of its files, or the version of a built-in grader.
+        passes_messages: `completions` and the `prompts` of chats are plain lists of messages, as in TRL.
+        sees: the value of --reward-sees.
+        mentions: where its source mentions a reasoning tag, which decides `view` if `sees` is automatic.
+        is_environment_reward: it returns the result of the environments' own `get_reward`.
+        environment_attributes: the attributes and methods that it may use on the episodes' environments, which must
+            then stay alive until it has returned; None if it does not read them.
+        optional_keys: the prompts' keys that it takes but does not need, as `note_optional_keys` has found them.
+        noted_keys: all keys that `note_optional_keys` has found.
+    """
+
+    source: Source
+    identity: str
+    code_digest: str
+    parameters: Parameters
+    traits: Traits
+    passes_messages: bool
+    sees: Sees
+    mentions: TagMentions
+    is_environment_reward: bool
+    environment_attributes: frozenset[str] | None
+    optional_keys: set[str] = field(default_factory=set)
+    noted_keys: set[str] = field(default_factory=set)
+
+    @property
+    def description(self) -> str:
+        """The text that identifies saved rewards: the function, its constant arguments, its code and its `view`."""
+        is_as_released = self.view == self._view("auto_0.5", REASONING in self.noted_keys)
+        suffix = "" if is_as_released else identity_suffix(self.view)
+        return f"{self.identity} {self.code_digest}{' messages' if self.passes_messages else ''}{suffix}"
+
+    @property
+    def columns(self) -> set[str]:
+        """The rollout columns that the function cannot do without."""
+        takes = self.parameters
+        needs_records = {*takes.needed_keys, *takes.keys_if_present} - {*NO_KEYS}
+        return {*takes.rollout_columns.values(), *(["records"] if needs_records else [])}
+
+    @property
+    def record_keys(self) -> frozenset[str]:
+        """The keys of the prompts' records that the function names, or that it may read from `**kwargs`."""
+        takes = self.parameters
+        reads_all = (takes.uses_all or "records" in takes.named) and not self.traits.is_grader
+        unnamed = (*self.optional_keys, "prompt") if reads_all else ()
+        nested = ["reward_model"] if takes.takes_one else []
+        return frozenset([*takes.keys, *takes.keys_if_present, *unnamed, *nested, *self.traits.record_keys])
+
+    @property
+    def view(self) -> Sees:
+        """The part of each response that the function gets. It is known once `note_optional_keys` has been called."""
+        return self._view(self.sees, REASONING in self.noted_keys)
+
+    def view_for(self, records: Iterable[Mapping]) -> Sees:
+        """Return the `view` for a batch with these records."""
+        return self._view(self.sees, any(REASONING in record for record in records))
+
+    def _view(self, sees: Sees, has_reasoning_column: bool) -> Sees:
+        if sees not in UNDECIDED:
+            return sees
+        is_apart = self.passes_messages and "completions" in self.parameters.rollout_columns
+        is_apart |= self.takes_reasoning and not has_reasoning_column
+        reads_tags = self.mentions.in_code if sees == "auto" else self.mentions.anywhere
+        return "full" if reads_tags and not is_apart else "answer"
+
+    @property
+    def decided_sees(self) -> Sees:
+        """The value of `sees` that a run or job stores. The rule of 0.5.0 also affects the argument `reasoning`."""
+        return "auto_0.5" if self.sees == "auto_0.5" and self.takes_reasoning else self.view
+
+    @property
+    def takes_reasoning(self) -> bool:
+        """Whether the argument `reasoning` is the response's. Under the rule of 0.5.0, no default prevents that."""
+        return self.parameters.takes_reasoning or (self.sees == "auto_0.5" and REASONING in self.parameters.keys)
+
+    @property
+    def reasoning_arguments(self) -> list[str]:
+        """The arguments through which the function gets the reasoning, whatever its `view`."""
+        apart = [REASONING] if self.takes_reasoning and REASONING not in self.noted_keys else []
+        return [*sorted(self.parameters.named & {"raw_responses", "response_tokens"}), *apart]
+
+    @property
+    def misses_reasoning(self) -> bool:
+        """Whether a user's function gets only the answer, although nobody has asked for that."""
+        is_unasked = self.sees in UNDECIDED and self.view == "answer" and not self.reasoning_arguments
+        is_users = not (self.traits.is_grader or self.passes_messages)
+        return is_unasked and is_users and "responses" in self.parameters.named
+
+    def flat(self, record: dict) -> dict:
+        """Return the columns of a record that the function can name. verl has some within `reward_model`."""
+        record = user_columns(record)
+        nested = record.get("reward_model") if self.parameters.takes_one else None
+        return {**nested, **record} if isinstance(nested, dict) else record
+
+    def problem_with(self, record: dict, given: Collection[str] = OF_A_RUN) -> str | None:
+        """Return why the responses to the prompt of `record` cannot be scored, with the remedy; None if they can.
+
+        Args:
+            given: the names in `OF_A_RUN` and `OF_TOOLS` that the command can pass.
+        """
+        keys, takes = self.flat(record).keys(), self.parameters
+        for name, column in takes.guessed.items():
+            if name in keys and name not in (*PROMPT_KEYS, *takes.keys_if_present):
+                return (
+                    f"the reward function's {name!r} may stand for the {column} or for the prompt's key of that name; "
+                    f"call the {column} {column!r}, or put {name!r} last to get the key"
+                )
+        for name in (name for name in takes.needed_keys if name not in keys):
+            if name not in NO_KEYS:
+                return (
+                    f"the reward function takes {name!r}, which the prompt's keys {list(keys)} lack; choose one of "
+                    f"them, as in --columns '{{{name}: {likely_column(record, name)}}}' (within any --columns that you "
+                    f"have); or set {self.source.key}.kwargs.{name}, or give the parameter a default value"
+                )
+            if name not in given:
+                of_tools = "a model with tools has while it is sampled (model.rs.environment); files do not store it"
+                whose = "a run has" if name in OF_A_RUN else of_tools
+                return f"the reward function takes {name!r}, which only {whose}; give the parameter a default value"
+        if self.traits.check_record is not None:
+            try:
+                self.traits.check_record(record)
+            except ValueError as error:
+                return str(error)
+        return None
+
+    def applies_to(self, record: dict) -> bool:
+        """Return whether a record has the keys that the function needs. If not, it may be meant for another reward.
+
+        In a table with several tasks, each row has the columns of all. So for a grader, a null is a missing key.
+        """
+        present = {key for key, value in self.flat(record).items() if value is not None or not self.traits.is_grader}
+        return {*self.parameters.needed_keys} <= {*present, *NO_KEYS}
+
+    def note_optional_keys(self, record: dict) -> None:
+        """Add the keys of a prompt to `optional_keys`, so that other prompts can come without them."""
+        self.noted_keys.update(record)
+        keys, takes = user_columns(record).keys(), self.parameters
+        taken = keys if takes.takes_all else keys & {*takes.keys}
+        self.optional_keys.update(taken - {*takes.needed_keys, *PROMPT_KEYS, "messages"})
+
+    def hidden_keys(self, record: dict) -> list[str]:
+        """Return the keys of a record that the function does not see, because another argument has their name."""
+        others = {*self.parameters.rollout_columns, *self.parameters.constants} - {*self.parameters.keys_if_present}
+        return [key for key in record if key in others and key not in PROMPT_KEYS]
+
+
+def check_records(
+    functions: Mapping[str, Signature],
+    records: Iterable[tuple[str, dict]],
+    has_others: bool = False,
+    given: Collection[str] = OF_A_RUN,
+) -> None:
+    """Refuse functions that could not score the responses to prompts. Of several, each has to apply to some of these.
+
+    Args:
+        functions: by what they are called in messages.
+        records: of the prompts, each with its place.
+        has_others: there are rewards of other kinds, which apply to every prompt.
+        given: see `Signature.problem_with`.
+
+    Raises:
+        ConfigError: one line with the function, the place and the fix.
+    """
+    unused: dict[str, ConfigError | None] = {}
+    for where, record in records:
+        for function in functions.values():
+            function.note_optional_keys(record)
+        applying = [name for name, function in functions.items() if function.applies_to(record)]
+        for name, function in functions.items():
+            problem = function.problem_with(record, given)
+            error = ConfigError(f"{name}: {where}: {problem}")
+            if name not in applying and (applying or has_others):
+                unused.setdefault(name, error)
+            elif problem is not None:
+                raise error
+            else:
+                unused[name] = None
+    for never_applying in filter(None, unused.values()):
+        raise never_applying

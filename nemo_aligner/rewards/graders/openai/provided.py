@@ -1,0 +1,67 @@
+"""The packages and NLTK corpora that OpenAI provides to Python graders, and which of them are missing here."""
+
+import ast
+import importlib.util
+import os
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+_SAME_NAME = (
+    "numpy",
+    "scipy",
+    "sympy",
+    "pandas",
+    "rapidfuzz",
+    "deepdiff",
+    "jsonschema",
+    "pydantic",
+    "nltk",
+    "sqlparse",
+)
+# Each module with its package on PyPI
+_PACKAGES = {name: name for name in _SAME_NAME} | {
+    "rdkit": "rdkit", "sklearn": "scikit-learn", "rouge_score": "rouge-score", "yaml": "pyyaml", "skbio": "scikit-bio",
+    "ast_grep_py": "ast-grep-py",
+}  # fmt: skip
+# Each corpus with the names in NLTK that load it
+_CORPORA = {
+    "tokenizers/punkt_tab": r"word_tokenize|sent_tokenize",
+    "corpora/stopwords": r"stopwords",
+    "corpora/wordnet": r"wordnet|WordNetLemmatizer|(?:single_)?meteor_score",
+    "corpora/names": r"corpus\.names",
+}
+
+
+def provided_imports(tree: ast.AST) -> Iterator[str]:
+    """Yield the modules of OpenAI's packages that code imports, also within a function or a `try` block."""
+    for node in ast.walk(tree):
+        names = [alias.name for alias in node.names] if isinstance(node, (ast.Import, ast.ImportFrom)) else []
+        if isinstance(node, ast.ImportFrom):  # a name may be a submodule
+            names = [f"{node.module}.{name}" for name in names]
+        yield from (name for name in names if name.partition(".")[0] in _PACKAGES and "._" not in name)
+
+
+def missing_requirements(tree: ast.AST) -> Iterator[str]:
+    """Yield a warning for the packages and one for the corpora that code uses, but that are not installed."""
+    imports = sorted({*provided_imports(tree)})
+    modules = dict.fromkeys(name.partition(".")[0] for name in imports)
+    packages = [_PACKAGES[name] for name in modules if importlib.util.find_spec(name) is None]
+    attributes = (ast.unparse(node) for node in ast.walk(tree) if isinstance(node, ast.Attribute | ast.Name))
+    names = " ".join([*imports, *attributes]) if "nltk" in modules else ""
+    used = (path for path, pattern in _CORPORA.items() if re.search(rf"\b(?:{pattern})\b", names))
+    corpora = [Path(path).name for path in used if not any(any(Path(x).glob(f"{path}*")) for x in nltk_folders())]
+    for missing, command in ((packages, "pip install"), (corpora, "python -m nltk.downloader")):
+        if missing:
+            yield (
+                f"its code uses {', '.join(missing)}, which OpenAI provides but this machine lacks, so its scores may "
+                f"be wrong; run {command} {' '.join(missing)}"
+            )
+
+
+def nltk_folders() -> list[str]:
+    """Return the folders in which NLTK has downloaded corpora."""
+    usual = (f"{root}/nltk_data" for root in (Path.home(), sys.prefix, "/usr/share", "/usr/local/share"))
+    given = filter(None, os.environ.get("NLTK_DATA", "").split(os.pathsep))
+    return [os.path.abspath(folder) for folder in (*given, *usual) if os.path.isdir(folder)]

@@ -1,0 +1,1 @@
+"""Reward models, their servers, and the client of a reward server."""

@@ -1,0 +1,56 @@
+"""The rewards of a batch, with the reasons for those that are missing."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import torch
+
+
+@dataclass
+class Scores:
+    """What a reward function said of B responses.
+
+    Attributes:
+        rewards: [B] float32 on the CPU; NaN where there is none. If neither `lost` nor `unjudged` says why, the reward
+            does not apply to that response.
+        lost: responses, by index, over which the function's process was lost, or which a service turned away to the
+            end, and why. They may be judged later.
+        unjudged: likewise those that cannot be judged.
+        details: what the function returned beside the scores: numbers, truth values, texts; B dicts.
+        parts: the rewards of which these are a weighted sum, by name, unweighted; like `rewards`.
+    """
+
+    rewards: torch.Tensor
+    lost: dict[int, str] = field(default_factory=dict)
+    unjudged: dict[int, str] = field(default_factory=dict)
+    details: list[dict] = field(default_factory=list)
+    parts: dict[str, torch.Tensor] = field(default_factory=dict)
+
+    def notes(self) -> list[dict[str, str | dict]]:
+        """All but the rewards, by response: each under the name that it has here, if there is any."""
+        given: dict[str, Mapping] = {
+            "lost": self.lost,
+            "unjudged": self.unjudged,
+            "details": dict(enumerate(self.details)),
+        }
+        return [{name: of[row] for name, of in given.items() if of.get(row)} for row in range(len(self.rewards))]
+
+    def spread(self, rows: Sequence[int], size: int) -> "Scores":
+        """These as the scores of `rows` among `size` responses; the reward does not apply to the others."""
+        scores = Scores(torch.full((size,), math.nan), details=[{} for _ in range(size)])
+        scores.rewards[list(rows)] = self.rewards
+        scores.lost, scores.unjudged = (
+            {rows[row]: reason for row, reason in of.items()} for of in (self.lost, self.unjudged)
+        )
+        for row, details in zip(rows, self.details, strict=True):
+            scores.details[row] = details
+        return scores
+
+    @classmethod
+    def of(cls, rewards: torch.Tensor, notes: Sequence[Mapping]) -> "Scores":
+        """`notes`: from the method of that name."""
+        lost, unjudged = (
+            {row: note[name] for row, note in enumerate(notes) if name in note} for name in ("lost", "unjudged")
+        )
+        return cls(rewards, lost, unjudged, [note.get("details", {}) for note in notes])
