@@ -63,6 +63,7 @@ MOVED = {
     "rewards.model_loading": "rewards.reward_models.loading",
     "rewards.model_server": "rewards.reward_models.server",
     "rewards.object_state": "rewards.environments.object_state",
+    "rewards.opening_tag": "rewards.functions.opening_tag",
     "rewards.python_reward": "rewards.functions.scorer",
     "rewards.reasoning_view": "rewards.functions.reasoning_view",
     "rewards.refusals": "endpoints.refusals",

@@ -67,7 +67,7 @@ def test_sft_learns_the_preferred_output(tmp_path, columns, data_impl):
     assert targets(TOKENIZER, tmp_path, [PAIR], data_impl, columns=columns) == ["BETTER<|e|>"]
 
 
-@pytest.mark.parametrize("answer", [[{"role": "assistant"}], {"role": "assistant", "answer": "BETTER"}])
+@pytest.mark.parametrize("answer", [[None], [{"role": "assistant"}], {"role": "assistant", "answer": "BETTER"}])
 def test_a_preferred_output_without_content_is_an_error(tmp_path, answer):
     with pytest.raises(ConfigError, match=r"line 1.*neither content nor tool_calls"):
         targets(TOKENIZER, tmp_path, [{**PAIR, "preferred_output": answer}])

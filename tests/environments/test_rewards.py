@@ -240,7 +240,7 @@ def lake(closing):
 
 @pytest.mark.parametrize("name", [*CALLING, *NOT_CALLING])
 def test_get_reward_is_added_unless_the_reward_calls_it(lake, name):
-    assert lake.needs_reward_added([load_reward_function(f"lakes.py:{name}", {})]) == (name in NOT_CALLING)
+    assert lake.needs_reward_added([load_reward_function(f"lakes.py:{name}", {}).signature]) == (name in NOT_CALLING)
 
 
 @pytest.mark.parametrize(("name", "added"), [("direct", []), ("other_method", ["environment"])])

@@ -191,11 +191,11 @@ def _tensors() -> dict[str, list[str]]:
     from nemo_aligner.rewards.reward_models import server as model_server
 
     return {
-        f"{server.__name__.rpartition('.')[2]} {kind}": [
+        f"{name} {kind}": [
             f"{tensor.name} {tensor.shape} {'bool_' if tensor.dtype is np.bool_ else tensor.dtype.__name__}"
             for tensor in getattr(server, kind)
         ]
-        for server in (function_server, model_server)
+        for name, server in (("function_server", function_server), ("model_server", model_server))
         for kind in ("INPUTS", "OUTPUTS")
     }
 

@@ -7,6 +7,9 @@ import numpy as np
 import pytest
 
 from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.data.nlp.prompt_records import AS_IT_IS
+from nemo_aligner.models.nlp.gpt.direct_use import training_batch
+from nemo_aligner.rewards.build import build_scorer
 from nemo_aligner.rewards.functions import opening_tag
 from nemo_aligner.rewards.functions.call import load_function
 from nemo_aligner.rewards.functions.find import Source
@@ -14,9 +17,14 @@ from nemo_aligner.rewards.functions.opening_tag import TagChoice
 from nemo_aligner.rewards.functions.process import start_reward_function
 from nemo_aligner.rewards.functions.server import PythonRewardServer
 from nemo_aligner.rewards.functions.texts import response_text
+from nemo_aligner.rewards.functions.trial import try_opening_tag
 from nemo_aligner.rewards.graders.server import _texts
 from nemo_aligner.rewards.names import GRADERS
+from nemo_aligner.rewards.sources import ONLY, RewardSource
+from nemo_aligner.run.user_code import UserCode
 from tests.support.letter_tokenizer import LetterTokenizer
+from tests.support.sft import user
+from tests.support.templates import TEMPLATES, ByteTokenizer
 
 PROMPT = "assistant:<think>\n"
 RIGHT, WRONG, TRUNCATED = "Four and four.\n</think>\n8", "Four and five.\n</think>\n9", "Four and"
@@ -123,7 +131,7 @@ def test_a_real_response_is_scored_once_after_a_short_trial(load, expression):
     for _ in range(3):
         scores(function, RIGHT, WRONG, TRUNCATED)
     texts = scored_texts(function)
-    assert sum("Four" in text for text in texts) == 9 and len(texts) <= 9 + 14
+    assert sum("Four" in text for text in texts) == 9 and len(texts) <= 9 + 15
 
 
 def test_responses_are_scored_twice_only_while_all_scores_are_zero(load, log_lines):
@@ -286,3 +294,27 @@ def test_a_server_finds_the_form_and_says_which(target, expression, word, monkey
     assert reply["rewards"].flatten().tolist() == [1, 0]
     assert any(f"gets responses {word} the <think> that the prompt wrote" in line for line in notes)
     assert "made-up responses" in notes[0]
+
+
+@pytest.mark.parametrize("words", ["10 <= n <= 50", "100 <= n <= 300", "1000 <= n <= 3000"])
+def test_a_range_of_lengths_is_not_evaded(load, words):
+    lengths = '(len(each.split()) for each in re.findall("(?s)<think>(.*)</think>", x))'
+    assert scores(load(f'"</think>" in x and all({words} for n in {lengths})'), RIGHT) == [0]
+
+
+def test_a_run_decides_before_it_samples_and_other_workers_share_that(target):
+    source = RewardSource(ONLY, "", target('is_whole(f"<think>{x}")'))
+    with UserCode() as user_code:
+        first = user_code.function(source)
+        try_opening_tag(first, [("line 1", {"text": PROMPT})], lambda record, _: (record["text"], [0]), None)
+        second = user_code.enter_context(contextlib.closing(source.start()))
+        user_code.enter_context(contextlib.closing(build_scorer({"": source}, lambda _: [first, second])))
+        assert not second.tag.run_trial(None, {"responses": opened(RIGHT), "records": [{}]})
+        assert scores(second, RIGHT) == [1]
+
+
+@pytest.mark.parametrize("prefix", ["<think>", "<think>\n"])
+def test_learn_accepts_a_doubled_tag(prefix):
+    tokenizer, text = ByteTokenizer(TEMPLATES["Qwen3"]), f"<think>\n{RIGHT}"
+    once, twice = training_batch([[user("Sum?")]] * 2, [text, prefix + text], tokenizer, AS_IT_IS, 1).rollouts
+    assert once.response.tolist() == twice.response.tolist()

@@ -41,7 +41,7 @@ def check_preferred_answer(row: Mapping[str, Any], response: object) -> None:
     if response == []:
         raise ValueError(f"{PREFERRED} is empty; add the assistant's message, or remove the row")
     for message in response if isinstance(response, list) else [response]:
-        if isinstance(message, dict) and not _has_answer(message):
+        if (message is None and response is not None) or (isinstance(message, dict) and not _has_answer(message)):
             raise ValueError(f"a message in {PREFERRED} has neither content nor tool_calls; add one, or remove the row")
 
 

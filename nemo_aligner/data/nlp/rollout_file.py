@@ -263,7 +263,7 @@ def read_response(
     }
 
 
-def _has_no_response(chat: object, is_mapped: bool) -> bool:
+def _has_no_response(chat: list | dict | str | None, is_mapped: bool) -> bool:
     """Return whether a chat's assistant turns are only history, beside a response column that is null."""
     roles = [message["role"] for message in as_chat(chat)] if chat else []
     return "assistant" in roles and (is_mapped or roles[-1] == "user")

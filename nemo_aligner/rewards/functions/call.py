@@ -1,7 +1,6 @@
 """Loads a user's reward function, and calls it with the arguments that its `Signature` names."""
 
 import asyncio
-import contextlib
 import copy
 import functools
 import inspect
@@ -94,7 +93,7 @@ def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Ca
     """Return a function of `sample` and `item` as an OpenAI grader; None if it takes lists of prompts and responses.
 
     It takes lists if it reads no field of the two, and either needs further arguments, which are then columns, or
-    returns an empty list for an empty batch. Raises ConfigError for a grader that needs further arguments.
+    treats two empty lists as a batch. Raises ConfigError for a grader that needs further arguments.
     """
     from nemo_aligner.rewards.graders.openai.reward import FunctionGrader  # other functions start faster without it
 
@@ -107,9 +106,12 @@ def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Ca
         remedy = f"set its other arguments in {source.key}.kwargs"
         raise source.error(f"it cannot be called as grade(sample, item): {error}", remedy) from None
     if not grader.names_fields:
-        with contextlib.suppress(Exception, SystemExit):
-            as_list(_settled(function([], [], **constants)), 0)
-            return None
+        try:
+            value = _settled(function([], [], **constants))
+        except (Exception, SystemExit) as error:  # reading a field of a list is a TypeError or an AttributeError
+            is_grader = isinstance(error, TypeError | AttributeError) or source.target.endswith("grade")
+            return grader if is_grader else None
+        return None if isinstance(value, list | tuple) or getattr(value, "ndim", 0) == 1 else grader
     return grader
 
 

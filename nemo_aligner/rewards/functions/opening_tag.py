@@ -80,7 +80,7 @@ class TagChoice:
                 self._finding = self._saved() or self._finding
             if is_new := self._finding is None:
                 note_once(
-                    f"reward     trying {self._name} on up to 14 made-up responses, to find out whether it expects the "
+                    f"reward     trying {self._name} on up to 15 made-up responses, to find out whether it expects the "
                     f"{tag.strip()} that the prompt wrote; --reward-sees full_with_tag or full_without_tag skips this"
                 )
                 self._note(self._trial(call, _one_row(columns, row), tag))
@@ -104,7 +104,7 @@ class TagChoice:
         record = self._signature.flat(next(iter(example["records"]), {}))
         values = map(record.get, (*self._signature.parameters.keys, "answer"))
         answer = next((str(value) for value in values if isinstance(value, str | Real)), MADE_UP)
-        texts = [(1, answer), (1, f"<answer>\n{answer}\n</answer>"), (1, f"\\boxed{{{answer}}}"), (100, answer)]
+        texts = [(1, answer), (5, f"<answer>\n{answer}\n</answer>"), (25, f"\\boxed{{{answer}}}"), (100, answer)]
         tagged = [_made_up(tag, (_STEP * count).strip(), text) for count, text in texts]
         # A word takes the place of the tag, so that a reward for the length prefers neither form.
         untagged = [_extended(each, " " + "x" * (len(tag) - 1)) for each in tagged]
@@ -155,7 +155,7 @@ class TagChoice:
         """
         unclosed = _unclosed(response)
         emptied = _edited(response, lambda block: block[_end_of_reasoning(response) :])
-        resized = [emptied, *(_extended(response, _STEP * count) for count in (10, 50, 600))]
+        resized = [emptied, *(_extended(response, _STEP * count) for count in (11, 50, 250, 700))]
         with contextlib.suppress(_OutageError):
             score = self._score(call, example, unclosed, "full_without_tag")
             is_real = score < untagged or (

@@ -8,6 +8,7 @@ import torch
 from nemo.collections.common.tokenizers.tokenizer_spec import TokenizerSpec
 
 from nemo_aligner.chat.messages import assistant_message
+from nemo_aligner.chat.reasoning import THINK
 from nemo_aligner.data.nlp.given_prompts import records_of, texts_of
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
@@ -47,10 +48,15 @@ def training_batch(
         )
     targets = Targets(tokenizer)
     rollouts = [
-        Rollout(prompt, targets.of_answer(prompt, assistant_message(text)).response, is_end=True)
+        Rollout(prompt, targets.of_answer(prompt, assistant_message(_with_one_tag(text))).response, is_end=True)
         for prompt, text in zip(tokenized, texts, strict=True)
     ]
     return RolloutBatch(rollouts, tokenizer.eos_id)
+
+
+def _with_one_tag(text: str) -> str:
+    """Return a text without the first of two opening tags, which `"<think>" + text` gives for one from `respond`."""
+    return text.lstrip().removeprefix(THINK.open.strip()).lstrip() if THINK.opens_twice(text) else text
 
 
 def check_sampling(changes: Mapping[str, object], configured: Mapping, max_length: int, min_length: int) -> None:

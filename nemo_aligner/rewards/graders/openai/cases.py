@@ -4,16 +4,14 @@ import contextlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from nemo_aligner.chat.messages import api_call, calls_of
 from nemo_aligner.chat.response_format import parse_json
 from nemo_aligner.rewards.functions.texts import assistant_turns
 
-if TYPE_CHECKING:
-    from nemo_aligner.rewards.graders.openai.templates import Template
-
 SAMPLE_KEYS = ("output_text", "output_json", "output_tools", "choices")
+EMPTY_KEYS = ("output_json", "output_audio", "output_reasoning_summary")  # OpenAI passes them as None
 
 
 class Case(NamedTuple):
@@ -42,22 +40,6 @@ class Grade:
     missing: Sequence[str] = ()
 
 
-class Part:
-    """A grader of any type but `multi`.
-
-    Attributes:
-        templates: its texts with variables.
-        destination: the model and the server that it asks, in words; empty if it asks none.
-    """
-
-    templates: Sequence["Template"] = ()
-    destination = ""
-
-    async def grade(self, cases: Sequence[Case]) -> Sequence[Grade | Exception]:
-        """Return a result for each case. An exception is a service's failure, which the caller may retry."""
-        raise NotImplementedError
-
-
 def sample_of(response: str, references: Sequence[str] = ()) -> dict[str, Any]:
     """Return OpenAI's `sample` for an entry of a reward's `responses`. It has `output_json` only if the text is JSON.
 
@@ -74,6 +56,17 @@ def sample_of(response: str, references: Sequence[str] = ()) -> dict[str, Any]:
     with contextlib.suppress(ValueError, RecursionError):
         sample["output_json"] = parse_json(text)
     return sample
+
+
+def with_empty_fields(case: Case) -> Case:
+    """Return a case as OpenAI passes it without a response format, where absent values are None or an empty list.
+
+    `sample_of` leaves them out, and parses a bare number as JSON, because some graders rely on that.
+    """
+    sample, (choice,) = case.sample, case.sample["choices"]
+    kept = {key: value for key, value in sample.items() if key != "output_json" or isinstance(value, dict | list)}
+    choices = [{**choice, "message": {"tool_calls": [], "refusal": None, **choice["message"]}}]
+    return Case({**dict.fromkeys(EMPTY_KEYS), **kept, "choices": choices}, case.item)
 
 
 def _api_calls(turn: Mapping[str, Any], references: Sequence[str]) -> list[dict]:

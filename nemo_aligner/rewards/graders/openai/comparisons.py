@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import regex
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.graders.openai.cases import Case, Grade, Part
+from nemo_aligner.rewards.graders.openai.cases import Case, Grade
 from nemo_aligner.rewards.graders.openai.definitions import StringCheck, TextSimilarity
+from nemo_aligner.rewards.graders.openai.plan import Part
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Template
 
 EXTRA = "pip install 'megatron-rs-aligner[openai-graders]'"

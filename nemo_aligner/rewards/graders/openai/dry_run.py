@@ -10,14 +10,17 @@ from typing import Any
 
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RESPONSE_KEYS
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.graders.openai.cases import SAMPLE_KEYS, Case
+from nemo_aligner.rewards.graders.openai.cases import EMPTY_KEYS, SAMPLE_KEYS, Case, Grade, with_empty_fields
 from nemo_aligner.rewards.graders.openai.made_up import allows_path, samples_for
 from nemo_aligner.rewards.graders.openai.python_graders import PythonCode
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Variable
-from nemo_aligner.rewards.graders.sandboxed.grade_call import EMPTY_FIELDS
 
 Items = Sequence[tuple[str, dict[str, Any]]]  # rows, each with its place
 _MOST_SHAPES = 3  # rows with different columns on which Python code is tried
+_HIDES_FAILURE = (
+    "it gives a made-up answer a higher score if sample has OpenAI's empty fields, such as output_json, but gets them "
+    "only after it has raised an exception; remove the try and except around the code that reads them"
+)
 
 
 def check_variables(variables: Iterable[Variable], items: Items, schema: str) -> Iterator[str]:
@@ -48,7 +51,7 @@ def check_variables(variables: Iterable[Variable], items: Items, schema: str) ->
 def _check_fields(fields: Iterable[Variable], items: Items) -> Iterator[str]:
     """Check the fields that Python code names. A missing one is only a warning, since that code may never run."""
     for field in dict.fromkeys(fields):
-        if field.namespace == "sample" and field.path[0] not in (*SAMPLE_KEYS, *EMPTY_FIELDS):
+        if field.namespace == "sample" and field.path[0] not in (*SAMPLE_KEYS, *EMPTY_KEYS):
             yield f"it reads {field.name}, but sample has only {', '.join(SAMPLE_KEYS)}"
         elif field.namespace == "item" and not any(_has(item, field) for _, item in items):
             yield _lack_of_field(field, items)
@@ -64,24 +67,33 @@ async def check_code(code: PythonCode, items: Items, schema: str) -> list[str]:
     Raises:
         ConfigError: if the grader fails for a reason other than the answer, or if the sandbox blocks its code.
     """
-    unknown = list(_check_fields(code.fields, items))
+    warnings = list(_check_fields(code.fields, items))
     shapes: dict[frozenset[str], tuple[str, dict[str, Any]]] = {}
     for place, item in items:
         shapes.setdefault(frozenset(item), (place, item))
     tried = [*shapes.values()][:_MOST_SHAPES]
-    cases, failures = [Case(sample, item) for _, item in tried for sample in samples_for(item, schema)], []
+    cases, grades = [Case(sample, item) for _, item in tried for sample in samples_for(item, schema)], []
     for case in cases:
-        grade = await code.dry_run(case)
+        grade = await code.graded(case, is_dry_run=True)
         if isinstance(grade, Exception):
-            return [f"it could not be tried: {grade}", *unknown]
+            return [f"it could not be tried: {grade}", *warnings]
         if grade.cause == "sandbox":
             raise ConfigError(grade.error)
-        failures += [grade] if grade.score is None else []
+        grades.append(grade)
+    failures, scores = (
+        [grade for grade in grades if grade.score is None],
+        [x.score for x in grades if x.score is not None],
+    )
+    for case in cases if code.reads_empty_fields and scores and not schema else ():
+        grade = await code.run(with_empty_fields(case), is_dry_run=True)
+        if isinstance(grade, Grade) and grade.score is not None and grade.score > max(scores):
+            warnings.append(_HIDES_FAILURE)
+            break
     fails_always = len(failures) == len(cases)
     is_constant = fails_always and len({grade.error for grade in failures}) == 1
     mistakes = [grade.error for grade in failures if grade.cause == "code" or (is_constant and grade.cause == "type")]
     if not fails_always:
-        return [f"on one of the made-up answers, {error}" for error in mistakes[:1]] + unknown
+        return [f"on one of the made-up answers, {error}" for error in mistakes[:1]] + warnings
     for failure in (failure for failure in failures if failure.missing):
         namespace, *path = failure.missing
         field = Variable(".".join(failure.missing), namespace, (*path,))
@@ -89,14 +101,14 @@ async def check_code(code: PythonCode, items: Items, schema: str) -> list[str]:
             raise ConfigError(_lack_of_field(field, items))
         mistakes += [failure.error] if namespace == "sample" and path[0] not in SAMPLE_KEYS else []
     no_sample: Any = None  # code that fails in the same way without one never reads the answer
-    if is_constant and await code.dry_run(cases[-1]._replace(sample=no_sample)) == failures[-1]:
+    if is_constant and await code.run(cases[-1]._replace(sample=no_sample), is_dry_run=True) == failures[-1]:
         mistakes.append(failures[-1].error)
     if mistakes:
         raise ConfigError(
             f"{mistakes[0]}. It failed on every made-up answer to {tried[0][0]}; correct the code, or if "
             "real answers can succeed, have it return 0 for others"
         )
-    return [f"it failed on every made-up answer, so check its first scores: {failures[-1].error}", *unknown]
+    return [f"it failed on every made-up answer, so check its first scores: {failures[-1].error}", *warnings]
 
 
 def _has(item: Mapping[str, Any], variable: Variable) -> bool:

@@ -16,14 +16,16 @@ from nemo_aligner.endpoints.options import Option, extra_options
 from nemo_aligner.endpoints.refusals import RequestFailed
 from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.rewards.graders.judge_requests import JudgeRequests
-from nemo_aligner.rewards.graders.openai.cases import Case, Grade, Part
+from nemo_aligner.rewards.graders.openai.cases import Case, Grade
 from nemo_aligner.rewards.graders.openai.definitions import LabelModel, ModelDefinition, ScoreModel
 from nemo_aligner.rewards.graders.openai.options import OPENAI_URL, Options
+from nemo_aligner.rewards.graders.openai.plan import Part
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Template
 
 _LIMITS = ("max_completions_tokens", "max_completion_tokens", "max_tokens")  # the first is OpenAI's spelling here
 _MAX_TOKENS = 16384  # a reasoning model needs thousands before its reply
 _LOWER_LIMITS = (1024, 4096)  # are tried first, because OpenAI counts a request's limit against the rate limit in full
+_CUT_OFF = ("length", "max_tokens", "max_output_tokens", "incomplete")  # values of finish_reason
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
 _FENCED = re.compile(r"```\w*\s*(.*?)\s*```", re.DOTALL)
 _RESULT_LINE = re.compile(r"^[#* ]*(?:score|result|label)[* ]*:[* ]*(.+?)[*. ]*$", re.IGNORECASE | re.MULTILINE)
@@ -75,7 +77,7 @@ class ModelGrader(Part):
             return Grade(error=str(error))
         chat = [{"role": role, "content": text} for role, text in zip(self._roles, texts, strict=True)]
         reply = await self._ask(chat, texts)
-        if reply.finish_reason == "length":
+        if reply.finish_reason in _CUT_OFF:
             return Grade(error="the model's reply was truncated; raise sampling_params.max_completions_tokens")
         text = text_of(reply.message.content).strip()
         score = _score(self._definition, _result(text))
@@ -98,8 +100,8 @@ class ModelGrader(Part):
                     raise
                 # The prompt and the limit may not fit into the context of the server's model together.
                 reply, is_last = await self._requests.ask(chat, key, {"max_tokens": None}), True
-            self._outcomes[limit, reply.finish_reason != "length"] += 1
-            if is_last or reply.finish_reason != "length":
+            self._outcomes[limit, reply.finish_reason not in _CUT_OFF] += 1
+            if is_last or reply.finish_reason not in _CUT_OFF:
                 break
             self._too_low[key] = limit
         self._too_low.pop(key, None)

@@ -10,11 +10,28 @@ from nemo_aligner.chat.response_format import SCHEMA_ERROR, SCHEMA_VALID
 from nemo_aligner.errors import one_line
 from nemo_aligner.rewards.failed_grades import GRADER_ERROR, GRADER_FAILED
 from nemo_aligner.rewards.graders.openai.arithmetic import Formula
-from nemo_aligner.rewards.graders.openai.cases import Grade, Part
+from nemo_aligner.rewards.graders.openai.cases import Case, Grade
+from nemo_aligner.rewards.graders.openai.templates import Template
 
 _RESERVED = ("score", "unjudged", GRADER_FAILED, GRADER_ERROR, SCHEMA_VALID, SCHEMA_ERROR)  # among a reward's details
 _MOST_VARIED = 5  # failed parts, of which all combinations are tried
 _OTHER_SCORES = (0.0, 1.0, 1e6)  # a Python grader declares no range, and published ones score up to 100
+
+
+class Part:
+    """A grader of any type but `multi`.
+
+    Attributes:
+        templates: its texts with variables.
+        destination: the model and the server that it asks, in words; empty if it asks none.
+    """
+
+    templates: Sequence[Template] = ()
+    destination = ""
+
+    async def grade(self, cases: Sequence[Case]) -> Sequence[Grade | Exception]:
+        """Return a result for each case. An exception is a service's failure, which the caller may retry."""
+        raise NotImplementedError
 
 
 @dataclass(frozen=True)

@@ -27,10 +27,10 @@ _PACKAGES = {name: name for name in _SAME_NAME} | {
 }  # fmt: skip
 # Each corpus with the names in NLTK that load it
 _CORPORA = {
-    "tokenizers/punkt_tab": r"word_tokenize|sent_tokenize",
-    "corpora/stopwords": r"stopwords",
+    "tokenizers/punkt_tab": r"word_tokenize|sent_tokenize|split_summaries=True",
+    "corpora/stopwords": r"stopwords\.words",
     "corpora/wordnet": r"wordnet|WordNetLemmatizer|(?:single_)?meteor_score",
-    "corpora/names": r"corpus\.names",
+    "corpora/names": r"names\.words",
 }
 
 
@@ -45,12 +45,10 @@ def provided_imports(tree: ast.AST) -> Iterator[str]:
 
 def missing_requirements(tree: ast.AST) -> Iterator[str]:
     """Yield a warning for the packages and one for the corpora that code uses, but that are not installed."""
-    imports = sorted({*provided_imports(tree)})
-    modules = dict.fromkeys(name.partition(".")[0] for name in imports)
+    modules = sorted({name.partition(".")[0] for name in provided_imports(tree)})
     packages = [_PACKAGES[name] for name in modules if importlib.util.find_spec(name) is None]
-    attributes = (ast.unparse(node) for node in ast.walk(tree) if isinstance(node, ast.Attribute | ast.Name))
-    names = " ".join([*imports, *attributes]) if "nltk" in modules else ""
-    used = (path for path, pattern in _CORPORA.items() if re.search(rf"\b(?:{pattern})\b", names))
+    code = ast.unparse(tree) if {"nltk", "rouge_score"} & {*modules} else ""
+    used = (path for path, pattern in _CORPORA.items() if re.search(rf"\b(?:{pattern})\b", code))
     corpora = [Path(path).name for path in used if not any(any(Path(x).glob(f"{path}*")) for x in nltk_folders())]
     for missing, command in ((packages, "pip install"), (corpora, "python -m nltk.downloader")):
         if missing:

@@ -8,11 +8,10 @@ import functools
 import inspect
 import json
 import os
-import re
 import sys
 import tempfile
 import textwrap
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,16 +20,15 @@ import joblib
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.graders import sandbox
-from nemo_aligner.rewards.graders.openai.cases import Case, Grade, Part
+from nemo_aligner.rewards.graders.openai.cases import EMPTY_KEYS, Case, Grade, with_empty_fields
 from nemo_aligner.rewards.graders.openai.definitions import PythonSource
 from nemo_aligner.rewards.graders.openai.named_fields import named_fields
 from nemo_aligner.rewards.graders.openai.options import Options
+from nemo_aligner.rewards.graders.openai.plan import Part
 from nemo_aligner.rewards.graders.openai.provided import missing_requirements, nltk_folders, provided_imports
 from nemo_aligner.rewards.graders.openai.templates import Variable
-from nemo_aligner.rewards.graders.sandboxed.grade_call import EMPTY_FIELDS, GradeCall
+from nemo_aligner.rewards.graders.sandboxed.grade_call import GradeCall
 from nemo_aligner.workers.failure import failed
-
-_SUBSCRIPT = re.compile(r"""\[\s*["'](\w+)["']\s*\]""")
 
 
 class PythonCode(Part):
@@ -48,26 +46,18 @@ class PythonCode(Part):
 
     def __init__(self, source: str):
         self._source, self.warnings = source, list(missing_requirements(ast.parse(source)))
-        self._subscripted = EMPTY_FIELDS.keys() & _SUBSCRIPT.findall(source)
+        self.reads_empty_fields = any(key in source for key in (*EMPTY_KEYS, "tool_calls", "refusal"))
 
-    async def dry_run(self, case: Case) -> Grade | Exception:
-        """Grade a made-up answer, and watch for missing keys."""
+    async def run(self, case: Case, is_dry_run: bool = False, slot: int = 0) -> Grade | Exception:
+        """Call the code once. A dry run watches for missing keys. Calls with different `slot`s may overlap."""
         raise NotImplementedError
 
-    async def _graded(self, call: Callable[..., Awaitable[Grade | Exception]], case: Case) -> Grade | Exception:
-        """Grade a case. After a failure or a 0, grade it again if the code reads what OpenAI's `sample` has otherwise.
-
-        Some graders rely on a missing `output_json` or on a number there, and others on finding None in both cases.
-        """
-        grade, sample = await call(case), case.sample
-        if isinstance(grade, Exception) or grade.score or not sample:
+    async def graded(self, case: Case, is_dry_run: bool = False, slot: int = 0) -> Grade | Exception:
+        """Call the code. If it fails, and may have read an empty field, call it again `with_empty_fields`."""
+        grade = await self.run(case, is_dry_run, slot)
+        if isinstance(grade, Exception) or grade.score is not None or not self.reads_empty_fields:
             return grade
-        is_scalar = "output_json" in self._source and not isinstance(sample.get("output_json", {}), dict | list)
-        lacks_key = self._subscripted - sample.keys() - sample["choices"][0]["message"].keys()
-        if not (is_scalar or lacks_key):
-            return grade
-        others = {key: value for key, value in sample.items() if not (key == "output_json" and is_scalar)}
-        second = await call(Case(others, case.item), has_empty_fields=True)
+        second = await self.run(with_empty_fields(case), is_dry_run, slot)
         return second if isinstance(second, Exception) or second.score is not None else grade
 
 
@@ -96,30 +86,26 @@ class SandboxedSource(PythonCode):
 
     async def check_loads(self) -> None:
         """Raise ConfigError if running the source fails, or defines no `grade(sample, item)`."""
-        if error := (await self._run(self._launchers[0], None)).error:
+        if error := (await self.run(None)).error:
             raise ConfigError("; ".join([error, *self.warnings]))
-
-    async def dry_run(self, case: Case) -> Grade | Exception:
-        return await self._graded(functools.partial(self._run, self._launchers[0], is_dry_run=True), case)
 
     async def grade(self, cases: Sequence[Case]) -> list[Grade | Exception]:
         grades, jobs = {}, enumerate(cases)
 
-        async def work(launcher: sandbox.Launcher) -> None:
+        async def work(slot: int) -> None:
             for row, case in jobs:
-                grades[row] = await self._graded(functools.partial(self._run, launcher), case)
+                grades[row] = await self.graded(case, slot=slot)
 
-        await asyncio.gather(*map(work, self._launchers))
+        await asyncio.gather(*map(work, range(len(self._launchers))))
         return [grades[row] for row in range(len(cases))]
 
-    async def _run(self, launcher: sandbox.Launcher, case: Case | None, **options: bool) -> Grade:
-        """Run the source on a case, with the `options` of `GradeCall`."""
-        job = json.dumps({"source": self._source, "case": case, **options}, default=str).encode()
+    async def run(self, case: Case | None, is_dry_run: bool = False, slot: int = 0) -> Grade:
+        job = json.dumps({"source": self._source, "case": case, "is_dry_run": is_dry_run}, default=str).encode()
         seconds = self._options.timeout_s
         with tempfile.TemporaryDirectory(prefix="grader-", ignore_cleanup_errors=True) as scratch:
             folders = sandbox.Folders(scratch, self._corpora)
             arguments = *folders, seconds, self._options.memory_mb
-            async with launcher.running("grade", arguments, job, folders=folders) as output:
+            async with self._launchers[slot].running("grade", arguments, job, folders=folders) as output:
                 try:
                     return Grade(**json.loads(await asyncio.wait_for(output.readline(), seconds)))
                 except asyncio.TimeoutError:
@@ -140,14 +126,10 @@ class OwnFunction(PythonCode):
         super().__init__(source)
 
     async def grade(self, cases: Sequence[Case]) -> list[Grade | Exception]:
-        return list(await asyncio.gather(*(self._graded(self._call, case) for case in cases)))
+        return list(await asyncio.gather(*map(self.graded, cases)))
 
-    async def dry_run(self, case: Case) -> Grade | Exception:
-        return await self._graded(functools.partial(self._call, is_dry_run=True), case)
-
-    async def _call(self, case: Case, **options: bool) -> Grade | Exception:
-        sample, item = copy.deepcopy(case)  # the responses to a prompt share its row
-        call = GradeCall(sample, item, **options)
+    async def run(self, case: Case, is_dry_run: bool = False, slot: int = 0) -> Grade | Exception:
+        call = GradeCall(*copy.deepcopy(case), is_dry_run)  # the responses to a prompt share its row
         try:
             value = self._function(call.sample, call.item)
             return Grade(**call.returned(await value if inspect.isawaitable(value) else value))

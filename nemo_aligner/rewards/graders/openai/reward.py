@@ -19,11 +19,11 @@ from nemo_aligner.rewards.functions.texts import assistant_turns
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.openai import definitions, dry_run
 from nemo_aligner.rewards.graders.openai.arithmetic import Formula
-from nemo_aligner.rewards.graders.openai.cases import Case, Grade, Part, sample_of
+from nemo_aligner.rewards.graders.openai.cases import Case, Grade, sample_of
 from nemo_aligner.rewards.graders.openai.comparisons import Comparison
 from nemo_aligner.rewards.graders.openai.job_file import JobFile, read_job
 from nemo_aligner.rewards.graders.openai.options import Options
-from nemo_aligner.rewards.graders.openai.plan import Plan
+from nemo_aligner.rewards.graders.openai.plan import Part, Plan
 from nemo_aligner.rewards.graders.openai.python_graders import OwnFunction, PythonCode, SandboxedSource
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Variable
 from nemo_aligner.words import counted

@@ -1,21 +1,11 @@
 """One call of an OpenAI grader's `grade(sample, item)`. The sandbox imports this, so it needs only Python itself."""
 
-import copy
 import math
 import sys
 import traceback
 from typing import Any
 
 _LONGEST = 200  # characters of an error
-# The keys that OpenAI's `sample` and its message have even if they are empty
-EMPTY_FIELDS: dict = {"output_json": None, "output_audio": None, "output_reasoning_summary": None, "tool_calls": []}
-
-
-class _WithEmptyFields(dict):
-    """A dict in which a subscript finds the `EMPTY_FIELDS`. `in` and `get` do not, since graders test with them."""
-
-    def __missing__(self, key: str) -> object:
-        return copy.copy(EMPTY_FIELDS[key])
 
 
 class _MissingField(KeyError):
@@ -48,16 +38,11 @@ class GradeCall:
 
     Args:
         is_dry_run: watch for missing keys. Real calls get plain dicts, since graders may compare types.
-        has_empty_fields: see `EMPTY_FIELDS`.
     """
 
-    def __init__(self, sample: dict, item: dict, is_dry_run: bool = False, has_empty_fields: bool = False):
-        if has_empty_fields:
-            sample = _WithEmptyFields(sample)
-            sample["choices"][0]["message"] = _WithEmptyFields(sample["choices"][0]["message"])
-        elif is_dry_run:
-            sample = sample and _Watched(sample, ["sample"])
-        self.sample, self.item = sample, _Watched(item, ["item"]) if is_dry_run else item
+    def __init__(self, sample: dict | None, item: dict, is_dry_run: bool):
+        self.sample = _Watched(sample, ["sample"]) if is_dry_run and sample else sample
+        self.item = _Watched(item, ["item"]) if is_dry_run else item
 
     def returned(self, value: Any) -> dict[str, Any]:
         """Return the fields for the function's result, which must be a finite number."""

@@ -40,7 +40,7 @@ def grade(scratch: str, readable: list[str], seconds: float, memory_mb: int, hid
     os._exit(0)
 
 
-def _outcome(source: str, case: list | None, **options: bool) -> dict[str, Any]:
+def _outcome(source: str, case: list | None, is_dry_run: bool) -> dict[str, Any]:
     module = sys.modules["grader"] = types.ModuleType("grader")
     try:
         exec(compile(source, "<source>", "exec"), vars(module))
@@ -53,7 +53,7 @@ def _outcome(source: str, case: list | None, **options: bool) -> dict[str, Any]:
         return {"error": "its source defines no function grade(sample, item); add one"}
     if case is None:
         return {}
-    call = GradeCall(case[0], case[1], **options)
+    call = GradeCall(case[0], case[1], is_dry_run)
     try:
         return call.returned(function(call.sample, call.item))
     except BaseException as error:

@@ -191,7 +191,7 @@ def test_own_function(prefix):
 @pytest.mark.parametrize(
     ("expression", "expected"),
     [
-        ('sample["output_json"] is None', [1, 1, 0]),
+        ('sample["output_json"] is None', [1, 0, 0]),
         ('sample["choices"][0]["message"]["tool_calls"] == []', [1, 1, 1]),
         ('sample["output_reasoning_summary"] is None', [1, 1, 1]),
         ('(sample.get("output_json") or {}).get("n", 2)', [2, 2, 3]),
@@ -201,8 +201,21 @@ def test_own_function(prefix):
     ],
 )
 def test_empty_fields_of_the_sample(expression, expected):
+    assert scores(python(f"return float({expression})"), ["Oslo", "12", '{"n": 3}']) == expected
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected", "is_warned"),
+    [
+        ('(sample["output_json"] or sample["output_text"]) == item["city"]', [0, 0], True),
+        ('sample["output_json"] != 0', [0, 1], False),
+        ('sample["output_json"] == 7 if sample.get("output_json") else "7" in sample["output_text"]', [0, 0], False),
+    ],
+)
+def test_a_grader_that_catches_exceptions_keeps_its_scores(expression, expected, is_warned):
     grader = python("try:", f"    return float({expression})", "except Exception:", "    return 0")
-    assert scores(grader, ["Oslo", "12", '{"n": 3}']) == expected
+    assert scores(grader, ["Oslo", "17"]) == expected
+    assert any("empty fields" in warning for warning in tried(grader)) == is_warned
 
 
 @pytest.mark.parametrize(
@@ -234,6 +247,7 @@ def test_missing_packages_and_corpora_are_named(monkeypatch):
     "code",
     [
         "def f(sample, item):\n    return [int(text) for text in item]",
+        "def f(sample, item):\n    assert item\n    return [int(text) for text in item]",
         "async def f(sample, item):\n    return [int(text) for text in item]",
         "def f(sample, item, city):\n    return [int(text) * (each == 'Oslo') for text, each in zip(item, city)]",
     ],
