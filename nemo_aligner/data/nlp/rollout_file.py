@@ -99,7 +99,9 @@ def split_conversation(row: dict, form: RecordForm) -> tuple[list[dict], Transcr
         return None
     fields = with_standard_columns(fields)
     transcript = _transcript(fields, None, form.assistant_turns == "all", is_sampled=False)
-    return None if transcript is None else (as_chat(fields[chat_column(fields) or ""]), transcript)
+    if transcript is None or _is_only_history(fields, of_response, form):
+        return None
+    return (as_chat(fields[chat_column(fields) or ""]), transcript)
 
 
 def checksum_of(prompt: str) -> int:
@@ -204,8 +206,7 @@ def read_response(
     if is_text and not {"text", "messages"} & fields.keys():
         fields["text"] = fields.pop("prompt")
     chat = fields.get(chat_column(fields) or "")
-    is_null = response is None and column in of_response and not is_sampled
-    if (response is None and ends_in_null(chat)) or (is_null and _has_no_response(chat, column in dict(form.columns))):
+    if response is None and (ends_in_null(chat) or (not is_sampled and _is_only_history(fields, of_response, form))):
         return read_mapped(fields, form)[0], _null_response()
     is_in_chat = response is None
     all_turns = form.assistant_turns == "all" and not is_preference_pair(line)  # whose history is not preferred
@@ -263,10 +264,14 @@ def read_response(
     }
 
 
-def _has_no_response(chat: list | dict | str | None, is_mapped: bool) -> bool:
-    """Return whether a chat's assistant turns are only history, beside a response column that is null."""
-    roles = [message["role"] for message in as_chat(chat)] if chat else []
-    return "assistant" in roles and (is_mapped or roles[-1] == "user")
+def _is_only_history(fields: dict, of_response: dict, form: RecordForm) -> bool:
+    """Return whether a row with a null response has assistant turns in its chat that must not stand in for it.
+
+    That is so if --columns names the response, or if the chat ends with the user's message.
+    """
+    columns, chat = of_response.keys() & {"response", "completion"}, fields.get(chat_column(fields) or "")
+    roles = [message["role"] for message in as_chat(chat)] if columns and chat else []
+    return "assistant" in roles and (bool(columns & dict(form.columns).keys()) or roles[-1] == "user")
 
 
 def _without_answer(line: dict) -> dict:

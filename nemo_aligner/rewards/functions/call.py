@@ -109,7 +109,7 @@ def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Ca
         try:
             value = _settled(function([], [], **constants))
         except (Exception, SystemExit) as error:  # reading a field of a list is a TypeError or an AttributeError
-            is_grader = isinstance(error, TypeError | AttributeError) or source.target.endswith("grade")
+            is_grader = isinstance(error, TypeError | AttributeError | SystemExit) or source.target.endswith("grade")
             return grader if is_grader else None
         return None if isinstance(value, list | tuple) or getattr(value, "ndim", 0) == 1 else grader
     return grader

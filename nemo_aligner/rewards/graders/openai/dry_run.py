@@ -19,7 +19,8 @@ Items = Sequence[tuple[str, dict[str, Any]]]  # rows, each with its place
 _MOST_SHAPES = 3  # rows with different columns on which Python code is tried
 _HIDES_FAILURE = (
     "it gives a made-up answer a higher score if sample has OpenAI's empty fields, such as output_json, but gets them "
-    "only after it has raised an exception; remove the try and except around the code that reads them"
+    "only after it has raised an exception; unless it means to test whether they exist, "
+    "remove the try and except around the code that reads them"
 )
 
 
@@ -80,13 +81,15 @@ async def check_code(code: PythonCode, items: Items, schema: str) -> list[str]:
         if grade.cause == "sandbox":
             raise ConfigError(grade.error)
         grades.append(grade)
-    failures, scores = (
-        [grade for grade in grades if grade.score is None],
-        [x.score for x in grades if x.score is not None],
-    )
-    for case in cases if code.reads_empty_fields and scores and not schema else ():
-        grade = await code.run(with_empty_fields(case), is_dry_run=True)
-        if isinstance(grade, Grade) and grade.score is not None and grade.score > max(scores):
+    failures = [grade for grade in grades if grade.score is None]
+    for case, first in zip(cases, grades, strict=True) if code.reads_empty_fields and not schema else ():
+        second = await code.run(with_empty_fields(case), is_dry_run=True)
+        if (
+            isinstance(second, Grade)
+            and first.score is not None
+            and second.score is not None
+            and second.score > first.score
+        ):
             warnings.append(_HIDES_FAILURE)
             break
     fails_always = len(failures) == len(cases)

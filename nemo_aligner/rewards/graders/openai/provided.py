@@ -28,9 +28,9 @@ _PACKAGES = {name: name for name in _SAME_NAME} | {
 # Each corpus with the names in NLTK that load it
 _CORPORA = {
     "tokenizers/punkt_tab": r"word_tokenize|sent_tokenize|split_summaries=True",
-    "corpora/stopwords": r"stopwords\.words",
+    "corpora/stopwords": r"stopwords",
     "corpora/wordnet": r"wordnet|WordNetLemmatizer|(?:single_)?meteor_score",
-    "corpora/names": r"names\.words",
+    "corpora/names": r"names\.words|nltk\.corpus import [\w, ]*names",
 }
 
 

@@ -208,7 +208,7 @@ def test_empty_fields_of_the_sample(expression, expected):
     ("expression", "expected", "is_warned"),
     [
         ('(sample["output_json"] or sample["output_text"]) == item["city"]', [0, 0], True),
-        ('sample["output_json"] != 0', [0, 1], False),
+        ('sample["output_json"] != 0', [0, 1], True),
         ('sample["output_json"] == 7 if sample.get("output_json") else "7" in sample["output_text"]', [0, 0], False),
     ],
 )
