@@ -91,6 +91,8 @@ def test_a_preferred_answer_may_have_its_text_under_another_key(tmp_path, column
         ({"messages": PAIR["input"]["messages"], "mine": None}, (("response", "mine"),)),
         ({"messages": PAIR["input"]["messages"][:2], "mine": None}, (("response", "mine"),)),
         ({"messages": PAIR["input"]["messages"], "response": None}, ()),
+        ({"messages": PAIR["input"]["messages"], "output": None}, ()),
+        ({**ROWS[2], "response": None}, ()),
     ],
 )
 @pytest.mark.parametrize("is_sft", [True, False])

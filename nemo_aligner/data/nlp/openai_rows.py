@@ -46,7 +46,7 @@ def check_preferred_answer(row: Mapping[str, Any], response: object) -> None:
 
 
 def _has_answer(message: Mapping[str, Any]) -> bool:
-    has_text = any(message.get(key) is not None for key in ("content", "text", "value"))
+    has_text = next((message[key] for key in ("content", "value", "text") if key in message), None) is not None
     return has_text or any(message.get(key) for key in ("tool_calls", "function_call"))
 
 

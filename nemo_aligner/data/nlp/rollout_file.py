@@ -267,11 +267,14 @@ def read_response(
 def _is_only_history(fields: dict, of_response: dict, form: RecordForm) -> bool:
     """Return whether a row with a null response has assistant turns in its chat that must not stand in for it.
 
-    That is so if --columns names the response, or if the chat ends with the user's message.
+    That is so if --columns names the response, or if the chat does not end with the assistant's message.
     """
-    columns, chat = of_response.keys() & {"response", "completion"}, fields.get(chat_column(fields) or "")
-    roles = [message["role"] for message in as_chat(chat)] if columns and chat else []
-    return "assistant" in roles and (bool(columns & dict(form.columns).keys()) or roles[-1] == "user")
+    responses = {key.lower(): value for key, value in {**fields, **of_response}.items() if key.lower() in RESPONSES}
+    chat = fields.get(chat_column(fields) or "")
+    if not (chat and responses) or any(value is not None for value in responses.values()):
+        return False
+    roles = [message["role"] for message in as_chat(chat)]
+    return "assistant" in roles and (any(key in responses for key, _ in form.columns) or roles[-1] != "assistant")
 
 
 def _without_answer(line: dict) -> dict:

@@ -95,6 +95,8 @@ class TagChoice:
         if self._finding != "zeros":
             return call(columns, "full_without_tag" if self._finding == "without" else "full_with_tag")
         value = self._value_after_zeros(call, columns)
+        if tag := next(filter(None, map(opening_tag_of, columns["responses"])), ""):
+            self._report(tag.strip())
         if isinstance(value, BaseException):
             raise value
         return value
@@ -129,10 +131,6 @@ class TagChoice:
             with self._lock:
                 self._note("unclear" if self._finding == "zeros" else self._finding)
         elif rows and not _is_outage(value):
-            warn_once(
-                f"{self._name} has given only zeros or errors so far, so until that changes, it scores each response "
-                "twice, with and without the opening tag; --reward-sees full_with_tag or full_without_tag avoids that"
-            )
             other = _attempt(call, columns, "full_without_tag")
             without_tag = self._scores(other, len(responses))
             row = max(rows, key=without_tag.__getitem__)
@@ -140,7 +138,6 @@ class TagChoice:
                 if self._finding == "zeros" and without_tag[row] > with_tag[row]:
                     example = _one_row(columns, row)
                     self._note(self._confirmed(call, example, responses[row], without_tag[row], with_tag[row]))
-            self._report(opening_tag_of(responses[row]).strip())
             return other if self._finding == "without" else value
         return value
 
@@ -187,6 +184,12 @@ class TagChoice:
             note_once(
                 f"reward     {self._name} gets responses {self._finding} the {tag} that the prompt wrote "
                 f"(--reward-sees full_{other}_tag changes that)"
+            )
+        elif self._finding == "zeros":
+            warn_once(
+                f"{self._name} has given only zeros or errors so far. Until that changes, it scores each response with "
+                f"and without the {tag} that the prompt wrote; --reward-sees full_with_tag or full_without_tag "
+                "avoids that"
             )
         else:
             warn_once(
