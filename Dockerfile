@@ -1,7 +1,7 @@
-# Untested: this image has not been built. Its commands have run on Python 3.12 outside a container.
 # NVIDIA's PyTorch image includes CUDA, torch, Apex and Transformer Engine. pip keeps its torch, which satisfies
-# pyproject.toml.
-FROM nvcr.io/nvidia/pytorch:26.06-py3
+# pyproject.toml. `make test-image` tests this file; docs/hardware.md says on which base it has passed.
+ARG BASE=nvcr.io/nvidia/pytorch:26.06-py3
+FROM $BASE
 
 WORKDIR /opt/megatron-rs-aligner
 COPY . .

@@ -19,7 +19,7 @@ export TOKENIZERS_PARALLELISM := false
 # Modules are compiled when they are first imported. The tests start many processes, which must not each repeat that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install model quickstart test test-slow test-exhaustive test-all test-newest-python test-pytriton test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
+.PHONY: install model quickstart test test-slow test-exhaustive test-all test-newest-python test-pytriton test-image test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
 
 # Everything that the examples, the tests and the linters need. The other targets install only their own part.
 install: $(INSTALLED)-dev
@@ -75,7 +75,7 @@ test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .tra
 	$(PYTEST_KERNELS) -m exhaustive
 
 # Before a release: all that CI leaves out, and then CI itself, which is least likely to fail.
-test-all: test-pytriton test-newest-python
+test-all: test-pytriton test-newest-python test-image
 	$(MAKE) test $(ON_NEWEST)
 	$(MAKE) test-exhaustive
 	.ci/run
@@ -103,6 +103,10 @@ test-pytriton: .venv-pytriton/.installed
 	.venv-pytriton/bin/pip install -q $$(grep '^torch==' requirements.lock) pytest pytest-timeout -e '.[pytriton]'
 	.venv-pytriton/bin/megatron-rs install-megatron
 	@touch $@
+
+# Builds the Dockerfile and trains in it. BASE is the base image; by default, one is made from Debian.
+test-image:
+	scripts/test_image.sh $(BASE)
 
 # Installs a wheel with the newest dependencies, then trains, resumes and exports. Downloads several GB.
 test-latest: $(INSTALLED)
