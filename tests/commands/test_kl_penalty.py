@@ -13,7 +13,7 @@ from nemo_aligner.workers.process import environment_outside_the_job
 from tests.support.files import read, write
 from tests.support.launch import run_forked
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.slow
 
 MCORE = "model.optim.name=mcore_distributed_optim"
 CASES = {

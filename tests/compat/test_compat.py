@@ -119,7 +119,7 @@ for _ in range(2):
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_script_may_import_nemo_first_and_bring_its_own_trainer(tiny_nemo):
     lines = run_python(USERS_SCRIPT, tiny_nemo)
     before, after = (float(line.removeprefix("LOSS ")) for line in lines if line.startswith("LOSS "))

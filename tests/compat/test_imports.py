@@ -27,7 +27,7 @@ def test_removed_names_are_not_added_to_their_library():
         exp_manager.NeptuneLogger()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_megatron_imports_first_and_without_torchscript():
     code = """
 import sys, torch, torch._dynamo, torch.distributed.checkpoint
@@ -50,7 +50,7 @@ for owner in (builtins, numpy, torch, torch.cuda, torch.jit, torch.Tensor, torch
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_program_without_nemo_is_unaffected_by_the_installation():
     # With -S, Python reads the .pth files only when it is told to, and so finds our module imported already.
     start = "import site, sys; sys.modules['_nemo_aligner_startup'] = site; site.main()"
@@ -59,7 +59,7 @@ def test_a_program_without_nemo_is_unaffected_by_the_installation():
     assert modules == "['_nemo_aligner_startup']" and names == bare.stdout.splitlines()[1:] != []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_program_with_nemo_alone_gets_no_patches():
     code = """
 import sys, types, nemo.core, megatron.core

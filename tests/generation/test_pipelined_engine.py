@@ -26,7 +26,7 @@ from tests.support.launch import end_layout, run_ranks
 from tests.support.pacing import LIKE_A_GPU
 from tests.support.tiny import load_actor, prompt_batch, prompts_of
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.slow
 
 MAX_LENGTH = 14
 # each is in a single token, which ends a row: enough of the 320 for responses of all lengths

@@ -33,10 +33,11 @@ def observed_of(archive: Path) -> dict[str, list[dict]]:
 ARCHIVES = {path.parent.name: path for path in sorted(Path(__file__).parent.glob("*/programs.tar.xz"))}
 OBSERVED = {version: observed_of(path) for version, path in ARCHIVES.items()}
 STORED = [f"{version} {name}" for version, of in OBSERVED.items() for name in of if name in UPGRADES]
-# Of the slower kinds of work, CI finishes that of a release from before a change in its rules.
+# Of the slower kinds of work, CI finishes that of one release on each side of a change in its rules.
 SLOW = [
     *(each for each in STORED if "job with" in each), "09b351f judged job", f"{NEWEST_RELEASE} judged job",
-    "09b351f extended run",
+    "8518ac0 paused run", f"{NEWEST_RELEASE} paused run", "09b351f extended run", "0a56f50 extended run",
+    "8518ac0 repeated config", "7082314 repeated config",
 ]  # fmt: skip
 # Since 0.5.0, `generate` has no such line on the terminal, and an example without tools has no empty list of them.
 ONLY_IN_0_4 = ("--output sft.jsonl: no row tokens", "trained_on_rank0.jsonl lacks ['tools']")
@@ -96,7 +97,7 @@ def test_the_comparison_finds_what_0_6_broke():
         assert sign in missed
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "flags", "code"),
     [
@@ -128,7 +129,7 @@ def test_an_edited_output_of_0_5_is_kept(tmp_path, name, edit):
     assert read(folder / name) == edited and found["code"] == (0 if "failed" in name else 3), found["output"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_the_validation_log_has_stop_strings(inputs, tmp_path):
     folder = shutil.copytree(inputs, tmp_path / "work")
     code, output = run(f"{TRAIN} --run run model.rs.sampling_params.end_strings=[a,e,i,o,t]".split(), folder)
@@ -136,7 +137,7 @@ def test_the_validation_log_has_stop_strings(inputs, tmp_path):
     assert any(line.get("stop_string") for line in read(folder / "run/rollouts/val_rank0.jsonl"))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_every_route_exports_the_stop_strings_of_a_lora_run(inputs, tmp_path):
     folder = shutil.copytree(inputs, tmp_path / "work")
     train = f"{TRAIN} --run run --lora --end </answer> --output trained"

@@ -100,7 +100,7 @@ def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, name):
     by_tier(
         OF_THE_COMMAND,
         quick=[f"{NEWEST_RELEASE} command"],
-        slow=["0a56f50 command_lora"],
+        slow=["6c3a2ab command", "0a56f50 command_lora", "7082314 command"],
     ),
 )
 def test_a_run_of_the_train_command_resumes_with_the_same_results(stored, zygote, name):

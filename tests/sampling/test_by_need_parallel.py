@@ -13,7 +13,7 @@ from nemo_aligner.sampling.settings import RetrySettings
 from tests.support.by_need import SlowReward, accepted, all_rollouts, by_need, load, phase_of, prompts
 from tests.support.launch import end_layout, run_ranks
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.slow
 
 LAYOUTS = {"DP=4": (1, 1, None), "TP=2 DP=2": (2, 1, None), "PP=2 VPP=2 DP=2": (1, 2, 2), "PP=4": (1, 4, None)}
 

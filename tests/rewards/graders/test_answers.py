@@ -13,14 +13,14 @@ from nemo_aligner.rewards.graders import limited
 from nemo_aligner.rewards.graders.answers import after_thinking
 from nemo_aligner.rewards.graders.right_answers import right_answers, right_choice
 from tests.support.graded import is_known_error
-from tests.support.tiers import exhaustive_except
+from tests.support.tiers import slow_except
 
 MODULES = {"MathAnswer": "maths", "ExactMatch": "texts", "MultipleChoice": "texts"}
 ROWS = [json.loads(line) for line in Path(__file__).with_name("answers.jsonl").read_text().splitlines()]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("grader", exhaustive_except(MODULES, "ExactMatch", "MultipleChoice"))
+@pytest.mark.parametrize("grader", slow_except(MODULES, "ExactMatch", "MultipleChoice"))
 def test_answers_in_sentences(grader):
     by_options = defaultdict(list)  # each call of a grader forks, so all rows with equal options share one
     for row in (row for row in ROWS if row["grader"] == grader):

@@ -81,7 +81,7 @@ MATHS_CHEATS = {
 }  # fmt: skip
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", MATHS_CHEATS)
 def test_mathematical_answers_that_cheat(answer):
     responses = MATHS_CHEATS[answer]

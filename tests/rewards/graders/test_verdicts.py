@@ -8,7 +8,7 @@ import pytest
 
 from nemo_aligner.rewards.functions.scorer import load_reward_function
 from tests.support.graded import is_known_error
-from tests.support.tiers import exhaustive_except
+from tests.support.tiers import slow_except
 
 MODULES = {
     "Constraints": "constraints", "ExactMatch": "texts", "MathAnswer": "maths", "MultipleChoice": "texts",
@@ -22,7 +22,7 @@ def prompt_of(record: dict) -> str:
     return messages if isinstance(messages, str) else "\n".join(message["content"] for message in messages)
 
 
-@pytest.mark.parametrize("grader", exhaustive_except(MODULES, *MODULES.keys() - {"PassesTests"}))
+@pytest.mark.parametrize("grader", slow_except(MODULES, *MODULES.keys() - {"PassesTests"}))
 def test_verdicts(grader):
     rows = [row for row in ROWS if row["grader"] == grader]
     by_settings = defaultdict(list)
