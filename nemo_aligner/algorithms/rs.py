@@ -191,7 +191,9 @@ class RSTrainer(Position):
         start = Start(self, self.model, self.monitor, self.recovery, self._validator, self.ckpt_callback, self.save)
         with start.supervised():
             if self.loop_settings.max_minutes is None:
-                self.rollout_phase.estimate = FirstEstimate(start.max_tokens_left(*self._most_responses))
+                per_prompt, per_validation = self._most_responses
+                counts = per_prompt, per_prompt * (1 + self._retry_settings.rounds)
+                self.rollout_phase.estimate = FirstEstimate(*(start.max_tokens_left(n, per_validation) for n in counts))
             start.begin_or_resume(self.run_validation)
             first_step, started_at = self.step, time.monotonic()
             while self.step < self.max_steps and not self.is_time_up:

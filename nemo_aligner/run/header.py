@@ -117,10 +117,10 @@ def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
 
 
 def most_responses(config: RunConfig, num_steps: int) -> int:
-    """Return how many responses so many steps and their validations score at most, without retries."""
+    """Return how many responses so many steps and their validations score at most, including retries."""
     rs, interval = config.settings.model.rs, config.settings.trainer.rs.val_check_interval
     per_prompt = 0 if config.settings.model.data.data_impl == "rollouts" else rs.num_rollouts_per_prompt
-    per_step = rs.num_rollout_samples * (rs.max_rollouts_per_prompt or per_prompt)
+    per_step = rs.num_rollout_samples * (rs.max_rollouts_per_prompt or per_prompt) * (1 + rs.retry.rounds)
     num_validations = 2 + num_steps // interval if interval > 0 else 0
     return num_steps * per_step + num_validations * rs.num_val_samples * rs.num_val_rollouts_per_prompt
 

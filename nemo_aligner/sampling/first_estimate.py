@@ -14,10 +14,11 @@ class FirstEstimate:
 
     Args:
         max_tokens: that this replica samples in the rest of the run, if every response reaches the length limit.
+        with_retries: the same if every prompt also gets all its retries; None is `max_tokens`.
     """
 
-    def __init__(self, max_tokens: int):
-        self._max_tokens = max_tokens
+    def __init__(self, max_tokens: int, with_retries: int | None = None):
+        self._max_tokens, self._with_retries = max_tokens, with_retries or max_tokens
         self._last_step: float | None = None
         self._seconds, self._num_tokens, self._is_over = 0.0, 0, False
 
@@ -31,9 +32,10 @@ class FirstEstimate:
         if self._is_over or self._seconds < MEASURED_S or self._num_tokens == 0:
             return
         self._is_over, speed = True, self._num_tokens / self._seconds
-        if self._max_tokens / speed < _SHORTEST_S:
+        if self._with_retries / speed < _SHORTEST_S:
             return
+        retries = f", and {duration_in_words(self._with_retries / speed)} with all its retries"
         note(
             f"estimate   {duration_in_words(self._max_tokens / speed)} of sampling at {speed:,.0f} tokens/s, if every "
-            "prompt needs all its responses at full length"
+            f"prompt needs all its responses at full length{retries if self._with_retries > self._max_tokens else ''}"
         )

@@ -35,7 +35,8 @@ def test_a_slow_first_step_gets_one_estimate(monkeypatch):
     clock, notes = iter([0, 100, 110, 120, 130]), []
     monkeypatch.setattr(first_estimate, "time", type("Clock", (), {"monotonic": lambda: next(clock)}))
     monkeypatch.setattr(first_estimate, "note", notes.append)
-    estimate = first_estimate.FirstEstimate(max_tokens=360_000)
+    estimate = first_estimate.FirstEstimate(max_tokens=360_000, with_retries=1_800_000)
     for is_first_step in (True, True, False, False, False):
         estimate.observe(500, is_first_step)
     assert len(notes) == 1 and notes[0].startswith("estimate   2.0 h of sampling at 50 tokens/s")
+    assert notes[0].endswith("h with all its retries") and " 10" in notes[0]
