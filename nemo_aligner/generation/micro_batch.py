@@ -10,6 +10,7 @@ therefore be decoded a few tokens past its end; these are dropped.
 """
 
 import contextlib
+import math
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -34,7 +35,7 @@ from nemo_aligner.generation.reordered_weights import ReorderedWeights
 from nemo_aligner.generation.running import RunningSequences
 from nemo_aligner.generation.scheduler import MAX_PROMPTS_PER_PREFILL, Action, Changes, Prefill, Scheduler
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
-from nemo_aligner.generation.state_cache import StateCache, fit_states
+from nemo_aligner.generation.state_cache import StateCache
 from nemo_aligner.layers.dispatch import has_kernels
 from nemo_aligner.layers.forward import forward, vocabulary_logits
 from nemo_aligner.layers.heads import cos_and_sin
@@ -70,6 +71,20 @@ class Demand:
     longest_own: int | None = None
     mean_shared: int = 0
     mean_own: int = 0
+
+    def split(self, num_places: int, num_slots: int, num_stored: int, max_length: int) -> tuple[int, int]:
+        """Return the numbers of running sequences and stored prompts, reduced to fit so many pages or states.
+
+        With s places for sequences and p for prompts, a prompt takes 1 / p prefills and n / s decode steps, where n is
+        the tokens of its responses. The sum is lowest if s / p is the square root of n. So of 50 places, prompts get 10
+        for n = 16, and 2 for n = 576. Prefixes get one each besides. If prompts `may_grow`, they get half, since only
+        those in the cache can.
+        """
+        num_tokens = 1 if self.may_grow else self.num_rows / self.num_prompts * max_length / 2
+        num_prefixes = min(self.num_prefixes, MOST_PREFIXES)
+        for_prompts = max(1, round(num_places / (1 + math.sqrt(num_tokens))), num_prefixes) + num_prefixes
+        num_stored = min(num_stored, max(1, num_places - num_slots, min(for_prompts, num_places // 2)))
+        return max(1, min(num_slots, num_places - num_stored)), num_stored
 
 
 @dataclass
@@ -124,7 +139,7 @@ class MicroBatch:
         # a first run compiles kernels, and tells those of experts where their parameters are
         self._warm_sizes: dict[tuple[int, Decoding], set[tuple[int, int]]] = {}
         self._warm_parameters: tuple = ()
-        self._is_smallest = False
+        self._is_smallest, self._warned_slots = False, math.inf
         self._page_size = self.pacing.page_size  # of the last cache
         self.release_all()
 
@@ -182,18 +197,18 @@ class MicroBatch:
         self._is_smallest = num_slots == reduced(MAX_PROMPTS_PER_PREFILL) == 1
         num_prefixes = min(demand.num_prefixes, MOST_PREFIXES, num_stored)
         num_stored += num_prefixes
+        num_wanted = num_slots
         cache = self._make_cache(num_slots, num_stored, demand, longest_own, page_size, share)
         size = (len(cache.table_RN), cache.capacity)
         state_slots = None if cache.states is None else cache.states.prompt_slots
         if state_slots is not None:
             num_slots, num_stored = min(num_slots, len(cache.table_RN)), min(num_stored, len(state_slots))
-        num_spare = cache.num_pages - num_slots  # sequences come first
-        if may_grow:  # but only those of prompts in the cache join
-            num_spare = max(num_spare, cache.num_pages // 2)
-        num_stored = min(num_stored, max(1, num_spare))
+        num_slots, num_stored = demand.split(cache.num_pages, num_slots, num_stored, decoding.max_length)
         num_prefixes = min(num_prefixes, num_stored // 2)
+        if cache.table_RN.size(1) == 1 and 10 * num_slots < 9 * num_wanted and not self._backoff.num_halvings:
+            self._warn_of_small_cache(num_slots, num_wanted)
         self._scheduler = Scheduler(
-            num_slots=min(num_slots, cache.num_pages - num_stored),
+            num_slots=num_slots,
             num_pages=cache.num_pages,
             page_size=cache.page_size,
             pages_per_row=cache.table_RN.size(1),
@@ -224,6 +239,16 @@ class MicroBatch:
             self._warm_sizes, self._warm_parameters = {}, parameters
         if not min_over_ranks(int(self._graphs is not None and self._graphs.are_valid_for(reads))):
             self._graphs = StepGraphs(self._step, reads, self._warm_sizes.setdefault((cache.capacity, decoding), set()))
+
+    def _warn_of_small_cache(self, num_slots: int, num_wanted: int) -> None:
+        """Warn once, and again only if the cache has become much smaller, as free memory varies between phases."""
+        if 4 * num_slots < 3 * self._warned_slots:
+            self._warned_slots = num_slots
+            log.warning(
+                f"rollouts: the KV cache has memory for {num_slots} of {num_wanted} concurrent sequences, so "
+                f"sampling takes up to {num_wanted / num_slots:.1f} times as many decode steps, with the same results; "
+                f"lower {named('model.rs.length_params.max_length')}, or end other programs that use the memory"
+            )
 
     def can_halve(self) -> bool:
         """Whether the last `begin` would have needed less memory after another halving."""
@@ -297,8 +322,15 @@ class MicroBatch:
         memory = int(usable_memory(self._device) * share)
         if weights.state is not None:
             bytes_per_state = max(1, num_recurrent * weights.state.num_bytes(weights.dtype))
-            for_states = max(memory // 2, memory - (wanted + 1) * bytes_per_page)
-            num_slots, num_stored = fit_states(num_slots, num_stored, min_over_ranks(for_states // bytes_per_state))
+            for_pages = (wanted + 1) * bytes_per_page
+            # A sequence that is a single page needs all of it. Smaller pages are taken only as tokens are sampled.
+            of_all = (num_slots + num_stored) * bytes_per_state
+            least = memory * of_all // (of_all + for_pages) if pages_per_row == 1 else memory // 2
+            for_states = max(least, memory - for_pages)
+            num_states = min_over_ranks(for_states // bytes_per_state)
+            if 16 < num_states < num_slots + num_stored:  # free memory varies a little, and other sizes need new graphs
+                num_states -= num_states % 8
+            num_slots, num_stored = demand.split(num_states, num_slots, num_stored, decoding.max_length)
             wanted = pages_for(num_slots, num_stored)
             memory -= (num_slots + num_stored) * bytes_per_state
         fitting = min_over_ranks(memory // bytes_per_page) - 1  # and one for padding
@@ -332,11 +364,6 @@ class MicroBatch:
         )
         if made.states is not None:
             log.info(f"rollouts: {made.states.num_bytes / 2**20:,.0f} MiB for the states of recurrent layers")
-        if pages_per_row == 1 and num_pages <= num_slots and not self._backoff.num_halvings:
-            log.warning(
-                f"rollouts: memory for the keys and values of {num_pages - 1} rows in flight instead of {num_slots}; "
-                "the others wait for a free slot"
-            )
         return made
 
     def _fits(self, num_slots: int, num_stored: int, num_pages: int, page_size: int, capacity: int) -> bool:

@@ -66,13 +66,3 @@ class StateCache:
     ) -> torch.Tensor:
         """Continue those of the first B rows that are active by one token."""
         return recurrence.step_(projected_BP, State(*(x[layer, : len(projected_BP)] for x in self.states)), is_active_B)
-
-
-def fit_states(num_rows: int, num_prompts: int, num_fitting: int) -> tuple[int, int]:
-    """The numbers of running rows and stored prompts, reduced in proportion if only `num_fitting` states fit."""
-    if num_fitting >= num_rows + num_prompts:
-        return num_rows, num_prompts
-    if num_fitting > 16:  # free memory varies a little from step to step, and other sizes need new CUDA graphs
-        num_fitting -= num_fitting % 8
-    fitting_prompts = max(1, num_fitting * num_prompts // (num_rows + num_prompts))
-    return max(1, min(num_rows, num_fitting - fitting_prompts)), fitting_prompts

@@ -21,7 +21,7 @@ def test_too_little_memory_lowers_the_rows_in_flight_and_says_so_once(generating
     actor = generating()
     actor.infer(batch_of(actor, prompts))
     page = bytes_per_page(actor)  # holds a row, a prompt, or what idle rows write
-    for memory, num_rows in ((0, 1), (4 * page, 2)):
+    for memory, num_rows in ((4 * page, 2), (0, 1)):
         actor._rollout_generator.release()
         monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device, memory=memory: memory)
         caplog.clear()
@@ -30,7 +30,7 @@ def test_too_little_memory_lowers_the_rows_in_flight_and_says_so_once(generating
             assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
         engine = actor._rollout_generator._engine
         assert engine.micro_batches[0]._scheduler.num_slots == num_rows
-        assert sum(f"{num_rows} rows in flight instead of 9" in message for message in caplog.messages) == 1
+        assert sum(f"memory for {num_rows} of 9 concurrent" in message for message in caplog.messages) == 1
 
 
 def segment(device, pool, total, allocated):
@@ -122,9 +122,8 @@ def test_rows_in_flight_are_halved_until_there_is_memory_for_them_and_one_line_s
         assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
         assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
     assert memory.asked == [9 + 7, 8, 4]  # nine rows and seven prompts
-    assert [message for message in caplog.messages if "instead of" in message] == [
-        "rollouts: memory for the keys and values of 3 rows in flight instead of 9; the others wait for a free slot"
-    ]
+    (warning,) = (message for message in caplog.messages if "concurrent sequences" in message)
+    assert "memory for 3 of 9 concurrent sequences, so sampling takes up to 3.0 times as many" in warning
 
 
 @pytest.mark.slow

@@ -101,6 +101,17 @@ def test_more_prefixes_than_are_kept_are_each_prefilled_once(actor, reference):
     assert_logprobs_of(reference, rollouts)
 
 
+@pytest.mark.parametrize("num_pages", [45, 33, 21, 9])
+def test_a_small_cache_still_shares_a_prefix_and_prefills_prompts_together(actor, monkeypatch, num_pages):
+    prompts = mixed_prompts([20], number=40)[:-1]
+    with sampling_by(actor, "small pages"):  # the prefix is too short for them, so a page holds a sequence
+        expected = responses(sampled(actor, prompts, 1))
+    limit_cache(monkeypatch, 64 * num_pages)
+    with sampling_by(actor, "small pages"), counting_prefills() as counts:
+        assert responses(sampled(actor, prompts, 1)) == expected
+    assert sum(counts) == num_computed(prompts, [20], 40) and len(counts) <= 2 + 3 * 40 / num_pages
+
+
 def test_the_cache_holds_a_prefix_once(actor, monkeypatch):
     """Without sharing, 420 positions would hold four of these sequences."""
     prompts, most, admit = mixed_prompts([80], number=12)[:-1], [0], Scheduler.admit
