@@ -77,13 +77,16 @@ class Demand:
 
         With s places for sequences and p for prompts, a prompt takes 1 / p prefills and n / s decode steps, where n is
         the tokens of its responses. The sum is lowest if s / p is the square root of n. So of 50 places, prompts get 10
-        for n = 16, and 2 for n = 576. Prefixes get one each besides. If prompts `may_grow`, they get half, since only
+        for n = 16, and 2 for n = 576. Prefixes get one more. If prompts `may_grow`, they get half, since only
         those in the cache can.
         """
         num_tokens = 1 if self.may_grow else self.num_rows / self.num_prompts * max_length / 2
-        num_prefixes = min(self.num_prefixes, MOST_PREFIXES)
-        for_prompts = max(1, round(num_places / (1 + math.sqrt(num_tokens))), num_prefixes) + num_prefixes
-        num_stored = min(num_stored, max(1, num_places - num_slots, min(for_prompts, num_places // 2)))
+        for_prompts = max(1, round(num_places / (1 + math.sqrt(num_tokens)))) + bool(self.num_prefixes)
+        num_spare = num_places - num_slots
+        # If all sequences fit, more prefills may take less time than a second round of decode steps.
+        if not self.may_grow and (num_spare - bool(self.num_prefixes)) * max_length / 2 > self.num_prompts:
+            for_prompts = num_spare
+        num_stored = min(num_stored, max(1, num_spare, min(for_prompts, num_places // 2)))
         return max(1, min(num_slots, num_places - num_stored)), num_stored
 
 
@@ -246,8 +249,9 @@ class MicroBatch:
             self._warned_slots = num_slots
             log.warning(
                 f"rollouts: the KV cache has memory for {num_slots} of {num_wanted} concurrent sequences, so "
-                f"sampling takes up to {num_wanted / num_slots:.1f} times as many decode steps, with the same results; "
-                f"lower {named('model.rs.length_params.max_length')}, or end other programs that use the memory"
+                f"sampling takes up to about {-(-num_wanted // num_slots)} times as many decode steps; "
+                f"lower {named('model.rs.length_params.max_length')} (with tools, model.data.seq_length), or end other "
+                "programs that use the memory"
             )
 
     def can_halve(self) -> bool:
