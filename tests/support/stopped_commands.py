@@ -87,12 +87,7 @@ class Command:
         training.join_started_processes = training.check_room = lambda argument: None
         training.check_chat_template = lambda model, records, form: None
         if self.words[0] == "train":
-            RewardSource.start = lambda source, adopted=None: SimpleNamespace(
-                signature=load_reward_function(source.target, source.kwargs),
-                has_answered=True,
-                load=lambda: None,
-                close=lambda: None,
-            )
+            RewardSource.start = _without_process
 
     def _watch_files(self, stop_at):
         state, root, pid = SimpleNamespace(count=0, is_full=False), os.getcwd(), os.getpid()
@@ -160,3 +155,9 @@ def _write_folder(run, settings, base, folder):
     folder.mkdir()
     for name in ("config.json", "shard-1", "shard-2"):
         (folder / name).write_text(json.dumps(weights_of(run.archive)))
+
+
+def _without_process(source, adopted=None):
+    function = load_reward_function(source.target, source.kwargs)
+    idle = {"load": lambda: None, "close": lambda: None}
+    return SimpleNamespace(signature=function.signature, tag=function.tag, has_answered=True, **idle)
