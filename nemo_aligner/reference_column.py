@@ -8,7 +8,7 @@ _NO_REFERENCES = {"prompt", "question", "text", "messages", "reward_model"}
 
 
 def candidate_columns(read: Collection[str]) -> list[str]:
-    """Of the names that a reward reads, those that may hold the references. Empty if `answer` is among them."""
+    """Return the columns that a reward reads and that may hold reference answers; none if it reads `answer`."""
     return [] if "answer" in read else sorted({*read} - _NO_REFERENCES)
 
 

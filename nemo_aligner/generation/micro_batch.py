@@ -328,8 +328,8 @@ class MicroBatch:
             bytes_per_state = max(1, num_recurrent * weights.state.num_bytes(weights.dtype))
             for_pages = (wanted + 1) * bytes_per_page
             # A sequence that is a single page needs all of it. Smaller pages are taken only as tokens are sampled.
-            of_all = (num_slots + num_stored) * bytes_per_state
-            least = memory * of_all // (of_all + for_pages) if pages_per_row == 1 else memory // 2
+            state_bytes = (num_slots + num_stored) * bytes_per_state
+            least = memory * state_bytes // (state_bytes + for_pages) if pages_per_row == 1 else memory // 2
             for_states = max(least, memory - for_pages)
             num_states = min_over_ranks(for_states // bytes_per_state)
             if 16 < num_states < num_slots + num_stored:  # free memory varies a little, and other sizes need new graphs

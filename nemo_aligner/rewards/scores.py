@@ -9,7 +9,7 @@ import torch
 
 @dataclass
 class Scores:
-    """What a reward function said of B responses.
+    """The rewards and details that a reward function has returned for B responses.
 
     Attributes:
         rewards: [B] float32 on the CPU; NaN where there is none. If neither `lost` nor `unjudged` says why, the reward
@@ -28,20 +28,22 @@ class Scores:
     parts: dict[str, torch.Tensor] = field(default_factory=dict)
 
     def notes(self) -> list[dict[str, str | dict]]:
-        """All but the rewards, by response: each under the name that it has here, if there is any."""
+        """Return a dict for each response with its entries of `lost`, `unjudged` and `details`, if it has any."""
         given: dict[str, Mapping] = {
             "lost": self.lost,
             "unjudged": self.unjudged,
             "details": dict(enumerate(self.details)),
         }
-        return [{name: of[row] for name, of in given.items() if of.get(row)} for row in range(len(self.rewards))]
+        return [
+            {name: by_row[row] for name, by_row in given.items() if by_row.get(row)} for row in range(len(self.rewards))
+        ]
 
     def spread(self, rows: Sequence[int], size: int) -> "Scores":
-        """These as the scores of `rows` among `size` responses; the reward does not apply to the others."""
+        """Return the scores of a batch of `size` responses, with these scores at `rows` and no reward elsewhere."""
         scores = Scores(torch.full((size,), math.nan), details=[{} for _ in range(size)])
         scores.rewards[list(rows)] = self.rewards
         scores.lost, scores.unjudged = (
-            {rows[row]: reason for row, reason in of.items()} for of in (self.lost, self.unjudged)
+            {rows[row]: reason for row, reason in reasons.items()} for reasons in (self.lost, self.unjudged)
         )
         for row, details in zip(rows, self.details, strict=True):
             scores.details[row] = details
@@ -49,7 +51,7 @@ class Scores:
 
     @classmethod
     def of(cls, rewards: torch.Tensor, notes: Sequence[Mapping]) -> "Scores":
-        """`notes`: from the method of that name."""
+        """Build the scores from rewards [B] and the result of the method `notes`."""
         lost, unjudged = (
             {row: note[name] for row, note in enumerate(notes) if name in note} for name in ("lost", "unjudged")
         )

@@ -33,7 +33,7 @@ _KNOWN_NAMES = {**_COMMON_NAMES, **VERL_NAMES}
 
 @dataclass(frozen=True, kw_only=True)
 class Parameters:
-    """What a reward function's parameters ask for.
+    """The arguments that a reward function takes, and the column or constant from which each gets its value.
 
     Attributes:
         rollout_columns: the rollout column of each argument that gets one, also through `**kwargs`.

@@ -150,7 +150,7 @@ def start_reward_function(
     completions: str = "text",
     sees: Sees = "auto",
 ) -> FunctionProcess:
-    """As `load_reward_function` of `scorer`, for calls in a worker process, which is started.
+    """Start a worker process that loads a reward function. See `load_reward_function` for the arguments and errors.
 
     Args:
         is_one_of_several: the function does not apply to prompts without the keys that it needs.

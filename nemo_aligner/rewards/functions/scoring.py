@@ -157,7 +157,7 @@ def _read(values, num_rows: int, name_row: Callable[[int], str]) -> Scores:
 
 
 def signature_of(function: Callable) -> Any:
-    """What tells a function's `columns` and `description`: its `Signature`, or a plain function itself."""
+    """Return the `Signature` of a loaded reward function. Any other callable is returned as it is."""
     return function.signature if isinstance(function, FunctionProcess | RewardFunction) else function
 
 

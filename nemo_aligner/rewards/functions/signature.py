@@ -13,7 +13,7 @@ from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED, Sees, TagMe
 
 @dataclass(frozen=True)
 class Traits:
-    """What a `Grader` declares about itself. A user's function has the defaults.
+    """The properties of a built-in grader that its callers need. A user's function has the default values.
 
     Attributes:
         is_grader: it is a `Grader`.

@@ -24,7 +24,7 @@ class Grader(Section):
 
     @property
     def in_words(self) -> str | None:
-        """What a command says about the grader at its start."""
+        """A description of the grader that a command prints at its start; None if it needs none."""
         return None
 
     def check_record(self, record: Mapping[str, Any]) -> None:
@@ -36,7 +36,8 @@ class Grader(Section):
 
     @property
     def traits(self) -> Traits:
-        """What other processes know of the grader. A method takes the whole grader there, so a default is left out."""
+        """The properties of the grader that are sent to other processes."""
+        # Pickling a bound method copies the whole grader, which may hold a model, so only overridden ones are sent.
         check_record = None if type(self).check_record is Grader.check_record else self.check_record
         advice = None if type(self).advice is Grader.advice else self.advice
         return Traits(True, self.reads_tags, self.in_words, check_record, advice)

@@ -82,16 +82,8 @@ async def check_code(code: PythonCode, items: Items, schema: str) -> list[str]:
             raise ConfigError(grade.error)
         grades.append(grade)
     failures = [grade for grade in grades if grade.score is None]
-    for case, first in zip(cases, grades, strict=True) if code.reads_empty_fields and not schema else ():
-        second = await code.run(with_empty_fields(case), is_dry_run=True)
-        if (
-            isinstance(second, Grade)
-            and first.score is not None
-            and second.score is not None
-            and second.score > first.score
-        ):
-            warnings.append(_HIDES_FAILURE)
-            break
+    if code.reads_empty_fields and not schema and await _gains_from_empty_fields(code, cases, grades):
+        warnings.append(_HIDES_FAILURE)
     fails_always = len(failures) == len(cases)
     is_constant = fails_always and len({grade.error for grade in failures}) == 1
     mistakes = [grade.error for grade in failures if grade.cause == "code" or (is_constant and grade.cause == "type")]
@@ -112,6 +104,16 @@ async def check_code(code: PythonCode, items: Items, schema: str) -> list[str]:
             "real answers can succeed, have it return 0 for others"
         )
     return [f"it failed on every made-up answer, so check its first scores: {failures[-1].error}", *warnings]
+
+
+async def _gains_from_empty_fields(code: PythonCode, cases: Sequence[Case], grades: Sequence[Grade]) -> bool:
+    """Return whether a Python grader scores a case higher `with_empty_fields` than it has in `grades`."""
+    for case, first in zip(cases, grades, strict=True):
+        second = await code.run(with_empty_fields(case), is_dry_run=True)
+        second_score = second.score if isinstance(second, Grade) else None
+        if first.score is not None and second_score is not None and second_score > first.score:
+            return True
+    return False
 
 
 def _has(item: Mapping[str, Any], variable: Variable) -> bool:
