@@ -16,7 +16,7 @@ import torch
 
 from nemo_aligner import device
 from nemo_aligner.compat.megatron import no_triton
-from nemo_aligner.compat.torch import cpu_linear, mkl_first_call
+from nemo_aligner.compat.torch import cpu_linear, gloo_threads, mkl_first_call
 
 
 def enable() -> None:
@@ -43,6 +43,7 @@ def enable() -> None:
     schedules.torch = _TorchWithoutCudaDevice()
     cpu_linear.use_in_megatron()
     mkl_first_call.apply()
+    gloo_threads.apply()
     # The RNG tracker uses the CPU's generator.
     random._set_cuda_rng_state = lambda state, device=-1: torch.set_rng_state(state)
     if "nemo.collections.nlp" in sys.modules:
