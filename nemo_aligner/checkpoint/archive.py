@@ -20,6 +20,7 @@ from pathlib import Path, PurePosixPath
 
 import yaml
 from omegaconf import DictConfig, OmegaConf
+from omegaconf._utils import get_yaml_loader
 from omegaconf.errors import OmegaConfBaseException
 
 from nemo_aligner.errors import ConfigError, naming, one_line
@@ -208,13 +209,22 @@ def _read_config(file: Path) -> dict:
 
 @functools.lru_cache(maxsize=8)  # a run reads its model's config about ten times
 def _parsed(text: str) -> object:
-    depth = 0
-    for event in yaml.parse(text, yaml.SafeLoader):
-        depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+    content = yaml.load(text, _ConfigLoader) or {}
+    return OmegaConf.to_container(OmegaConf.create(content)) if isinstance(content, dict) else content
+
+
+class _ConfigLoader(get_yaml_loader()):
+    """OmegaConf's safe loader, without aliases and deep nesting."""
+
+    _depth = 0
+
+    def get_event(self) -> yaml.Event:
+        event = super().get_event()
+        self._depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
         # OmegaConf copies what an alias refers to, so a few lines can expand to billions of nodes.
-        if depth > 50 or isinstance(event, yaml.AliasEvent):
+        if self._depth > 50 or isinstance(event, yaml.AliasEvent):
             raise yaml.YAMLError("YAML aliases (*name), or more than 50 levels, are not supported")
-    return OmegaConf.to_container(OmegaConf.create(text))
+        return event
 
 
 def _forget_missing_original_files(config: dict, names: set[str]) -> None:
