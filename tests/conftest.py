@@ -1,5 +1,6 @@
 """Run the suite on the CPU, one thread of work at a time; tests in tests/gpu skip themselves without a GPU."""
 
+import functools
 import gc
 import importlib.util
 import io
@@ -25,11 +26,16 @@ os.environ["HF_ASSETS_CACHE"] = huggingface_hub.constants.HF_ASSETS_CACHE = _MOD
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 
 
+@functools.cache  # a forked worker of xdist has them already
 def prepare_libraries():
+    from tests.support import shortcuts
+
+    shortcuts.start_worker_server()
+
     import torch
 
     from nemo_aligner.compat import cpu
-    from tests.support import shortcuts
+    from tests.support.kernel_setup import INTERPRETED
     from tests.support.launch import convert_in_forks
 
     if not torch.cuda.is_available():
@@ -43,10 +49,13 @@ def prepare_libraries():
             importlib.import_module(f"transformers.models.{family}.modeling_{family}")
         del sys.modules["fla"]
     shortcuts.apply()
+    if INTERPRETED:
+        importlib.import_module("tests.support.triton_shortcuts").apply()
 
 
 def pytest_addoption(parser):
     parser.addoption("--slow-docs", action="store_true", help="run the commands in docs/ at their full size")
+    parser.addoption("--for-forks", action="store_true", help="internal; see tests/support/collect_once.py")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -55,7 +64,16 @@ def pytest_collection(session):
     with owning_the_process(), long_lived_objects():
         if not session.config.pluginmanager.has_plugin("dsession"):
             prepare_libraries()
+        if session.config.option.for_forks:  # the server imports NeMo on another core meanwhile, once for all workers
+            importlib.import_module("tests.support.launch").start_fork_server()
         return (yield)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes(config):
+    from tests.support.collect_once import fork_xdist_workers
+
+    fork_xdist_workers(config.args)
 
 
 def pytest_collection_modifyitems(items):
@@ -74,6 +92,14 @@ def frozen_heap():
 def no_progress_lines(monkeypatch):
     """They would depend on the machine's speed."""
     monkeypatch.setattr("nemo_aligner.terminal.SILENCE_S", float("inf"))
+
+
+@pytest.fixture
+def workers_in_new_interpreters(monkeypatch):
+    """For tests of how workers start and end; in all others they are forked."""
+    from tests.support.shortcuts import WORKER_SERVER
+
+    monkeypatch.delenv(WORKER_SERVER)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -16,6 +16,8 @@ from nemo_aligner.rewards.functions.scorer import start_reward_function
 from nemo_aligner.rewards.functions.trl import ChatText
 from tests.support.episodes import CHAT, ask, play, score
 
+pytestmark = pytest.mark.usefixtures("workers_in_new_interpreters")
+
 CODE = '''
 import functools, os, sqlite3, time
 

@@ -1,6 +1,5 @@
 """A reward model by its folder and behind a server, against transformers."""
 
-import subprocess
 import sys
 from pathlib import Path
 
@@ -11,6 +10,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer, Llam
 from nemo_aligner.rewards.sources import reward_sources
 from nemo_aligner.servers.http_communicator import HTTPCommunicator
 from tests.support.files import read, write
+from tests.support.launch import ForkedScript, environment
 from tests.support.mock_endpoint import reply
 from tests.support.ports import free_port
 from tests.support.resolving import request_of
@@ -63,14 +63,15 @@ def test_best_of_n_with_a_classifier(cli, server, classifier):
 
 def serving(*arguments):
     port = free_port()
-    command = [Path(sys.executable).with_name("megatron-rs"), "serve", *arguments, "--port", str(port)]
-    with subprocess.Popen(command) as process:
-        try:
-            while not HTTPCommunicator.is_ready("reward_model", "localhost", port, wait_s=1):
-                assert process.poll() is None
-            yield f"http://localhost:{port}"
-        finally:
-            process.terminate()
+    command = [sys.executable, Path(sys.executable).with_name("megatron-rs"), "serve", *arguments, "--port", port]
+    process = ForkedScript(command, Path.cwd(), environment())
+    try:
+        while not HTTPCommunicator.is_ready("reward_model", "localhost", port, wait_s=1):
+            assert process.poll() is None, process.communicate()
+        yield f"http://localhost:{port}"
+    finally:
+        process.ranks[0].terminate()
+        process.wait()
 
 
 @pytest.fixture

@@ -20,6 +20,8 @@ from nemo_aligner.workers import retry
 from tests.support.fake_trainer import EOS, Tokenizer, make_trainer, noting
 from tests.support.saved_rollouts import saved_rollouts
 
+pytestmark = pytest.mark.usefixtures("workers_in_new_interpreters")
+
 REWARDS = """
 import asyncio
 import multiprocessing

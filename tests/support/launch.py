@@ -14,6 +14,7 @@ import tempfile
 import time
 import traceback
 from multiprocessing import forkserver
+from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from types import SimpleNamespace
@@ -43,19 +44,29 @@ def group_environment(rank: int, port: int) -> dict[str, str]:
     return {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "NODE_RANK": "0", "LOCAL_RANK": str(rank)}
 
 
+def start_fork_server() -> None:
+    """Start the server unless it runs. Forks of this process use the same one."""
+    with mock.patch.dict(os.environ, environment(), clear=True):
+        forkserver._forkserver.ensure_running()
+    forkserver._forkserver.ensure_running = lambda: None  # only the server's parent can check on it
+
+
 def start_fork(function, *args) -> BaseProcess:
     """Run `function(*args)` in a process; both must be picklable."""
-    with mock.patch.dict(os.environ, environment(), clear=True):  # the first call starts the server
-        forkserver._forkserver.ensure_running()
+    start_fork_server()
     server = {key: value for key, value in vars(forkserver._forkserver).items() if key.endswith(("address", "authkey"))}
-    process = FORKS.Process(target=_fork_main, args=(server, function, args))
-    process.start()
+    with Connection(os.dup(1)) as stdout, Connection(os.dup(2)) as stderr:  # these can be pickled for a fork
+        process = FORKS.Process(target=_fork_main, args=(server, (stdout, stderr), function, args))
+        process.start()
     return process
 
 
-def _fork_main(server: dict, function, args: tuple) -> None:
+def _fork_main(server: dict, outputs: tuple[Connection, Connection], function, args: tuple) -> None:
     """A fork gets forks of its own from the same server; multiprocessing would start another one."""
     vars(forkserver._forkserver).update(server, ensure_running=lambda: None)
+    for descriptor, output in enumerate(outputs, start=1):  # the test's, which pytest captures
+        with output:
+            os.dup2(output.fileno(), descriptor)
     function(*args)
 
 
@@ -77,7 +88,7 @@ def run_ranks(function, world_size: int, *args, timeout_s: float = 300.0) -> lis
                 codes = [process.exitcode for process in processes]
                 raise RuntimeError(f"a rank died without a word; exit codes {codes}")
             if results.empty():
-                processes[len(outcomes) % world_size].join(0.05)
+                time.sleep(0.05)
                 continue
             rank, value, error = results.get()
             if error is not None:

@@ -4,31 +4,48 @@ Tests that start a new interpreter run without these shortcuts.
 """
 
 import contextlib
-import copy
 import functools
+import gc
 import importlib
-import io
 import os
-import pickle
 import ssl
-from pathlib import Path
+import subprocess
+from types import SimpleNamespace
 
-from omegaconf import OmegaConf
-from omegaconf.base import Metadata
+from tests.support import omegaconf_shortcuts
+from tests.support.fork_server import ForkedPopen, start_server
 
 WITH_REPORT = "TEST_READS_THE_REPORT"  # a run writes its report.html if this environment variable is set
+WORKER_SERVER = "TEST_WORKER_SERVER"  # without this environment variable, workers start in a new interpreter
+_WORKER_MODULES = (
+    "environments.worker", "rewards.functions.worker", "rewards.graders.labels", "rewards.graders.openai.reward",
+    "rewards.graders.texts",
+)  # fmt: skip
 
 
 def apply():
     from nemo_aligner.algorithms import recovery
+    from nemo_aligner.workers import process
 
-    _parse_each_yaml_once()
+    omegaconf_shortcuts.apply()
     _write_only_reports_that_are_read()
-    Metadata.__deepcopy__ = _copy_metadata
+    process.subprocess = SimpleNamespace(Popen=_start_worker, PIPE=subprocess.PIPE, STDOUT=subprocess.STDOUT)
     # Each client of an endpoint loads the system's certificates, although the tests' servers use plain HTTP.
     ssl.create_default_context = functools.cache(ssl.create_default_context)
     recovery.gc_frozen = contextlib.nullcontext  # the heap is frozen already, and the end of a run would unfreeze it
+    gc.set_threshold(20_000)  # with Python's 700, collections scan the same live objects again and again
     importlib.import_module("sympy.physics.units")  # or each forked math grader imports it
+
+
+def start_worker_server():
+    """Start the process from which the workers for rewards and environments are forked. It does not import torch."""
+    os.environ[WORKER_SERVER] = start_server("; ".join(f"import nemo_aligner.{name}" for name in _WORKER_MODULES))
+
+
+def _start_worker(args, stderr, **options):
+    if WORKER_SERVER in os.environ and options["stdout"] is None:
+        return ForkedPopen(os.environ[WORKER_SERVER], args, **options)
+    return subprocess.Popen(args, stderr=stderr, **options)
 
 
 def _write_only_reports_that_are_read():
@@ -44,30 +61,3 @@ def _write_only_reports_that_are_read():
                 super().finish()
 
     monitor.BackgroundPage = FinalPage
-
-
-def _copy_metadata(metadata, memo):
-    """Each node of a config has one, and `copy.deepcopy` would also visit its immutable fields."""
-    twin = object.__new__(type(metadata))
-    cache = metadata.resolver_cache
-    cache = copy.deepcopy(cache, memo) if cache else cache.copy()
-    vars(twin).update(vars(metadata), flags=dict(metadata.flags), resolver_cache=cache)
-    return twin
-
-
-def _parse_each_yaml_once():
-    load, pickles = OmegaConf.load, {}
-
-    def load_once(file_):
-        if isinstance(file_, io.TextIOBase) and file_.seekable():
-            start, content = file_.tell(), file_.read()
-            file_.seek(start)
-        elif isinstance(file_, str | Path) and Path(file_).is_file():
-            content = Path(file_).read_bytes()
-        else:
-            return load(file_)
-        if content not in pickles:
-            pickles[content] = pickle.dumps(load(file_))
-        return pickle.loads(pickles[content])
-
-    OmegaConf.load = staticmethod(load_once)

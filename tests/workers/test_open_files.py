@@ -13,6 +13,8 @@ from tests.support.commands import cli  # noqa: F401
 from tests.support.launch import run_python
 from tests.support.mock_endpoint import is_control, reply, server  # noqa: F401
 
+pytestmark = pytest.mark.usefixtures("workers_in_new_interpreters")
+
 USER_CODE = '''
 import atexit, gzip
 

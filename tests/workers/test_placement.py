@@ -18,6 +18,8 @@ from tests.support.launch import GROUP, ForkedScript, environment
 from tests.support.ports import free_port
 from tests.support.tiers import exhaustive
 
+pytestmark = pytest.mark.usefixtures("workers_in_new_interpreters")
+
 NOTING = '''
 import os
 with open("loaded", "a") as file:

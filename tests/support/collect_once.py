@@ -1,0 +1,26 @@
+"""Makes the workers of pytest-xdist forks of one process that has collected the tests, and so imported all modules."""
+
+import os
+import shutil
+import subprocess
+
+from tests.support.fork_server import ForkedPopen, start_server
+
+
+def fork_xdist_workers(test_paths: list[str]) -> None:
+    """Call it in xdist's controller. It does nothing if a fork could inherit CUDA or the threads of OpenMP."""
+    from execnet import gateway_io
+
+    if shutil.which("nvidia-smi") or os.environ.get("OMP_NUM_THREADS") != "1":
+        return
+    # Without capturing, the libraries' log handlers write to the file descriptors, which each worker then captures.
+    # A module that fails here is imported again by the workers, which report its error.
+    arguments = ["--collect-only", "--for-forks", "--capture=no", "-qqq", *test_paths]
+    address = start_server(f"import pytest; pytest.main({arguments!r})", stderr=subprocess.DEVNULL)
+
+    class ForkedIO(gateway_io.Popen2IOMaster):
+        def __init__(self, args, execmodel):
+            self.popen = ForkedPopen(address, args, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            gateway_io.Popen2IO.__init__(self, self.popen.stdin, self.popen.stdout, execmodel)
+
+    gateway_io.Popen2IOMaster = ForkedIO
