@@ -21,7 +21,6 @@ from pathlib import Path, PurePosixPath
 import yaml
 from omegaconf import DictConfig, OmegaConf
 from omegaconf._utils import get_yaml_loader
-from omegaconf.errors import OmegaConfBaseException
 
 from nemo_aligner.errors import ConfigError, naming, one_line
 from nemo_aligner.hub import check_is_fetched
@@ -200,7 +199,7 @@ def _check_end(archive: tarfile.TarFile) -> None:
 def _read_config(file: Path) -> dict:
     try:
         config = copy.deepcopy(_parsed(file.read_text(encoding="utf-8")))
-    except (OmegaConfBaseException, yaml.YAMLError, OSError, UnicodeDecodeError, RecursionError) as error:
+    except Exception as error:  # PyYAML does not wrap the errors of its conversions, such as that of `!!int x`
         raise ConfigError(f"it cannot be read ({one_line(str(error), 200)})") from error
     if not isinstance(config, dict):
         raise ConfigError("it holds no mapping")
@@ -209,7 +208,7 @@ def _read_config(file: Path) -> dict:
 
 @functools.lru_cache(maxsize=8)  # a run reads its model's config about ten times
 def _parsed(text: str) -> object:
-    content = yaml.load(text, _ConfigLoader) or {}
+    content = yaml.load(text, _ConfigLoader)
     return OmegaConf.to_container(OmegaConf.create(content)) if isinstance(content, dict) else content
 
 

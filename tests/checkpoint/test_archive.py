@@ -493,9 +493,10 @@ def test_configs_that_no_model_is_built_from(files, box, changes, why):
 @pytest.mark.parametrize(
     "text, why",
     [
-        (b"", "num_layers is None"),
+        (b"{}", "num_layers is None"),
         (b"a: [", "model_config.yaml: it cannot be read"),
-        (b"- 1", "model_config.yaml: it holds no mapping"),
+        *((text, "model_config.yaml: it holds no mapping") for text in (b"- 1", b"[]", b"0", b"")),
+        *((b"a: " + text, "cannot be read") for text in (b"0x_", b"!!bool x", b"!!timestamp x", b"!!map [1]")),
         (b"\xff\xfe\xff", "cannot be read"),
         (b"a: &a [1]\nb: [*a, *a]", "YAML aliases (*name), or"),
         (b"a: !!python/object/apply:os.system ['touch ran']", "cannot be read"),
