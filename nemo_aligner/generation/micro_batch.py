@@ -248,8 +248,8 @@ class MicroBatch:
         if 4 * num_slots < 3 * self._warned_slots:
             self._warned_slots = num_slots
             log.warning(
-                f"rollouts: the KV cache has memory for {num_slots} of {num_wanted} concurrent sequences, so "
-                f"sampling takes up to about {-(-num_wanted // num_slots)} times as many decode steps; "
+                f"rollouts: the KV cache has memory for {num_slots} of {num_wanted} concurrent sequences besides the "
+                f"prompts, so sampling takes up to about {-(-num_wanted // num_slots)} times as many decode steps; "
                 f"lower {named('model.rs.length_params.max_length')} (with tools, model.data.seq_length), or end other "
                 "programs that use the memory"
             )

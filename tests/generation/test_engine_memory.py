@@ -123,7 +123,7 @@ def test_rows_in_flight_are_halved_until_there_is_memory_for_them_and_one_line_s
         assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
     assert memory.asked == [9 + 7, 8, 4]  # nine rows and seven prompts
     (warning,) = (message for message in caplog.messages if "concurrent sequences" in message)
-    assert "memory for 3 of 9 concurrent sequences, so sampling takes up to about 3 times as many" in warning
+    assert "3 of 9 concurrent sequences besides the prompts, so sampling takes up to about 3 times as many" in warning
 
 
 @pytest.mark.slow
