@@ -73,7 +73,7 @@ def pytest_collection(session):
 def pytest_xdist_setupnodes(config):
     from tests.support.collect_once import fork_xdist_workers
 
-    fork_xdist_workers(config.args)
+    fork_xdist_workers(config)
 
 
 def pytest_collection_modifyitems(items):

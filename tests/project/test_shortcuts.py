@@ -40,7 +40,7 @@ def test_configs_equal_those_of_a_new_interpreter(capsys):
     assert capsys.readouterr().out.splitlines() == run_python(CONFIGS)
 
 
-@pytest.mark.parametrize(("end", "code"), [("", 0), ("os._exit(3)", 3), ("os.kill(os.getpid(), 9)", -signal.SIGKILL)])
+@pytest.mark.parametrize(("end", "code"), [("", 0), ("sys.exit(3)", 3), ("os.kill(os.getpid(), 9)", -signal.SIGKILL)])
 def test_a_forked_program_gets_its_surroundings_and_reports_its_exit_code(tmp_path, monkeypatch, end, code):
     monkeypatch.chdir(tmp_path)
     program = f"import os, sys; print(os.getcwd(), dict(os.environ), 'torch' in sys.modules); {end}"

@@ -7,7 +7,7 @@ import subprocess
 from tests.support.fork_server import ForkedPopen, start_server
 
 
-def fork_xdist_workers(test_paths: list[str]) -> None:
+def fork_xdist_workers(config) -> None:
     """Call it in xdist's controller. It does nothing if a fork could inherit CUDA or the threads of OpenMP."""
     from execnet import gateway_io
 
@@ -15,12 +15,17 @@ def fork_xdist_workers(test_paths: list[str]) -> None:
         return
     # Without capturing, the libraries' log handlers write to the file descriptors, which each worker then captures.
     # A module that fails here is imported again by the workers, which report its error.
-    arguments = ["--collect-only", "--for-forks", "--capture=no", "-qqq", *test_paths]
+    filters = [f"-W{each}" for each in config.option.pythonwarnings or ()]
+    arguments = ["--collect-only", "--for-forks", "--capture=no", "-qqq", *filters, *config.args]
     address = start_server(f"import pytest; pytest.main({arguments!r})", stderr=subprocess.DEVNULL)
 
     class ForkedIO(gateway_io.Popen2IOMaster):
         def __init__(self, args, execmodel):
-            self.popen = ForkedPopen(address, args, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            gateway_io.Popen2IO.__init__(self, self.popen.stdin, self.popen.stdout, execmodel)
+            try:
+                self.popen = ForkedPopen(address, args, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            except (OSError, EOFError):  # the server has crashed; an ordinary worker shows why
+                super().__init__(args, execmodel)
+            else:
+                gateway_io.Popen2IO.__init__(self, self.popen.stdin, self.popen.stdout, execmodel)
 
     gateway_io.Popen2IOMaster = ForkedIO

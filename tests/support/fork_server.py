@@ -116,6 +116,8 @@ def _run(program: str, cwd: str, env: dict[str, str] | None, files: dict[int, in
     importlib.invalidate_caches()
     try:
         exec(program, {"__name__": "__main__"})
+    except SystemExit as end:
+        os._exit(end.code if isinstance(end.code, int) else int(end.code is not None))
     except BaseException:
         traceback.print_exc()
         os._exit(1)
