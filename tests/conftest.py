@@ -76,6 +76,12 @@ def pytest_xdist_setupnodes(config):
     fork_xdist_workers(config)
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_pycollect_makeitem(collector):
+    """The workers' parent only imports the modules. Creating their tests would exhaust generators of parameters."""
+    return [] if collector.config.option.for_forks else None
+
+
 def pytest_collection_modifyitems(items):
     """Whole runs take longest, so they start first: no worker of xdist is left with one at the end."""
     items.sort(key=lambda item: item.path.parent.name not in ("end_to_end", "tests"))

@@ -1,4 +1,4 @@
-"""Makes the workers of pytest-xdist forks of one process that has collected the tests, and so imported all modules."""
+"""Makes the workers of pytest-xdist forks of one process that has imported all test modules."""
 
 import os
 import shutil
@@ -16,6 +16,7 @@ def fork_xdist_workers(config) -> None:
     # Without capturing, the libraries' log handlers write to the file descriptors, which each worker then captures.
     # A module that fails here is imported again by the workers, which report its error.
     filters = [f"-W{each}" for each in config.option.pythonwarnings or ()]
+    filters += [f"--override-ini={each}" for each in config.option.override_ini or ()]
     arguments = ["--collect-only", "--for-forks", "--capture=no", "-qqq", *filters, *config.args]
     address = start_server(f"import pytest; pytest.main({arguments!r})", stderr=subprocess.DEVNULL)
 

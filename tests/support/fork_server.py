@@ -117,6 +117,8 @@ def _run(program: str, cwd: str, env: dict[str, str] | None, files: dict[int, in
     try:
         exec(program, {"__name__": "__main__"})
     except SystemExit as end:
+        if isinstance(end.code, str):
+            print(end.code, file=sys.stderr)
         os._exit(end.code if isinstance(end.code, int) else int(end.code is not None))
     except BaseException:
         traceback.print_exc()
