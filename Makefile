@@ -146,9 +146,10 @@ browser: | $(INSTALLED)-test-slow
 test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
 	$(PYTEST) -n 2 --dist load --maxschedchunk 1 -rP --durations 0 tests/end_to_end/test_manual.py --slow-docs
 
-# configs/gpt_rs_actor.yaml and the tables of docs/settings.md, after a change to a setting.
+# configs/gpt_rs_actor.yaml, the tables of docs/settings.md, and docs/flags.md, after a change to a setting or flag.
 settings: $(INSTALLED)
 	$(BIN)/python docs/settings_table.py
+	$(BIN)/python docs/flags_table.py
 
 # The documentation as a web site, in site/.
 docs: $(INSTALLED)-docs

@@ -38,6 +38,7 @@ nav:
       - many_gpus.md
       - python.md
       - reference.md
+      - flags.md
       - settings.md
       - troubleshooting.md
   - Background:

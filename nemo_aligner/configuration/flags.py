@@ -256,8 +256,8 @@ class Flags:
     )
     sft_epochs: int = flag(
         0, "Training",
-        "Epochs of SFT on the reference answers, before rejection sampling; without it, only --reward label has SFT",
-        replaces=(SFT_STEPS, MAX_EPOCHS), min=0,
+        "Epochs of SFT on the reference answers, before rejection sampling; 0 turns SFT off",
+        replaces=(SFT_STEPS, MAX_EPOCHS), min=0, default_in_train="a short warm-up with --reward label, otherwise 0",
     )
     lora: bool = flag(False, "Training", "Train LoRA adapters instead of all weights")
     lora_rank: int | None = flag(

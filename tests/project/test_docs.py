@@ -37,6 +37,11 @@ def test_the_list_of_settings_is_todays():
     assert program["CONFIGURATION"].read_text(encoding="utf-8") == program["configuration"](), "run `make settings`"
 
 
+def test_the_list_of_flags_is_up_to_date():
+    program = runpy.run_path(str(REPOSITORY / "docs/flags_table.py"))
+    assert program["PAGE"].read_text(encoding="utf-8") == program["page"](), "run `make settings`"
+
+
 def test_the_messages_are_those_of_the_library():
     source = "".join(path.read_text() for path in (REPOSITORY / "nemo_aligner").rglob("*.py"))
     source = re.sub(r'"\n\s*f?"', "", source)  # literals that continue in the next line
