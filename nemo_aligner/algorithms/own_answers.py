@@ -31,6 +31,7 @@ class OwnAnswers:
     def __init__(self, dataset, targets: Targets, seq_length: int, max_length: int):
         self.tokenizer, self._dataset, self._targets = targets.tokenizer, dataset, targets
         self._seq_length, self._max_length = seq_length, max_length
+        self._has_warned_of_length = False
 
     def begin_rollouts(self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], *_) -> RolloutStream:
         """A rollout for each prompt."""
@@ -45,10 +46,12 @@ class OwnAnswers:
         fits = len(prompt.tokens) + len(ids) <= self._seq_length
         if not fits and not self.is_counted:
             warn_once(f"answers {too_long(self._seq_length)} are left out")
-        elif fits and len(ids) > self._max_length:
+        elif fits and len(ids) > self._max_length and not self._has_warned_of_length:
+            self._has_warned_of_length = True
             warn_once(
-                f"some answers are longer than {assigned('model.rs.length_params.max_length', self._max_length)} "
-                "tokens, where the model's own responses are truncated; raise it"
+                f"{self._dataset.place(prompt.index)}: the reference answer has {len(ids)} tokens, but "
+                f"{assigned('model.rs.length_params.max_length', self._max_length)} truncates the model's own "
+                f"responses; raise it to at least {len(ids)} (shown for the first such row)"
             )
         return Rollout(prompt, ids, is_end=fits)
 

@@ -142,7 +142,7 @@ def _export(job: Conversion, target: Path) -> None:
         mention_card(target)
         if original is not None or not are_adapters:
             mention_sampling(target, trained)
-            mention_precision(trained, job.precision, job.rounding, original)
+            mention_precision(target, trained, job.precision, job.rounding, original)
 
 
 @contextlib.contextmanager

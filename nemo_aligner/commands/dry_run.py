@@ -43,7 +43,7 @@ from nemo_aligner.resolver.config_file import as_yaml, referenced_numbers
 from nemo_aligner.resolver.resolve import resolve
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
-from nemo_aligner.run.header import label_lines, method_lines, model_lines, most_responses
+from nemo_aligner.run.header import label_lines, method_lines, model_lines, most_responses, rows_in_words
 from nemo_aligner.run.left_out import warn_of_left_out
 from nemo_aligner.run.prompt_search import checked_prompt
 from nemo_aligner.run.training import check_user_code
@@ -76,7 +76,8 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
     example, answer = _first_example(request.data.trained[0], config, tokenizer, tools)
     write = partial(show, on=Console()) if is_terminal else lambda line: print(f"# {line}".rstrip())
     lines = _summary(request, config, example, answer) if is_terminal else _comments(draft, config, example, answer)
-    for line in chain(origin_in_words(request.model, request.options), lines):
+    plan = () if is_terminal else ["", *_model_and_length(request, config), *method_lines(config.settings)]
+    for line in chain(origin_in_words(request.model, request.options), lines, plan):
         write(line)
     check_user_code(config, user_code, str(model))
     reward_lines = user_code.reward_in_words(user_code.reward_sources(config.scoring), tools, config.scoring.schema)
@@ -114,8 +115,8 @@ def _first_example(path: str, config: RunConfig, tokenizer: Any, tools: Environm
     return example, None if example.in_loss else record.get("answer")
 
 
-def _summary(request: TrainRequest, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:
-    """Fits on one screen."""
+def _model_and_length(request: TrainRequest, config: RunConfig) -> Iterator[str]:
+    """Yield the lines on the model, its memory and the length of the run."""
     model, run, loop = config.values.model, Sizing.of(config.values), config.settings.trainer.rs
     yield from model_lines(request.model, num_with_norms(model), num_in_adapters(model, run.lora), run, is_exact=False)
     needed = memory_of_run(model, run)
@@ -126,9 +127,14 @@ def _summary(request: TrainRequest, config: RunConfig, example: Example, answer:
     )
     limits = [counted(loop.max_steps, "step") if loop.max_steps >= 0 else counted(loop.max_epochs, "epoch")]
     yield f"length     {', or '.join([*limits, *([f'{loop.max_minutes:g} min'] if loop.max_minutes else [])])}"
+
+
+def _summary(request: TrainRequest, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:
+    """Fits on one screen."""
+    yield from _model_and_length(request, config)
     yield f"prompts    {_split_in_words(config)}"
     yield from method_lines(config.settings)
-    yield from (f"read as    {line}" for line in data_in_words(model.data))
+    yield from (f"read as    {line}" for line in data_in_words(config.values.model.data))
     yield from example.lines()
     if not example.in_loss:
         yield "loss on    the model's own responses, never the prompt"
@@ -147,10 +153,11 @@ def _num_steps(config: RunConfig) -> int:
 def _split_in_words(config: RunConfig) -> str:
     model = config.settings.model
     num_trained, num_held_out = count_split_prompts(config.values.model.data, model.seed)
+    training = rows_in_words(_num_steps(config) * model.rs.num_rollout_samples, num_trained, "training")
     if config.settings.trainer.rs.val_check_interval == 0:
-        return f"{num_trained:,} for training, and no validation"
+        return f"{training}, and no validation"
     origin = "" if isinstance(model.data.data_prefix, Mapping) else ", held out from the same data"
-    return f"{num_trained:,} for training, {num_held_out:,} for validation{origin}"
+    return f"{training}, {num_held_out:,} for validation{origin}"
 
 
 def _comments(draft: Draft, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:

@@ -77,7 +77,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             file.warn_of_copies()
             environment = SavedEnvironmentReward(file, running)
             if running.labels:
-                show(labels_line(running.labels))
+                show(labels_line(running.labels, form))
             warn_of_labels(running.labels, rewards.sources.values(), str(path), form, _record_of_response)
             for line in environment.in_words():
                 show(line)

@@ -147,7 +147,7 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
         is_folder = place.suffix != ".nemo"
         if is_folder:
             mention_sampling(place, trained := load_checkpoint_model_config(str(folder.archive)))
-            mention_precision(trained, settings.trainer.precision, settings.model.rs.rounding)
+            mention_precision(place, trained, settings.trainer.precision, settings.model.rs.rounding)
             mention_card(place)
             for file in sorted(place.glob("*.gguf")):
                 show(f"outdated   {file} was not written with this export; convert the folder to GGUF again")

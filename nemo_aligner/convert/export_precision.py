@@ -1,6 +1,7 @@
 """Messages that tell how an export can lose its training when it is loaded or quantized."""
 
 import json
+import shlex
 from pathlib import Path
 
 from omegaconf import DictConfig
@@ -17,12 +18,15 @@ from nemo_aligner.settings import value_at
 from nemo_aligner.terminal import INDENT
 
 
-def mention_precision(trained: DictConfig, precision: object, rounding: Rounding, original: Path | None = None) -> None:
+def mention_precision(
+    export: Path, trained: DictConfig, precision: object, rounding: Rounding, original: Path | None = None
+) -> None:
     """Log advice if quantization or rounding can erase the small weight updates in an export.
 
     For an untrained model, advice is logged only if it is unknown whether that was dequantized.
 
     Args:
+        export: its folder.
         trained: the config of the exported archive, or that of the adapters which were merged into it.
         precision: the export's precision, as a value of `trainer.precision`.
         original: the folder of `--original`, whose precision then applies.
@@ -48,7 +52,8 @@ def mention_precision(trained: DictConfig, precision: object, rounding: Rounding
     is_float32_export = not is_bf16(precision) if original is None else _is_in_float32(original)
     if is_float32_export:
         note("precision  float32; loading it in bf16 would lose small updates, so convert it first:")
-        note(f"{INDENT}megatron-rs convert EXPORT NEW_FOLDER --precision bf16")
+        in_bf16 = f"{export if export.name not in ('', '..') else export.resolve()}-bf16"
+        note(INDENT + shlex.join(["megatron-rs", "convert", str(export), in_bf16, "--precision", "bf16"]))
     elif rounding == "nearest":
         log.warning(
             "the export is rounded to nearest, which loses small updates; `megatron-rs convert` keeps them with "

@@ -28,7 +28,8 @@ def trained(metrics: dict, num_prompts: int, loss: float, num_first: int | None 
     scope = [] if num_first is None else ["first sample" if num_first == 1 else f"first {num_first} samples"]
     parts = [_reward(f"{metrics['global_rewards']:6.3f}", metrics, scope)]
     if "skipped_prompts" in metrics:
-        parts.append(f"solved {num_prompts - metrics['skipped_prompts']} of {counted(num_prompts, 'prompt')}")
+        solved = f"solved {num_prompts - metrics['skipped_prompts']} of {counted(num_prompts, 'prompt')}"
+        parts.append(f"{solved} (all samples)" if scope else solved)
     elif (count := metrics["trained_prompts"]) == 0:
         parts.append("nothing to train on")
     else:

@@ -112,7 +112,7 @@ class Job(contextlib.ExitStack):
             )
             self.rewards = stack.enter_context(rewards)
             if self.rewards.labels:
-                say(labels_line(self.rewards.labels))
+                say(labels_line(self.rewards.labels, settings.form))
             warn_of_labels(self.rewards.labels, ruled.sources.values(), settings.prompts[0], settings.form)
             self._resolve_threshold()
             if models:

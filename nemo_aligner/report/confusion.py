@@ -81,13 +81,14 @@ def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, most_labels:
     heading, shown = "reward by reference answer", counts.index
     if most_labels is not None and len(counts) > most_labels:
         rewards = [*models.values()][-1].groupby("reference").reward.mean()
+        rewards = rewards.reindex(counts.index).dropna()  # of labels that tie, those with more prompts come first
         num_below_best = (rewards < rewards.max()).sum()
         shown = rewards.nsmallest(min(most_labels, max(num_below_best, _MOST_NAMED))).index
-        heading += f", for the {len(shown)} worst of {len(counts)} labels that these prompts have"
+        heading += f", for the {len(shown)} worst of the {len(counts)} labels in these prompts"
 
     def mean(rows: pd.DataFrame) -> str:
         value, error = by_prompt(rows, "reward")
-        return "" if pd.isna(value) else with_error(value, error if len(models) <= MODELS_SIDE_BY_SIDE else 0)
+        return "" if pd.isna(value) else with_error(value, error)
 
     means = {
         name: {label: mean(rows) for label, rows in table.groupby("reference") if label in shown}
@@ -112,7 +113,7 @@ def _accuracies(
             "balanced accuracy": with_error(sum(recalls) / len(recalls), error),
             _NO_LABEL: f"{table.answered.isna().mean():.0%}",
         }
-    heading = "accuracy of the named labels, as a mean over the prompts and, balanced, over the labels"
+    heading = "accuracy (an answer without a label is wrong; balanced accuracy weights all labels equally)"
     note = _baseline(everything, counts)
     if num_unread:
         answers = counted(num_unread, "answer")
@@ -150,14 +151,18 @@ def _matrix(name: str, rollouts: pd.DataFrame, counts: pd.Series) -> Section:
     answers = dict.fromkeys([*counts.index, *rollouts.answered.dropna()])
     table = pd.crosstab(rollouts.reference.map(repr), rollouts.answered.map(_column_name))
     table = table.reindex(index=[*map(repr, counts.index)], columns=[*map(repr, answers), _NO_LABEL], fill_value=0)
-    heading = f"confusion table of {name}: responses by reference (rows) and answer (columns)"
+    model = f"{name} training" if name in ("before", "after") else f"of {name}"
+    heading = f"confusion table {model}: responses by reference (rows) and answer (columns)"
     return Section(heading, table.rename_axis(index=None, columns=None))
 
 
 def _worst_confusions(models: Mapping[str, pd.DataFrame]) -> Iterator[Section]:
+    """Yield the table of the labels that are most often given for another one. Of a run, only its last model counts."""
+    models = {"after": models["after"]} if models.keys() == {"before", "after"} else models
     names, rows = [], []
     for name, table in models.items():
-        totals, wrong = table.reference.value_counts(), table[table.answered != table.reference]
+        totals = table.reference.value_counts()
+        wrong = table[table.answered.notna() & (table.answered != table.reference)]
         pairs = wrong.groupby([wrong.reference, wrong.answered.map(_column_name)]).size()
         for (reference, answer), count in pairs.nlargest(min(8, max(1, _CONFUSIONS_SHOWN // len(models)))).items():
             names.append(name)
@@ -165,7 +170,7 @@ def _worst_confusions(models: Mapping[str, pd.DataFrame]) -> Iterator[Section]:
                 {"reference": repr(reference), "answer": answer, "responses": f"{count} of {totals[reference]}"}
             )
     if rows:
-        yield Section("most frequent confusions", pd.DataFrame(rows, index=names))
+        yield Section("most frequent confusions between labels", pd.DataFrame(rows, index=names))
 
 
 def _column_name(answered: object) -> str:

@@ -10,7 +10,7 @@ from jinja2 import Environment, PackageLoader, select_autoescape
 from plotly.offline import get_plotlyjs
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.report.best_step import best_in_words
+from nemo_aligner.report.best_step import best_in_words, sft_steps_of
 from nemo_aligner.report.confusion import label_sections
 from nemo_aligner.report.curves import curves, shared_template
 from nemo_aligner.report.evaluation import LABEL_SET, read_evaluation, read_notes, scores
@@ -21,6 +21,7 @@ from nemo_aligner.report.shown import shown_prompts, validations
 from nemo_aligner.report.snippet import usage_section
 from nemo_aligner.report.validation_loss import losses_in_words, read_losses
 from nemo_aligner.report.verdict import before_and_after, collapse_of_run, collapses_of_models, no_gain
+from nemo_aligner.rewards.names import short_name
 
 
 def write_page(folder: Path, into: Path | None = None, models: dict[str, pd.DataFrame] | None = None) -> Path:
@@ -60,14 +61,14 @@ def _of_run(run: Path) -> dict:
         raise ConfigError(f"{run}/rollouts has no rollouts; give the folder of a run")
     prompts, rule = shown_prompts(sampled, validations(heldout), given)
     splits = (given, sampled), (heldout,)  # each with numbers of its own for its prompts
-    losses = read_losses(run / "rollouts")
+    losses, num_sft_steps = read_losses(run / "rollouts"), sft_steps_of(run)
     drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg), losses)
     return {
         "settings": _settings(cfg),
         "example": Example.read(run / "rollouts"),
         "usage": usage_section(run),
-        "scores": changes(heldout),
-        "best": best_in_words(run, heldout),
+        "scores": changes(heldout, num_sft_steps),
+        "best": best_in_words(run, heldout, num_sft_steps),
         "labels": label_sections(before_and_after(heldout)),
         "verdict": [*collapse_of_run(heldout), *no_gain(heldout), *losses_in_words(losses)],
         "figures": [(*texts, figure.to_json()) for *texts, figure in drawn],
@@ -145,7 +146,7 @@ def _settings(cfg: dict) -> dict[str, object]:
     return {
         **model,
         "prompts": files,
-        "reward": reward or ", ".join(rs.get("rewards") or ["from a server"]),
+        "reward": short_name(reward) if reward else ", ".join(rs.get("rewards") or ["from a server"]),
         "each step": f"{rs['num_rollout_samples']} prompts, {responses}",
         **training,
     }

@@ -98,7 +98,7 @@ def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
     warn_of_labels(labels, config.scoring.sources.values(), path, form, has_sft=has_sft)
     if not labels:
         return
-    yield labels_line(labels)
+    yield labels_line(labels, form)
     if not has_sft or not (labels.values or model.data.sft_on_labels):
         return
     if has_responses:
@@ -178,16 +178,17 @@ def _prompt_lines(trainer: RSTrainer, is_in_order: bool | None) -> Iterator[str]
     there, held_out = (of.batch_sampler.total_samples for of in (trainer.train_dataloader, trainer.val_dataloader))
     per_step = trainer.num_prompts_per_step
     consumed_at_end = trainer.consumed_samples + max(0, trainer.max_steps - trainer.step) * per_step
-    parts = [_part(consumed_at_end, there, "training")]
+    parts = [rows_in_words(consumed_at_end, there, "training")]
     if trainer.cfg.val_check_interval != 0:
-        parts.append(_part(count_validated(trainer.val_dataloader), held_out, "validation"))
+        parts.append(rows_in_words(count_validated(trainer.val_dataloader), held_out, "validation"))
     yield f"prompts    {', '.join(parts)}"
     if consumed_at_end > there - per_step and (left_out := there % per_step):
         which = f"the last {left_out}" if is_in_order else f"{left_out} of them at random"
         yield f"{INDENT}a step needs {per_step} prompts, so each epoch leaves out {which}"
 
 
-def _part(num_used: int, whole: int, purpose: str) -> str:
+def rows_in_words(num_used: int, whole: int, purpose: str) -> str:
+    """Return a text such as "900 for training (this run uses 320)"."""
     return f"{whole:,} for {purpose}" + (f" (this run uses {num_used:,})" if num_used < whole else "")
 
 

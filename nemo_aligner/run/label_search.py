@@ -86,7 +86,7 @@ def find_labels(
     return labels
 
 
-def labels_line(labels: LabelSet) -> str:
+def labels_line(labels: LabelSet, form: RecordForm) -> str:
     """Return a command's line on its labels and their counts. Of many, it shows the most and least common ones."""
     numbers = [f"{value} = " for value in labels.values] or [""] * len(labels.names)
     counts = labels.counts or (None,) * len(labels.names)
@@ -94,7 +94,7 @@ def labels_line(labels: LabelSet) -> str:
     parts = [f"{number}{name!r}" + ("" if count is None else f" ({count:,})") for number, name, count in rows]
     if len(parts) > _MOST_SHOWN:
         parts[4:-3] = ["..."]
-    place = f" in the column {labels.column!r}" if labels.column else ""
+    place = f" in the column {dict(form.columns).get(labels.column, labels.column)!r}" if labels.column else ""
     return f"labels     {len(rows)}{place}: {', '.join(parts)}; --labels changes them"
 
 

@@ -60,7 +60,7 @@ def find_labelled_column(
                 _count_unlabelled(each, column, must_keep)
             return None if must_keep else column
         if keys & readable:
-            log.warning(f"{file.source}: no row has a label (-1) in the column {column!r}, so a reward must not use it")
+            log.warning(f"{file.source}: the column {column!r} is -1 (no label) in every row; a reward must not use it")
     return None
 
 

@@ -15,6 +15,7 @@ from nemo_aligner.log import log
 from nemo_aligner.reference_column import candidate_columns
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.formula import RewardLines, reward_in_words
+from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.functions.process import FunctionProcess
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.rewards.functions.signature import Signature
@@ -156,7 +157,7 @@ class UserCode(contextlib.ExitStack):
             ConfigError: one line with the function, the place and the fix.
         """
         sources, tools = self.reward_sources(scoring).values(), self.tools(scoring)
-        functions = {f"{each.key}.target={each.target!r}": self.function(each) for each in sources if each.target}
+        functions = {Source(each.key, each.target).in_words: self.function(each) for each in sources if each.target}
         if tools is not None:
             for _, record in records:
                 tools.check(record)

@@ -118,7 +118,8 @@ class ScoringQueue:
         """For the progress line."""
         if not self._budget.is_adaptive:
             responses = counted(sum(self._batch_sizes.values()), "response")
-            return f"sampling {responses} together, {self._num_ended:,} complete"
+            state = f"{self._num_ended:,} complete" if self._num_ended else "starting with the prefill of their prompts"
+            return f"sampling {responses} together, {state}"
         num_solved = sum(group.is_solved for group in self.groups.values())
         return f"solved {num_solved:,} of {counted(len(self.groups), 'prompt')}, sampled {self._num_ended:,}"
 

@@ -65,7 +65,16 @@ def test_the_warm_up_grows_with_numbered_labels(plan, num_labels, num_steps, int
     write("rows.jsonl", tickets(range(num_labels), 3000))
     cfg, text, _ = plan("--prompts", "rows.jsonl", "--reward", "label")
     assert (cfg.model.rs.sft_steps, cfg.trainer.rs.val_check_interval) == (num_steps, interval)
-    assert "SFT trains on these values" in text
+    assert "SFT trains on these values" in text and f"# warm-up    {num_steps} steps of SFT" in text
+    num_used = (num_steps + 10) * cfg.model.rs.num_rollout_samples
+    assert (f"(this run uses {num_used:,})" in text) == (num_used < 2800)
+
+
+def test_messages_name_the_grader_and_the_column_as_the_user_does(plan, invoke, model):  # noqa: F811
+    write("rows.jsonl", [{"question": f"Ticket {n}", "category": "ab"[n % 2]} for n in range(40)])
+    given = "--prompts", "rows.jsonl", "--reward", "label"
+    assert "error: the reward label: rows.jsonl, line 1" in invoke("train", model, *given, "--dry-run").output
+    assert "labels     2 in the column 'category'" in plan(*given, "--columns", "{answer: category}")[1]
 
 
 def test_a_run_that_began_without_a_warm_up_keeps_its_length(plan, monkeypatch):
@@ -249,4 +258,4 @@ def test_a_function_that_takes_all_columns_is_warned_of_a_split_without_labels(c
     Path("own.py").write_text("def grade(sample, item):\n    return 1.0\n")
     write_classes("rows.parquet", [-1] * 3, response=NAMES)
     printed = cli("score rows.parquet --reward own.py:grade") + "".join(log_lines)
-    assert "3 responses" in printed and "no row has a label (-1)" in printed
+    assert "3 responses" in printed and "is -1 (no label) in every row" in printed

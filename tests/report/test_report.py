@@ -73,6 +73,11 @@ def test_scores_before_and_after(run):
     assert tokens.split() == ["tokens", "1.0", "1.0"]
 
 
+def test_the_title_of_the_scores_has_both_numbers_of_a_step_after_a_warm_up(run):
+    title = changes_in_words(read_rollouts(run, "val"), num_sft_steps=2)[0]
+    assert "the start and step 1 (step 3 in the logs and curves)" in title
+
+
 def test_what_became_of_a_rollout():
     """The second prompt has none that is good enough; the third needs no more than it has."""
     rollouts = pd.DataFrame(

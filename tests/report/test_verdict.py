@@ -254,7 +254,17 @@ def test_many_labels_show_the_worst_confusions(tmp_path):
     references = [f"intent_{index % 77}" for index in range(770)]
     text = in_words(heldout(tmp_path, references, [each.replace("_5", "_6") for each in references[:-1]] + ["?"]))
     assert ["after", "'intent_5'", "'intent_6'", "10", "of", "10"] in [line.split() for line in text.splitlines()]
-    assert "12 worst of 77 labels" in text and len(text.splitlines()) < 35
+    assert "12 worst of the 77 labels" in text and len(text.splitlines()) < 35
+
+
+def test_a_run_shows_its_last_models_confusions_and_its_most_common_failing_labels(tmp_path):
+    references = [f"intent_{index % 20:02}" for index in range(40)] + ["intent_19"] * 10
+    (tmp_path / "before").mkdir()
+    before = heldout(tmp_path / "before", references, ["intent_00"] * 50)
+    after = heldout(tmp_path, references, ["intent_01"] + ["?"] * 49)
+    rewards, _, confusions = label_sections({"before": before, "after": after}, most_labels=12)
+    assert rewards.table.index[0] == "'intent_19'"
+    assert confusions.table.to_records().tolist() == [("after", "'intent_00'", "'intent_01'", "1 of 2")]
 
 
 @pytest.mark.parametrize("varied", [False, True])

@@ -89,7 +89,11 @@ def read_document(path: str) -> Any:
     try:
         return json.loads(text) if path.lower().endswith(".json") else yaml.safe_load(text)
     except (ValueError, RecursionError, yaml.YAMLError) as error:
-        kind = "JSON" if path.lower().endswith(".json") else "YAML, where a text that begins with {{ needs quotes"
+        kind = (
+            "JSON, which has no code fence or comments"
+            if path.lower().endswith(".json")
+            else "YAML, where a text that begins with {{ needs quotes"
+        )
         raise ConfigError(f"{path} is not valid {kind}: {one_line(str(error))}") from None
 
 
