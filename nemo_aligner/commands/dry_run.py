@@ -39,6 +39,7 @@ from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.monitoring.example_watch import example_of, first_example
 from nemo_aligner.report.example import Example, visible
+from nemo_aligner.resolver.automatic import STEPS_OF_A_BUDGET
 from nemo_aligner.resolver.config_file import as_yaml, referenced_numbers
 from nemo_aligner.resolver.resolve import resolve
 from nemo_aligner.resolver.train_request import TrainRequest
@@ -126,6 +127,7 @@ def _model_and_length(request: TrainRequest, config: RunConfig) -> Iterator[str]
         f"{max(0.1, needed.checkpoint / GIB):.1f} GiB of disk per checkpoint"
     )
     limits = [counted(loop.max_steps, "step") if loop.max_steps >= 0 else counted(loop.max_epochs, "epoch")]
+    limits = [] if loop.max_minutes and loop.max_steps == STEPS_OF_A_BUDGET else limits
     yield f"length     {', or '.join([*limits, *([f'{loop.max_minutes:g} min'] if loop.max_minutes else [])])}"
 
 

@@ -256,8 +256,9 @@ class Flags:
     )
     sft_epochs: int = flag(
         0, "Training",
-        "Epochs of SFT on the reference answers, before rejection sampling; 0 turns SFT off",
-        replaces=(SFT_STEPS, MAX_EPOCHS), min=0, default_in_train="a short warm-up with --reward label, otherwise 0",
+        "Epochs of SFT on the reference answers, before rejection sampling; 0 turns SFT off (default: a short "
+        "warm-up with --reward label, otherwise 0)",
+        replaces=(SFT_STEPS, MAX_EPOCHS), min=0, show_default=False,
     )
     lora: bool = flag(False, "Training", "Train LoRA adapters instead of all weights")
     lora_rank: int | None = flag(

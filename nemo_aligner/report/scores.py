@@ -73,7 +73,7 @@ def changes(heldout: pd.DataFrame, num_sft_steps: int = 0) -> tuple[str, pd.Data
     steps = f"steps {first} and {last}"
     if num_sft_steps:
         steps = f"{step_name(first, num_sft_steps) if first else 'the start'} and {step_name(last, num_sft_steps)}"
-        steps += f" (step {last} in the logs and curves)" if last > num_sft_steps else ""
+        steps += f" (step {last} if the warm-up is counted)" if last > num_sft_steps else ""
     title = f"{count_in_words('validation prompt', after)}, {steps}; means ± standard errors"
     return title, comparison({"before": before, "after": after}, "change")
 

@@ -57,7 +57,7 @@ _WITH_RETRIES = 32  # responses per prompt; with adaptive sampling, per kept res
 _STEPS = 20
 _MOST_UPDATES = 4  # per step; a wider sampling phase keeps a GPU full for longer
 _FEWEST_STEPS_PER_EPOCH = 10  # with several updates, so that the default steps do not repeat a small dataset more
-_STEPS_OF_A_BUDGET = 1_000_000  # more than fit in any time budget
+STEPS_OF_A_BUDGET = 1_000_000  # more than fit in any time budget
 _USUAL_HELD_OUT = 128
 _VALIDATION_SHARE = 0.1  # of the sampled responses
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
@@ -281,7 +281,7 @@ def _for_prompts(data: Data, draft: Draft, earlier: DictConfig | None) -> Iterat
     if draft.settings.trainer.rs.max_minutes is None:
         yield Choice(MAX_STEPS, _STEPS, "the default of --max-steps")
     else:
-        yield Choice(MAX_STEPS, _STEPS_OF_A_BUDGET, "the time budget ends the run")
+        yield Choice(MAX_STEPS, STEPS_OF_A_BUDGET, "the time budget ends the run")
     steps_per_epoch = num_trained // rs.num_rollout_samples
     if classification.is_classification(draft) and not data.has_sft_epochs:
         yield from classification.warm_up(draft, steps_per_epoch, earlier)

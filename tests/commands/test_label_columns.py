@@ -73,7 +73,7 @@ def test_the_warm_up_grows_with_numbered_labels(plan, num_labels, num_steps, int
 def test_messages_name_the_grader_and_the_column_as_the_user_does(plan, invoke, model):  # noqa: F811
     write("rows.jsonl", [{"question": f"Ticket {n}", "category": "ab"[n % 2]} for n in range(40)])
     given = "--prompts", "rows.jsonl", "--reward", "label"
-    assert "error: the reward label: rows.jsonl, line 1" in invoke("train", model, *given, "--dry-run").output
+    assert "error: the reward 'label': rows.jsonl, line 1" in invoke("train", model, *given, "--dry-run").output
     assert "labels     2 in the column 'category'" in plan(*given, "--columns", "{answer: category}")[1]
 
 

@@ -75,7 +75,7 @@ def test_scores_before_and_after(run):
 
 def test_the_title_of_the_scores_has_both_numbers_of_a_step_after_a_warm_up(run):
     title = changes_in_words(read_rollouts(run, "val"), num_sft_steps=2)[0]
-    assert "the start and step 1 (step 3 in the logs and curves)" in title
+    assert "the start and step 1 (step 3 if the warm-up is counted)" in title
 
 
 def test_what_became_of_a_rollout():

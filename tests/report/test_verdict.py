@@ -254,7 +254,7 @@ def test_many_labels_show_the_worst_confusions(tmp_path):
     references = [f"intent_{index % 77}" for index in range(770)]
     text = in_words(heldout(tmp_path, references, [each.replace("_5", "_6") for each in references[:-1]] + ["?"]))
     assert ["after", "'intent_5'", "'intent_6'", "10", "of", "10"] in [line.split() for line in text.splitlines()]
-    assert "12 worst of the 77 labels" in text and len(text.splitlines()) < 35
+    assert "12 lowest of the 77 labels" in text and len(text.splitlines()) < 35
 
 
 def test_a_run_shows_its_last_models_confusions_and_its_most_common_failing_labels(tmp_path):

@@ -46,7 +46,7 @@ class Source:
 
         if (name := short_name(self.target)) == self.target:
             return f"{self.key}.{self.setting}={self.target!r}"
-        return f"the reward {name}" if self.key == "model.rs.reward" else f"the reward {name} ({self.key})"
+        return f"the reward {name!r}" + ("" if self.key == "model.rs.reward" else f" ({self.key})")
 
     def error(self, problem: str, remedy: str) -> ConfigError:
         return ConfigError(one_line(f"{self.in_words}: {problem}; {remedy}", limit=1000))

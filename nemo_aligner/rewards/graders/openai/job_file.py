@@ -89,12 +89,10 @@ def read_document(path: str) -> Any:
     try:
         return json.loads(text) if path.lower().endswith(".json") else yaml.safe_load(text)
     except (ValueError, RecursionError, yaml.YAMLError) as error:
-        kind = (
-            "JSON, which has no code fence or comments"
-            if path.lower().endswith(".json")
-            else "YAML, where a text that begins with {{ needs quotes"
-        )
-        raise ConfigError(f"{path} is not valid {kind}: {one_line(str(error))}") from None
+        kind = "JSON" if path.lower().endswith(".json") else "YAML, where a text that begins with {{ needs quotes"
+        is_extra = isinstance(error, json.JSONDecodeError) and text.startswith(("```", "//", "/*", "#"), error.pos)
+        remedy = "; remove the code fence or comment there" if is_extra else ""
+        raise ConfigError(f"{path} is not valid {kind}: {one_line(str(error))}{remedy}") from None
 
 
 def _text(path: str) -> str:
