@@ -15,12 +15,12 @@ from nemo_aligner.log import log
 from nemo_aligner.reference_column import candidate_columns
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.formula import RewardLines, reward_in_words
-from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.functions.process import FunctionProcess
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.functions.trial import Records, Tokenize, try_functions
-from nemo_aligner.rewards.sources import RewardSource, with_environment_reward
+from nemo_aligner.rewards.names import short_name
+from nemo_aligner.rewards.sources import ONLY, RewardSource, with_environment_reward
 
 # Of each file, for a user's function: a later prompt without a key that it needs stops the run when it is scored.
 NUM_CHECKED_RECORDS = 1000
@@ -157,7 +157,7 @@ class UserCode(contextlib.ExitStack):
             ConfigError: one line with the function, the place and the fix.
         """
         sources, tools = self.reward_sources(scoring).values(), self.tools(scoring)
-        functions = {Source(each.key, each.target).in_words: self.function(each) for each in sources if each.target}
+        functions = {_in_words(each.key, each.target): self.function(each) for each in sources if each.target}
         if tools is not None:
             for _, record in records:
                 tools.check(record)
@@ -182,3 +182,10 @@ def warn_of_hidden_keys(functions: dict[str, FunctionProcess], records: Records)
             f"{name}: the function does not see the prompts' key {key!r} ({where}), because the trainer or kwargs sets "
             f"its argument of that name; rename the column with --columns '{{NEW_NAME: {key}}}'"
         )
+
+
+def _in_words(key: str, target: str) -> str:
+    """Return the name of a reward in an error: its setting and value, or the short name of a built-in grader."""
+    if (name := short_name(target)) == target:
+        return f"{key}.target={target!r}"
+    return f"the reward {name!r}" + ("" if key == ONLY else f" ({key})")

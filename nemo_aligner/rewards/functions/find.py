@@ -39,17 +39,8 @@ class Source:
         path, is_file, _ = self.target.rpartition(":")
         return Path(path).expanduser().resolve().parent if is_file else Path.cwd()
 
-    @property
-    def in_words(self) -> str:
-        """The setting with its value, for messages. A built-in grader has its short name instead."""
-        from nemo_aligner.rewards.names import short_name  # that module imports this one
-
-        if (name := short_name(self.target)) == self.target:
-            return f"{self.key}.{self.setting}={self.target!r}"
-        return f"the reward {name!r}" + ("" if self.key == "model.rs.reward" else f" ({self.key})")
-
     def error(self, problem: str, remedy: str) -> ConfigError:
-        return ConfigError(one_line(f"{self.in_words}: {problem}; {remedy}", limit=1000))
+        return ConfigError(one_line(f"{self.key}.{self.setting}={self.target!r}: {problem}; {remedy}", limit=1000))
 
 
 def names_of(targets: Sequence[str]) -> dict[str, str]:
