@@ -76,9 +76,11 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
     tools = user_code.tools(config.scoring)
     example, answer = _first_example(request.data.trained[0], config, tokenizer, tools)
     write = partial(show, on=Console()) if is_terminal else lambda line: print(f"# {line}".rstrip())
-    lines = _summary(request, config, example, answer) if is_terminal else _comments(draft, config, example, answer)
-    plan = () if is_terminal else ["", *_model_and_length(request, config), *method_lines(config.settings)]
-    for line in chain(origin_in_words(request.model, request.options), lines, plan):
+    if is_terminal:
+        lines = _summary(request, config, example, answer)
+    else:
+        lines = _comments(request, draft, config, example, answer)
+    for line in chain(origin_in_words(request.model, request.options), lines):
         write(line)
     check_user_code(config, user_code, str(model))
     reward_lines = user_code.reward_in_words(user_code.reward_sources(config.scoring), tools, config.scoring.schema)
@@ -162,7 +164,7 @@ def _split_in_words(config: RunConfig) -> str:
     return f"{training}, {num_held_out:,} for validation{origin}"
 
 
-def _comments(draft: Draft, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:
+def _comments(request: TrainRequest, draft: Draft, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:
     yield "Values of the references above:"  # they stay references, so that they follow flags beside --config
     yield from (f"  {key}: {number}" for key, number in referenced_numbers(draft))
     yield ""
@@ -177,6 +179,9 @@ def _comments(draft: Draft, config: RunConfig, example: Example, answer: Any) ->
         yield f"Reference answer: {answer!r:.200}"
     yield ""
     yield from _memory(config)
+    yield ""
+    yield from _model_and_length(request, config)
+    yield from method_lines(config.settings)
 
 
 def _quoted(mark: str, text: str) -> Iterator[str]:

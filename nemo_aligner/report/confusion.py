@@ -163,7 +163,7 @@ def _worst_confusions(models: Mapping[str, pd.DataFrame]) -> Iterator[Section]:
     for name, table in models.items():
         totals = table.reference.value_counts()
         wrong = table[table.answered.notna() & (table.answered != table.reference)]
-        pairs = wrong.groupby([wrong.reference, wrong.answered.map(_column_name)]).size()
+        pairs = wrong.groupby([wrong.reference, wrong.answered.map(repr)]).size()
         for (reference, answer), count in pairs.nlargest(min(8, max(1, _CONFUSIONS_SHOWN // len(models)))).items():
             names.append(name)
             rows.append(

@@ -186,6 +186,6 @@ def warn_of_hidden_keys(functions: dict[str, FunctionProcess], records: Records)
 
 def _in_words(key: str, target: str) -> str:
     """Return the name of a reward in an error: its setting and value, or the short name of a built-in grader."""
-    if (name := short_name(target)) == target:
+    if (name := short_name(str(target))) == str(target):
         return f"{key}.target={target!r}"
     return f"the reward {name!r}" + ("" if key == ONLY else f" ({key})")
