@@ -37,7 +37,7 @@ def train(args: argparse.Namespace, flags: list[str], run: Path) -> dict[str, ob
     validation = [setting for setting in VALIDATION if setting.partition("=")[0] not in given]
     program = [sys.executable, "-m", "benchmarks.emulated_bf16"] if args.emulate_bf16 else [COMMAND]
     command = [
-        *program, "train", MODEL, *source, "--validation", prompts,
+        *program, "train", args.model, *source, "--validation", prompts,
         "--reward", reward, "--max-length", task.max_length, "--seed", args.seed, "--run", run, *validation, *flags,
     ]  # fmt: skip
     with open(f"{run}.log", "w") as log:
@@ -51,6 +51,7 @@ def main() -> None:
     parser.add_argument("task", choices=TASKS)
     parser.add_argument("folder", type=Path, help="for the run; one that is finished is only scored again")
     parser.add_argument("--method", choices=("function", *GRADERS, "sft"), default="function")
+    parser.add_argument("--model", default=MODEL)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--test", action="store_true")
     parser.add_argument("--emulate-bf16", action="store_true", help="train through benchmarks.emulated_bf16")
