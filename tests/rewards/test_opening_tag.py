@@ -284,6 +284,7 @@ def test_a_pattern_gets_the_form_that_it_expects(pattern):
 def test_a_server_finds_the_form_and_says_which(target, expression, word, monkeypatch):
     notes = []
     monkeypatch.setattr(opening_tag, "note_once", notes.append)
+    monkeypatch.setattr(opening_tag, "warn_once", notes.append)
     sent = [_texts(PROMPT, each, {}) for each in opened(RIGHT, TRUNCATED)]
     request = {
         "sentences": np.array([[each["answer"].encode()] for each in sent], object),
@@ -300,6 +301,13 @@ def test_a_server_finds_the_form_and_says_which(target, expression, word, monkey
 def test_a_range_of_lengths_is_not_evaded(load, words):
     lengths = '(len(each.split()) for each in re.findall("(?s)<think>(.*)</think>", x))'
     assert scores(load(f'"</think>" in x and all({words} for n in {lengths})'), RIGHT) == [0]
+
+
+def test_a_check_of_the_reasoning_that_loses_its_tag_gets_a_warning(load, monkeypatch):
+    monkeypatch.setattr(opening_tag, "warn_once", (warnings := []).append)
+    check = 'all("Four" in each for each in re.findall("(?s)<think>(.*)</think>", x))'
+    scores(load(f'"</think>" in x and {check}'), RIGHT)
+    assert "that check is now bypassed, so pass --reward-sees full_with_tag" in warnings[0]
 
 
 def test_a_run_decides_before_it_samples_and_other_workers_share_that(target):

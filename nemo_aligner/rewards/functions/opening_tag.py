@@ -179,11 +179,16 @@ class TagChoice:
         return [self._sign * float(x) if isinstance(x, Real) and math.isfinite(x) else _NO_SCORE for x in numbers]
 
     def _report(self, tag: str) -> None:
-        if self._finding in ("with", "without"):
-            other = "without" if self._finding == "with" else "with"
+        if self._finding == "with":
             note_once(
-                f"reward     {self._name} gets responses {self._finding} the {tag} that the prompt wrote "
-                f"(--reward-sees full_{other}_tag changes that)"
+                f"reward     {self._name} gets responses with the {tag} that the prompt wrote "
+                "(--reward-sees full_without_tag changes that)"
+            )
+        elif self._finding == "without":  # a function that checks its reasoning also scores better if it finds none
+            warn_once(
+                f"{self._name} gets responses without the {tag} that the prompt wrote, because it scored one higher "
+                f"that way. If it looks for {tag} to check the reasoning, that check is now bypassed, so pass "
+                "--reward-sees full_with_tag; if it adds the tag itself or expects none, pass full_without_tag"
             )
         elif self._finding == "zeros":
             warn_once(
