@@ -5,7 +5,6 @@ from typing import Any
 
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.flag_names import assigned
 from nemo_aligner.generation.given_responses import GivenRollouts, GivenStream, too_long
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
@@ -20,7 +19,6 @@ class OwnAnswers:
     Args:
         dataset: of the prompts; `dataset.answer_message` has the answer for a prompt's index.
         seq_length: tokens of prompt and answer at most; longer ones are not trained on.
-        max_length: tokens of a response at most, when the model samples.
 
     Attributes:
         is_counted: as in `GivenRollouts`.
@@ -28,10 +26,9 @@ class OwnAnswers:
 
     is_counted = False
 
-    def __init__(self, dataset, targets: Targets, seq_length: int, max_length: int):
+    def __init__(self, dataset, targets: Targets, seq_length: int):
         self.tokenizer, self._dataset, self._targets = targets.tokenizer, dataset, targets
-        self._seq_length, self._max_length = seq_length, max_length
-        self._has_warned_of_length = False
+        self._seq_length = seq_length
 
     def begin_rollouts(self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], *_) -> RolloutStream:
         """A rollout for each prompt."""
@@ -46,13 +43,6 @@ class OwnAnswers:
         fits = len(prompt.tokens) + len(ids) <= self._seq_length
         if not fits and not self.is_counted:
             warn_once(f"answers {too_long(self._seq_length)} are left out")
-        elif fits and len(ids) > self._max_length and not self._has_warned_of_length:
-            self._has_warned_of_length = True
-            warn_once(
-                f"{self._dataset.place(prompt.index)}: the reference answer has {len(ids)} tokens, but "
-                f"{assigned('model.rs.length_params.max_length', self._max_length)} truncates the model's own "
-                f"responses; raise it to at least {len(ids)} (shown for the first such row)"
-            )
         return Rollout(prompt, ids, is_end=fits)
 
 
@@ -64,5 +54,4 @@ def given_responses(model_cfg: Any, dataset: Any, tokenizer: Any) -> GivenRollou
         return GivenRollouts(targets, model_cfg.data.seq_length)
     if not RSSettings.view(model_cfg.rs).sft_steps:
         return None
-    max_length = (model_cfg.rs.get("length_params") or {}).get("max_length", model_cfg.data.seq_length)
-    return OwnAnswers(dataset, targets, model_cfg.data.seq_length, max_length)
+    return OwnAnswers(dataset, targets, model_cfg.data.seq_length)

@@ -45,7 +45,7 @@ from nemo_aligner.resolver.resolve import resolve
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.run.header import label_lines, method_lines, model_lines, most_responses, rows_in_words
-from nemo_aligner.run.left_out import warn_of_left_out
+from nemo_aligner.run.left_out import warn_of_left_out, warn_of_long_answers
 from nemo_aligner.run.prompt_search import checked_prompt
 from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.untrained_parts import warn_of_untrained_parts
@@ -109,6 +109,7 @@ def _first_example(path: str, config: RunConfig, tokenizer: Any, tools: Environm
     if (given := given_responses(section, dataset, tokenizer)) is not None:
         given.is_counted = True
         warn_of_left_out(section.data, tokenizer)
+        warn_of_long_answers(section.data, tokenizer, settings.rs.length_params.max_length)
         warn_of_untrained_parts(section, tokenizer)
     example = first_example(dataset, tokenizer, given, acceptance)
     record = dataset.record(0)

@@ -1,9 +1,12 @@
-"""Counts the given responses and reference answers that SFT cannot train on, before its first step."""
+"""Warns, before the first step of SFT, of the targets that it cannot train on or that sampling would truncate."""
 
+import contextlib
+import heapq
 import random
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import islice
 from typing import Any
 
 from nemo_aligner.chat.reasoning import Message
@@ -13,7 +16,9 @@ from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_text
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.data.settings import saved_labels
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import assigned
 from nemo_aligner.generation.given_responses import GivenRollouts, too_long
 from nemo_aligner.generation.targets import Targets
 from nemo_aligner.log import log
@@ -22,6 +27,7 @@ from nemo_aligner.terminal import counting
 
 _MOST_TOKENIZED = 2000  # of the responses that may be too long; of more, the count is estimated from a sample
 _MOST_READ = 50_000  # rows of a prompt file, evenly spaced
+_NUM_LONGEST = 100  # reference answers with the most characters, whose tokens are counted
 _INVALID = "that do not satisfy the response format"
 
 
@@ -40,6 +46,44 @@ def warn_of_left_out(data: Any, tokenizer: Any) -> None:
             _count_answers(PromptFile(path, form), targets, data.seq_length)
             if form.response_format:
                 _count_invalid_answers(PromptFile(path, form), form.response_format)
+
+
+def warn_of_long_answers(data: Any, tokenizer: Any, max_length: int) -> None:
+    """Warn if the SFT warm-up teaches an answer that does not fit into a sampled response of `max_length` tokens.
+
+    The warning names the longest one. Labels are left to `warn_of_long_labels`. `data` is as in `warn_of_left_out`.
+    """
+    if data.data_impl == "rollouts":
+        return
+    form, targets, labels = RecordForm.of(data), Targets.of_run(data, tokenizer), saved_labels(data)
+    lengths: dict[str, int] = {}
+    for path in dict.fromkeys(paths_of(data, "train")):
+        found = _answer_lengths(PromptFile(path, form), targets, data.seq_length, labels.names if labels else ())
+        lengths.update(islice(found, _NUM_LONGEST))
+    place, length = max(lengths.items(), key=lambda item: item[1], default=("", 0))
+    if length > max_length:
+        log.warning(
+            f"{place}: the reference answer has {length} tokens, but "
+            f"{assigned('model.rs.length_params.max_length', max_length)} truncates the model's own responses; raise "
+            f"it to at least {length}"
+        )
+
+
+def _answer_lengths(
+    file: PromptFile, targets: Targets, seq_length: int, skipped: Collection[str]
+) -> Iterator[tuple[str, int]]:
+    """Yield the place and token count of each answer that SFT trains on, beginning with the longest text."""
+    answers = ((row, Message.parse(file.answer(row)).inline) for row in _spaced_rows(file))
+    sizes = {row: len(text) for row, text in answers if text not in skipped}
+    for row in heapq.nlargest(_MOST_TOKENIZED, sizes, key=sizes.__getitem__):
+        with contextlib.suppress(ConfigError):  # the step that reads this row reports it, with its place
+            rollout = targets.of_answer(_prompt(file[row], targets), file.answer(row))
+            if _length(rollout, targets) <= seq_length:
+                yield file.place(row), len(rollout.response)
+
+
+def _spaced_rows(file: PromptFile) -> range:
+    return range(0, len(file), 1 + len(file) // _MOST_READ)
 
 
 def _count_responses(file: RolloutFile, targets: Targets, seq_length: int) -> None:
@@ -63,7 +107,7 @@ def _count_responses(file: RolloutFile, targets: Targets, seq_length: int) -> No
 
 
 def _count_answers(file: PromptFile, targets: Targets, seq_length: int) -> None:
-    rows = range(0, len(file), 1 + len(file) // _MOST_READ)
+    rows = _spaced_rows(file)
     long = [row for row in rows if _may_exceed(file[row], file.answer(row), seq_length)]
 
     def place_if_too_long(index: int) -> str | None:
@@ -75,7 +119,7 @@ def _count_answers(file: PromptFile, targets: Targets, seq_length: int) -> None:
 
 
 def _count_invalid_answers(file: PromptFile, schema: str) -> None:
-    rows = range(0, len(file), 1 + len(file) // _MOST_READ)
+    rows = _spaced_rows(file)
     if invalid := [row for row in rows if violation(Message.parse(file.answer(row)).content, schema)]:
         count = f"{'about ' * (rows.step > 1)}{len(invalid) * rows.step:,} of {len(file):,} reference answers"
         _warn(count, _INVALID, file.place(invalid[0]))

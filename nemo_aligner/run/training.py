@@ -53,7 +53,7 @@ from nemo_aligner.report.run_files import read_metrics
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.functions.trial import check_references, try_opening_tag
 from nemo_aligner.run.header import show_header
-from nemo_aligner.run.left_out import warn_of_left_out
+from nemo_aligner.run.left_out import warn_of_left_out, warn_of_long_answers
 from nemo_aligner.run.model_record import save_usage, scores_in_words
 from nemo_aligner.run.prompt_search import checked_prompt
 from nemo_aligner.run.results import show_results
@@ -275,6 +275,7 @@ def _set_up(
         rs_trainer.given_responses.is_counted = True
         if is_global_rank_zero() and rs_trainer.is_supervised:
             warn_of_left_out(cfg.model.data, model.tokenizer)
+            warn_of_long_answers(cfg.model.data, model.tokenizer, config.settings.model.rs.length_params.max_length)
             warn_of_untrained_parts(cfg.model, model.tokenizer)
     show_header(config, reward_lines, rs_trainer, log_dir)
     return rs_trainer, log_dir

@@ -108,6 +108,15 @@ def test_responses_that_are_left_out_are_counted_by_reason(tmp_path, log_lines):
     ]
 
 
+@pytest.mark.parametrize(("max_length", "is_warned"), [(5, True), (30, True), (31, False)])
+def test_the_longest_trained_answer_is_named_if_sampling_would_truncate_it(tmp_path, log_lines, max_length, is_warned):
+    rows = [{"question": f"{size}?", "answer": "a" * size} for size in (10, 500, 30, 2)]
+    data = {"data_impl": "jsonl", "seq_length": 100, "data_prefix": [write_rows(tmp_path, rows)]}
+    left_out.warn_of_long_answers(OmegaConf.create(data), ByteTokenizer(ONLY_KNOWN_ROLES), max_length)
+    assert len(log_lines) == is_warned
+    assert all("line 3: the reference answer has 31 tokens" in line for line in log_lines)
+
+
 def test_a_count_from_a_sample_is_called_an_estimate(tmp_path, log_lines, monkeypatch):
     monkeypatch.setattr(left_out, "_MOST_TOKENIZED", 5)
     counted([{"question": f"{n}?", "answer": "a" * 200} for n in range(20)], tmp_path, "jsonl")
