@@ -22,6 +22,7 @@ from nemo_aligner.data.files import json_lines
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.files.sources import find_files
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
 
 ROWS = [{"text": "grüße", "answer": 4}, {"text": "", "answer": None}, {"text": "last", "answer": 6}]
 LINES = "\n".join(json.dumps(row, ensure_ascii=False) for row in ROWS).encode()
@@ -337,6 +338,13 @@ def test_tsv_with_quoting_is_read_without_a_warning(write, log_lines):
     for count in (1, 3):
         path = write(pd.DataFrame(rows[:count]).to_csv(sep="\t", index=False).encode(), f"{count}.tsv")
         assert list(RecordFile(path)) == rows[:count] and not log_lines
+
+
+def test_skipped_title_lines_are_noted_before_nemo_sets_the_log_level(write, monkeypatch):
+    monkeypatch.setattr(log, "isEnabledFor", lambda level: False)
+    monkeypatch.setattr(log, "handle", (records := []).append)
+    RecordFile(write(b"An export\n\ntext,label\na,b\nc,d\n", "titled.csv"))
+    assert records[0].getMessage().endswith("line 3 is the header; the lines above it are skipped")
 
 
 @pytest.mark.parametrize("above, header, end", [("An export\n", "text\tlabel", "\tx"), ("", "text", "")])

@@ -10,7 +10,7 @@ import pyarrow as pa
 from nemo_aligner.data.files.csv_rows import Row, find_dialect, read_rows
 from nemo_aligner.data.files.tables import MemoryBlocks, TableRecords
 from nemo_aligner.data.files.unpacking import Content, decoded
-from nemo_aligner.log import log, note
+from nemo_aligner.log import log, note_once
 from nemo_aligner.terminal import counting
 
 _ROWS_PER_BATCH = 10_000
@@ -28,9 +28,9 @@ def read_csv(content: Content, delimiter: str | None) -> TableRecords:
     line, header = next(rows, (0, []))
     _check_is_no_fence((line, header))
     if any(not cells[0].lower().startswith("sep=") for cells in above):
-        note(f"{content.path}: line {line} is the header; the lines above it are skipped")
+        note_once(f"{content.path}: line {line} is the header; the lines above it are skipped")
     if _is_mmlu_row(header):
-        note(f"{content.path}: no header; reading the columns as MMLU's: {', '.join(_MMLU_HEADER)}")
+        note_once(f"{content.path}: no header; reading the columns as MMLU's: {', '.join(_MMLU_HEADER)}")
         rows, header = chain([(line, header)], rows), _MMLU_HEADER
     if len(header) > 1:
         rows = _without_totals(rows, content.path)
