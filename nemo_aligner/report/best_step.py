@@ -73,7 +73,7 @@ def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> l
     return [
         f"best       {name}, reward {rewards[best]:.3f}; the last step differs by {with_error(change, error, '+')}",
         f"{INDENT}{name} {caution}",
-        *([f"{INDENT}commands that are given {run} as a model load {name}"] if kept else []),
+        *([f"{INDENT}to use {name}, give {run} as the model of convert, generate or evaluate"] if kept else []),
     ]
 
 

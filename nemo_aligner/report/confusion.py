@@ -83,7 +83,7 @@ def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, most_labels:
         rewards = [*models.values()][-1].groupby("reference").reward.mean()
         rewards = rewards.reindex(counts.index).dropna()  # of labels that tie, those with more prompts come first
         num_below_best = (rewards < rewards.max()).sum()
-        shown = rewards.nsmallest(min(most_labels, max(num_below_best, _MOST_NAMED))).index
+        shown = rewards.nsmallest(min(most_labels, num_below_best or _MOST_NAMED)).index
         heading += f", for the {len(shown)} lowest of the {len(counts)} labels in these prompts"
 
     def mean(rows: pd.DataFrame) -> str:

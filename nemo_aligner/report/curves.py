@@ -13,6 +13,7 @@ from nemo_aligner.report.scores import by_prompt
 BLUE, ORANGE, GREEN, GRAY = "#1f77b4", "#e07b00", "#2a9461", "#8c8c8c"  # to be told apart on white and on black
 _SPLITS = {"training": "train", "validation": "val"}
 _PERCENT = {"tickformat": ".0%", "range": [-0.04, 1.04]}  # with room for markers at 0 and 100 %
+_STEPS = "steps completed"  # step 1 samples from the model at 0
 # Phases that take next to no time are left out.
 LEAST_SHARE = 0.01
 
@@ -23,12 +24,14 @@ def curves(
     metrics: Mapping[str, pd.Series],
     num_comparable: int | None = None,
     validation_losses: pd.Series | None = None,
+    num_sft_steps: int = 0,
 ) -> Iterator[tuple[str, str, go.Figure]]:
     """Title, explanation and figure of each curve for which the run has numbers.
 
     Args:
         train: rollouts that the run has sampled; those that it was given say nothing about it.
         num_comparable: sampled by need, hard prompts have more responses than easy ones; so many of each then count.
+        num_sft_steps: the steps of the SFT warm-up, whose end a vertical line marks.
     """
     drawn = [*_curves(train, heldout, metrics, num_comparable)]
     if validation_losses is not None and len(validation_losses):
@@ -36,6 +39,8 @@ def curves(
         drawn.insert(0, ("Validation loss", explanation, _lines({"validation": validation_losses})))
     for title, explanation, figure in drawn:
         num_steps = max(max(line.x, default=0) for line in figure.data)
+        if 0 < num_sft_steps <= num_steps and figure.layout.xaxis.title.text == _STEPS:
+            figure.add_vline(num_sft_steps, line_dash="dot", line_color=GRAY, annotation_text="end of warm-up")
         yield title, explanation, figure.update_xaxes({"dtick": 1} if num_steps <= 10 else {})
 
 
@@ -171,6 +176,6 @@ def _figure(**layout) -> go.Figure:
     """Its curves are added by the caller."""
     legend = {"orientation": "h", "y": 1.0, "yanchor": "bottom", "x": 0}
     margin = {"l": 45, "r": 10, "t": 10, "b": 40}
-    layout = {"xaxis_title": "step", "showlegend": True, "hovermode": "x unified", **layout}
+    layout = {"xaxis_title": _STEPS, "showlegend": True, "hovermode": "x unified", **layout}
     layout |= dict.fromkeys(("paper_bgcolor", "plot_bgcolor"), "rgba(0,0,0,0)")  # the page's own, light or dark
     return go.Figure(layout={"template": {}, "height": 280, "legend": legend, "margin": margin, **layout})

@@ -62,7 +62,7 @@ def _of_run(run: Path) -> dict:
     prompts, rule = shown_prompts(sampled, validations(heldout), given)
     splits = (given, sampled), (heldout,)  # each with numbers of its own for its prompts
     losses, num_sft_steps = read_losses(run / "rollouts"), sft_steps_of(run)
-    drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg), losses)
+    drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg), losses, num_sft_steps)
     return {
         "settings": _settings(cfg),
         "example": Example.read(run / "rollouts"),

@@ -301,6 +301,14 @@ def test_sampled_by_need_only_the_first_responses_to_each_prompt_are_compared(tm
         assert (figure.data[0].name, figure.data[0].y[0]) == (label, pytest.approx(mean))
 
 
+def test_the_end_of_the_warm_up_is_marked(tmp_path):
+    write_rollouts(tmp_path, "train", [{"step": 4}, {"step": 5}])
+    train = read_rollouts(tmp_path, "train")
+    for num_sft_steps, marked in ((4, [4]), (0, [])):
+        _, _, figure = next(curves(train, pd.DataFrame(), {}, num_sft_steps=num_sft_steps))
+        assert [line.x0 for line in figure.layout.shapes] == marked
+
+
 def test_surplus_samples_do_not_shorten_the_plotted_responses(tmp_path):
     write_rollouts(tmp_path, "train", [{"number": 0, "num_tokens": 9}, {"number": 5, "num_tokens": 1}])
     figures = {title: figure for title, _, figure in curves(read_rollouts(tmp_path, "train"), pd.DataFrame(), {}, 1)}
