@@ -13,7 +13,8 @@ import typer
 from nemo_aligner.commands.flag_options import as_bad_parameter, given_names, with_flags
 from nemo_aligner.commands.help import Command, Group
 from nemo_aligner.commands.subclasses import Subclasses
-from nemo_aligner.configuration.flags import FUNCTION, REWARD_SEES, Flags, spellings
+from nemo_aligner.configuration.flags import DECLARED, FUNCTION, REWARD_SEES, Flags, spelled, spellings
+from nemo_aligner.flag_names import naming_flags
 from nemo_aligner.launch.fast_imports import freezing_imports, long_lived_objects, owning_the_process
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.log import log
@@ -102,7 +103,6 @@ def train(
     overrides = _settings(context)
     if "=" in model and not Path(model).exists() and context.default_map:  # the model is in the config file
         model, overrides = context.default_map["model"], [model, *overrides]
-    from nemo_aligner.flag_names import naming_flags
     from nemo_aligner.resolver.train_request import flags_by_key
 
     subclasses = context.obj if isinstance(context.obj, Subclasses) else Subclasses()
@@ -179,6 +179,12 @@ def _starting() -> Iterator[None]:
         yield
 
 
+def _flags_by_key(name: str) -> dict[str, str]:
+    """Return the flag that sets each config key in a command that takes no `key=value`."""
+    own = {flag: each for flag, each in DECLARED.items() if name in each.commands and each.stands_for_key}
+    return {each.key: spelled(flag) for flag, each in own.items() if each.key}
+
+
 def _check_source(context: typer.Context, given: str) -> str:
     """A file of responses has its own prompts, so it makes --prompts optional."""
     from nemo_aligner.data.files.sources import is_data_file
@@ -225,7 +231,8 @@ def generate(
     with _starting():
         from nemo_aligner.commands import generation
 
-    (generation.select if is_file else generation.generate)(model, settings, output)
+    with naming_flags(_flags_by_key("generate")):
+        (generation.select if is_file else generation.generate)(model, settings, output)
 
 
 @command(
@@ -265,7 +272,8 @@ def evaluate(
     with _starting():
         from nemo_aligner.commands import evaluation
 
-    evaluation.evaluate(models, settings, output, threshold)
+    with naming_flags(_flags_by_key("evaluate")):
+        evaluation.evaluate(models, settings, output, threshold)
 
 
 @command(epilog="Example: megatron-rs score responses.jsonl --reward exact_match --kwargs '{normalize: true}'")
@@ -366,7 +374,10 @@ def convert(
     source: Annotated[str, typer.Argument(callback=_check_model, help=_MODEL)],
     target: Annotated[Path, typer.Argument(help="Where to write it: NAME.nemo, or a Hugging Face folder")],
     precision: Annotated[
-        str, typer.Option(metavar="bf16|float32", help="Precision of the written weights; 32 also means float32")
+        str,
+        typer.Option(
+            metavar="bf16|float32", help="Precision of the written weights (default: float32)", show_default=False
+        ),
     ] = "32",
     tokenizer: Annotated[
         str | None, typer.Option(metavar="NAME", help=f"For a model without a tokenizer: {_TOKENIZER}")

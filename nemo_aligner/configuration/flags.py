@@ -198,7 +198,8 @@ class Flags:
     n: int = flag(
         1, "Sampling", "Responses to sample for each prompt",
         commands=_SAMPLING, names=("-n", "--samples-per-prompt"), replaces=SAMPLING_PLAN, min=1,
-        default_in_train="8, or as with --keep 1 for a built-in grader; up to 32 for short, unsolved ones",
+        default_in_train="8; a built-in grader samples as with --keep 1. "
+        "Unsolved prompts with short answers get up to 32",
     )
     keep: int | None = flag(
         None, "Sampling",

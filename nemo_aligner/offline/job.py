@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from nemo_aligner.chat.shared_prompt import ADDED_PROMPT
+from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, SharedPrompt
 from nemo_aligner.convert import hub
 from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.data.nlp.in_words import prompts_in_words
@@ -297,7 +297,7 @@ class Job(contextlib.ExitStack):
         archive, settings = archive_for_run(model, work.path / "model", self.settings.options_of(model)), self.settings
         with waiting(f"loading {model}"):
             stored = load_checkpoint_model_config(str(archive))
-            if stored.get(ADDED_PROMPT):
+            if (added := SharedPrompt.from_saved(stored.get(ADDED_PROMPT))) and added.parts():
                 say(f"prompt     the chat template of {model} adds the prompt of its training, as in a server")
                 say(f"{INDENT}that prompt is not given to any other model, and the saved chats lack it")
             trained_with = value_at(stored, "data.chat_template_kwargs")

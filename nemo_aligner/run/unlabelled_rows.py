@@ -88,12 +88,12 @@ def _count_unlabelled(file: RecordFile, column: str, must_keep: bool) -> None:
         return
     if len(rows) == len(file) and not must_keep:
         raise ConfigError(
-            f"{file.place(0)}: -1 stands for no label, and no row has a label in the column {column!r}; use a split "
+            f"{file.place(0)}: the column {column!r} is -1 (no label) in every row; use a split "
             "with labels, or `megatron-rs generate` without --reward to predict them"
         )
     outcome = "they are neither trained on nor scored, and have no prompt_index"
     if must_keep:
-        outcome = "the version that began this work kept them, so it does too; start anew to leave them out"
+        outcome = "they are kept, because an earlier version began this run or job with them; a new one leaves them out"
     log.warning(
         f"{len(rows):,} of {len(file):,} rows have no label (-1) in the column {column!r}, such as "
         f"{file.place(rows[0])}; {outcome}"

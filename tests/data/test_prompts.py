@@ -86,9 +86,7 @@ def test_chats_and_other_names(write, line, form, record):
 
 
 def test_a_wrong_name_is_refused(write):
-    with pytest.raises(
-        ConfigError, match=r"line 1: no 'quest' among the keys \['text'\]; correct model\.data\.columns\.m"
-    ):
+    with pytest.raises(ConfigError, match=r"line 1: no 'quest' among the keys \['text'\]; correct the entry 'messag"):
         PromptFile(write(b'{"text": "a"}'), RecordForm((("messages", "quest"),)))
 
 

@@ -53,7 +53,7 @@ def options_of(record: dict) -> tuple[dict[str, str], tuple[str, ...]]:
         return _labelled(list(map(str, options))), (column,)
     raise ValueError(
         f'the options under "{column}" are {options!r:.60}; make them a list of texts, or name the question alone with '
-        "model.data.columns.messages"
+        "--columns '{messages: COLUMN}'"
     )
 
 
@@ -90,7 +90,7 @@ def right_option(record: dict, options: dict[str, str], columns: tuple[str, ...]
     if has_column_each and answer not in (None, ""):
         raise ValueError(
             f"the answer {answer!r:.40} is not one of the options under {', '.join(columns)}; write its letter, or, if "
-            "these are not options, name the question alone with model.data.columns.messages"
+            "these are not options, name the question alone with --columns '{messages: COLUMN}'"
         )
     return None
 

@@ -39,7 +39,11 @@ def value_of(record: dict, name: str, key: str):
         return value
     if "{" in name:
         return _filled_in(record, name, key)
-    raise ValueError(f"no {name!r} among the keys {names_in(record)}; correct model.data.columns.{key}")
+    raise ValueError(f"no {name!r} among the keys {names_in(record)}; correct {_entry(key)}")
+
+
+def _entry(key: str) -> str:
+    return f"the entry {key!r} of --columns (model.data.columns)"
 
 
 def mapping_advice(key: object, name: object) -> str:
@@ -153,11 +157,11 @@ def _with_line_breaks(template: str) -> str:
 
 
 def _filled_in(record: dict, template: str, key: str) -> str:
-    setting = f"model.data.columns.{key}"
+    setting = _entry(key)
     try:
         pieces = list(Formatter().parse(_with_line_breaks(template)))
     except ValueError as error:
-        raise ValueError(f"{setting}={template!r} is not a valid template ({error}); write {{{{ for a brace") from None
+        raise ValueError(f"{setting} has the invalid template {template!r} ({error}); write {{{{ for a brace") from None
     text = ""
     for before, name, spec, conversion in pieces:
         text += before

@@ -97,7 +97,7 @@ def _doubt(record: dict) -> str:
         return ""
     chat = as_chat(text or " ")
     if len(chat) > 1 and chat[-1]["role"] == "assistant":
-        return "; that text seems to end with the answer, which model.data.columns={messages: text} takes out"
+        return "; that text seems to end with the answer, which --columns '{messages: text}' takes out"
     if isinstance(question, str) and question.strip() not in text:
-        return "; the question is not in it, which model.data.columns={messages: '{text} {question}'} puts behind it"
+        return "; the question is not in it, which --columns '{messages: \"{text} {question}\"}' puts after it"
     return ""

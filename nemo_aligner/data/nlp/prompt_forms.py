@@ -167,7 +167,7 @@ def _of_chat(known: dict, key: str) -> Reading:
     if key == "prompt" and messages[-1]["role"] == "assistant":
         raise ValueError(
             "the chat ends with the assistant's answer; remove that message, or use it as the reference answer "
-            "with model.data.columns={messages: prompt}"
+            "with --columns '{messages: prompt}'"
         )
     prompt, last = _without_answer(messages)
     answer, column = _first(known, _ANSWERS)
@@ -202,7 +202,7 @@ def _of_question(known: dict, question: str) -> Reading:
     if topic is not None and not isinstance(known[topic], str):
         raise ValueError(
             f'the "{topic}" to the "{question}" is a {type(known[topic]).__name__}; name the question alone with '
-            f"model.data.columns={{messages: {question}}}, or join texts: {{messages: '{{...}} {{{question}}}'}}"
+            f"--columns '{{messages: {question}}}', or join texts: '{{messages: \"{{...}} {{{question}}}\"}}'"
         )
     columns = [question] if topic is None else [question, topic] if is_instruction else [topic, question]
     text = "\n\n".join(known[column] for column in columns if known[column].strip())
