@@ -37,9 +37,10 @@ class SharedPrompt:
         variables: the values of `chat_template_kwargs`.
         merges_system: the chat template has no system role, so the system message begins the first user message.
         begin_token: the token that training put before the rendered chat, if the chat template does not write it.
-        obstacles: what a client must send and no chat template can add. The keys are general descriptions, and the
-            values have the details, which may quote the user's data.
-        remarks: the same for parts of the rows that count as the client's own message.
+        obstacles: parts of the prompt that no chat template can add. Any entry makes `--with-prompt` fail. Each key is
+            a general description, and its value has the details, which may quote the user's data.
+        remarks: parts that the client supplies with its own message, such as earlier turns that differ between rows.
+            They have the same format as `obstacles`, but do not prevent `--with-prompt`.
     """
 
     system: str | None = None
@@ -88,9 +89,10 @@ class SharedPrompt:
         yield from (f"{name}: {detail}" for name, detail in {**self.parts(), **self.obstacles, **self.remarks}.items())
 
     def added_to(self, messages: Sequence[dict], variables: Mapping[str, Any]) -> tuple[list[dict], dict[str, Any]]:
-        """Return a client's messages and template variables, completed as by the template of `chat/preamble.py`.
+        """Add this prompt to a client's messages and template variables, as the template of `chat/preamble.py` does.
 
-        A part that the client has sent is not added again, and the client's own system message replaces `system`.
+        Parts that the client has already sent are not added again, and the client's system message replaces `system`.
+        The client cannot override the variables in `PINNED`. If it sets `plain_prompt`, nothing is added.
         """
         if variables.get(SWITCH):
             return list(messages), dict(variables)

@@ -182,13 +182,12 @@ class _Survey:
         return bytes(prompt in reopened for prompt in prompts)
 
     def updates(self, journal: Journal, form: RecordForm) -> Iterator[tuple[dict, list[str], dict]]:
-        """Each row of the file as it is, the keys to remove from it, and the fields to add.
+        """Yield each original row, the keys to remove from it, and the score fields to add.
 
-        A row that the `form` leaves out because it has no label gets the reward null.
-
-        Rows that this library has sampled keep the user's columns under `record`, so their reward fields are
-        replaced, except the environment's, which cannot be computed again.
-        In other files, `details` and `reward_model` may be the user's, and are kept.
+        Rows that `form` skips because they have no label get a null reward. In files that this library sampled, the old
+        reward fields are replaced, except the environment's reward, which cannot be recomputed. In other files, the
+        user's `details` and `reward_model` columns are kept, and new details go to `reward_details` if `details` is
+        taken.
         """
         are_users = self._has_details and not (self._is_sampled or self._has_our_details)
         details = "reward_details" if are_users else "details"

@@ -13,7 +13,9 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 
 
 def write_extras(folder: Path, trained: DictConfig, prompt: SharedPrompt | None, has_chat_template: bool) -> None:
-    """Complete an export that has its configs and its tokenizer.
+    """Write the model card into an export that already has its configs and tokenizer.
+
+    If `prompt` is given, also add it to the chat template and, except for adapters, write an Ollama Modelfile.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which are merged into it.

@@ -102,10 +102,9 @@ def warn_of_removal(output: Path) -> None:
 
 
 def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]:
-    """Yield the terminal's lines about what a client must send; none if its own message suffices anyway.
+    """Yield terminal lines that say what the export's chat template adds, or else what a client must send.
 
-    Args:
-        is_added: the export's chat template adds the prompt.
+    Yields nothing if `prompt` is None, or if `is_added` is false and a client needs to send only its own message.
     """
     if prompt is None:
         return

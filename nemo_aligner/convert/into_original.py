@@ -121,7 +121,13 @@ def _copy_settings(original: Path, folder: Path) -> None:
 
 
 def _remove_outdated(original: Path, folder: Path, adds_prompt: bool) -> None:
-    """Remove the copied files that describe the original alone. A README that the user may have written stays."""
+    """Delete copied files that do not apply to the new export.
+
+    These are model cards that this library wrote, and the README of a model from the Hub. Any other README is kept.
+
+    Args:
+        adds_prompt: whether the original was exported with `--with-prompt`. If so, its Modelfile is deleted too.
+    """
     for name in (CARD, SPARE_CARD):
         if (name == CARD and origin_of(original)["revision"]) or is_our_card(original / name):
             (folder / name).unlink(missing_ok=True)

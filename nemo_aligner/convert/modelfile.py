@@ -98,7 +98,11 @@ def _either(condition: str, first: str, second: str) -> str:
 
 
 def _client_chat(prompt: SharedPrompt) -> list[str]:
-    """Return the Go statements that set `$system` to a client's own system message, and `$turns` to its own turns."""
+    """Return Go statements that split a client's messages into `$system` and `$turns`.
+
+    They append the schema instruction to a system message that lacks it. They remove the system message and the example
+    turns of training if the client has sent them, because the template writes those itself.
+    """
     lines = [
         '{{- $system := "" }}{{ $turns := .Messages }}',
         '{{- if and $turns (eq (index $turns 0).Role "system" "developer") }}',

@@ -176,7 +176,11 @@ def merged_from(cfg: DictConfig) -> str | None:
 
 
 def export_rounding(cfg: DictConfig, lora_path: str | Path | None, given: Rounding | None) -> Rounding:
-    """Return the rounding of an export: the `given` one, or else stochastic after a run or with an adapter."""
+    """Return the rounding mode for an export.
+
+    Uses `given` if it is set. The default is stochastic for trained or merged weights, and nearest otherwise.
+    A model that was only dequantized is always rounded to nearest, unless `lora_path` is given.
+    """
     has_updates = "rs" in cfg or lora_path is not None or bool(merged_from(cfg))
     return chosen_rounding(given, has_updates=has_updates, cfg=cfg if lora_path is None else None)
 

@@ -84,9 +84,11 @@ class RequestForm:
         self.is_settled = self._has_answered = False
 
     def request(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> tuple[ChatPrompt, dict[str, Any]]:
-        """The prompt and all fields to send, given those of this request alone.
+        """Return the prompt and the fields to send for one request.
 
-        Their `max_tokens` replaces the job's length limit, under the name that the server reads; None leaves it out.
+        `fields` override the job's fields, except those that the server is known to reject. If the server rejects the
+        system role, the system message is merged into the next message. `fields["max_tokens"]` replaces the job's
+        length limit, under the name that the server accepts. If it is None, no limit is sent.
         """
         if not isinstance(prompt, str) and SYSTEM in _features(prompt, fields) and not self._accepts.get(SYSTEM, True):
             system, first, *others = prompt

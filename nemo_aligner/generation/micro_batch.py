@@ -73,12 +73,15 @@ class Demand:
     mean_own: int = 0
 
     def split(self, num_places: int, num_slots: int, num_stored: int, max_length: int) -> tuple[int, int]:
-        """Return the numbers of running sequences and stored prompts, reduced to fit so many pages or states.
+        """Divide `num_places` cache entries (pages or states) between running sequences and stored prompts.
 
-        With s places for sequences and p for prompts, a prompt takes 1 / p prefills and n / s decode steps, where n is
-        the tokens of its responses. The sum is lowest if s / p is the square root of n. So of 50 places, prompts get 10
-        for n = 16, and 2 for n = 576. Prefixes get one more. If prompts `may_grow`, they get half, since only
-        those in the cache can.
+        Returns the two counts, which are at most `num_slots` and `num_stored`.
+
+        With s entries for sequences and p for prompts, each prompt costs 1 / p prefills and n / s decode steps, where n
+        is the expected number of its response tokens. The cost is lowest when s / p = sqrt(n). For example, prompts get
+        10 of 50 entries for n = 16, and 2 for n = 576. One entry is added if there are shared prefixes. If `may_grow`
+        is set, prompts get half of the entries, because only a cached prompt can get more sequences. Prompts also get
+        any entries that the sequences do not need.
         """
         num_tokens = 1 if self.may_grow else self.num_rows / self.num_prompts * max_length / 2
         for_prompts = max(1, round(num_places / (1 + math.sqrt(num_tokens)))) + bool(self.num_prefixes)

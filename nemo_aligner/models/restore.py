@@ -210,10 +210,10 @@ def load_checkpoint_model_config(restore_path: str) -> DictConfig:
 def load_and_override_model_config(
     restore_path: str, model_cfg_to_overwrite: DictConfig, remove_meta_info: bool = True
 ) -> DictConfig:
-    """The stored config, without the fields marked by `overwrite_base_config`, overridden by the given config.
+    """Load an archive's config, remove the fields marked in `overwrite_base_config`, and merge in the given config.
 
-    If that is of a rejection-sampling run, those of the run that wrote the archive do not count: neither its section
-    `rs`, nor its prompt, nor the length of its learning-rate schedule.
+    If the given config has an `rs` section, the previous run's `rs` section, recorded prompt and learning-rate schedule
+    length are discarded first.
 
     Raises:
         ConfigError: if the given config is no section, or as in `load_checkpoint_model_config` and

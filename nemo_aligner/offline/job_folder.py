@@ -41,7 +41,11 @@ class JobFolder(Claim):
 
     @contextlib.contextmanager
     def working(self, rules: JobRules, rewards: RunningRewards) -> Iterator[None]:
-        """Context manager for all that follows the checks. It saves what is decided about the rewards."""
+        """Run the job's work within this context, after its inputs have been checked.
+
+        On entry, it saves the resolved reward settings and marks the folder as accepted. If an error occurs after some
+        work has been saved, it adds the advice that the same command resumes the job.
+        """
         try:
             if is_first_process():
                 rules.decided(rewards.settings).write(self.folder)

@@ -18,11 +18,12 @@ RULES = "rules.json"  # in a job's work folder
 
 @dataclass(frozen=True)
 class JobRules:
-    """
+    """Stores the settings that a job keeps when it is resumed, possibly by a later version.
+
     Attributes:
-        version: that began the job, if it is "0.4" or "0.5"; these did not store their rules.
-        sees: by the name and target of each reward.
-        environment_weight: None if it is not decided.
+        version: "0.4" or "0.5" if that release started the job, and otherwise None. Those releases stored no rules.
+        sees: the resolved `--reward-sees` value of each reward, keyed by the reward's name and target.
+        environment_weight: the weight of the environment's reward; None if it has not been decided.
         legacy_reading: the job began before 0.7.0; see `DataSettings`.
         keeps_unlabelled: the job began before 0.11.0, so its row numbers count the rows without a label.
     """
@@ -51,7 +52,11 @@ class JobRules:
         return RULES_OF[self.version]
 
     def reading(self, form: RecordForm, paths: Sequence[str], rewards: Rewards) -> RecordForm:
-        """Return the command's form with the job's own reading of these files. Raises ConfigError if none is usable."""
+        """Return `form` with this job's `legacy_reading`, and with the `labelled_column` found in these files.
+
+        Raises:
+            ConfigError: if no row of a file has a label.
+        """
         sources = rewards.sources.values()
         column = find_labelled_column(rewards.labels, paths, form, sources, must_keep=self.keeps_unlabelled)
         return replace(form, legacy_reading=self.legacy_reading, labelled_column=column)

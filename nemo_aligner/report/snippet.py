@@ -35,7 +35,10 @@ class Usage:
 
 
 def usage_section(run: Path) -> dict[str, Any] | None:
-    """Return the values for the page's section on using the model; None for a run from before 0.11.0."""
+    """Return the template values for the report's section on using the model.
+
+    Returns None if the run has logged no rollout, or has no saved prompt (runs from before 0.11.0).
+    """
     saved = read_record(run / "rollouts" / _FILE)
     split, line = next(_first_lines(run), (None, None))
     if line is None or (prompt := SharedPrompt.from_saved(saved.get("prompt"))) is None:
@@ -81,7 +84,11 @@ def _loading(run: Path, output: str | None) -> list[str]:
 
 
 def _inputs(line: dict, prompt: SharedPrompt) -> list[str]:
-    """Return the lines of code that tokenize a logged prompt: its chat if transformers renders that as we do."""
+    """Return lines of Python code that tokenize a logged prompt.
+
+    The code calls `apply_chat_template` if transformers renders the chat as training did. Otherwise, it tokenizes the
+    rendered prompt text.
+    """
     chat = line.get("chat") or {}
     messages = chat.get("messages") or [{}]
     is_adapted = prompt.begin_token or (prompt.merges_system and messages[0].get("role") == "system")

@@ -71,10 +71,13 @@ def several_labels(rollouts: pd.DataFrame) -> str | None:
 
 
 def no_labels(rollouts: pd.DataFrame) -> str | None:
-    """Say how many of a model's answers are no label, and which are most common, in words that follow its name.
+    """Describe how many answers are not a valid label, and list the most common ones.
 
-    That includes answers which name the right label but earn nothing, as "card arrival" does for `card_arrival`.
-    Returns None for fewer than a tenth, or if the reward accepts answers in which no single label can be read.
+    The result is a phrase that the caller puts after the model's name. Answers that name the right label but earn no
+    reward also count, such as "card arrival" for `card_arrival`.
+
+    Returns None if there are fewer than five such answers, if they are less than a tenth of all answers, or if most
+    rewarded answers contain no single recognizable label.
     """
     if "answered" not in rollouts:
         return None

@@ -58,7 +58,10 @@ def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
 
 
 def _choose_labelled_column(request: TrainRequest, given: list[str] | None) -> None:
-    """Leave out the rows without a label, unless the run began with them: its validation set would keep them."""
+    """Set `labelled_column` so that the run skips rows without a label.
+
+    A resumed run that started with these rows keeps them, because its validation set would still contain them.
+    """
     draft, paths = request.draft, [*request.data.trained, *request.data.validation]
     began_with_them = request.earlier is not None and request.earlier.model.data.get("labelled_column", "") == ""
     targets = ["answer", "response", "completion"] if _has_sft(request) else []

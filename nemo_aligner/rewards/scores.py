@@ -14,9 +14,9 @@ class Scores:
     Attributes:
         rewards: [B] float32 on the CPU; NaN where there is none. If neither `lost` nor `unjudged` says why, the reward
             does not apply to that response.
-        lost: responses, by index, over which the function's process was lost, or which a service turned away to the
-            end, and why. They may be judged later.
-        unjudged: likewise those that cannot be judged.
+        lost: maps a response's index to the reason for a temporary failure: the function's process was lost, or a
+            service refused every attempt. These responses may be scored later.
+        unjudged: maps a response's index to the reason why it cannot be scored at all.
         details: what the function returned beside the scores: numbers, truth values, texts; B dicts.
         parts: the rewards of which these are a weighted sum, by name, unweighted; like `rewards`.
     """

@@ -175,10 +175,10 @@ def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> Labe
 
 
 def _classes(names: tuple[str, ...], places: dict[str, str]) -> LabelSet:
-    """Return the classes of a ClassLabel column as a label set.
+    """Return a label set that maps the numbers of a ClassLabel column to its class names.
 
-    The set is empty if two names are equal as labels, or if no reference is a number, as when reading has already
-    replaced the numbers of choices. Beside the numbers, another file may have the names.
+    References may be numbers, or a mix of numbers and class names. Returns an empty set if two names are equal after
+    normalization, if a reference is neither a number nor a class name, or if there are references but none is a number.
     """
     positions = tuple(map(str, range(len(names))))
     are_distinct = len(set(map(label_key, names))) == len(names)

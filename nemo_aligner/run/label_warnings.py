@@ -24,7 +24,10 @@ def warn_of_labels(
     read_row: Callable[[Record, RecordForm], Record] = with_prompt,
     has_sft: bool | None = None,
 ) -> None:
-    """Warn if the grader `label` has no label set, or if the set has numbers that seem to mean something else.
+    """Warn about likely mistakes in the label set.
+
+    It warns if the grader `label` has no label set, if -1 counts as a label but may mark unlabelled rows, or if the
+    labels are numbers and another column has names for them.
 
     Args:
         labels, read_row: the result and the argument of `find_labels`.

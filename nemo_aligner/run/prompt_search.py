@@ -90,9 +90,10 @@ def _prompts(path: str, form: RecordForm, needs_all: Callable[[], bool]) -> Iter
 
 
 def _conversations(path: str, form: RecordForm) -> Iterator[tuple[dict, _Place]]:
-    """Yield the record and the place of each response in a file, with the messages of its whole conversation.
+    """Yield a record and its location for each response in a rollout file.
 
-    An example turn is a part of the response if it has a weight, or if all assistant turns are trained on.
+    Unless this library sampled the response, its turns are appended to the record's messages. This is needed because
+    the reader puts example turns into the response if they have weights or if all assistant turns are trained on.
     """
     file = RolloutFile(path, form)
     for record in map(file.__getitem__, range(len(file))):

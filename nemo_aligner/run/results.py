@@ -44,7 +44,12 @@ from nemo_aligner.terminal import INDENT, waiting
 def show_results(
     settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None = None, with_prompt: bool = False
 ) -> None:
-    """`output` is where the caller exports the model, if it does, and `with_prompt` is the flag of that name."""
+    """Print the end-of-run summary: examples, score changes, losses, advice and output files.
+
+    Args:
+        output: where the caller exports the model; None if it does not.
+        with_prompt: whether `--with-prompt` was given.
+    """
     heldout, num_sft_steps = read_rollouts(log_dir, "val"), trainer.num_sft_steps
     best = best_in_words(log_dir, heldout, num_sft_steps)
     losses = read_losses(log_dir / "rollouts")

@@ -94,7 +94,7 @@ class Supervisor:
 
     @property
     def with_prompt(self) -> bool:
-        """Whether the chat template of that export is to add the prompt of training."""
+        """Return whether the chat template of the export at `output` should add the training prompt."""
         return False
 
     def lock(self, log_dir: Path) -> None:

@@ -10,11 +10,13 @@ _SHORTEST_S = 600.0  # a shorter run soon has steps to estimate from
 
 
 class FirstEstimate:
-    """Prints one estimate once sampling has run for `MEASURED_S` seconds.
+    """Prints an estimate of the run's sampling time once, after `MEASURED_S` seconds of sampling.
+
+    Nothing is printed if the estimate, including retries, is below `_SHORTEST_S`.
 
     Args:
-        max_tokens: that this replica samples in the rest of the run, if every response reaches the length limit.
-        with_retries: the same if every prompt also gets all its retries; None is `max_tokens`.
+        max_tokens: the number of tokens that this replica will still sample if every response reaches the length limit.
+        with_retries: that number if every prompt also uses all its retries. Defaults to `max_tokens`.
     """
 
     def __init__(self, max_tokens: int, with_retries: int | None = None):

@@ -74,7 +74,7 @@ def saved_settings(folder: Path) -> Path | None:
 
 
 class RunFolder(Claim):
-    """See `Claim`.
+    """Locks a run's folder and tracks its outputs, as a context manager; see `Claim`.
 
     Args:
         output: where the trained model is also written.

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 
 def apply() -> None:
-    """Patch the constructor of Gloo groups in this process. Idempotent."""
+    """Patch Gloo so that single-rank groups share the default group's network device. A second call does nothing."""
     gloo: Any = dist.ProcessGroupGloo
     construct = gloo.__init__
     if construct.__module__ == __name__:

@@ -118,7 +118,10 @@ def _unquoted_tsv(content: Content, is_given: bool) -> Dialect | None:
 
 
 def _lines_of_table(content: Content, dialect: Dialect) -> list[int] | None:
-    """Return the line on which each row begins; None unless all rows can be read and are as wide as the header."""
+    """Return the line number at which each row begins, including the header.
+
+    Returns None if a row cannot be parsed, has fewer cells than the header, or has extra cells that are not empty.
+    """
     lines, width = [], None
     try:
         for line, cells in islice(read_rows(content, dialect), dialect.num_above, None):

@@ -90,10 +90,13 @@ def _instance(source: Source, kind: Any, settings: dict) -> Callable:
 
 
 def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Callable | None:
-    """Return a function of `sample` and `item` as an OpenAI grader; None if it takes lists of prompts and responses.
+    """Wrap a function with the parameters `sample` and `item` as an OpenAI grader, or return None for a batch function.
 
-    It takes lists if it reads no field of the two, and either needs further arguments, which are then columns, or
-    treats two empty lists as a batch. Raises ConfigError for a grader that needs further arguments.
+    A function that reads a named field of either argument is a grader. Any other function is a batch function if it
+    requires more arguments, or if a trial call with two empty lists behaves like a call on an empty batch.
+
+    Raises:
+        ConfigError: if a grader requires arguments that `constants` does not supply.
     """
     from nemo_aligner.rewards.graders.openai.reward import FunctionGrader  # other functions start faster without it
 
@@ -156,8 +159,8 @@ class RewardFunction:
 
     Attributes:
         tag: decides whether responses include the opening reasoning tag of their prompt.
-        on_error: makes the value of a response from what the function raised for it, if it is called for one response
-            at a time; by default, that ends the call.
+        on_error: converts an exception raised for one response into that response's result. It applies only to
+            functions that are called once per response. The default re-raises the exception.
     """
 
     def __init__(self, function: Any, constants: dict, signature: Signature):
@@ -180,7 +183,10 @@ class RewardFunction:
         return self.tag.value_of(self.call, {**columns, "prompts": prompts, "responses": responses, "records": records})
 
     def call(self, columns: Mapping[str, Any], view: Sees) -> Any:
-        """Call the function once, with these columns and this part of each response."""
+        """Score a batch with the given `view` of each response, without choosing a form of the opening tag.
+
+        A batch function is called once. A verl-style function is called once per response.
+        """
         takes, num_rows, log = self.signature.parameters, len(columns["prompts"]), trl.CallLog()
         steps = columns.get("step") or [None] * num_rows
         arguments = self._arguments(columns, list(map(_TEXT_IN_VIEW[view], columns["responses"])), steps)

@@ -41,7 +41,10 @@ class _OutageError(Exception):
 
 
 class TagChoice:
-    """The decision for one reward function. All of its worker processes share it.
+    """Decides whether a reward function receives responses with or without the opening reasoning tag of the prompt.
+
+    These are the two forms of a response, and the decision is called the finding. All worker processes of the function
+    share it.
 
     Args:
         is_penalty: the function has a negative weight, so its lower scores are the better ones.
@@ -102,7 +105,10 @@ class TagChoice:
         return value
 
     def _trial(self, call: Call, example: Columns, tag: str) -> Finding:
-        """Compare the two forms on four responses with the reference answer, if the function reads one."""
+        """Score four made-up responses with and without the opening tag, and return which form the function expects.
+
+        They state the first text or number in the columns that the function names, with `answer` preferred.
+        """
         record = self._signature.flat(next(iter(example["records"]), {}))
         values = map(record.get, (*self._signature.parameters.keys, "answer"))
         answer = next((str(value) for value in values if isinstance(value, str | Real)), MADE_UP)

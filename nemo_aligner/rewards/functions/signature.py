@@ -105,12 +105,19 @@ class Signature:
 
     @property
     def decided_sees(self) -> Sees:
-        """The value of `sees` that a run or job stores. The rule of 0.5.0 also affects the argument `reasoning`."""
+        """Return the value of `sees` that a run or job saves, which is normally the resolved `view`.
+
+        "auto_0.5" is kept for a function that takes `reasoning`, because that mode also decides what the argument
+        receives.
+        """
         return "auto_0.5" if self.sees == "auto_0.5" and self.takes_reasoning else self.view
 
     @property
     def takes_reasoning(self) -> bool:
-        """Whether the argument `reasoning` is the response's. Under the rule of 0.5.0, no default prevents that."""
+        """Return whether the function's `reasoning` parameter receives the response's reasoning.
+
+        It does if it has no default or defaults to None. If `sees` is "auto_0.5", it does so whatever its default is.
+        """
         return self.parameters.takes_reasoning or (self.sees == "auto_0.5" and REASONING in self.parameters.keys)
 
     @property

@@ -11,8 +11,9 @@ class Grader(Section):
     """A reward that is set up by the fields of a dataclass.
 
     Attributes:
-        reward_if_right: what a right response gets; None if no reward says that a response is right.
-        version: identifies saved rewards. Raise it whenever a change, also of a shared module, changes a verdict.
+        reward_if_right: the reward for a correct response; None if no particular reward means that a response is
+            correct.
+        version: identifies saved rewards. Increment it whenever a change here or in a shared module alters a score.
         limits: the settings that change no reward, so that saved rewards stay valid when they are changed.
         reads_tags: its verdict may depend on the reasoning tags of a response.
     """

@@ -51,11 +51,11 @@ _SECONDS = 5.0  # for the pattern of one response
 
 @dataclass(frozen=True)
 class ExactMatch(LabelAwareGrader):
-    """1 if a response is, or states, the right answer, otherwise 0.
+    """Scores 1 if a response equals or states the correct answer, and 0 otherwise.
 
-    The prompts' key `answer` has it, or several that are all right: a list, or an object of SQuAD or TriviaQA.
-    Responses state theirs in one of the ways of `stated_answers`, or in a sentence. With a label set of words, a
-    response is correct only for a label that it mentions, and with which no other one `competes`.
+    The record's `answer` holds one correct answer, a list of them, or a SQuAD or TriviaQA answer object. A response may
+    state its answer in a sentence or in any form that `stated_answers` recognizes. If the labels are words, the
+    response must mention the correct label, and no other label may compete with it; see `competes`.
     """
 
     version = 4

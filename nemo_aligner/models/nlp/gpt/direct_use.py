@@ -55,7 +55,10 @@ def training_batch(
 
 
 def _with_one_tag(text: str) -> str:
-    """Return a text without the first of two opening tags, which `"<think>" + text` gives for one from `respond`."""
+    """Remove the first opening reasoning tag if the text begins with two.
+
+    This happens when a caller prepends "<think>" to a result of `respond` that already begins with it.
+    """
     return text.lstrip().removeprefix(THINK.open.strip()).lstrip() if THINK.opens_twice(text) else text
 
 

@@ -80,9 +80,11 @@ def _api_calls(turn: Mapping[str, Any], references: Sequence[str]) -> list[dict]
 
 
 def _spelled_like(arguments: str, references: Sequence[str]) -> str:
-    """Return a call's arguments, which are JSON with spaces, in the spelling of a reference that has them or a part.
+    """Reformat a tool call's JSON arguments to match the references, so that formatting does not affect the score.
 
-    A chat template dictates how a model writes a call, so its spelling must not decide the score.
+    Returns a reference that encodes the same JSON, if there is one. Otherwise, returns compact JSON if a reference
+    occurs only in the compact form, and `arguments` unchanged if none does. The model's own formatting is that of its
+    chat template, which it cannot choose.
     """
     if arguments in references:
         return arguments

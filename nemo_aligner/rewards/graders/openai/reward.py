@@ -68,7 +68,11 @@ class OpenAIGrader(Grader):
 
     @property
     def traits(self) -> Traits:
-        """Also the columns that the templates read, whether Python code may read others, and the requests to models."""
+        """Return the base traits, extended for an OpenAI grader.
+
+        They include the columns that its templates read, whether it has Python code, and its model requests per
+        response.
+        """
         return replace(
             super().traits,
             is_openai_grader=True,
