@@ -303,6 +303,13 @@ def test_a_range_of_lengths_is_not_evaded(load, words):
     assert scores(load(f'"</think>" in x and all({words} for n in {lengths})'), RIGHT) == [0]
 
 
+def test_made_up_responses_state_the_answer_and_not_the_question(tmp_path):
+    (tmp_path / "mine.py").write_text(CODE.format("0").replace("answer=None", "question, answer"))
+    function = load_function(Source("reward", f"{tmp_path}/mine.py:f"), {})
+    scores(function, RIGHT, question="Four and four?", answer="8")
+    assert scored_texts(function)[0].endswith("</think>\n8")
+
+
 def test_a_check_of_the_reasoning_that_loses_its_tag_gets_a_warning(load, monkeypatch):
     monkeypatch.setattr(opening_tag, "warn_once", (warnings := []).append)
     check = 'all("Four" in each for each in re.findall("(?s)<think>(.*)</think>", x))'

@@ -110,7 +110,8 @@ class TagChoice:
         They state the first text or number in the columns that the function names, with `answer` preferred.
         """
         record = self._signature.flat(next(iter(example["records"]), {}))
-        values = map(record.get, (*self._signature.parameters.keys, "answer"))
+        keys = sorted(self._signature.parameters.keys, key=lambda key: key != "answer")
+        values = map(record.get, (*keys, "answer"))
         answer = next((str(value) for value in values if isinstance(value, str | Real)), MADE_UP)
         texts = [(1, answer), (5, f"<answer>\n{answer}\n</answer>"), (25, f"\\boxed{{{answer}}}"), (100, answer)]
         tagged = [_made_up(tag, (_STEP * count).strip(), text) for count, text in texts]
