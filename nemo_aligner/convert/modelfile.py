@@ -51,7 +51,8 @@ def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling
     except ConfigError as error:
         log.warning(f"the export has no Modelfile: {error}; clients of Ollama must send the complete prompt")
         return
-    strings = json_object((folder / GENERATION_CONFIG).read_bytes()).get(STRINGS_OF_RUN, [])
+    file = folder / GENERATION_CONFIG  # --original may have none
+    strings = json_object(file.read_bytes()).get(STRINGS_OF_RUN, []) if file.is_file() else []
     stops = [f'"""{text}"""' for text in [*template_of(tokenizer).ends, *strings] if '"""' not in text]
     chat, variables = prompt.added_to([QUESTION], {})
     num_tokens = len(prompt_ids(template_of(tokenizer).render(chat, options=variables), tokenizer))

@@ -131,8 +131,7 @@ def test_the_flag_compares_every_row_of_a_large_file(dry_run, monkeypatch):
 
 
 def test_the_modelfile_has_room_for_a_long_prompt(tmp_path):
-    for name in ("config.json", "generation_config.json"):
-        (tmp_path / name).write_text('{"model_type": "llama"}')
+    (tmp_path / "config.json").write_text('{"model_type": "llama"}')  # --original may lack generation_config.json
     write_modelfile(tmp_path, SharedPrompt("a" * 5000), ByteTokenizer(TEMPLATE), {})
     assert 5000 + 4096 < int(re.search(r"PARAMETER num_ctx (\d+)", (tmp_path / "Modelfile").read_text())[1]) < 9200
 
