@@ -12,7 +12,7 @@ therefore be decoded a few tokens past its end; these are dropped.
 import contextlib
 import math
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -45,9 +45,11 @@ from nemo_aligner.layers.sublayer import KVSpec
 from nemo_aligner.layers.weights import Weights, find_weights_of_chunks
 from nemo_aligner.log import log
 from nemo_aligner.tensors import round_up, to_device_async
+from nemo_aligner.terminal import Progress
 
 # Cache capacity is rounded up to a multiple of this many positions, so that batches of similar length share one cache.
 CAPACITY_STEP = 64
+_LONG_PREFILL = 4096  # tokens, which can take minutes on a CPU
 
 
 @dataclass(frozen=True)
@@ -459,7 +461,7 @@ class MicroBatch:
         turn, weights, inputs, outputs = self.turn, self._weights[chunk], deque(received), []
         if chunk == 0:
             self._apply(turn.changes, turn.num_before)
-        for action in turn.actions:
+        for action in _with_progress(turn.actions) if self._device.type == "cpu" else turn.actions:
             if isinstance(action, Prefill):
                 self.reordered.prepare(action.num_tokens, self._spare_bytes)
                 hidden_MH = inputs.popleft() if inputs else None
@@ -522,6 +524,17 @@ class MicroBatch:
     def _logits(self, hidden_BH: torch.Tensor) -> torch.Tensor:
         """Next-token logits of the first sequences, [B, V]."""
         return vocabulary_logits(self.reordered.chunks[-1], hidden_BH)
+
+
+def _with_progress(actions: list[Action]) -> Iterator[Action]:
+    """Yield a turn's actions. If they prefill many tokens, the progress line counts these."""
+    sizes = [action.num_tokens if isinstance(action, Prefill) else 0 for action in actions]
+    progress = Progress(total=sum(sizes))
+    with progress.shown() if sum(sizes) > _LONG_PREFILL else contextlib.nullcontext():
+        for action, size in zip(actions, sizes, strict=True):
+            progress.text = f"prefilling the prompts: {progress.done:,} of {progress.total:,} tokens"
+            yield action
+            progress.advance(size)
 
 
 def _unless_out_of_memory(make: Callable[[], KVCache]) -> KVCache | None:

@@ -118,8 +118,7 @@ class ScoringQueue:
         """For the progress line."""
         if not self._budget.is_adaptive:
             responses = counted(sum(self._batch_sizes.values()), "response")
-            state = f"{self._num_ended:,} complete" if self._num_ended else "starting with the prefill of their prompts"
-            return f"sampling {responses} together, {state}"
+            return f"sampling {responses} together" + (f", {self._num_ended:,} complete" if self._num_ended else "")
         num_solved = sum(group.is_solved for group in self.groups.values())
         return f"solved {num_solved:,} of {counted(len(self.groups), 'prompt')}, sampled {self._num_ended:,}"
 

@@ -14,6 +14,7 @@ import pytest
 import torch
 from transformers import LlamaForCausalLM
 
+from nemo_aligner import terminal
 from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation import scheduler
 from nemo_aligner.generation.device_batch import DeviceBatch, advance_
@@ -222,6 +223,21 @@ def test_a_prompt_is_prefilled_once_for_all_its_rollouts_even_if_they_join_late(
     monkeypatch.setattr(micro_batch_module, "PrefillAttention", attention)
     alone = [responses_of(actor.infer(batch_of(actor, [prompt])))[0] for prompt in ([5, 6, 7], [8], [9, 10])]
     assert responses_of(rollouts) == [alone[0]] * 5 + [alone[1]] * 4 + [alone[2]] * 5 + [alone[0]]
+
+
+@pytest.mark.parametrize(("long", "done"), [(7, [0, 2, 4, 6]), (8, [])])
+def test_a_long_prefill_shows_its_progress(generating, monkeypatch, long, done):
+    actor, shown, attention = generating(), [], micro_batch_module.PrefillAttention
+
+    def recording(*arguments):
+        shown.extend(task.text for task in terminal._display._tasks)
+        return attention(*arguments)
+
+    monkeypatch.setattr(micro_batch_module, "PrefillAttention", recording)
+    monkeypatch.setattr(micro_batch_module, "_LONG_PREFILL", long)
+    monkeypatch.setattr(scheduler, "MAX_TOKENS_PER_PREFILL", 3)
+    actor.infer(batch_of(actor, [[5, 6, 7], [8, 9, 10], [11, 12, 13], [14, 15, 16]]))
+    assert shown == [f"prefilling the prompts: {count} of 8 tokens" for count in done]
 
 
 def test_rows_of_later_batches_take_the_places_of_ended_ones_and_batches_come_when_complete(generating, monkeypatch):
