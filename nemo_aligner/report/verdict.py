@@ -31,6 +31,7 @@ _MANY_UNLABELLED = 0.1  # of the answers
 _NUM_COMMON = 3
 _FEWEST_PROMPTS = 3  # of other references, before a model is said to have one answer
 _MANY = 0.25  # of the rewarded responses name several labels, if a model is said to do so
+_LEAST_CHANCE = 1e-4  # small, because a dataset can have many frequent references
 _LEAST_GAP = 0.25  # between the median rewards of two references, relative to their size; a length penalty makes less
 
 
@@ -51,7 +52,7 @@ def collapse(rollouts: pd.DataFrame) -> str | None:
     if known.empty:
         return _one_answer_by_rewards(scored)
     is_always_right = (known.reward >= PASSES).all() and known.reward.nunique() <= 1
-    return None if is_always_right else _one_answer(known) or _failed_references(known)
+    return None if is_always_right else _one_answer(known) or _failed_references(known) or _missed_references(known)
 
 
 def several_labels(rollouts: pd.DataFrame) -> str | None:
@@ -184,6 +185,22 @@ def _failed_references(rollouts: pd.DataFrame) -> str | None:
         return None
     prompts = counted(counts[failed].sum(), "prompt")
     return f"is almost never right where the reference is {listed(failed, ' or ')} ({prompts})"
+
+
+def _missed_references(rollouts: pd.DataFrame) -> str | None:
+    """Without a label set, say which frequent references never earn a reward, unless chance can explain that.
+
+    If 80 % of the other prompts earn a reward, a reference needs six prompts, as 0.2 ** 6 is below `_LEAST_CHANCE`.
+    """
+    if "answered" in rollouts:
+        return None
+    prompts = rollouts.assign(earns=rollouts.reward > 0).groupby(["reference", "prompt"]).earns.any()
+    counts, earns = prompts.groupby("reference").size(), prompts.groupby("reference").any()
+    counts = counts[~earns & (counts >= FEWEST_OF_A_LABEL) & (counts < len(prompts))].sort_values(ascending=False)
+    missed = counts[(1 - prompts.sum() / (len(prompts) - counts)) ** counts < _LEAST_CHANCE]
+    if missed.empty:
+        return None
+    return f"is never right where the reference is {listed(missed.index, ' or ')} ({missed.sum():,} prompts)"
 
 
 def _are_wrong(rollouts: pd.DataFrame, judged: pd.Index) -> pd.Series:

@@ -70,6 +70,14 @@ def test_varied_wording_and_partial_credit_do_not_hide_a_collapse(tmp_path):
     assert "balanced accuracy 0.500, reward 1.050" in in_words(table)
 
 
+@pytest.mark.parametrize(("num_none", "num_right", "is_found"), [(6, 80, True), (5, 80, False), (16, 30, False)])
+def test_a_frequent_reference_that_is_never_given_is_found_without_labels(tmp_path, num_none, num_right, is_found):
+    places = [f"place{index}" for index in range(100)]
+    responses = places[:num_right] + [f"wrong{index}" for index in range(100 + num_none - num_right)]
+    found = verdict.collapse(heldout(tmp_path, places + ["none"] * num_none, responses))
+    assert found == (f"is never right where the reference is 'none' ({num_none} prompts)" if is_found else None)
+
+
 def test_one_answer_is_found_without_labels(tmp_path):
     table = heldout(tmp_path, [f"name{index}" for index in range(20)], ["Playlist"] * 20)
     assert "'playlist' in 20 of 20" in verdict.collapse(table) and not in_words(table)
