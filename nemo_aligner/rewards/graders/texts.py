@@ -56,15 +56,23 @@ class ExactMatch(LabelAwareGrader):
     The record's `answer` holds one correct answer, a list of them, or a SQuAD or TriviaQA answer object. A response may
     state its answer in a sentence or in any form that `stated_answers` recognizes. If the labels are words, the
     response must mention the correct label, and no other label may compete with it; see `competes`.
+    With `strict`, the whole answer must equal a correct one.
     """
 
     version = 4
     check_record = staticmethod(check_answer)
 
     normalize: bool = Field(False, description="ignore case, punctuation, articles and repeated spaces, as SQuAD does")
+    strict: bool = Field(False, description="accept only the reference itself, apart from surrounding white space")
+
+    @property
+    def in_words(self) -> str | None:
+        return None if self.strict else "also accepts the reference among other text, unless --kwargs '{strict: true}'"
 
     def __call__(self, responses, answer, prompts=None, records=None, finished=None) -> list[float]:
         rows = list(zip(replies(responses, prompts, records, finished), answer, strict=True))
+        if self.strict:
+            return [float(self._is_reference(*row)) for row in rows]
         quick = [self._bare_verdict(*row) for row in rows]
         others = iter(judge_each(self.judge, [row for row, known in zip(rows, quick, strict=True) if known is None]))
         return [next(others) if known is None else known for known in quick]
@@ -80,6 +88,10 @@ class ExactMatch(LabelAwareGrader):
             "exact_match gives 0 to answers that have the correct label in another case; --reward label accepts them, "
             "and so does --kwargs '{normalize: true}'"
         )
+
+    def _is_reference(self, reply: Reply, answer: object) -> bool:
+        form = partial(self._form, normalize=True) if self.normalize else str.strip
+        return reply.is_finished and form(reply.said) in map(form, [*right_answers(answer), *self.references(answer)])
 
     def _bare_verdict(self, reply: Reply, answer: object) -> float | None:
         """Score a response that is a label exactly as the set spells it; None for all others, which need `judge`."""

@@ -163,3 +163,20 @@ TOPICS = ["billing", "account", "positive", "negative", "Business", "World", "Sp
 def test_exact_match_tolerates_another_label_as_an_ordinary_word(response, answer):
     """Version 0.9.0 accepted all of these."""
     assert answer in accepted(ExactMatch(labels=TOPICS), response, TOPICS, "Classify the text.")
+
+
+@pytest.mark.parametrize(
+    ("response", "normalize", "expected"),
+    [
+        (" Serbia\n", False, 1),
+        ("<think>A country.</think>Srbija", False, 1),
+        ("Serbia)", False, 0),
+        ("**Serbia**", False, 0),
+        ("serbia.", False, 0),
+        ("serbia.", True, 1),
+        ("It is Serbia.", True, 0),
+    ],
+)
+def test_strict_exact_match_accepts_only_the_reference(response, normalize, expected):
+    grader = ExactMatch(normalize=normalize, strict=True)
+    assert grader([response] * 2, [["Serbia", "Srbija"]] * 2, finished=[True, False]) == [expected, 0]
