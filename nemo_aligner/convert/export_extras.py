@@ -29,4 +29,4 @@ def write_extras(folder: Path, trained: DictConfig, prompt: SharedPrompt | None,
         add_prompt(folder, prompt := fitted_to(prompt, tokenizer), tokenizer)
         if (folder / CONFIG).exists():  # an adapter has none
             write_modelfile(folder, prompt, tokenizer, training_facts(trained).get("sampling", {}))
-    write_card(folder, trained, prompt is not None, has_chat_template)
+    write_card(folder, trained, prompt is not None and bool(prompt.parts()), has_chat_template)

@@ -112,7 +112,8 @@ def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]
         parts = ", ".join(prompt.parts()) or "nothing, as the training rows share no prompt"
         yield f"prompt     the export's chat template adds to a client's message: {parts}"
         yield from (f"{INDENT}the client still supplies {name} ({detail})" for name, detail in prompt.remarks.items())
-        yield f"{INDENT}the template variable {SWITCH}=true turns the addition off"
+        if prompt.parts():
+            yield f"{INDENT}the template variable {SWITCH}=true turns the addition off"
     elif needs := [*prompt.needs_in_words()]:
         yield "prompt     besides its own message, a client must send the prompt of training, which has"
         yield from (f"{INDENT}- {line}" for line in needs)

@@ -10,6 +10,7 @@ from nemo_aligner.convert.original_files import GENERATION_CONFIG
 from nemo_aligner.generation.model_defaults import unused_settings
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.log import note
+from nemo_aligner.rewards.names import short_name
 from nemo_aligner.settings import value_at
 from nemo_aligner.terminal import INDENT
 
@@ -34,6 +35,15 @@ def validation_sampling(trained: DictConfig) -> dict[str, Any] | None:
     return {key: value for key, value in _as_in_transformers(trained).items() if key in _OF_ALL_READERS}
 
 
+def suggested_sampling(trained: DictConfig) -> dict[str, Any]:
+    """Return the arguments for examples that call a model: greedy for a classifier, else the `validation_sampling`."""
+    return {"do_sample": False} if _is_classifier(trained) else validation_sampling(trained) or {}
+
+
+def _is_classifier(trained: DictConfig) -> bool:
+    return short_name(str(value_at(trained, "rs.reward.target"))) == "label"
+
+
 def mention_sampling(folder: Path, trained: DictConfig) -> None:
     """Log the `validation_sampling`, if there is one, and how the export's readers sample without these arguments."""
     if (arguments := validation_sampling(trained)) is None:
@@ -47,6 +57,8 @@ def mention_sampling(folder: Path, trained: DictConfig) -> None:
     if shown := [key for key in changed if key in _OF_ALL_DECODING or exported["do_sample"]]:
         note(f"{INDENT}by default, transformers' generate uses {_arguments(exported, shown)} with this export")
     note(f"{INDENT}transformers' pipeline and servers have their own defaults, so set the temperature in each request")
+    if _is_classifier(trained):
+        note(f"{INDENT}for a classifier, use temperature 0, which gives the most likely label")
 
 
 def _as_in_transformers(trained: DictConfig) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from huggingface_hub.repocard import metadata_load
 from omegaconf import DictConfig
 
 from nemo_aligner.chat.shared_prompt import EXAMPLES, RAW_TEXT, SWITCH, SYSTEM, TRAINED_PROMPT, SharedPrompt
-from nemo_aligner.convert.export_sampling import validation_sampling
+from nemo_aligner.convert.export_sampling import suggested_sampling
 from nemo_aligner.convert.hf_source import origin_of
 from nemo_aligner.convert.original_files import GENERATION_CONFIG, json_object
 from nemo_aligner.convert.output_folder import CARD, SPARE_CARD
@@ -74,7 +74,7 @@ def training_facts(trained: DictConfig) -> dict[str, Any]:
     return {
         "method": _method(trained),
         "scores": json.loads(trained.get(SCORES) or "[]") if prompt else [],
-        "sampling": validation_sampling(trained) or {},
+        "sampling": suggested_sampling(trained),
         "needs": None if prompt is None else [*prompt.parts(), *prompt.obstacles, *prompt.remarks],
     }
 

@@ -42,7 +42,7 @@ def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling
 
     Args:
         tokenizer: the export's, in NeMo's wrapper and with the plain template.
-        sampling: the validation's settings, by their names in transformers. Without any, decoding is greedy.
+        sampling: from `suggested_sampling`, by their names in transformers. Without any, decoding is greedy.
     """
     try:
         if json_object((folder / CONFIG).read_bytes())["model_type"].startswith(_OWN_RENDERER):

@@ -21,7 +21,7 @@ class Usage:
     Attributes:
         prompt: from `SharedPrompt.saved`.
         output: the absolute path of the folder that the run exports to; None if there is none.
-        arguments: the validation's keyword arguments for transformers' `generate`.
+        arguments: the keyword arguments for transformers' `generate`.
     """
 
     prompt: str

@@ -6,7 +6,7 @@ from typing import Any
 
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT
-from nemo_aligner.convert.export_sampling import validation_sampling
+from nemo_aligner.convert.export_sampling import suggested_sampling
 from nemo_aligner.convert.stop_strings import stop_strings_of
 from nemo_aligner.monitoring.held_out_watch import Validation
 from nemo_aligner.report.scores import by_prompt, with_error
@@ -16,7 +16,7 @@ from nemo_aligner.words import counted, step_name
 
 def save_usage(cfg: Any, log_dir: Path, output: Path | None) -> None:
     """Write the `Usage` of the model with this config. `output` is where the run exports it, if it does."""
-    arguments = {"max_new_tokens": cfg.rs.length_params.max_length, **(validation_sampling(cfg) or {})}
+    arguments = {"max_new_tokens": cfg.rs.length_params.max_length, **suggested_sampling(cfg)}
     arguments |= {"stop_strings": strings} if (strings := stop_strings_of(cfg)) else {}
     folder = None if output is None or output.suffix == ".nemo" else str(output.absolute())
     Usage(cfg.get(TRAINED_PROMPT), folder, arguments).save(log_dir)

@@ -7,11 +7,14 @@ from pathlib import Path
 
 import pytest
 from huggingface_hub import ModelCard
+from omegaconf import OmegaConf
 from transformers import AutoTokenizer
 
 from nemo_aligner.chat.preamble import with_preamble
 from nemo_aligner.chat.shared_prompt import SharedPrompt
+from nemo_aligner.convert.model_card import training_facts
 from nemo_aligner.convert.modelfile import write_modelfile
+from nemo_aligner.rewards.names import GRADERS
 from tests.support.commands import in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
 from tests.support.sft import assistant, user
@@ -128,6 +131,13 @@ def test_the_flag_compares_every_row_of_a_large_file(dry_run, monkeypatch):
     monkeypatch.setattr("nemo_aligner.run.prompt_search._NUM_SAMPLED", 1)
     result = dry_run([*chats(), *chats(OPENING[0])[:1]], "--with-prompt", "--output", "trained")
     assert result.exit_code == 2 and "a system message that differs" in flat(result.output)
+
+
+@pytest.mark.parametrize(("reward", "samples"), [("label", False), ("exact_match", True)])
+def test_the_examples_of_a_classifier_decode_greedily(reward, samples):
+    rs = {"reward": {"target": GRADERS[reward]}, "sampling_params": {"use_greedy": False}}
+    trained = OmegaConf.create({"data": {"data_prefix": ["rows.csv"]}, "rs": rs})
+    assert training_facts(trained)["sampling"]["do_sample"] == samples
 
 
 def test_the_modelfile_has_room_for_a_long_prompt(tmp_path):
