@@ -88,7 +88,7 @@ class HealthWatch:
             return
         self.has_lost_to_truncation = True
         fix = truncation_remedy(self._has_tools)
-        best = f", so {num_best} of {len(of_lost)} prompts get a worse response or none" if num_best else ""
+        best = f", so {num_best} of {len(of_lost)} prompts lose their highest-scoring response" if num_best else ""
         scope = " (counting only each prompt's first samples)" if (scored.number >= num_comparable).any() else ""
         log.warning(
             f"the length limit truncated {share:.0%} of a step's responses{scope}, and truncated responses "

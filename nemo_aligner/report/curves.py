@@ -89,11 +89,12 @@ def _of_rollouts(
     train: pd.DataFrame, heldout: pd.DataFrame, metrics: Mapping[str, pd.Series], num_comparable: int | None
 ) -> Iterator[tuple]:
     explanation = "Mean; validation with standard errors" if len(heldout) else "Mean"
-    for name in reward_names(train if len(train) else heldout):
-        title = "Reward" if name == "reward" else f"Reward: {name.removeprefix('reward_')}"
+    logged = reward_names(train if len(train) else heldout)
+    for name in logged:
+        title = "Reward" if name == "reward" else f"Reward: {name[len('reward_') :]}"
         yield title, explanation, _rewards(name, train, heldout, num_comparable)
     returned = tuple(f"{split}_rollouts/reward/" for split in _SPLITS.values())
-    for name in sorted({name.partition("/")[2] for name in metrics if name.startswith(returned)}):
+    for name in sorted({name.partition("/")[2] for name in metrics if name.startswith(returned)} - {*logged}):
         series = {label: metrics.get(f"{split}_rollouts/{name}") for label, split in _SPLITS.items()}
         title = f"Reward: {name.removeprefix('reward/')}"
         yield (

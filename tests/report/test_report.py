@@ -301,6 +301,13 @@ def test_sampled_by_need_only_the_first_responses_to_each_prompt_are_compared(tm
         assert (figure.data[0].name, figure.data[0].y[0]) == (label, pytest.approx(mean))
 
 
+def test_an_extra_value_of_a_reward_is_drawn_once(tmp_path):
+    write_rollouts(tmp_path, "train", [{"details": {"format": 1.0}}])
+    metrics = {"train_rollouts/reward/format": pd.Series([1.0]), "train_rollouts/reward/other": pd.Series([1.0])}
+    titles = [title for title, *_ in curves(read_rollouts(tmp_path, "train"), pd.DataFrame(), metrics)]
+    assert [title for title in titles if title.startswith("Reward: ")] == ["Reward: format", "Reward: other"]
+
+
 def test_the_end_of_the_warm_up_is_marked(tmp_path):
     write_rollouts(tmp_path, "train", [{"step": 4}, {"step": 5}])
     train = read_rollouts(tmp_path, "train")
