@@ -225,7 +225,7 @@ def test_a_run_of_an_earlier_version_keeps_its_rows(plan, monkeypatch):
     monkeypatch.setattr("nemo_aligner.resolver.train_request.earlier_settings", lambda folder: earlier)
     for _ in range(2):
         earlier, _, warnings = plan(*given)
-        assert earlier.model.data.labelled_column == "" and "start anew" in warnings
+        assert earlier.model.data.labelled_column == "" and "a new one leaves them out" in warnings
 
 
 def test_validation_labels_in_another_form(plan):
