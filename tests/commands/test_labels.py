@@ -130,7 +130,8 @@ def test_a_test_set_keeps_its_own_class_numbers(model, dry_run):  # noqa: F811
 
 def test_a_split_without_labels_is_refused(cli):  # noqa: F811
     write_classes("test.parquet", label=[-1, -1], response=NAMES)
-    assert "is -1 (no label) in every row" in cli("score test.parquet --reward label", code=2)
+    printed = cli("score test.parquet --reward label", code=2)
+    assert "row 1: the column 'label' is -1 (no label) in every row" in printed
 
 
 def test_other_rewards_still_take_files_with_different_classes(cli):  # noqa: F811
