@@ -125,7 +125,7 @@ def test_a_response_with_its_own_opening_tag_decides_nothing(load):
     assert scores(function, "I write <think>.</think>8") == [0] and scores(function, RIGHT) == [1]
 
 
-@pytest.mark.parametrize("expression", ["is_whole(x)", 'is_whole(f"<think>{x}")', '"</think>" in x', "len(x)"])
+@pytest.mark.parametrize("expression", ["is_whole(x)", '"</think>" in x', "len(x)", "-len(x)"])
 def test_a_real_response_is_scored_once_after_a_short_trial(load, expression):
     function = load(expression)
     for _ in range(3):
@@ -134,12 +134,21 @@ def test_a_real_response_is_scored_once_after_a_short_trial(load, expression):
     assert sum("Four" in text for text in texts) == 9 and len(texts) <= 9 + 15
 
 
+def test_only_the_first_batch_is_scored_again_before_a_function_loses_the_tag(load):
+    function = load('is_whole(f"<think>{x}")')
+    scores(function, RIGHT, WRONG, TRUNCATED)
+    assert len(scored_texts(function)) <= 15 + 3 + 3 + 3
+    function.function.__globals__["calls"].clear()
+    scores(function, RIGHT, WRONG)
+    assert scored_texts(function) == [RIGHT, WRONG]
+
+
 def test_responses_are_scored_twice_only_while_all_scores_are_zero(load, log_lines):
     function = load('"</think>" in x and x.endswith("8")')
     for text in (WRONG, RIGHT, WRONG):
         scores(function, text)
     assert [text[-1] for text in scored_texts(function) if "Four" in text] == [*"9989"]
-    assert sum("only zeros or errors" in line for line in log_lines) == 1
+    assert sum("only errors or one score of 0 or less" in line for line in log_lines) == 1
 
 
 @pytest.mark.parametrize("accuracy", ["1", 'x.endswith("8")'])
@@ -310,9 +319,27 @@ def test_made_up_responses_state_the_answer_and_not_the_question(tmp_path):
     assert scored_texts(function)[0].endswith("</think>\n8")
 
 
+@pytest.mark.parametrize("check", ['"four" in each', "15 < len(each) < 20 and 'five' not in each"])
+@pytest.mark.parametrize("earlier", [[], [TRUNCATED]])
+def test_a_check_that_only_real_reasoning_passes_keeps_its_tag(load, check, earlier):
+    function = load(f'"</think>" in x and all({check} for each in re.findall("(?s)<think>(.*)</think>", x))')
+    assert not earlier or scores(function, *earlier) == [0]
+    assert scores(function, WRONG, RIGHT) + scores(function, WRONG) == [0, 1, 0]
+
+
+@pytest.mark.parametrize("other", ['x.split("</think>")[-1] == "\\n9"', '("five" in x)'])
+def test_a_function_that_adds_the_tag_is_not_misjudged_by_a_response_that_fails_its_format(load, other):
+    function = load(f'is_whole(f"<think>{{x}}") * ("9" not in x) + ({other})')
+    assert scores(function, RIGHT, WRONG) == [1, 1]
+
+
+def test_a_format_that_made_up_responses_fail_may_give_a_negative_score(load):
+    assert scores(load('1 if is_whole(f"<think>{x}") and x.endswith("8") else -1'), RIGHT, WRONG) == [1, -1]
+
+
 def test_a_check_of_the_reasoning_that_loses_its_tag_gets_a_warning(load, monkeypatch):
     monkeypatch.setattr(opening_tag, "warn_once", (warnings := []).append)
-    check = 'all("Four" in each for each in re.findall("(?s)<think>(.*)</think>", x))'
+    check = 'all("Nine" in each for each in re.findall("(?s)<think>(.*)</think>", x))'
     scores(load(f'"</think>" in x and {check}'), RIGHT)
     assert "that check is now bypassed, so pass --reward-sees full_with_tag" in warnings[0]
 
@@ -324,8 +351,9 @@ def test_a_run_decides_before_it_samples_and_other_workers_share_that(target):
         try_opening_tag(first, [("line 1", {"text": PROMPT})], lambda record, _: (record["text"], [0]), None)
         second = user_code.enter_context(contextlib.closing(source.start()))
         user_code.enter_context(contextlib.closing(build_scorer({"": source}, lambda _: [first, second])))
-        assert not second.tag.run_trial(None, {"responses": opened(RIGHT), "records": [{}]})
+        assert not second.tag.run_trial(None, {"responses": opened(TRUNCATED), "records": [{}]})
         assert scores(second, RIGHT) == [1]
+        assert not first.tag.run_trial(None, {"responses": opened(RIGHT), "records": [{}]})
 
 
 @pytest.mark.parametrize("prefix", ["<think>", "<think>\n"])

@@ -1,8 +1,8 @@
 """Decides whether a reward function gets a response with the opening reasoning tag that its prompt has written.
 
 Some functions require that tag, and others add it themselves, as they must with TRL. A function keeps the tag unless
-a response scores better without it, and `_confirmed` agrees. A function that this misjudges needs
---reward-sees; add no rule for it. Imports neither torch nor NeMo.
+a response scores better without it, and `_confirmed` and `_accepts_real_reasoning` agree. A function that this
+misjudges needs --reward-sees; add no rule for it. Imports neither torch nor NeMo.
 """
 
 import contextlib
@@ -11,6 +11,7 @@ import math
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from numbers import Real
 from pathlib import Path
 from typing import Any, Literal
@@ -25,8 +26,9 @@ from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.workers.failure import failed
 
 TagForm = Literal["full_with_tag", "full_without_tag"]
-# With the last two the function keeps the tag. "zeros" has only had zeros or errors with it, and is not final.
-Finding = Literal["with", "without", "unclear", "zeros"]
+# With "unclear" and "zeros" the function keeps the tag. The last two are not final: "zeros" has only had failing scores
+# with the tag, and "likely_without" rests on made-up responses alone.
+Finding = Literal["with", "without", "unclear", "zeros", "likely_without"]
 Columns = Mapping[str, Any]
 Call = Callable[[Columns, Sees], Any]
 
@@ -71,6 +73,8 @@ class TagChoice:
     def run_trial(self, call: Call, columns: Columns) -> bool:
         """Score made-up responses to a batch's first prompt that opens reasoning, unless there is a finding already.
 
+        If they scored better without the tag, the first batch with complete responses is used to check that.
+
         Returns:
             Whether the function was called.
         """
@@ -79,16 +83,20 @@ class TagChoice:
             return False
         tag = opening_tag_of(columns["responses"][row])
         with self._lock:
-            if self._finding in (None, "zeros"):  # another rank may know more
+            if self._finding in (None, "zeros", "likely_without"):  # another rank may know more
                 self._finding = self._saved() or self._finding
-            if is_new := self._finding is None:
+            if has_called := self._finding is None:
                 note_once(
                     f"reward     trying {self._name} on up to 15 made-up responses, to find out whether it expects the "
                     f"{tag.strip()} that the prompt wrote; --reward-sees full_with_tag or full_without_tag skips this"
                 )
                 self._note(self._trial(call, _one_row(columns, row), tag))
+            if self._finding == "likely_without" and any(map(_is_regular, columns["responses"])):
+                note_once(f"reward     {self._name} scores one batch twice, to find out whether it expects the tag")
+                has_called = True
+                self._note("with" if self._accepts_real_reasoning(call, columns) else "without")
         self._report(tag.strip())
-        return is_new
+        return has_called
 
     def value_of(self, call: Call, columns: Columns) -> Any:
         """Return the function's value for a batch, in the form that it expects. Its exception is raised."""
@@ -96,7 +104,7 @@ class TagChoice:
         if self._finding is None or not self.applies_to(columns["records"]):
             return call(columns, self._signature.view_for(columns["records"]))
         if self._finding != "zeros":
-            return call(columns, "full_without_tag" if self._finding == "without" else "full_with_tag")
+            return call(columns, "full_with_tag" if self._finding in ("with", "unclear") else "full_without_tag")
         value = self._value_after_zeros(call, columns)
         if tag := next(filter(None, map(opening_tag_of, columns["responses"])), ""):
             self._report(tag.strip())
@@ -122,19 +130,20 @@ class TagChoice:
             without_tag = [self._score(call, example, each, "full_without_tag") for each in untagged]
             if (best := max(without_tag)) > max(with_tag):
                 row = without_tag.index(best)
-                return self._confirmed(call, example, untagged[row], best, with_tag[row])
+                finding = self._confirmed(call, example, untagged[row], best, with_tag[row])
+                return "likely_without" if finding == "without" else finding
             if (best := max(with_tag)) > max(without_tag):
                 unclosed = _unclosed(tagged[with_tag.index(best)])
                 return "with" if self._score(call, example, unclosed, "full_with_tag") < best else "unclear"
-            return "zeros" if _are_zeros(with_tag) else "unclear"
+            return "zeros" if _all_fail(with_tag) else "unclear"
         return "zeros"
 
     def _value_after_zeros(self, call: Call, columns: Columns) -> Any:
-        """Return the value or exception for a batch. If all of its scores with the tag are zero, try the other form."""
+        """Return the value or exception for a batch. If all responses fail with the tag, try the other form."""
         responses, value = columns["responses"], _attempt(call, columns, "full_with_tag")
         with_tag = self._scores(value, len(responses))
         rows = [row for row, each in enumerate(responses) if _is_regular(each)]
-        if not _are_zeros(with_tag):
+        if not _all_fail(with_tag):
             with self._lock:
                 self._note("unclear" if self._finding == "zeros" else self._finding)
         elif rows and not _is_outage(value):
@@ -158,8 +167,7 @@ class TagChoice:
         - With the opening tag, neither shorter nor longer reasoning reaches that score.
         """
         unclosed = _unclosed(response)
-        emptied = _edited(response, lambda block: block[_end_of_reasoning(response) :])
-        resized = [emptied, *(_extended(response, _STEP * count) for count in (11, 50, 250, 700))]
+        resized = [_emptied(response), *(_extended(response, _STEP * count) for count in (11, 50, 250, 700))]
         with contextlib.suppress(_OutageError):
             score = self._score(call, example, unclosed, "full_without_tag")
             is_real = score < untagged or (
@@ -168,6 +176,20 @@ class TagChoice:
             if is_real and all(self._score(call, example, each, "full_with_tag") < untagged for each in resized):
                 return "without"
         return "unclear"
+
+    def _accepts_real_reasoning(self, call: Call, columns: Columns) -> bool:
+        """Return whether the tag lowers the score of a batch's best response only once its reasoning is removed.
+
+        Such a function checks the reasoning, and has rejected the made-up one. Without the tag it would check nothing.
+        """
+        responses = columns["responses"]
+        scores = self._scores(_attempt(call, columns, "full_with_tag"), len(responses))
+        row = max((row for row, each in enumerate(responses) if _is_regular(each)), key=scores.__getitem__)
+        score, emptied = partial(self._score, call, _one_row(columns, row)), _emptied(responses[row])
+        with contextlib.suppress(_OutageError):
+            if scores[row] >= score(responses[row], "full_without_tag"):
+                return score(emptied, "full_with_tag") < min(scores[row], score(emptied, "full_without_tag"))
+        return False
 
     def _score(self, call: Call, example: Columns, response: Answer, form: TagForm) -> float:
         """Return the score of a response to the prompt of a batch with one row. Raises _OutageError."""
@@ -193,17 +215,17 @@ class TagChoice:
             )
         elif self._finding == "without":  # a function that checks its reasoning also scores better if it finds none
             warn_once(
-                f"{self._name} gets responses without the {tag} that the prompt wrote, because it scored one higher "
-                f"that way. If it looks for {tag} to check the reasoning, that check is now bypassed, so pass "
+                f"{self._name} gets responses without the {tag} that the prompt wrote, because its scores are better "
+                f"without the tag. If it looks for {tag} to check the reasoning, that check is now bypassed, so pass "
                 "--reward-sees full_with_tag; if it adds the tag itself or expects none, pass full_without_tag"
             )
         elif self._finding == "zeros":
             warn_once(
-                f"{self._name} has given only zeros or errors so far. Until that changes, it scores each response with "
-                f"and without the {tag} that the prompt wrote; --reward-sees full_with_tag or full_without_tag "
-                "avoids that"
+                f"{self._name} has given only errors or one score of 0 or less so far. Until that changes, it scores "
+                f"each response with and without the {tag} that the prompt wrote; --reward-sees full_with_tag or "
+                "full_without_tag avoids that"
             )
-        else:
+        elif self._finding == "unclear":
             warn_once(
                 f"the scores of {self._name} do not show whether it expects the {tag} that the prompt wrote, so it "
                 "gets the tag. If it adds the tag itself or expects none, pass --reward-sees full_without_tag; "
@@ -236,8 +258,9 @@ def _is_outage(value: Any) -> bool:
     return any(failed(verdict_on(x) if isinstance(x, Exception) else x, "busy", "lost") for x in values)
 
 
-def _are_zeros(scores: Sequence[float]) -> bool:
-    return all(score in (0, _NO_SCORE) for score in scores)
+def _all_fail(scores: Sequence[float]) -> bool:
+    """Return whether all scores that are numbers have the same value, which is 0 or less."""
+    return len({*scores} - {_NO_SCORE}) <= 1 and all(score <= 0 for score in scores)
 
 
 def _is_regular(response: str) -> bool:
@@ -266,6 +289,10 @@ def _end_of_reasoning(response: Answer) -> int:
 def _unclosed(response: Answer) -> Answer:
     closing = _closing_tag(response.opening_tag)
     return _edited(response, lambda block: block.replace(closing, "x" * len(closing), 1))
+
+
+def _emptied(response: Answer) -> Answer:
+    return _edited(response, lambda block: block[_end_of_reasoning(response) :])
 
 
 def _extended(response: Answer, words: str) -> Answer:
