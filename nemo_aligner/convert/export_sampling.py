@@ -10,7 +10,8 @@ from nemo_aligner.convert.original_files import GENERATION_CONFIG
 from nemo_aligner.generation.model_defaults import unused_settings
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.log import note
-from nemo_aligner.rewards.names import short_name
+from nemo_aligner.rewards.names import is_only_label
+from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.settings import value_at
 from nemo_aligner.terminal import INDENT
 
@@ -41,7 +42,8 @@ def suggested_sampling(trained: DictConfig) -> dict[str, Any]:
 
 
 def _is_classifier(trained: DictConfig) -> bool:
-    return short_name(str(value_at(trained, "rs.reward.target"))) == "label"
+    sections = function_sections(trained.rs).values() if trained.get("rs") else ()
+    return is_only_label(section.get("target") for section in sections if section is not None)
 
 
 def mention_sampling(folder: Path, trained: DictConfig) -> None:

@@ -2,7 +2,7 @@
 
 import difflib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from nemo_aligner.errors import ConfigError
@@ -89,6 +89,11 @@ def short_name(target: str) -> str:
     if target.endswith(".environment_state.environment_reward"):
         return "the environment's get_reward"
     return next((name for name, path in GRADERS.items() if path == target), target)
+
+
+def is_only_label(targets: Iterable[object]) -> bool:
+    """Return whether these targets of a run's rewards are just the grader `label`, so that it trains a classifier."""
+    return [short_name(str(target)) for target in targets] == ["label"]
 
 
 def built_in_threshold(target: str | None) -> float | None:

@@ -34,7 +34,7 @@ from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.report.validation_loss import best_step, losses_in_words, read_losses, reasons_to_continue_sft
 from nemo_aligner.report.verdict import before_and_after, collapse_of_run, no_gain
-from nemo_aligner.rewards.names import is_majority_vote, short_name
+from nemo_aligner.rewards.names import is_majority_vote, is_only_label
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.run_folder import saved_settings
 from nemo_aligner.terminal import INDENT, waiting
@@ -169,8 +169,7 @@ def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) 
     is_whole_model = output is not None and not (output.suffix == ".nemo" and has_adapters(settings.model))
     arguments = [model, output if is_whole_model else log_dir, "--config", file, "--prompts", "TEST_FILE"]
     arguments += ["-n", rs.num_rollouts_per_prompt] if any(map(is_majority_vote, targets)) else []
-    is_classifier = [short_name(str(target)) for target in targets] == ["label"]
-    arguments += ["--temperature", 0] if is_classifier else []  # its clients want the most likely label
+    arguments += ["--temperature", 0] if is_only_label(targets) else []  # its clients want the most likely label
     return shlex.join([_command(), "evaluate", *map(str, arguments)])
 
 

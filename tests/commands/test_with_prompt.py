@@ -134,8 +134,11 @@ def test_the_flag_compares_every_row_of_a_large_file(dry_run, monkeypatch):
 
 
 @pytest.mark.parametrize(("reward", "samples"), [("label", False), ("exact_match", True)])
-def test_the_examples_of_a_classifier_decode_greedily(reward, samples):
-    rs = {"reward": {"target": GRADERS[reward]}, "sampling_params": {"use_greedy": False}}
+@pytest.mark.parametrize("is_named", [False, True])
+def test_the_examples_of_a_classifier_decode_greedily(reward, samples, is_named):
+    section = {"target": GRADERS[reward]}
+    rs = {"reward": section} if not is_named else {"reward": {"target": None}, "rewards": {"mine": section}}
+    rs["sampling_params"] = {"use_greedy": False}
     trained = OmegaConf.create({"data": {"data_prefix": ["rows.csv"]}, "rs": rs})
     assert training_facts(trained)["sampling"]["do_sample"] == samples
 

@@ -67,7 +67,8 @@ class ExactMatch(LabelAwareGrader):
 
     @property
     def in_words(self) -> str | None:
-        return None if self.strict else "also accepts the reference among other text, unless --kwargs '{strict: true}'"
+        advice = "accepts other text around the reference; to accept only the reference, pass --kwargs '{strict: true}'"
+        return None if self.strict else advice
 
     def __call__(self, responses, answer, prompts=None, records=None, finished=None) -> list[float]:
         rows = list(zip(replies(responses, prompts, records, finished), answer, strict=True))
