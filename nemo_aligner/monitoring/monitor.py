@@ -251,6 +251,7 @@ class Monitor:
         return is_plain and self._loop.val_at_start and self._loop.val_check_interval > 0
 
     def _distance(self, start: StartingPoint, rollouts: Sequence[Rollout]) -> float:
+        self.progress.say("measuring the distance from the starting model")
         with torch.no_grad(), self._inference():
             return start.distance(rollouts, self._loss)
 
