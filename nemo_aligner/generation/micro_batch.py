@@ -527,12 +527,15 @@ class MicroBatch:
 
 
 def _with_progress(actions: list[Action]) -> Iterator[Action]:
-    """Yield a turn's actions. If they prefill many tokens, the progress line counts these."""
+    """Yield a turn's actions. If they prefill many tokens, the progress line counts these.
+
+    It estimates no time, because the first action is often a short shared prefix, which is far slower per token.
+    """
     sizes = [action.num_tokens if isinstance(action, Prefill) else 0 for action in actions]
-    progress = Progress(total=sum(sizes))
-    with progress.shown() if sum(sizes) > _LONG_PREFILL else contextlib.nullcontext():
+    progress, total = Progress(), sum(sizes)
+    with progress.shown() if total > _LONG_PREFILL else contextlib.nullcontext():
         for action, size in zip(actions, sizes, strict=True):
-            progress.text = f"prefilling the prompts: {progress.done:,} of {progress.total:,} tokens"
+            progress.text = f"prefilling the prompts: {progress.done:,} of {total:,} tokens"
             yield action
             progress.advance(size)
 
