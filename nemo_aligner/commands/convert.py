@@ -11,6 +11,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 import torch
+from omegaconf import DictConfig
 
 from nemo_aligner.chat.end_of_turn import end_of_turn
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
@@ -80,9 +81,12 @@ def convert(job: Conversion, target: Path) -> None:
         raise ConfigError(f"{target}: the output is a folder; give a file name ending in .nemo")
     with waiting(f"writing {target}"), explaining_a_full_disk("repeat the command"), outputs.writing(target) as staged:
         if is_export:
-            _export(job, staged)
+            trained = _export(job, staged)
         else:
             _import(job, staged)
+    if is_export and trained is not None:
+        mention_sampling(outputs.place_of(target), trained)
+        mention_precision(outputs.place_of(target), trained, precision, job.rounding, job.original)
     show(f"written    {outputs.place_of(target)}")
     report_displaced(outputs)
 
@@ -117,7 +121,8 @@ def _import(job: Conversion, target: Path) -> None:
         write_with_template(target, target, options.chat_template)
 
 
-def _export(job: Conversion, target: Path) -> None:
+def _export(job: Conversion, target: Path) -> DictConfig | None:
+    """Write a Hugging Face folder. Return the config of the trained model, or None if the folder has only adapters."""
     original, options = job.original, (job.all_stop_strings, job.rounding, job.with_prompt)
     if job.tokenizer is not None and job.options.chat_template is not None:
         raise ConfigError("--tokenizer brings its own chat template to an export; give it or --chat-template")
@@ -140,9 +145,7 @@ def _export(job: Conversion, target: Path) -> None:
             nemo_to_hf.mention_omitted(stored_config(archive))
         mention_usage(trained := stored_config(lora or archive), job.with_prompt)
         mention_card(target)
-        if original is not None or not are_adapters:
-            mention_sampling(target, trained)
-            mention_precision(target, trained, job.precision, job.rounding, original)
+    return trained if original is not None or not are_adapters else None
 
 
 @contextlib.contextmanager

@@ -69,6 +69,13 @@ def test_mistakes(base, cli, words, error):  # noqa: F811
     assert error in cli(words.replace("BASE", str(base)), code=2)
 
 
+def test_the_advice_for_a_float32_export_is_a_command_that_runs(base, cli):  # noqa: F811
+    train(base, "small", "--max-steps 1")
+    command = "convert again again-bf16 --precision bf16"
+    assert f"megatron-rs {command}" in cli("convert runs/small again")
+    cli(command)
+
+
 def test_a_run_in_bf16_resumes_exactly_without_its_flags(base, cli):  # noqa: F811
     assert "rounding   stochastic" in train(base, "whole", f"{BF16} --max-steps 2")
     train(base, "halves", f"{BF16} --max-steps 1")
