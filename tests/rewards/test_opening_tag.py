@@ -128,10 +128,10 @@ def test_a_response_with_its_own_opening_tag_decides_nothing(load):
 @pytest.mark.parametrize("expression", ["is_whole(x)", '"</think>" in x', "len(x)", "-len(x)"])
 def test_a_real_response_is_scored_once_after_a_short_trial(load, expression):
     function = load(expression)
-    for _ in range(3):
-        scores(function, RIGHT, WRONG, TRUNCATED)
-    texts = scored_texts(function)
-    assert sum("Four" in text for text in texts) == 9 and len(texts) <= 9 + 15
+    scores(function, *[RIGHT, WRONG, TRUNCATED] * 10)
+    num_first = len(scored_texts(function))
+    scores(function, RIGHT, WRONG, TRUNCATED)
+    assert num_first <= 30 + 16 and len(scored_texts(function)) == num_first + 3
 
 
 def test_only_the_first_batch_is_scored_again_before_a_function_loses_the_tag(load):
@@ -331,6 +331,14 @@ def test_a_check_that_only_real_reasoning_passes_keeps_its_tag(load, check, earl
 def test_a_function_that_adds_the_tag_is_not_misjudged_by_a_response_that_fails_its_format(load, other):
     function = load(f'is_whole(f"<think>{{x}}") * ("9" not in x) + ({other})')
     assert scores(function, RIGHT, WRONG) == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"), [("1 if FORMAT else 0.1", [1, 1, 0.1]), ('FORMAT + 2 * ("8" in x)', [3, 1, 0])]
+)
+def test_real_responses_decide_if_made_up_ones_tie_with_a_partial_score(load, expression, expected):
+    function = load(expression.replace("FORMAT", '(is_whole(f"<think>{x}") and x.endswith("!"))'))
+    assert scores(function, f"{RIGHT}!", f"{WRONG}!", TRUNCATED, answer="8") == expected
 
 
 def test_a_format_that_made_up_responses_fail_may_give_a_negative_score(load):

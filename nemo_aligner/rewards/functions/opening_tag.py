@@ -26,9 +26,9 @@ from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.workers.failure import failed
 
 TagForm = Literal["full_with_tag", "full_without_tag"]
-# With "unclear" and "zeros" the function keeps the tag. The last two are not final: "zeros" has only had failing scores
-# with the tag, and "likely_without" rests on made-up responses alone.
-Finding = Literal["with", "without", "unclear", "zeros", "likely_without"]
+# Only the two with "without" drop the tag. The last three are not final: "zeros" has only had failing scores with the
+# tag, and "tied" and "likely_without" rest on made-up responses alone.
+Finding = Literal["with", "without", "unclear", "zeros", "tied", "likely_without"]
 Columns = Mapping[str, Any]
 Call = Callable[[Columns, Sees], Any]
 
@@ -36,6 +36,7 @@ MADE_UP = "This is a made-up answer."
 SAVED_FINDINGS = "opening_tag_*.json"  # in the folder of a run or job
 _STEP = " Let me check this step again."  # six words
 _NO_SCORE = -math.inf
+_NUM_REAL = 4  # responses that decide a tie of the four made-up ones
 
 
 class _OutageError(Exception):
@@ -73,7 +74,7 @@ class TagChoice:
     def run_trial(self, call: Call, columns: Columns) -> bool:
         """Score made-up responses to a batch's first prompt that opens reasoning, unless there is a finding already.
 
-        If they scored better without the tag, the first batch with complete responses is used to check that.
+        If they tie or score better without the tag, the first batch with complete responses is used as well.
 
         Returns:
             Whether the function was called.
@@ -83,18 +84,24 @@ class TagChoice:
             return False
         tag = opening_tag_of(columns["responses"][row])
         with self._lock:
-            if self._finding in (None, "zeros", "likely_without"):  # another rank may know more
+            if self._finding in (None, "zeros", "tied", "likely_without"):  # another rank may know more
                 self._finding = self._saved() or self._finding
             if has_called := self._finding is None:
                 note_once(
-                    f"reward     trying {self._name} on up to 15 made-up responses, to find out whether it expects the "
-                    f"{tag.strip()} that the prompt wrote; --reward-sees full_with_tag or full_without_tag skips this"
+                    f"reward     trying {self._name} on up to 15 made-up responses and then a few real ones, to find "
+                    f"out whether it expects the {tag.strip()} that the prompt wrote; --reward-sees full_with_tag or "
+                    "full_without_tag skips this"
                 )
                 self._note(self._trial(call, _one_row(columns, row), tag))
-            if self._finding == "likely_without" and any(map(_is_regular, columns["responses"])):
+            rows = [row for row, each in enumerate(columns["responses"]) if _is_regular(each)]
+            if self._finding == "tied" and rows:
+                has_called, spaced = True, rows[:: math.ceil(len(rows) / _NUM_REAL)]
+                finding = self._compared(call, [_one_row(columns, row) for row in spaced])
+                self._note("unclear" if finding in ("tied", "zeros") else finding)
+            if self._finding == "likely_without" and rows:
                 note_once(f"reward     {self._name} scores one batch twice, to find out whether it expects the tag")
                 has_called = True
-                self._note("with" if self._accepts_real_reasoning(call, columns) else "without")
+                self._note("with" if self._accepts_real_reasoning(call, columns, rows) else "without")
         self._report(tag.strip())
         return has_called
 
@@ -104,7 +111,7 @@ class TagChoice:
         if self._finding is None or not self.applies_to(columns["records"]):
             return call(columns, self._signature.view_for(columns["records"]))
         if self._finding != "zeros":
-            return call(columns, "full_with_tag" if self._finding in ("with", "unclear") else "full_without_tag")
+            return call(columns, "full_without_tag" if self._finding.endswith("without") else "full_with_tag")
         value = self._value_after_zeros(call, columns)
         if tag := next(filter(None, map(opening_tag_of, columns["responses"])), ""):
             self._report(tag.strip())
@@ -122,20 +129,27 @@ class TagChoice:
         values = map(record.get, (*keys, "answer"))
         answer = next((str(value) for value in values if isinstance(value, str | Real)), MADE_UP)
         texts = [(1, answer), (5, f"<answer>\n{answer}\n</answer>"), (25, f"\\boxed{{{answer}}}"), (100, answer)]
-        tagged = [_made_up(tag, (_STEP * count).strip(), text) for count, text in texts]
+        made_up = (_made_up(tag, (_STEP * count).strip(), text) for count, text in texts)
+        return self._compared(call, [{**example, "responses": [each]} for each in made_up])
+
+    def _compared(self, call: Call, examples: Sequence[Columns]) -> Finding:
+        """Score batches of one response each in both forms, and return what the best score of each form shows."""
+        tagged = [example["responses"][0] for example in examples]
         # A word takes the place of the tag, so that a reward for the length prefers neither form.
-        untagged = [_extended(each, " " + "x" * (len(tag) - 1)) for each in tagged]
+        untagged = [_extended(each, " " + "x" * (len(each.opening_tag) - 1)) for each in tagged]
         with contextlib.suppress(_OutageError):
-            with_tag = [self._score(call, example, each, "full_with_tag") for each in tagged]
-            without_tag = [self._score(call, example, each, "full_without_tag") for each in untagged]
+            with_tag = [self._score(call, x, tagged[row], "full_with_tag") for row, x in enumerate(examples)]
+            without_tag = [self._score(call, x, untagged[row], "full_without_tag") for row, x in enumerate(examples)]
             if (best := max(without_tag)) > max(with_tag):
                 row = without_tag.index(best)
-                finding = self._confirmed(call, example, untagged[row], best, with_tag[row])
+                finding = self._confirmed(call, examples[row], untagged[row], best, with_tag[row])
                 return "likely_without" if finding == "without" else finding
             if (best := max(with_tag)) > max(without_tag):
-                unclosed = _unclosed(tagged[with_tag.index(best)])
-                return "with" if self._score(call, example, unclosed, "full_with_tag") < best else "unclear"
-            return "zeros" if _all_fail(with_tag) else "unclear"
+                row = with_tag.index(best)
+                unclosed_score = self._score(call, examples[row], _unclosed(tagged[row]), "full_with_tag")
+                return "with" if unclosed_score < best else "unclear"
+            if not _all_fail(with_tag):
+                return "tied" if with_tag == without_tag else "unclear"
         return "zeros"
 
     def _value_after_zeros(self, call: Call, columns: Columns) -> Any:
@@ -177,14 +191,14 @@ class TagChoice:
                 return "without"
         return "unclear"
 
-    def _accepts_real_reasoning(self, call: Call, columns: Columns) -> bool:
-        """Return whether the tag lowers the score of a batch's best response only once its reasoning is removed.
+    def _accepts_real_reasoning(self, call: Call, columns: Columns, rows: Sequence[int]) -> bool:
+        """Return whether the tag lowers the score of the best of these rows only once its reasoning is removed.
 
         Such a function checks the reasoning, and has rejected the made-up one. Without the tag it would check nothing.
         """
         responses = columns["responses"]
         scores = self._scores(_attempt(call, columns, "full_with_tag"), len(responses))
-        row = max((row for row, each in enumerate(responses) if _is_regular(each)), key=scores.__getitem__)
+        row = max(rows, key=scores.__getitem__)
         score, emptied = partial(self._score, call, _one_row(columns, row)), _emptied(responses[row])
         with contextlib.suppress(_OutageError):
             if scores[row] >= score(responses[row], "full_without_tag"):
@@ -223,7 +237,7 @@ class TagChoice:
             warn_once(
                 f"{self._name} has given only errors or one score of 0 or less so far. Until that changes, it scores "
                 f"each response with and without the {tag} that the prompt wrote; --reward-sees full_with_tag or "
-                "full_without_tag avoids that"
+                "full_without_tag avoids that. A function that keeps state can give wrong rewards without it"
             )
         elif self._finding == "unclear":
             warn_once(
