@@ -66,9 +66,9 @@ class ExactMatch(LabelAwareGrader):
     strict: bool = Field(False, description="accept only the reference itself, apart from surrounding white space")
 
     @property
-    def in_words(self) -> str | None:
+    def in_words(self) -> str:
         advice = "accepts other text around the reference; to accept only the reference, pass --kwargs '{strict: true}'"
-        return None if self.strict else advice
+        return "accepts only the reference itself" if self.strict else advice
 
     def __call__(self, responses, answer, prompts=None, records=None, finished=None) -> list[float]:
         rows = list(zip(replies(responses, prompts, records, finished), answer, strict=True))
@@ -92,7 +92,12 @@ class ExactMatch(LabelAwareGrader):
 
     def _is_reference(self, reply: Reply, answer: object) -> bool:
         form = partial(self._form, normalize=True) if self.normalize else str.strip
-        return reply.is_finished and form(reply.said) in map(form, [*right_answers(answer), *self.references(answer)])
+        as_written = [answer] if isinstance(answer, str) else []  # it may look like a list of correct answers
+        references = [*right_answers(answer), *self.references(answer), *as_written]
+        # `normalize` would make "C++" and "C#" equal.
+        own = set(filter(None, map(self.label_set.bare_label, references)))
+        is_other_label = bool(own) and self.label_set.bare_label(reply.said) not in (*own, None)
+        return reply.is_finished and not is_other_label and form(reply.said) in map(form, references)
 
     def _bare_verdict(self, reply: Reply, answer: object) -> float | None:
         """Score a response that is a label exactly as the set spells it; None for all others, which need `judge`."""

@@ -180,3 +180,13 @@ def test_exact_match_tolerates_another_label_as_an_ordinary_word(response, answe
 def test_strict_exact_match_accepts_only_the_reference(response, normalize, expected):
     grader = ExactMatch(normalize=normalize, strict=True)
     assert grader([response] * 2, [["Serbia", "Srbija"]] * 2, finished=[True, False]) == [expected, 0]
+
+
+def test_strict_exact_match_tells_labels_apart_that_normalize_alike():
+    grader = ExactMatch(normalize=True, strict=True, labels=["C++", "C#", "Java"])
+    assert grader(["C#", "c#.", "C++", "c++."], ["C++"] * 4) == [0, 0, 1, 1]
+
+
+def test_strict_exact_match_accepts_a_copy_of_a_reference_that_looks_like_a_list():
+    reference = '["Oslo", "Rome"]'
+    assert ExactMatch(strict=True)([reference, '["Oslo"]'], [reference] * 2) == [1, 0]
