@@ -11,7 +11,6 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 import torch
-from omegaconf import DictConfig
 
 from nemo_aligner.chat.end_of_turn import end_of_turn
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
@@ -121,7 +120,7 @@ def _import(job: Conversion, target: Path) -> None:
         write_with_template(target, target, options.chat_template)
 
 
-def _export(job: Conversion, target: Path) -> DictConfig | None:
+def _export(job: Conversion, target: Path) -> Any:
     """Write a Hugging Face folder. Return the config of the trained model, or None if the folder has only adapters."""
     original, options = job.original, (job.all_stop_strings, job.rounding, job.with_prompt)
     if job.tokenizer is not None and job.options.chat_template is not None:
