@@ -188,7 +188,10 @@ def test_a_given_form_is_not_searched_for(load, sees, tag):
     assert len(function.function.__globals__["calls"]) == 1
 
 
-@pytest.mark.parametrize("expression", ['x.split("</think>")[-1] != ""', '1 - is_whole(f"<think>{x}")'])
+@pytest.mark.parametrize(
+    "expression",
+    ['x.split("</think>")[-1] != ""', '1 - is_whole(f"<think>{x}")', 'is_whole(f"<think>{x}") / 5 + (len(calls) == 1)'],
+)
 def test_scores_that_show_no_preference_get_a_warning(target, expression, log_lines):
     with contextlib.closing(start_reward_function(target(expression))) as function:
         scores(function, RIGHT)

@@ -146,8 +146,9 @@ class TagChoice:
                 return "likely_without" if finding == "without" else finding
             if (best := max(with_tag)) > max(without_tag):
                 row = with_tag.index(best)
-                unclosed_score = self._score(call, examples[row], _unclosed(tagged[row]), "full_with_tag")
-                return "with" if unclosed_score < best else "unclear"
+                score = partial(self._score, call, examples[row], form="full_with_tag")
+                # A bonus for new answers also favors the form that came first, so the score must repeat.
+                return "with" if score(_unclosed(tagged[row])) < best == score(tagged[row]) else "unclear"
             if not _all_fail(with_tag):
                 return "tied" if with_tag == without_tag else "unclear"
         return "zeros"

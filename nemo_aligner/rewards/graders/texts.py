@@ -68,7 +68,7 @@ class ExactMatch(LabelAwareGrader):
     @property
     def in_words(self) -> str:
         advice = "accepts other text around the reference; to accept only the reference, pass --kwargs '{strict: true}'"
-        return "accepts only the reference itself" if self.strict else advice
+        return "accepts only the reference itself, or one entry of a list" if self.strict else advice
 
     def __call__(self, responses, answer, prompts=None, records=None, finished=None) -> list[float]:
         rows = list(zip(replies(responses, prompts, records, finished), answer, strict=True))
