@@ -11,7 +11,6 @@ from nemo_aligner.generation.model_defaults import unused_settings
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.log import note
 from nemo_aligner.rewards.names import is_only_label
-from nemo_aligner.rewards.sources import function_sections
 from nemo_aligner.settings import value_at
 from nemo_aligner.terminal import INDENT
 
@@ -42,8 +41,8 @@ def suggested_sampling(trained: DictConfig) -> dict[str, Any]:
 
 
 def _is_classifier(trained: DictConfig) -> bool:
-    sections = function_sections(trained.rs).values() if trained.get("rs") else ()
-    return is_only_label(section.get("target") for section in sections if section is not None)
+    targets = [each.get("target") for each in (value_at(trained, "rs.rewards") or {}).values() if each]
+    return is_only_label(targets or [value_at(trained, "rs.reward.target")])
 
 
 def mention_sampling(folder: Path, trained: DictConfig) -> None:

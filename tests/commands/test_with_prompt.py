@@ -143,6 +143,12 @@ def test_the_examples_of_a_classifier_decode_greedily(reward, samples, is_named)
     assert training_facts(trained)["sampling"]["do_sample"] == samples
 
 
+def test_a_label_grader_beside_a_reward_server_is_no_classifier():
+    rewards = {"label": {"target": GRADERS["label"]}, "style": {"remote_rm": {"reward_model": {"port": 1}}}}
+    rs = {"rewards": rewards, "sampling_params": {"use_greedy": False}}
+    assert training_facts(OmegaConf.create({"data": {"data_prefix": ["rows.csv"]}, "rs": rs}))["sampling"]["do_sample"]
+
+
 def test_the_modelfile_has_room_for_a_long_prompt(tmp_path):
     (tmp_path / "config.json").write_text('{"model_type": "llama"}')  # --original may lack generation_config.json
     write_modelfile(tmp_path, SharedPrompt("a" * 5000), ByteTokenizer(TEMPLATE), {})
