@@ -125,13 +125,22 @@ def test_a_response_with_its_own_opening_tag_decides_nothing(load):
     assert scores(function, "I write <think>.</think>8") == [0] and scores(function, RIGHT) == [1]
 
 
-@pytest.mark.parametrize("expression", ["is_whole(x)", '"</think>" in x', "len(x)", "-len(x)"])
-def test_a_real_response_is_scored_once_after_a_short_trial(load, expression):
+def test_a_real_response_is_scored_once_after_a_short_trial(load):
+    function = load("is_whole(x)")
+    for _ in range(3):
+        scores(function, RIGHT, WRONG, TRUNCATED)
+    texts = scored_texts(function)
+    assert sum("Four" in text for text in texts) == 9 and len(texts) <= 9 + 15
+
+
+@pytest.mark.parametrize("expression", ['"</think>" in x', "len(x)", "-len(x)"])
+def test_a_tie_scores_only_four_real_responses_in_both_forms(load, expression):
     function = load(expression)
     scores(function, *[RIGHT, WRONG, TRUNCATED] * 10)
     num_first = len(scored_texts(function))
     scores(function, RIGHT, WRONG, TRUNCATED)
     assert num_first <= 30 + 16 and len(scored_texts(function)) == num_first + 3
+    assert sum("Four" in text for text in scored_texts(function)) == 33 + 2 * 4
 
 
 def test_only_the_first_batch_is_scored_again_before_a_function_loses_the_tag(load):
@@ -148,7 +157,7 @@ def test_responses_are_scored_twice_only_while_all_scores_are_zero(load, log_lin
     for text in (WRONG, RIGHT, WRONG):
         scores(function, text)
     assert [text[-1] for text in scored_texts(function) if "Four" in text] == [*"9989"]
-    assert sum("only errors or one score of 0 or less" in line for line in log_lines) == 1
+    assert sum("only errors or a constant score of 0 or less" in line for line in log_lines) == 1
 
 
 @pytest.mark.parametrize("accuracy", ["1", 'x.endswith("8")'])

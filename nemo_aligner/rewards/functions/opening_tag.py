@@ -1,7 +1,7 @@
 """Decides whether a reward function gets a response with the opening reasoning tag that its prompt has written.
 
 Some functions require that tag, and others add it themselves, as they must with TRL. A function keeps the tag unless
-a response scores better without it, and `_confirmed` and `_accepts_real_reasoning` agree. A function that this
+a response scores better without it, and further calls confirm that; see `_confirmed`. A function that this
 misjudges needs --reward-sees; add no rule for it. Imports neither torch nor NeMo.
 """
 
@@ -93,7 +93,7 @@ class TagChoice:
                     "full_without_tag skips this"
                 )
                 self._note(self._trial(call, _one_row(columns, row), tag))
-            rows = [row for row, each in enumerate(columns["responses"]) if _is_regular(each)]
+            rows = _regular_rows(columns) if self._finding in ("tied", "likely_without") else []
             if self._finding == "tied" and rows:
                 has_called, spaced = True, rows[:: math.ceil(len(rows) / _NUM_REAL)]
                 finding = self._compared(call, [_one_row(columns, row) for row in spaced])
@@ -157,7 +157,7 @@ class TagChoice:
         """Return the value or exception for a batch. If all responses fail with the tag, try the other form."""
         responses, value = columns["responses"], _attempt(call, columns, "full_with_tag")
         with_tag = self._scores(value, len(responses))
-        rows = [row for row, each in enumerate(responses) if _is_regular(each)]
+        rows = _regular_rows(columns)
         if not _all_fail(with_tag):
             with self._lock:
                 self._note("unclear" if self._finding == "zeros" else self._finding)
@@ -236,9 +236,9 @@ class TagChoice:
             )
         elif self._finding == "zeros":
             warn_once(
-                f"{self._name} has given only errors or one score of 0 or less so far. Until that changes, it scores "
-                f"each response with and without the {tag} that the prompt wrote; --reward-sees full_with_tag or "
-                "full_without_tag avoids that. A function that keeps state can give wrong rewards without it"
+                f"{self._name} has given only errors or a constant score of 0 or less so far. Until that changes, it "
+                f"scores each response with and without the {tag} that the prompt wrote, which can make the rewards "
+                "of a function with state wrong; --reward-sees full_with_tag or full_without_tag avoids that"
             )
         elif self._finding == "unclear":
             warn_once(
@@ -282,6 +282,10 @@ def _is_regular(response: str) -> bool:
     """Return whether the prompt wrote the opening tag, and the response has an answer and no opening tag of its own."""
     tag = opening_tag_of(response).strip()
     return isinstance(response, Answer) and bool(tag and response.strip()) and tag not in response.source[0].inline
+
+
+def _regular_rows(columns: Columns) -> list[int]:
+    return [row for row, each in enumerate(columns["responses"]) if _is_regular(each)]
 
 
 def _one_row(columns: Columns, row: int) -> Columns:
