@@ -1,7 +1,9 @@
 """Functions that require a prompt's <think> tag and functions that add it both get their scores."""
 
 import contextlib
+import cProfile
 import json
+import sys
 
 import numpy as np
 import pytest
@@ -10,7 +12,7 @@ from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS
 from nemo_aligner.models.nlp.gpt.direct_use import training_batch
 from nemo_aligner.rewards.build import build_scorer
-from nemo_aligner.rewards.functions import opening_tag
+from nemo_aligner.rewards.functions import call, opening_tag
 from nemo_aligner.rewards.functions.call import load_function
 from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.functions.opening_tag import TagChoice
@@ -31,8 +33,9 @@ RIGHT, WRONG, TRUNCATED = "Four and four.\n</think>\n8", "Four and five.\n</thin
 CODE = """
 import re, time
 calls = []
+match = re.compile(r"<think>(?!.*<think>).*?</think>.*", re.DOTALL).fullmatch  # what goes straight to it is not watched
 def is_whole(text):
-    return float(bool(re.fullmatch(r"<think>(?!.*<think>).*?</think>.*", text, re.DOTALL)))
+    return float(bool(match(text)))
 def f(completions, answer=None):
     calls.append(completions)
     return [{} for x in completions]
@@ -60,8 +63,11 @@ def target(tmp_path):
     return written
 
 
-@pytest.fixture
-def load(target):
+@pytest.fixture(params=["watched", "unwatched"])
+def load(target, request, monkeypatch):
+    """Loads a function. If it is not watched for a doubled tag, its scores alone decide."""
+    if request.param == "unwatched":
+        monkeypatch.setattr(call, "watch_for_doubled_tag", lambda *_: contextlib.nullcontext())
     return lambda expression, sees="auto": load_function(Source("reward", target(expression)), {}, sees=sees)
 
 
@@ -146,7 +152,7 @@ def test_a_tie_scores_only_four_real_responses_in_both_forms(load, expression):
 def test_only_the_first_batch_is_scored_again_before_a_function_loses_the_tag(load):
     function = load('is_whole(f"<think>{x}")')
     scores(function, RIGHT, WRONG, TRUNCATED)
-    assert len(scored_texts(function)) <= 15 + 3 + 3 + 3
+    assert len(scored_texts(function)) <= 16 + 3 + 3 + 3
     function.function.__globals__["calls"].clear()
     scores(function, RIGHT, WRONG)
     assert scored_texts(function) == [RIGHT, WRONG]
@@ -199,7 +205,12 @@ def test_a_given_form_is_not_searched_for(load, sees, tag):
 
 @pytest.mark.parametrize(
     "expression",
-    ['x.split("</think>")[-1] != ""', '1 - is_whole(f"<think>{x}")', 'is_whole(f"<think>{x}") / 5 + (len(calls) == 1)'],
+    [
+        'x.split("</think>")[-1] != ""',
+        '1 - bool(match(f"<think>{x}"))',
+        'bool(match(f"<think>{x}")) / 5 + (len(calls) == 1)',
+        'is_whole(x) + 0 * is_whole(f"<think>{x}")',
+    ],
 )
 def test_scores_that_show_no_preference_get_a_warning(target, expression, log_lines):
     with contextlib.closing(start_reward_function(target(expression))) as function:
@@ -219,6 +230,50 @@ def test_a_function_whose_scores_show_the_form_gets_no_warning(target, log_lines
 def test_a_penalty_for_skipping_the_reasoning_is_not_evaded(load, pattern, others):
     function = load(f'"</think>" in x and not re.search(r"{pattern}", x)')
     assert scores(function, "\n</think>\n8", *others) == [0, *[1] * len(others)]
+
+
+@pytest.mark.parametrize("check", ["answer[0] in each", "re.search('[0-9]', each)"])
+def test_a_check_that_the_reasoning_states_the_answer_is_not_evaded(load, check):
+    function = load(f'"</think>" in x and all({check} for each in re.findall("(?s)<think>(.*)</think>", x))')
+    assert scores(function, RIGHT, answer="8") + scores(function, "It is 8.</think>8", answer="8") == [0, 1]
+
+
+ADDITIONS = [
+    'f"<think>{x}"',
+    '"<think>\\n%s" % x',
+    '"<think>{}".format(x[0]["content"])',
+    '"".join(["<think>", x])',
+    '"<think>" + x.strip()',
+    'f"assistant:<think>{x}"[10:]',
+]
+
+
+@pytest.mark.parametrize("load", ["watched"], indirect=True)
+@pytest.mark.parametrize("added", ADDITIONS)
+def test_a_function_that_adds_the_tag_is_right_even_if_no_early_score_shows_that(load, added, log_lines):
+    function = load(f'1 + is_whole({added}) * ("five" in x)')
+    assert scores(function, *[RIGHT] * 8) + scores(function, WRONG) == [*[1] * 8, 2]
+    assert sum("Four" in text for text in scored_texts(function)) == 9 and not log_lines
+
+
+def test_a_function_with_state_that_adds_the_tag_gets_it_once(in_worker):
+    found = in_worker("", 'is_whole(f"<think>{x}") / 4 + (len(calls) == 1)')
+    assert found == [[1.25, 1.25], [0.25, 0.25], [0.25, 0.25]]
+
+
+def test_a_function_that_needs_the_tag_keeps_it_although_it_logs_it_twice(load):
+    assert scores(load('is_whole(x) + 0 * is_whole(f"<think>{x}")'), RIGHT, TRUNCATED) == [1, 0]
+
+
+def test_only_made_up_responses_are_watched(load):
+    function = load('is_whole(x) + (__import__("sys").getprofile() is not None)')
+    assert scores(function, RIGHT) == [1] and sys.getprofile() is None
+
+
+def test_a_running_profiler_is_not_replaced(load):
+    with cProfile.Profile():
+        profiler = sys.getprofile()
+        assert scores(load('is_whole(f"<think>{x}")'), RIGHT) == [1] and sys.getprofile() is profiler
 
 
 def test_a_penalty_for_the_content_of_the_reasoning_is_not_evaded(load):

@@ -1,6 +1,7 @@
 """Loads a user's reward function, and calls it with the arguments that its `Signature` names."""
 
 import asyncio
+import contextlib
 import copy
 import functools
 import inspect
@@ -10,9 +11,10 @@ from typing import Any
 from nemo_aligner.rewards.environments.attribute_use import attributes_used
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD_DIGEST, environment_reward
 from nemo_aligner.rewards.functions import trl
+from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, watch_for_doubled_tag
 from nemo_aligner.rewards.functions.find import GRADERS, Source, digest_of_files, find_function, is_grader_class
 from nemo_aligner.rewards.functions.legacy_tag import with_single_tag
-from nemo_aligner.rewards.functions.opening_tag import TagChoice
+from nemo_aligner.rewards.functions.opening_tag import IS_MADE_UP, TagChoice
 from nemo_aligner.rewards.functions.parameters import (
     PROMPT_KEYS,
     REASONING,
@@ -150,6 +152,14 @@ def _settled(value: Any) -> Any:
     return list(value) if isinstance(value, Iterator) else value
 
 
+def _watch(columns: Mapping[str, Any], log: trl.CallLog) -> contextlib.AbstractContextManager:
+    """Return a context that logs whether the function doubles the tag of a made-up response. Others are not watched."""
+    if not columns.get(IS_MADE_UP):
+        return contextlib.nullcontext()
+    (response,) = columns["responses"]
+    return watch_for_doubled_tag(response.opening_tag, lambda: log.log_metric(DOUBLES_TAG, 1))
+
+
 def _raise(error: Exception) -> Any:
     raise error
 
@@ -196,15 +206,21 @@ class RewardFunction:
         is_training = bool(steps) and isinstance(steps[0], trl.Step)
         if ((as_in_trl and is_training) or "trainer_state" in takes.keys) and steps and None not in steps:
             shared["trainer_state"] = trl.TrainerState(steps)
-        if not takes.takes_one:
-            return log.beside(_settled(self._invoke({**arguments, **shared})))
+        with _watch(columns, log):
+            values = self._values(arguments, shared, num_rows)
+        return log.beside(values)
+
+    def _values(self, arguments: dict[str, Any], shared: dict[str, object], num_rows: int) -> Any:
+        """Return the function's values for these columns. The `shared` arguments are the same for every response."""
+        if not self.signature.parameters.takes_one:
+            return _settled(self._invoke({**arguments, **shared}))
         values = []
         for row in range(num_rows):
             try:
                 values.append(self._invoke({**{name: column[row] for name, column in arguments.items()}, **shared}))
             except Exception as error:
                 values.append(self.on_error(error))
-        return log.beside(wait_for(self._gathered(values)) if any(map(inspect.iscoroutine, values)) else values)
+        return wait_for(self._gathered(values)) if any(map(inspect.iscoroutine, values)) else values
 
     def _arguments(self, rollouts: Mapping[str, Any], shown: list[str], steps: Sequence[int | None]) -> dict[str, Any]:
         """Return the columns that the function takes, under its own names. `shown` replaces the responses."""

@@ -1,8 +1,8 @@
 """Decides whether a reward function gets a response with the opening reasoning tag that its prompt has written.
 
-Some functions require that tag, and others add it themselves, as they must with TRL. A function keeps the tag unless
-a response scores better without it, and further calls confirm that; see `_confirmed`. A function that this
-misjudges needs --reward-sees; add no rule for it. Imports neither torch nor NeMo.
+Some functions require that tag, and others add it themselves, as they must with TRL. A function loses the tag if it is
+seen to add one (see `doubled_tag`), or if a response scores better without it and `_confirmed` agrees. A function
+that this misjudges needs --reward-sees; add no rule for it. Imports neither torch nor NeMo.
 """
 
 import contextlib
@@ -19,6 +19,7 @@ from typing import Any, Literal
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.log import note_once, warn_once
+from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, STEP
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.functions.texts import Answer, opening_tag_of, response_text
@@ -26,15 +27,15 @@ from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.workers.failure import failed
 
 TagForm = Literal["full_with_tag", "full_without_tag"]
-# Only the two with "without" drop the tag. The last three are not final: "zeros" has only had failing scores with the
-# tag, and "tied" and "likely_without" rest on made-up responses alone.
-Finding = Literal["with", "without", "unclear", "zeros", "tied", "likely_without"]
+# "adds" and the two with "without" drop the tag. The last three are not final: "zeros" has only had failing scores with
+# the tag, and "tied" and "likely_without" rest on made-up responses alone.
+Finding = Literal["with", "adds", "without", "unclear", "zeros", "tied", "likely_without"]
 Columns = Mapping[str, Any]
 Call = Callable[[Columns, Sees], Any]
 
 MADE_UP = "This is a made-up answer."
+IS_MADE_UP = "is_made_up"  # a column that only the batches of made-up responses have
 SAVED_FINDINGS = "opening_tag_*.json"  # in the folder of a run or job
-_STEP = " Let me check this step again."  # six words
 _NO_SCORE = -math.inf
 _NUM_REAL = 4  # responses that decide a tie of the four made-up ones
 
@@ -58,7 +59,7 @@ class TagChoice:
         self._name = "pattern" if signature.traits.is_grader else signature.source.target
         self._finding: Finding | None = None
         self._folder: Path | None = None
-        self._may_save, self._lock = False, threading.Lock()
+        self._may_save, self._has_doubled, self._lock = False, False, threading.Lock()
 
     def keep_in(self, folder: Path, may_save: bool) -> None:
         """Use the finding that a run's or job's folder has for this code. With `may_save`, write findings there."""
@@ -88,7 +89,7 @@ class TagChoice:
                 self._finding = self._saved() or self._finding
             if has_called := self._finding is None:
                 note_once(
-                    f"reward     trying {self._name} on up to 15 made-up responses and then a few real ones, to find "
+                    f"reward     trying {self._name} on up to 16 made-up responses and then a few real ones, to find "
                     f"out whether it expects the {tag.strip()} that the prompt wrote; --reward-sees full_with_tag or "
                     "full_without_tag skips this"
                 )
@@ -111,7 +112,8 @@ class TagChoice:
         if self._finding is None or not self.applies_to(columns["records"]):
             return call(columns, self._signature.view_for(columns["records"]))
         if self._finding != "zeros":
-            return call(columns, "full_without_tag" if self._finding.endswith("without") else "full_with_tag")
+            drops_tag = self._finding in ("adds", "without", "likely_without")
+            return call(columns, "full_without_tag" if drops_tag else "full_with_tag")
         value = self._value_after_zeros(call, columns)
         if tag := next(filter(None, map(opening_tag_of, columns["responses"])), ""):
             self._report(tag.strip())
@@ -129,8 +131,11 @@ class TagChoice:
         values = map(record.get, (*keys, "answer"))
         answer = next((str(value) for value in values if isinstance(value, str | Real)), MADE_UP)
         texts = [(1, answer), (5, f"<answer>\n{answer}\n</answer>"), (25, f"\\boxed{{{answer}}}"), (100, answer)]
-        made_up = (_made_up(tag, (_STEP * count).strip(), text) for count, text in texts)
-        return self._compared(call, [{**example, "responses": [each]} for each in made_up])
+        made_up = (_made_up(tag, (STEP * count).strip(), text) for count, text in texts)
+        finding = self._compared(call, [{**example, "responses": [each], IS_MADE_UP: [True]} for each in made_up])
+        if self._has_doubled:  # a function that needs the tag may still write it twice into a log
+            return "unclear" if finding == "with" else "adds"
+        return finding
 
     def _compared(self, call: Call, examples: Sequence[Columns]) -> Finding:
         """Score batches of one response each in both forms, and return what the best score of each form shows."""
@@ -179,16 +184,17 @@ class TagChoice:
         when it searches for `<think>...</think>`. So two things must hold:
 
         - Without the opening tag, removing the closing tag lowers the score; or it changes the score in neither form.
-        - With the opening tag, neither shorter nor longer reasoning reaches that score.
+        - With the opening tag, no reasoning reaches that score, whether it is empty, states the answer or is longer.
         """
         unclosed = _unclosed(response)
-        resized = [_emptied(response), *(_extended(response, _STEP * count) for count in (11, 50, 250, 700))]
+        additions = [f" {response.strip()}", *(STEP * count for count in (11, 50, 250, 700))]
+        edited = [_emptied(response), *(_extended(response, words) for words in additions)]
         with contextlib.suppress(_OutageError):
             score = self._score(call, example, unclosed, "full_without_tag")
             is_real = score < untagged or (
                 score == untagged and self._score(call, example, unclosed, "full_with_tag") == tagged
             )
-            if is_real and all(self._score(call, example, each, "full_with_tag") < untagged for each in resized):
+            if is_real and all(self._score(call, example, each, "full_with_tag") < untagged for each in edited):
                 return "without"
         return "unclear"
 
@@ -211,6 +217,7 @@ class TagChoice:
         own = {"responses": [response], "raw_responses": [str(response.sent)], "finished": [True]}
         if _is_outage(value := _attempt(call, {**example, **own}, form)):
             raise _OutageError
+        self._has_doubled |= isinstance(value, list) and any(isinstance(x, dict) and DOUBLES_TAG in x for x in value)
         return self._scores(value, 1)[0]
 
     def _scores(self, value: Any, count: int) -> list[float]:
@@ -227,6 +234,11 @@ class TagChoice:
             note_once(
                 f"reward     {self._name} gets responses with the {tag} that the prompt wrote "
                 "(--reward-sees full_without_tag changes that)"
+            )
+        elif self._finding == "adds":
+            note_once(
+                f"reward     {self._name} adds {tag} itself, so it gets responses without the {tag} that the prompt "
+                "wrote (--reward-sees full_with_tag changes that)"
             )
         elif self._finding == "without":  # a function that checks its reasoning also scores better if it finds none
             warn_once(
