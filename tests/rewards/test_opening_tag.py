@@ -14,6 +14,7 @@ from nemo_aligner.models.nlp.gpt.direct_use import training_batch
 from nemo_aligner.rewards.build import build_scorer
 from nemo_aligner.rewards.functions import call, opening_tag
 from nemo_aligner.rewards.functions.call import load_function
+from nemo_aligner.rewards.functions.doubled_tag import watch_for_doubled_tag
 from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.functions.opening_tag import TagChoice
 from nemo_aligner.rewards.functions.process import start_reward_function
@@ -265,7 +266,40 @@ def test_a_function_that_needs_the_tag_keeps_it_although_it_logs_it_twice(load):
     assert scores(load('is_whole(x) + 0 * is_whole(f"<think>{x}")'), RIGHT, TRUNCATED) == [1, 0]
 
 
-def test_only_made_up_responses_are_watched(load):
+@pytest.mark.parametrize("prompt", [PROMPT, PROMPT.strip() + " "])
+def test_a_penalty_keeps_its_tag_if_the_function_also_joins_prompt_and_response(load, prompt):
+    num_words = 'len("".join(re.findall("(?s)<think>(.*)</think>", x)).split())'
+    function = load(f'1 + is_whole("".join([{prompt!r}, x])) - {num_words}')
+    assert scores(function, RIGHT, "Eight.</think>8") == [-2, 0]
+
+
+@pytest.mark.parametrize("load", ["watched"], indirect=True)
+@pytest.mark.parametrize("num_failing", [0, 2])
+@pytest.mark.parametrize("check", ['is_whole(f"<think>{x}")', '(f"<think>{x}".count("<think>") == 1)'])
+def test_a_function_may_add_the_tag_after_a_check_that_made_up_responses_fail(load, check, num_failing, log_lines):
+    function = load(f'x.endswith("8") and 1 + {check} / 2')
+    for _ in range(num_failing):
+        assert scores(function, WRONG) == [0]
+    assert scores(function, WRONG, RIGHT) + scores(function, RIGHT) == [0, 1.5, 1.5]
+    assert len(log_lines) == bool(num_failing)
+
+
+def test_a_function_that_needs_the_tag_keeps_it_although_it_logs_real_responses_with_two(load):
+    function = load('x.endswith("8") and is_whole(x) + 0 * is_whole(f"<think>{x}")')
+    assert scores(function, WRONG, RIGHT) + scores(function, RIGHT) == [0, 1, 1]
+
+
+@pytest.mark.parametrize(("num_calls", "expected"), [(10, [True]), (10**5, [])])
+def test_watching_ends_after_a_limited_number_of_calls(num_calls, expected):
+    reports = []
+    with watch_for_doubled_tag(opened(RIGHT), [PROMPT], lambda: reports.append(True)):
+        for _ in range(num_calls):
+            len(RIGHT)
+        json.dumps(f"<think><think>{RIGHT}")
+    assert reports == expected
+
+
+def test_responses_are_not_watched_once_the_form_is_known(load):
     function = load('is_whole(x) + (__import__("sys").getprofile() is not None)')
     assert scores(function, RIGHT) == [1] and sys.getprofile() is None
 

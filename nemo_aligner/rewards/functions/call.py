@@ -1,7 +1,6 @@
 """Loads a user's reward function, and calls it with the arguments that its `Signature` names."""
 
 import asyncio
-import contextlib
 import copy
 import functools
 import inspect
@@ -11,10 +10,10 @@ from typing import Any
 from nemo_aligner.rewards.environments.attribute_use import attributes_used
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD_DIGEST, environment_reward
 from nemo_aligner.rewards.functions import trl
-from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, watch_for_doubled_tag
+from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, WATCHED, watch_for_doubled_tag
 from nemo_aligner.rewards.functions.find import GRADERS, Source, digest_of_files, find_function, is_grader_class
 from nemo_aligner.rewards.functions.legacy_tag import with_single_tag
-from nemo_aligner.rewards.functions.opening_tag import IS_MADE_UP, TagChoice
+from nemo_aligner.rewards.functions.opening_tag import TagChoice
 from nemo_aligner.rewards.functions.parameters import (
     PROMPT_KEYS,
     REASONING,
@@ -152,14 +151,6 @@ def _settled(value: Any) -> Any:
     return list(value) if isinstance(value, Iterator) else value
 
 
-def _watch(columns: Mapping[str, Any], log: trl.CallLog) -> contextlib.AbstractContextManager:
-    """Return a context that logs whether the function doubles the tag of a made-up response. Others are not watched."""
-    if not columns.get(IS_MADE_UP):
-        return contextlib.nullcontext()
-    (response,) = columns["responses"]
-    return watch_for_doubled_tag(response.opening_tag, lambda: log.log_metric(DOUBLES_TAG, 1))
-
-
 def _raise(error: Exception) -> Any:
     raise error
 
@@ -206,7 +197,9 @@ class RewardFunction:
         is_training = bool(steps) and isinstance(steps[0], trl.Step)
         if ((as_in_trl and is_training) or "trainer_state" in takes.keys) and steps and None not in steps:
             shared["trainer_state"] = trl.TrainerState(steps)
-        with _watch(columns, log):
+        with watch_for_doubled_tag(
+            columns.get(WATCHED, ()), columns["prompts"], lambda: log.log_metric(DOUBLES_TAG, 1)
+        ):
             values = self._values(arguments, shared, num_rows)
         return log.beside(values)
 

@@ -19,7 +19,7 @@ from typing import Any, Literal
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.log import note_once, warn_once
-from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, STEP
+from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, WATCHED
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.functions.texts import Answer, opening_tag_of, response_text
@@ -27,15 +27,16 @@ from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.workers.failure import failed
 
 TagForm = Literal["full_with_tag", "full_without_tag"]
-# "adds" and the two with "without" drop the tag. The last three are not final: "zeros" has only had failing scores with
-# the tag, and "tied" and "likely_without" rest on made-up responses alone.
+# The last three are not final: "zeros" has only had failing scores with the tag, and "tied" and "likely_without" rest
+# on made-up responses alone.
 Finding = Literal["with", "adds", "without", "unclear", "zeros", "tied", "likely_without"]
 Columns = Mapping[str, Any]
 Call = Callable[[Columns, Sees], Any]
 
 MADE_UP = "This is a made-up answer."
-IS_MADE_UP = "is_made_up"  # a column that only the batches of made-up responses have
 SAVED_FINDINGS = "opening_tag_*.json"  # in the folder of a run or job
+_STEP = " Let me check this step again."  # six words
+_DROP_TAG = ("adds", "without", "likely_without")
 _NO_SCORE = -math.inf
 _NUM_REAL = 4  # responses that decide a tie of the four made-up ones
 
@@ -59,7 +60,7 @@ class TagChoice:
         self._name = "pattern" if signature.traits.is_grader else signature.source.target
         self._finding: Finding | None = None
         self._folder: Path | None = None
-        self._may_save, self._has_doubled, self._lock = False, False, threading.Lock()
+        self._may_save, self._lock = False, threading.Lock()
 
     def keep_in(self, folder: Path, may_save: bool) -> None:
         """Use the finding that a run's or job's folder has for this code. With `may_save`, write findings there."""
@@ -97,13 +98,14 @@ class TagChoice:
             rows = _regular_rows(columns) if self._finding in ("tied", "likely_without") else []
             if self._finding == "tied" and rows:
                 has_called, spaced = True, rows[:: math.ceil(len(rows) / _NUM_REAL)]
-                finding = self._compared(call, [_one_row(columns, row) for row in spaced])
+                finding = self._tried(call, [_one_row(columns, row) for row in spaced])
                 self._note("unclear" if finding in ("tied", "zeros") else finding)
             if self._finding == "likely_without" and rows:
                 note_once(f"reward     {self._name} scores one batch twice, to find out whether it expects the tag")
                 has_called = True
                 self._note("with" if self._accepts_real_reasoning(call, columns, rows) else "without")
-        self._report(tag.strip())
+        if self._finding != "zeros":  # a sound function may reject made-up responses, so real ones must fail, too
+            self._report(tag.strip())
         return has_called
 
     def value_of(self, call: Call, columns: Columns) -> Any:
@@ -112,8 +114,7 @@ class TagChoice:
         if self._finding is None or not self.applies_to(columns["records"]):
             return call(columns, self._signature.view_for(columns["records"]))
         if self._finding != "zeros":
-            drops_tag = self._finding in ("adds", "without", "likely_without")
-            return call(columns, "full_without_tag" if drops_tag else "full_with_tag")
+            return call(columns, "full_without_tag" if self._finding in _DROP_TAG else "full_with_tag")
         value = self._value_after_zeros(call, columns)
         if tag := next(filter(None, map(opening_tag_of, columns["responses"])), ""):
             self._report(tag.strip())
@@ -131,9 +132,19 @@ class TagChoice:
         values = map(record.get, (*keys, "answer"))
         answer = next((str(value) for value in values if isinstance(value, str | Real)), MADE_UP)
         texts = [(1, answer), (5, f"<answer>\n{answer}\n</answer>"), (25, f"\\boxed{{{answer}}}"), (100, answer)]
-        made_up = (_made_up(tag, (STEP * count).strip(), text) for count, text in texts)
-        finding = self._compared(call, [{**example, "responses": [each], IS_MADE_UP: [True]} for each in made_up])
-        if self._has_doubled:  # a function that needs the tag may still write it twice into a log
+        made_up = (_made_up(tag, (_STEP * count).strip(), text) for count, text in texts)
+        return self._tried(call, [{**example, "responses": [each]} for each in made_up])
+
+    def _tried(self, call: Call, examples: Sequence[Columns]) -> Finding:
+        """Return the finding of `_compared`, unless the function doubles the tag during those calls."""
+        values = []
+
+        def watched(columns: Columns, form: Sees) -> Any:
+            values.append(call({**columns, WATCHED: columns["responses"]}, form))
+            return values[-1]
+
+        finding = self._compared(watched, examples)
+        if any(map(_has_doubled, values)):  # a function that needs the tag may still write it twice into a log
             return "unclear" if finding == "with" else "adds"
         return finding
 
@@ -159,10 +170,19 @@ class TagChoice:
         return "zeros"
 
     def _value_after_zeros(self, call: Call, columns: Columns) -> Any:
-        """Return the value or exception for a batch. If all responses fail with the tag, try the other form."""
-        responses, value = columns["responses"], _attempt(call, columns, "full_with_tag")
+        """Return the value or exception for a batch. If the tag is doubled or all responses fail, try without it."""
+        responses, rows = columns["responses"], _regular_rows(columns)
+        value = _attempt(call, {**columns, WATCHED: [responses[row] for row in rows]}, "full_with_tag")
         with_tag = self._scores(value, len(responses))
-        rows = _regular_rows(columns)
+        if _has_doubled(value):
+            other = _attempt(call, columns, "full_without_tag")
+            if _is_outage(other):
+                return other
+            without_tag = self._scores(other, len(responses))
+            with self._lock:
+                if self._finding == "zeros":
+                    self._note("adds" if max(without_tag) >= max(with_tag) else "unclear")
+            return other if self._finding in _DROP_TAG else _attempt(call, columns, "full_with_tag")
         if not _all_fail(with_tag):
             with self._lock:
                 self._note("unclear" if self._finding == "zeros" else self._finding)
@@ -174,7 +194,7 @@ class TagChoice:
                 if self._finding == "zeros" and without_tag[row] > with_tag[row]:
                     example = _one_row(columns, row)
                     self._note(self._confirmed(call, example, responses[row], without_tag[row], with_tag[row]))
-            return other if self._finding == "without" else value
+            return other if self._finding in _DROP_TAG else value
         return value
 
     def _confirmed(self, call: Call, example: Columns, response: Answer, untagged: float, tagged: float) -> Finding:
@@ -187,7 +207,7 @@ class TagChoice:
         - With the opening tag, no reasoning reaches that score, whether it is empty, states the answer or is longer.
         """
         unclosed = _unclosed(response)
-        additions = [f" {response.strip()}", *(STEP * count for count in (11, 50, 250, 700))]
+        additions = [f" {response.strip()}", *(_STEP * count for count in (11, 50, 250, 700))]
         edited = [_emptied(response), *(_extended(response, words) for words in additions)]
         with contextlib.suppress(_OutageError):
             score = self._score(call, example, unclosed, "full_without_tag")
@@ -217,7 +237,6 @@ class TagChoice:
         own = {"responses": [response], "raw_responses": [str(response.sent)], "finished": [True]}
         if _is_outage(value := _attempt(call, {**example, **own}, form)):
             raise _OutageError
-        self._has_doubled |= isinstance(value, list) and any(isinstance(x, dict) and DOUBLES_TAG in x for x in value)
         return self._scores(value, 1)[0]
 
     def _scores(self, value: Any, count: int) -> list[float]:
@@ -283,6 +302,11 @@ def _attempt(call: Call, columns: Columns, form: TagForm) -> Any:
 def _is_outage(value: Any) -> bool:
     values = value if isinstance(value, list) else [value]
     return any(failed(verdict_on(x) if isinstance(x, Exception) else x, "busy", "lost") for x in values)
+
+
+def _has_doubled(value: Any) -> bool:
+    """Return whether the value of a watched call reports that the function has doubled the opening tag."""
+    return isinstance(value, list) and any(isinstance(each, dict) and DOUBLES_TAG in each for each in value)
 
 
 def _all_fail(scores: Sequence[float]) -> bool:
