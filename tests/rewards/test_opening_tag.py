@@ -4,6 +4,7 @@ import contextlib
 import cProfile
 import json
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -257,8 +258,9 @@ def test_a_function_that_adds_the_tag_is_right_even_if_no_early_score_shows_that
     assert sum("Four" in text for text in scored_texts(function)) == 9 and not log_lines
 
 
-def test_a_function_with_state_that_adds_the_tag_gets_it_once(in_worker):
-    found = in_worker("", 'is_whole(f"<think>{x}") / 4 + (len(calls) == 1)')
+@pytest.mark.parametrize("check", ["True", '"Four" in x'])
+def test_a_function_with_state_that_adds_the_tag_gets_it_once(in_worker, check):
+    found = in_worker("", check + ' and is_whole(f"<think>{x}") / 4 + (len(calls) == 1)')
     assert found == [[1.25, 1.25], [0.25, 0.25], [0.25, 0.25]]
 
 
@@ -266,10 +268,11 @@ def test_a_function_that_needs_the_tag_keeps_it_although_it_logs_it_twice(load):
     assert scores(load('is_whole(x) + 0 * is_whole(f"<think>{x}")'), RIGHT, TRUNCATED) == [1, 0]
 
 
+@pytest.mark.parametrize("part", ["", '.split(":")[-1]'])
 @pytest.mark.parametrize("prompt", [PROMPT, PROMPT.strip() + " "])
-def test_a_penalty_keeps_its_tag_if_the_function_also_joins_prompt_and_response(load, prompt):
+def test_a_penalty_keeps_its_tag_if_the_function_also_joins_prompt_and_response(load, prompt, part):
     num_words = 'len("".join(re.findall("(?s)<think>(.*)</think>", x)).split())'
-    function = load(f'1 + is_whole("".join([{prompt!r}, x])) - {num_words}')
+    function = load(f'1 + 0 * is_whole("".join([{prompt!r}, x]){part}) - {num_words}')
     assert scores(function, RIGHT, "Eight.</think>8") == [-2, 0]
 
 
@@ -297,6 +300,16 @@ def test_watching_ends_after_a_limited_number_of_calls(num_calls, expected):
             len(RIGHT)
         json.dumps(f"<think><think>{RIGHT}")
     assert reports == expected
+
+
+def test_a_thread_that_the_function_starts_is_watched_until_the_call_ends(in_worker):
+    setup = "import concurrent.futures as cf; pool = cf.ThreadPoolExecutor(1)"
+    found = in_worker(setup, 'pool.submit(is_whole, f"<think>{x}").result() / 4 + (len(calls) == 1)')
+    assert found == [[1.25, 1.25], [0.25, 0.25], [0.25, 0.25]]
+    with ThreadPoolExecutor(1) as pool:
+        with watch_for_doubled_tag(opened(RIGHT), [PROMPT], pytest.fail):
+            assert pool.submit(sys.getprofile).result() is not None
+        assert pool.submit(sys.getprofile).result() is None
 
 
 def test_responses_are_not_watched_once_the_form_is_known(load):

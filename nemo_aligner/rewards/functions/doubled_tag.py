@@ -5,9 +5,10 @@ import inspect
 import itertools
 import re
 import sys
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
-from typing import cast
+from typing import Any
 
 from nemo_aligner.rewards.functions.texts import Answer
 
@@ -22,33 +23,38 @@ def watch_for_doubled_tag(
 ) -> Iterator[None]:
     """Call `report` if, within the block, a local variable or argument has a response with a second opening tag.
 
-    A tag at the end of one of the `prompts` does not count, since the function has not added it. Other threads are not
-    seen, nor is a text that goes straight to compiled code, as in `pattern.match(f"<think>{x}")`. Nothing is watched
-    without responses, or while a profiler is running.
+    Watching ends without a report once the function joins one of the `prompts` and a response, since any part of that
+    text may have both tags. Threads that began earlier are not seen, nor is a text that goes straight to compiled code,
+    as in `pattern.match(f"<think>{x}")`. Nothing is watched without responses, or while a profiler is running.
     """
-    if not responses or sys.getprofile() is not None:
+    if not responses or sys.getprofile() or threading.getprofile():
         yield
         return
     tag, events = re.escape(responses[0].opening_tag.strip()), itertools.count()
     starts = "|".join({re.escape(each.source[0].block.strip()[:20]) for each in responses})
     doubled, endings = re.compile(rf"({tag})\s*{tag}\s*(?:{starts})"), tuple({each.strip() for each in prompts} - {""})
 
-    def is_doubled(value: object) -> bool:
-        # isinstance would make a lazy proxy load its target.
-        match = issubclass(type(value), str) and doubled.search(cast(str, value))
-        return bool(match and not match.string.endswith(endings, 0, match.end(1)))
-
     def inspect_frame(frame: FrameType, event: str, argument: object) -> None:
         is_function = frame.f_code.co_flags & inspect.CO_OPTIMIZED  # the namespace of a class may be any object
         owner = getattr(argument, "__self__", None) if event == "c_call" else None  # as in f"<think>{x}".count(...)
-        if is_function and any(map(is_doubled, [owner, *frame.f_locals.values()])):
+        values: list[Any] = [owner, *frame.f_locals.values()] if is_function else []
+        # isinstance would make a lazy proxy load its target.
+        matches = [match for each in values if issubclass(type(each), str) and (match := doubled.search(each))]
+        if matches or next(events) >= _MAX_EVENTS:
             sys.setprofile(None)
+        if matches and not any(each.string.endswith(endings, 0, each.end(1)) for each in matches):
             report()
-        elif next(events) == _MAX_EVENTS:
-            sys.setprofile(None)
 
+    threading.setprofile(inspect_frame)
     sys.setprofile(inspect_frame)
     try:
         yield
     finally:
         sys.setprofile(None)
+        threading.setprofile(None)
+        events = itertools.count(_MAX_EVENTS)  # this ends the watch in threads that are still running
+
+
+def has_doubled(value: Any) -> bool:
+    """Return whether the value of a watched call reports that the function has doubled the opening tag."""
+    return isinstance(value, list) and any(isinstance(each, dict) and DOUBLES_TAG in each for each in value)

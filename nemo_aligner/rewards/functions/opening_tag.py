@@ -19,7 +19,7 @@ from typing import Any, Literal
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.log import note_once, warn_once
-from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, WATCHED
+from nemo_aligner.rewards.functions.doubled_tag import WATCHED, has_doubled
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.functions.texts import Answer, opening_tag_of, response_text
@@ -144,7 +144,7 @@ class TagChoice:
             return values[-1]
 
         finding = self._compared(watched, examples)
-        if any(map(_has_doubled, values)):  # a function that needs the tag may still write it twice into a log
+        if any(map(has_doubled, values)):  # a function that needs the tag may still write it twice into a log
             return "unclear" if finding == "with" else "adds"
         return finding
 
@@ -174,7 +174,7 @@ class TagChoice:
         responses, rows = columns["responses"], _regular_rows(columns)
         value = _attempt(call, {**columns, WATCHED: [responses[row] for row in rows]}, "full_with_tag")
         with_tag = self._scores(value, len(responses))
-        if _has_doubled(value):
+        if has_doubled(value):
             other = _attempt(call, columns, "full_without_tag")
             if _is_outage(other):
                 return other
@@ -302,11 +302,6 @@ def _attempt(call: Call, columns: Columns, form: TagForm) -> Any:
 def _is_outage(value: Any) -> bool:
     values = value if isinstance(value, list) else [value]
     return any(failed(verdict_on(x) if isinstance(x, Exception) else x, "busy", "lost") for x in values)
-
-
-def _has_doubled(value: Any) -> bool:
-    """Return whether the value of a watched call reports that the function has doubled the opening tag."""
-    return isinstance(value, list) and any(isinstance(each, dict) and DOUBLES_TAG in each for each in value)
 
 
 def _all_fail(scores: Sequence[float]) -> bool:
