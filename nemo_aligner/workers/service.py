@@ -22,6 +22,7 @@ from nemo_aligner.open_files import flush, open_files
 from nemo_aligner.workers.failure import Failure, describe, location
 
 FORK, STOP = "<fork>", "<stop>"  # requests that the loop handles itself
+LIFELINE_THREAD = "lifeline"  # the name of the only thread that a worker starts itself
 _files_before_fork: list[io.IOBase] | None = None
 
 
@@ -74,7 +75,8 @@ def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool
         os.register_at_fork(after_in_child=connection.close)
         if service.close_timeout_s or service.has_user_files:
             _stop_on_sigterm()
-        threading.Thread(target=_watch_lifeline, args=(lifeline, service.close_timeout_s), daemon=True).start()
+        arguments = lifeline, service.close_timeout_s
+        threading.Thread(target=_watch_lifeline, name=LIFELINE_THREAD, args=arguments, daemon=True).start()
         with contextlib.suppress(EOFError, ConnectionError, _Stopped):
             _answer_requests(service, connection, lifeline)
         signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -4,7 +4,6 @@ import contextlib
 import cProfile
 import json
 import sys
-from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -13,7 +12,7 @@ from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS
 from nemo_aligner.models.nlp.gpt.direct_use import training_batch
 from nemo_aligner.rewards.build import build_scorer
-from nemo_aligner.rewards.functions import call, opening_tag
+from nemo_aligner.rewards.functions import doubled_tag, opening_tag
 from nemo_aligner.rewards.functions.call import load_function
 from nemo_aligner.rewards.functions.doubled_tag import watch_for_doubled_tag
 from nemo_aligner.rewards.functions.find import Source
@@ -68,8 +67,7 @@ def target(tmp_path):
 @pytest.fixture(params=["watched", "unwatched"])
 def load(target, request, monkeypatch):
     """Loads a function. If it is not watched for a doubled tag, its scores alone decide."""
-    if request.param == "unwatched":
-        monkeypatch.setattr(call, "watch_for_doubled_tag", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr(doubled_tag, "_has_other_threads", lambda: request.param == "unwatched")
     return lambda expression, sees="auto": load_function(Source("reward", target(expression)), {}, sees=sees)
 
 
@@ -164,7 +162,9 @@ def test_responses_are_scored_twice_only_while_all_scores_are_zero(load, log_lin
     function = load('"</think>" in x and x.endswith("8")')
     for text in (WRONG, RIGHT, WRONG):
         scores(function, text)
-    assert [text[-1] for text in scored_texts(function) if "Four" in text] == [*"9989"]
+    trial, failing, passing, best_in_both_forms, later = "99", "99", "8", "88", "9"
+    last_digits = "".join(text[-1] for text in scored_texts(function) if "Four" in text)
+    assert last_digits == trial + failing + passing + best_in_both_forms + later
     assert sum("only errors or a constant score of 0 or less" in line for line in log_lines) == 1
 
 
@@ -293,28 +293,38 @@ def test_a_function_that_needs_the_tag_keeps_it_although_it_logs_real_responses_
 
 
 @pytest.mark.parametrize(("num_calls", "expected"), [(10, [True]), (10**5, [])])
-def test_watching_ends_after_a_limited_number_of_calls(num_calls, expected):
+def test_watching_ends_after_a_limited_number_of_calls(num_calls, expected, monkeypatch):
+    monkeypatch.setattr(doubled_tag, "_has_other_threads", lambda: False)
     reports = []
-    with watch_for_doubled_tag(opened(RIGHT), [PROMPT], lambda: reports.append(True)):
+    with watch_for_doubled_tag(*opened(RIGHT), PROMPT, lambda: reports.append(True)):
         for _ in range(num_calls):
             len(RIGHT)
         json.dumps(f"<think><think>{RIGHT}")
     assert reports == expected
 
 
-def test_a_thread_that_the_function_starts_is_watched_until_the_call_ends(in_worker):
-    setup = "import concurrent.futures as cf; pool = cf.ThreadPoolExecutor(1)"
-    found = in_worker(setup, 'pool.submit(is_whole, f"<think>{x}").result() / 4 + (len(calls) == 1)')
-    assert found == [[1.25, 1.25], [0.25, 0.25], [0.25, 0.25]]
-    with ThreadPoolExecutor(1) as pool:
-        with watch_for_doubled_tag(opened(RIGHT), [PROMPT], pytest.fail):
-            assert pool.submit(sys.getprofile).result() is not None
-        assert pool.submit(sys.getprofile).result() is None
+def test_watching_ends_before_a_thread_can_lose_its_assignments(tmp_path):
+    (tmp_path / "mine.py").write_text(f"""
+import sys, threading
+def f(completions):
+    thread = threading.Thread(target=(stop := threading.Event()).wait)
+    is_watched = sys.getprofile() is not None
+    thread.start()
+    with open({str(tmp_path / "log")!r}, "a") as log:
+        print(is_watched, sys.getprofile() is not None, file=log)
+    stop.set(), thread.join()
+    return [x.startswith("<think>") and "</think>" in x for x in completions]
+""")
+    with contextlib.closing(start_reward_function(f"{tmp_path}/mine.py:f")) as function:
+        assert scores(function, RIGHT) == [1]
+    *trial, real = (tmp_path / "log").read_text().splitlines()
+    assert set(trial) == {"True False"} and real == "False False"
 
 
-def test_responses_are_not_watched_once_the_form_is_known(load):
-    function = load('is_whole(x) + (__import__("sys").getprofile() is not None)')
-    assert scores(function, RIGHT) == [1] and sys.getprofile() is None
+@pytest.mark.parametrize("check", ["True", '"Four" in x', "False"])
+def test_no_reward_comes_from_a_watched_call(load, check):
+    function = load(f'{check} and is_whole(x) + (__import__("sys").getprofile() is not None)')
+    assert scores(function, RIGHT) + scores(function, RIGHT) == [check != "False"] * 2 and sys.getprofile() is None
 
 
 def test_a_running_profiler_is_not_replaced(load):

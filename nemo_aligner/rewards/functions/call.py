@@ -1,6 +1,7 @@
 """Loads a user's reward function, and calls it with the arguments that its `Signature` names."""
 
 import asyncio
+import contextlib
 import copy
 import functools
 import inspect
@@ -10,7 +11,7 @@ from typing import Any
 from nemo_aligner.rewards.environments.attribute_use import attributes_used
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD_DIGEST, environment_reward
 from nemo_aligner.rewards.functions import trl
-from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, WATCHED, watch_for_doubled_tag
+from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, IS_WATCHED, watch_for_doubled_tag
 from nemo_aligner.rewards.functions.find import GRADERS, Source, digest_of_files, find_function, is_grader_class
 from nemo_aligner.rewards.functions.legacy_tag import with_single_tag
 from nemo_aligner.rewards.functions.opening_tag import TagChoice
@@ -197,9 +198,10 @@ class RewardFunction:
         is_training = bool(steps) and isinstance(steps[0], trl.Step)
         if ((as_in_trl and is_training) or "trainer_state" in takes.keys) and steps and None not in steps:
             shared["trainer_state"] = trl.TrainerState(steps)
-        with watch_for_doubled_tag(
-            columns.get(WATCHED, ()), columns["prompts"], lambda: log.log_metric(DOUBLES_TAG, 1)
-        ):
+        with contextlib.ExitStack() as stack:
+            if IS_WATCHED in columns:
+                report = functools.partial(log.log_metric, DOUBLES_TAG, 1)
+                stack.enter_context(watch_for_doubled_tag(columns["responses"][0], columns["prompts"][0], report))
             values = self._values(arguments, shared, num_rows)
         return log.beside(values)
 

@@ -19,7 +19,7 @@ from typing import Any, Literal
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.log import note_once, warn_once
-from nemo_aligner.rewards.functions.doubled_tag import WATCHED, has_doubled
+from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, IS_WATCHED
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.functions.texts import Answer, opening_tag_of, response_text
@@ -27,9 +27,9 @@ from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.workers.failure import failed
 
 TagForm = Literal["full_with_tag", "full_without_tag"]
-# The last three are not final: "zeros" has only had failing scores with the tag, and "tied" and "likely_without" rest
-# on made-up responses alone.
-Finding = Literal["with", "adds", "without", "unclear", "zeros", "tied", "likely_without"]
+# The last four are not final: "zeros" has only had failing scores with the tag, and the others rest on made-up
+# responses alone, all of which have failed if the finding is "rejected".
+Finding = Literal["with", "adds", "without", "unclear", "zeros", "rejected", "tied", "likely_without"]
 Columns = Mapping[str, Any]
 Call = Callable[[Columns, Sees], Any]
 
@@ -37,8 +37,9 @@ MADE_UP = "This is a made-up answer."
 SAVED_FINDINGS = "opening_tag_*.json"  # in the folder of a run or job
 _STEP = " Let me check this step again."  # six words
 _DROP_TAG = ("adds", "without", "likely_without")
+_NEED_REAL = ("rejected", "tied", "likely_without")
 _NO_SCORE = -math.inf
-_NUM_REAL = 4  # responses that decide a tie of the four made-up ones
+_NUM_REAL = 4  # responses that decide if the four made-up ones fail or tie
 
 
 class _OutageError(Exception):
@@ -76,7 +77,7 @@ class TagChoice:
     def run_trial(self, call: Call, columns: Columns) -> bool:
         """Score made-up responses to a batch's first prompt that opens reasoning, unless there is a finding already.
 
-        If they tie or score better without the tag, the first batch with complete responses is used as well.
+        If they fail, tie or score better without the tag, the first batch with complete responses is used as well.
 
         Returns:
             Whether the function was called.
@@ -86,7 +87,7 @@ class TagChoice:
             return False
         tag = opening_tag_of(columns["responses"][row])
         with self._lock:
-            if self._finding in (None, "zeros", "tied", "likely_without"):  # another rank may know more
+            if self._finding in (None, "zeros", *_NEED_REAL):  # another rank may know more
                 self._finding = self._saved() or self._finding
             if has_called := self._finding is None:
                 note_once(
@@ -94,18 +95,19 @@ class TagChoice:
                     f"out whether it expects the {tag.strip()} that the prompt wrote; --reward-sees full_with_tag or "
                     "full_without_tag skips this"
                 )
-                self._note(self._trial(call, _one_row(columns, row), tag))
-            rows = _regular_rows(columns) if self._finding in ("tied", "likely_without") else []
-            if self._finding == "tied" and rows:
+                finding = self._trial(call, _one_row(columns, row), tag)
+                self._note("rejected" if finding == "zeros" else finding)
+            rows = _regular_rows(columns) if self._finding in _NEED_REAL else []
+            if self._finding in ("rejected", "tied") and rows:
                 has_called, spaced = True, rows[:: math.ceil(len(rows) / _NUM_REAL)]
                 finding = self._tried(call, [_one_row(columns, row) for row in spaced])
-                self._note("unclear" if finding in ("tied", "zeros") else finding)
+                is_open = (self._finding, finding) == ("rejected", "zeros")
+                self._note("unclear" if finding in ("tied", "zeros") and not is_open else finding)
             if self._finding == "likely_without" and rows:
                 note_once(f"reward     {self._name} scores one batch twice, to find out whether it expects the tag")
                 has_called = True
                 self._note("with" if self._accepts_real_reasoning(call, columns, rows) else "without")
-        if self._finding != "zeros":  # a sound function may reject made-up responses, so real ones must fail, too
-            self._report(tag.strip())
+        self._report(tag.strip())
         return has_called
 
     def value_of(self, call: Call, columns: Columns) -> Any:
@@ -140,11 +142,11 @@ class TagChoice:
         values = []
 
         def watched(columns: Columns, form: Sees) -> Any:
-            values.append(call({**columns, WATCHED: columns["responses"]}, form))
+            values.append(call({**columns, IS_WATCHED: [True]}, form))
             return values[-1]
 
         finding = self._compared(watched, examples)
-        if any(map(has_doubled, values)):  # a function that needs the tag may still write it twice into a log
+        if any(map(_has_doubled, values)):  # a function that needs the tag may still write it twice into a log
             return "unclear" if finding == "with" else "adds"
         return finding
 
@@ -170,23 +172,17 @@ class TagChoice:
         return "zeros"
 
     def _value_after_zeros(self, call: Call, columns: Columns) -> Any:
-        """Return the value or exception for a batch. If the tag is doubled or all responses fail, try without it."""
-        responses, rows = columns["responses"], _regular_rows(columns)
-        value = _attempt(call, {**columns, WATCHED: [responses[row] for row in rows]}, "full_with_tag")
+        """Return the value or exception for a batch. If all responses fail with the tag, try the other form."""
+        responses, value = columns["responses"], _attempt(call, columns, "full_with_tag")
         with_tag = self._scores(value, len(responses))
-        if has_doubled(value):
-            other = _attempt(call, columns, "full_without_tag")
-            if _is_outage(other):
-                return other
-            without_tag = self._scores(other, len(responses))
-            with self._lock:
-                if self._finding == "zeros":
-                    self._note("adds" if max(without_tag) >= max(with_tag) else "unclear")
-            return other if self._finding in _DROP_TAG else _attempt(call, columns, "full_with_tag")
+        rows = _regular_rows(columns)
         if not _all_fail(with_tag):
             with self._lock:
-                self._note("unclear" if self._finding == "zeros" else self._finding)
-        elif rows and not _is_outage(value):
+                if self._finding == "zeros":  # it may add the tag only to a response that passes a check
+                    best = [_one_row(columns, max(rows, key=with_tag.__getitem__))] if rows else []
+                    self._note("adds" if best and self._tried(call, best) == "adds" else "unclear")
+            return _attempt(call, columns, "full_without_tag") if self._finding in _DROP_TAG else value
+        if rows and not _is_outage(value):
             other = _attempt(call, columns, "full_without_tag")
             without_tag = self._scores(other, len(responses))
             row = max(rows, key=without_tag.__getitem__)
@@ -302,6 +298,11 @@ def _attempt(call: Call, columns: Columns, form: TagForm) -> Any:
 def _is_outage(value: Any) -> bool:
     values = value if isinstance(value, list) else [value]
     return any(failed(verdict_on(x) if isinstance(x, Exception) else x, "busy", "lost") for x in values)
+
+
+def _has_doubled(value: Any) -> bool:
+    """Return whether the value of a watched call reports that the function has doubled the opening tag."""
+    return isinstance(value, list) and any(isinstance(each, dict) and DOUBLES_TAG in each for each in value)
 
 
 def _all_fail(scores: Sequence[float]) -> bool:

@@ -4,13 +4,13 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import unprotected
-from nemo_aligner.rewards.functions.doubled_tag import has_doubled
 from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.functions.opening_tag import TagChoice
 from nemo_aligner.rewards.functions.reasoning_view import Sees
@@ -86,14 +86,7 @@ class FunctionProcess:
         """One attempt, of at most `within_s` seconds: a value or `Failure` per response, or one `Failure` for all."""
         columns = {"records": (), **columns, "prompts": prompts, "responses": responses}
         self.choose_tag(columns)
-        deadline = time.monotonic() + within_s
-
-        def call(batch: Mapping[str, Any], view: Sees) -> list | Failure:
-            if has_doubled(value := self._attempt(batch, view, deadline)):
-                self._pool.stop(self._worker)  # the batch is scored again, and must not count twice in its state
-            return value
-
-        return self.tag.value_of(call, columns)
+        return self.tag.value_of(partial(self._attempt, deadline=time.monotonic() + within_s), columns)
 
     def choose_tag(self, columns: Mapping[str, Any]) -> None:
         """Run `TagChoice.run_trial`, and then replace the process, so that a function with state does not notice it."""
