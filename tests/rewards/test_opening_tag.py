@@ -287,6 +287,18 @@ def test_a_function_may_add_the_tag_after_a_check_that_made_up_responses_fail(lo
     assert len(log_lines) == bool(num_failing)
 
 
+@pytest.mark.parametrize("num_failing", [0, 3])
+@pytest.mark.parametrize("failing_score", ["0.1", '0.1 * ("Four" in x)', "0"])
+@pytest.mark.parametrize("check", ['is_whole(f"<think>{x}")', '("<think>" not in x)', "is_whole(x)"])
+def test_the_first_response_that_passes_a_check_decides(load, check, failing_score, num_failing):
+    function = load(f'1 + {check} * ("</think>" in x) if x.endswith("8") else {failing_score}')
+    for _ in range(num_failing):
+        scores(function, WRONG)
+    assert scores(function, *[WRONG] * 7, RIGHT)[-1] == 2
+    function.function.__globals__["calls"].clear()
+    assert scores(function, RIGHT) == [2] and len(scored_texts(function)) == 1
+
+
 def test_a_function_that_needs_the_tag_keeps_it_although_it_logs_real_responses_with_two(load):
     function = load('x.endswith("8") and is_whole(x) + 0 * is_whole(f"<think>{x}")')
     assert scores(function, WRONG, RIGHT) + scores(function, RIGHT) == [0, 1, 1]

@@ -27,9 +27,19 @@ from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.workers.failure import failed
 
 TagForm = Literal["full_with_tag", "full_without_tag"]
-# The last four are not final: "zeros" has only had failing scores with the tag, and the others rest on made-up
-# responses alone, all of which have failed if the finding is "rejected".
-Finding = Literal["with", "adds", "without", "unclear", "zeros", "rejected", "tied", "likely_without"]
+Finding = Literal[
+    "with",
+    "adds",  # the function was seen to add the tag
+    "without",
+    "unclear",
+    # The rest are not final. Three rest on made-up responses alone:
+    "rejected",  # all of them have failed
+    "tied",
+    "likely_without",
+    # Two wait for a real response with a better score:
+    "zeros",  # all responses have failed with the tag
+    "still_tied",
+]
 Columns = Mapping[str, Any]
 Call = Callable[[Columns, Sees], Any]
 
@@ -61,6 +71,7 @@ class TagChoice:
         self._name = "pattern" if signature.traits.is_grader else signature.source.target
         self._finding: Finding | None = None
         self._folder: Path | None = None
+        self._best_tried = _NO_SCORE  # the best score with the tag among the responses that were compared
         self._may_save, self._lock = False, threading.Lock()
 
     def keep_in(self, folder: Path, may_save: bool) -> None:
@@ -87,7 +98,7 @@ class TagChoice:
             return False
         tag = opening_tag_of(columns["responses"][row])
         with self._lock:
-            if self._finding in (None, "zeros", *_NEED_REAL):  # another rank may know more
+            if self._finding in (None, "zeros", "still_tied", *_NEED_REAL):  # another rank may know more
                 self._finding = self._saved() or self._finding
             if has_called := self._finding is None:
                 note_once(
@@ -101,8 +112,8 @@ class TagChoice:
             if self._finding in ("rejected", "tied") and rows:
                 has_called, spaced = True, rows[:: math.ceil(len(rows) / _NUM_REAL)]
                 finding = self._tried(call, [_one_row(columns, row) for row in spaced])
-                is_open = (self._finding, finding) == ("rejected", "zeros")
-                self._note("unclear" if finding in ("tied", "zeros") and not is_open else finding)
+                is_tie = finding == "tied" or (finding, self._finding) == ("zeros", "tied")
+                self._note("still_tied" if is_tie else finding)
             if self._finding == "likely_without" and rows:
                 note_once(f"reward     {self._name} scores one batch twice, to find out whether it expects the tag")
                 has_called = True
@@ -115,9 +126,9 @@ class TagChoice:
         self.run_trial(call, columns)
         if self._finding is None or not self.applies_to(columns["records"]):
             return call(columns, self._signature.view_for(columns["records"]))
-        if self._finding != "zeros":
+        if self._finding not in ("zeros", "still_tied"):
             return call(columns, "full_without_tag" if self._finding in _DROP_TAG else "full_with_tag")
-        value = self._value_after_zeros(call, columns)
+        value = self._value_while_open(call, columns)
         if tag := next(filter(None, map(opening_tag_of, columns["responses"])), ""):
             self._report(tag.strip())
         if isinstance(value, BaseException):
@@ -158,6 +169,7 @@ class TagChoice:
         with contextlib.suppress(_OutageError):
             with_tag = [self._score(call, x, tagged[row], "full_with_tag") for row, x in enumerate(examples)]
             without_tag = [self._score(call, x, untagged[row], "full_without_tag") for row, x in enumerate(examples)]
+            self._best_tried = max(self._best_tried, *with_tag)
             if (best := max(without_tag)) > max(with_tag):
                 row = without_tag.index(best)
                 finding = self._confirmed(call, examples[row], untagged[row], best, with_tag[row])
@@ -171,18 +183,18 @@ class TagChoice:
                 return "tied" if with_tag == without_tag else "unclear"
         return "zeros"
 
-    def _value_after_zeros(self, call: Call, columns: Columns) -> Any:
-        """Return the value or exception for a batch. If all responses fail with the tag, try the other form."""
+    def _value_while_open(self, call: Call, columns: Columns) -> Any:
+        """Return the value or exception for a batch, and use the batch to settle "zeros" or "still_tied".
+
+        A function may look at the tag only once a response passes some check. So the first response that scores better
+        than the trial's is compared in both forms. After "zeros", so is every batch that fails with the tag.
+        """
         responses, value = columns["responses"], _attempt(call, columns, "full_with_tag")
         with_tag = self._scores(value, len(responses))
         rows = _regular_rows(columns)
-        if not _all_fail(with_tag):
-            with self._lock:
-                if self._finding == "zeros":  # it may add the tag only to a response that passes a check
-                    best = [_one_row(columns, max(rows, key=with_tag.__getitem__))] if rows else []
-                    self._note("adds" if best and self._tried(call, best) == "adds" else "unclear")
-            return _attempt(call, columns, "full_without_tag") if self._finding in _DROP_TAG else value
-        if rows and not _is_outage(value):
+        if not rows or _is_outage(value):
+            return value
+        if self._finding == "zeros" and _all_fail(with_tag):
             other = _attempt(call, columns, "full_without_tag")
             without_tag = self._scores(other, len(responses))
             row = max(rows, key=without_tag.__getitem__)
@@ -191,7 +203,14 @@ class TagChoice:
                     example = _one_row(columns, row)
                     self._note(self._confirmed(call, example, responses[row], without_tag[row], with_tag[row]))
             return other if self._finding in _DROP_TAG else value
-        return value
+        row = max(rows, key=with_tag.__getitem__)
+        with self._lock:
+            if self._finding == "zeros" or (self._finding == "still_tied" and with_tag[row] > self._best_tried):
+                finding = self._tried(call, [_one_row(columns, row)])
+                if finding == "likely_without":
+                    finding = "with" if self._accepts_real_reasoning(call, columns, rows) else "without"
+                self._note("unclear" if finding in ("tied", "zeros") else finding)
+        return _attempt(call, columns, "full_without_tag") if self._finding in _DROP_TAG else value
 
     def _confirmed(self, call: Call, example: Columns, response: Answer, untagged: float, tagged: float) -> Finding:
         """Return "without" if a response's better score without the tag is real, and otherwise "unclear".
@@ -267,7 +286,7 @@ class TagChoice:
                 f"scores each response with and without the {tag} that the prompt wrote, which can make the rewards "
                 "of a function with state wrong; --reward-sees full_with_tag or full_without_tag avoids that"
             )
-        elif self._finding == "unclear":
+        elif self._finding in ("unclear", "still_tied"):
             warn_once(
                 f"the scores of {self._name} do not show whether it expects the {tag} that the prompt wrote, so it "
                 "gets the tag. If it adds the tag itself or expects none, pass --reward-sees full_without_tag; "
