@@ -27,7 +27,7 @@ class OptimizerKind:
 
 OF_MEGATRON = {
     "fused_adam": OptimizerKind(needs_apex=True),
-    # A wrong remainder would corrupt training, so this stays off until whole runs with the dither pass with Apex.
+    # Its dither needs remainders of zero, which a resumed run that switches to stochastic rounding does not have.
     "distributed_fused_adam": OptimizerKind(
         is_distributed=True, needs_apex=True, stores_remainders=True, can_dither=False
     ),

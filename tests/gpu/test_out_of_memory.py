@@ -27,6 +27,10 @@ def with_and_without_enough_memory(work):
     expected = work()
     gc.collect()
     torch.cuda.empty_cache()
+    # Free blocks that earlier tests left in reserved segments could serve the work within the limit.
+    segments = [each for each in torch.cuda.memory_snapshot() if each["segment_pool_id"] == (0, 0)]
+    free = [block["size"] for each in segments for block in each["blocks"] if block["state"] == "inactive"]
+    _fillers = [torch.empty(size, dtype=torch.uint8, device="cuda") for size in free]
     torch.cuda.reset_peak_memory_stats()
     reserved, allocated = torch.cuda.memory_reserved(), torch.cuda.memory_allocated()
     work()
