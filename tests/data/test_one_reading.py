@@ -384,3 +384,8 @@ def test_an_episodes_line_gives_the_prompt_before_reset_but_the_response_after_i
     line["record"] = {"messages": user("q, with a hint"), "tools": []}
     assert with_prompt(line) == {"messages": user("q")}
     assert read_response(line, RecordForm())[0]["messages"] == user("q, with a hint")
+
+
+@pytest.mark.parametrize(("has", "lacks"), [("answer", "ground_truth"), ("ground_truth", "answer")])
+def test_answer_and_ground_truth_are_suggested_for_each_other(has, lacks):
+    assert likely_column({"text": "Sum?", has: "8", "data_source": "sums"}, lacks) == has

@@ -137,7 +137,8 @@ def likely_column(record: dict, key: str) -> str:
     unused = [name for name, value in _named(record) if name not in ("text", "messages") and value != prompt]
     names = [name.removesuffix(".0") for name in unused if not re.search(r"(?i)(?:^|[_.])(?:id|idx|index|step)$", name)]
     similar = [name for name in names if key[:4] in name.lower()] or get_close_matches(key, names)
-    return (similar or names[::-1] or ["COLUMN"])[0]
+    same_meaning = [name for name in names if {name, key} == {"answer", "ground_truth"}]
+    return (same_meaning or similar or names[::-1] or ["COLUMN"])[0]
 
 
 def _named(record: dict) -> Iterator[tuple[str, object]]:
