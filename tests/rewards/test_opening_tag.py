@@ -299,6 +299,23 @@ def test_the_first_response_that_passes_a_check_decides(load, check, failing_sco
     assert scores(function, RIGHT) == [2] and len(scored_texts(function)) == 1
 
 
+def test_a_resumed_job_still_waits_for_a_response_that_passes_a_check(load, tmp_path):
+    for texts, expected in [([WRONG], [0.1]), ([WRONG], [0.1]), ([WRONG, RIGHT], [0.1, 2])]:
+        function = load('1 + is_whole(f"<think>{x}") if x.endswith("8") else 0.1')
+        function.tag.keep_in(tmp_path, may_save=True)
+        assert scores(function, *texts) == expected
+
+
+@pytest.mark.parametrize("num_failing", [0, 2])
+@pytest.mark.parametrize("failing_score", ["0.1", "0", "None"])
+def test_a_penalty_per_character_behind_a_check_keeps_its_tag(load, failing_score, num_failing):
+    length = 'len("".join(re.findall("(?s)<think>(.*)</think>", x)))'
+    function = load(f'100 - {length} if x.split("</think>")[-1].strip() == "8" else {failing_score}')
+    for _ in range(num_failing):
+        scores(function, WRONG)
+    assert scores(function, RIGHT, "Eight.</think>8") == [84, 93]
+
+
 def test_a_function_that_needs_the_tag_keeps_it_although_it_logs_real_responses_with_two(load):
     function = load('x.endswith("8") and is_whole(x) + 0 * is_whole(f"<think>{x}")')
     assert scores(function, WRONG, RIGHT) + scores(function, RIGHT) == [0, 1, 1]

@@ -77,7 +77,8 @@ class TagChoice:
     def keep_in(self, folder: Path, may_save: bool) -> None:
         """Use the finding that a run's or job's folder has for this code. With `may_save`, write findings there."""
         self._folder, self._may_save = folder, may_save
-        self._note(self._saved() or self._finding)
+        self._load()
+        self._note(self._finding)
 
     def applies_to(self, records: Sequence[Mapping]) -> bool:
         """Return whether the function reads the reasoning of these records' responses, and no form is given."""
@@ -99,7 +100,7 @@ class TagChoice:
         tag = opening_tag_of(columns["responses"][row])
         with self._lock:
             if self._finding in (None, "zeros", "still_tied", *_NEED_REAL):  # another rank may know more
-                self._finding = self._saved() or self._finding
+                self._load()
             if has_called := self._finding is None:
                 note_once(
                     f"reward     trying {self._name} on up to 16 made-up responses and then a few real ones, to find "
@@ -297,13 +298,19 @@ class TagChoice:
         key = hashlib.sha256(ascii((self._signature.description, self._sign)).encode()).hexdigest()[:16]
         return self._folder and self._folder / SAVED_FINDINGS.replace("*", key)
 
-    def _saved(self) -> Finding | None:
-        return read_record(file).get("finding") if (file := self._file()) else None
+    def _saved(self) -> Mapping[str, Any]:
+        return read_record(file) if (file := self._file()) else {}
+
+    def _load(self) -> None:
+        saved = self._saved()
+        self._finding = saved.get("finding") or self._finding
+        self._best_tried = max(self._best_tried, float(saved.get("best_tried", _NO_SCORE)))
 
     def _note(self, finding: Finding | None) -> None:
         self._finding = finding
-        if finding and self._may_save and (file := self._file()) and finding != self._saved():
-            write_record(file, {"reward": self._name, "finding": finding})
+        if finding and self._may_save and (file := self._file()) and finding != self._saved().get("finding"):
+            best = str(self._best_tried)  # JSON has no infinity
+            write_record(file, {"reward": self._name, "finding": finding, "best_tried": best})
 
 
 def _attempt(call: Call, columns: Columns, form: TagForm) -> Any:
@@ -362,7 +369,8 @@ def _unclosed(response: Answer) -> Answer:
 
 
 def _emptied(response: Answer) -> Answer:
-    return _edited(response, lambda block: block[_end_of_reasoning(response) :])
+    """Return the response with nothing between its tags, since a penalty may count even white space."""
+    return _edited(response, lambda block: block[_end_of_reasoning(response) :].lstrip(), response.opening_tag.strip())
 
 
 def _extended(response: Answer, words: str) -> Answer:
@@ -370,8 +378,8 @@ def _extended(response: Answer, words: str) -> Answer:
     return _edited(response, lambda block: block[:end] + words + block[end:])
 
 
-def _edited(response: Answer, edit: Callable[[str], str]) -> Any:
-    """Return a response in whose last turn `edit` has changed the reasoning block."""
+def _edited(response: Answer, edit: Callable[[str], str], tag: str = "") -> Any:
+    """Return a response whose last turn has its reasoning block changed by `edit`, and `tag`, if given, to open it."""
     answer, turns = response.source
-    answer = replace(answer, block=edit(answer.block))
+    answer = replace(answer, block=edit(answer.block), prefill=answer.prefill and (tag or answer.prefill))
     return response_text(answer, turns and [*turns[:-1], answer])
