@@ -118,7 +118,9 @@ class TagChoice:
             if self._finding == "likely_without" and rows:
                 note_once(f"reward     {self._name} scores one batch twice, to find out whether it expects the tag")
                 has_called = True
-                self._note("with" if self._accepts_real_reasoning(call, columns, rows) else "without")
+                with_tag = self._scores(_attempt(call, columns, "full_with_tag"), len(columns["responses"]))
+                row = max(rows, key=with_tag.__getitem__)
+                self._note(self._check_real_reasoning(call, _one_row(columns, row), with_tag[row]))
         self._report(tag.strip())
         return has_called
 
@@ -207,9 +209,10 @@ class TagChoice:
         row = max(rows, key=with_tag.__getitem__)
         with self._lock:
             if self._finding == "zeros" or (self._finding == "still_tied" and with_tag[row] > self._best_tried):
-                finding = self._tried(call, [_one_row(columns, row)])
+                example = _one_row(columns, row)
+                finding = self._tried(call, [example])
                 if finding == "likely_without":
-                    finding = "with" if self._accepts_real_reasoning(call, columns, rows) else "without"
+                    finding = self._check_real_reasoning(call, example, with_tag[row])
                 self._note("unclear" if finding in ("tied", "zeros") else finding)
         return _attempt(call, columns, "full_without_tag") if self._finding in _DROP_TAG else value
 
@@ -234,19 +237,19 @@ class TagChoice:
                 return "without"
         return "unclear"
 
-    def _accepts_real_reasoning(self, call: Call, columns: Columns, rows: Sequence[int]) -> bool:
-        """Return whether the tag lowers the score of the best of these rows only once its reasoning is removed.
+    def _check_real_reasoning(self, call: Call, example: Columns, tagged: float) -> Finding:
+        """Return "with" if the tag lowers a response's score only once its reasoning is removed, or else "without".
 
         Such a function checks the reasoning, and has rejected the made-up one. Without the tag it would check nothing.
+        `example` has the best response of a real batch, and `tagged` is that response's score with the tag.
         """
-        responses = columns["responses"]
-        scores = self._scores(_attempt(call, columns, "full_with_tag"), len(responses))
-        row = max(rows, key=scores.__getitem__)
-        score, emptied = partial(self._score, call, _one_row(columns, row)), _emptied(responses[row])
+        (response,) = example["responses"]
+        score, emptied = partial(self._score, call, example), _emptied(response)
         with contextlib.suppress(_OutageError):
-            if scores[row] >= score(responses[row], "full_without_tag"):
-                return score(emptied, "full_with_tag") < min(scores[row], score(emptied, "full_without_tag"))
-        return False
+            tag_costs_nothing = tagged >= score(response, "full_without_tag")
+            if tag_costs_nothing and score(emptied, "full_with_tag") < min(tagged, score(emptied, "full_without_tag")):
+                return "with"
+        return "without"
 
     def _score(self, call: Call, example: Columns, response: Answer, form: TagForm) -> float:
         """Return the score of a response to the prompt of a batch with one row. Raises _OutageError."""
