@@ -36,7 +36,7 @@ OF_THE_COMMAND = [
 RESUMED_IN_CI = [
     "5470783 in_the_middle", "a7aec6e several_rewards", "6c3a2ab validation_pending", "09b351f adapters",
     "8518ac0 in_the_middle", "0a56f50 several_rewards", "7082314 validation_pending", "4cc7dc1e in_the_middle",
-    "14232874 several_rewards", f"{NEWEST_RELEASE} adapters",
+    "14232874 several_rewards", "9e0795a7 validation_pending", f"{NEWEST_RELEASE} adapters",
 ]  # fmt: skip
 
 
@@ -112,7 +112,8 @@ def test_a_run_of_the_train_command_resumes_with_the_same_results(stored, zygote
     ours, theirs = stored / case, stored / "went_on" / case
     for found, expected in zip(rollouts(ours, "train"), rollouts(theirs, "train"), strict=True):
         assert {key: found[key] for key in expected} == expected
-    saved, is_before_0_8 = ours.with_suffix(".yaml").read_text(), version not in ("4cc7dc1e", "14232874", "9e0795a7")
+    saved = ours.with_suffix(".yaml").read_text()
+    is_before_0_8 = version in ("6c3a2ab", "09b351f", "8518ac0", "0a56f50", "7082314")
     assert ("legacy_targets: true" in saved) == is_before_0_8
     assert ("legacy_reading: true" in saved) == (is_before_0_8 and version != "7082314")
     assert losses(ours) == pytest.approx(losses(theirs), rel=1e-4) and len(losses(ours)) == 4
