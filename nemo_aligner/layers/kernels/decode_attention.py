@@ -10,7 +10,7 @@ Legend: B rows, K of them in a bundle, G key/value groups of Q queries, X = Q + 
 positions, N pages of a row, Z parts.
 """
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 import triton
@@ -29,25 +29,49 @@ if TYPE_CHECKING:
 _LEAST_COST = tl.constexpr(2)
 
 
-def plan_attention(
-    position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None,
-    has_sinks: bool = False,
-) -> tuple[torch.Tensor, "Planned"]:  # fmt: skip
+class Tiling(NamedTuple):
+    """How a launch divides the work. It affects only speed and rounding; `benchmarks/decode_attention.py` sweeps it.
+
+    Attributes:
+        num_programs: per key/value group. None gives each row a program of its own, whose result needs no joining.
+        block_t: positions that a program reads at a time.
+        by_hopper: whether the kernel in `hopper/` computes the parts; it has four warps, and reads whole pages.
+    """
+
+    num_programs: int | None
+    block_t: int
+    num_warps: int
+    num_stages: int
+    by_hopper: bool = False
+
+
+def choose_tiling(table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, has_sinks: bool) -> Tiling:
+    """Return the tiling for a decode step with this page table and KV cache, and so many queries per group."""
     (num_rows, num_pages), (_, num_groups, page_size, head_dim) = table_BN.shape, keys_PGSD.shape
     # The sizes here are the best of those tried on an H200, between the other kernels of a layer, for 5 to 503 rows.
     at_once = max(1, (6 if head_dim <= 64 else 4) * launch.num_multiprocessors(table_BN.device) // num_groups)
     has_whole_rows = num_pages * page_size <= 512 and num_rows * num_groups >= 256  # joining would cost them more
     has_whole_rows = has_whole_rows and not has_sinks  # a sink is joined like another part
-    num_programs, in_bundle = (num_rows, 1) if has_whole_rows else (at_once, max(1, 16 // num_queries))
-    block_t, num_warps = (32, 1) if num_programs > at_once else (64, 2)
+    suits_hopper = (keys_PGSD.itemsize, page_size, head_dim) == (2, 64, 128) and num_queries <= 32
+    if suits_hopper and not has_whole_rows and hopper.can_run(table_BN.device):
+        return Tiling(max(1, at_once // 2), page_size, 4, 2, by_hopper=True)  # more programs or stages are slower
+    block_t, num_warps = (32, 1) if has_whole_rows and num_rows > at_once else (64, 2)
     if keys_PGSD.itemsize > 2 or head_dim > 128:
         block_t, num_warps = 32, 4 if keys_PGSD.itemsize > 2 or head_dim > 256 else 2
     # Keys and values of a block, for each stage; float32 needs as much again for the products' operands.
     has_room = 4 * block_t * head_dim * keys_PGSD.itemsize < launch.shared_memory(table_BN.device)
-    block_t = block_t if has_room else 16
-    suits_hopper = (keys_PGSD.itemsize, page_size, head_dim) == (2, 64, 128) and num_queries <= 32
-    if by_hopper := suits_hopper and not has_whole_rows and hopper.can_run(table_BN.device):
-        num_programs, in_bundle = max(1, at_once // 2), min(8, 32 // num_queries)
+    return Tiling(None if has_whole_rows else at_once, block_t if has_room else 16, num_warps, 2 if has_room else 1)
+
+
+def plan_attention(
+    position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None,
+    has_sinks: bool = False,
+) -> tuple[torch.Tensor, "Planned"]:  # fmt: skip
+    (num_rows, num_pages), (_, num_groups, page_size, head_dim) = table_BN.shape, keys_PGSD.shape
+    tiling = choose_tiling(table_BN, keys_PGSD, num_queries, has_sinks)
+    has_whole_rows, num_programs = tiling.num_programs is None, tiling.num_programs or num_rows
+    in_bundle = 1 if has_whole_rows else min(8, 32 // num_queries) if tiling.by_hopper else max(1, 16 // num_queries)
+    block_t, num_warps = tiling.block_t, tiling.num_warps
     sizes = {"S": page_size, "K": in_bundle, "BLOCK_T": block_t, "BLOCK_B": max(512, triton.next_power_of_2(num_rows))}
     page_B, early = torch.empty_like(position_B), early_launch(table_BN.device)
     bounds_B4, costs_B2, bundle_BK = (table_BN.new_empty(num_rows, size) for size in (4, 2, in_bundle))
@@ -66,12 +90,12 @@ def plan_attention(
                 WHOLE_ROWS=has_whole_rows, **score_options(heads_BGXD, options), **sizes, **early,
             )  # fmt: skip
 
-        launch.run_with_fallback(start, 2 if has_room else 1, 1)
+        launch.run_with_fallback(start, tiling.num_stages, 1)
 
-    if by_hopper:
+    if tiling.by_hopper:
         from nemo_aligner.layers.kernels.hopper.decode_attention import plan_parts
 
-        fill = plan_parts(table_BN, plan, num_programs, page_size)
+        fill = plan_parts(table_BN, plan, num_programs, page_size, tiling.num_stages)
 
     def attend(
         heads_BGXD: torch.Tensor, keys_PGSD: torch.Tensor, values_PGSD: torch.Tensor, options: AttentionOptions

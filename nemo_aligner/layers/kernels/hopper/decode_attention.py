@@ -19,17 +19,16 @@ from nemo_aligner.layers.kernels.hopper.rings import accumulator, filled_stage, 
 from nemo_aligner.layers.kernels.launch import let_next_begin, wait_for_previous
 from nemo_aligner.layers.kernels.softmax import LOG2_E, LOWEST, capped
 
-_STAGES = tl.constexpr(2)  # with two programs on an SM; more of either are slower
 # An entry of a list: a page, its span, and the span's bounds, counted from the page's first position.
 _PAGE, _SPAN, _FIRST, _END, _ENTRY = map(tl.constexpr, range(5))
 
 
 def plan_parts(
-    table_BN: torch.Tensor, plan: tuple[torch.Tensor, ...], num_programs: int, page_size: int
+    table_BN: torch.Tensor, plan: tuple[torch.Tensor, ...], num_programs: int, page_size: int, num_stages: int
 ) -> Callable[..., None]:
     """What fills a layer's parts; `plan` is in blocks of whole pages."""
     (num_rows, num_pages), (bounds_B4, costs_B2, ends, bundle_BK) = table_BN.shape, plan
-    longest = triton.cdiv(num_rows * (num_pages + 1), num_programs) + _STAGES.value
+    longest = triton.cdiv(num_rows * (num_pages + 1), num_programs) + num_stages
     lists = table_BN.new_empty(num_programs, longest, _ENTRY.value)
     _list_kernel[(2 * num_rows,)](
         table_BN, num_pages, bounds_B4, costs_B2, ends, lists, longest, num_programs, S=page_size,
@@ -43,7 +42,8 @@ def plan_parts(
         own, shared = (max(8, triton.next_power_of_2(rows * num_queries)) for rows in (1, in_bundle))
         _parts_kernel[(num_groups, num_programs)](
             heads_BGXD, keys, values, lists, longest, num_rows, ends, bundle_BK, *parts, Q=num_queries, K=in_bundle,
-            OWN_Q=own, SHARED_Q=shared, SCALE=options.scale_for(heads_BGXD), SOFTCAP=options.softcap, launch_pdl=True,
+            OWN_Q=own, SHARED_Q=shared, SCALE=options.scale_for(heads_BGXD), SOFTCAP=options.softcap, STAGES=num_stages,
+            launch_pdl=True,
         )  # fmt: skip
 
     return fill
@@ -68,22 +68,22 @@ def _list_kernel(
 @gluon.jit(do_not_specialize=["longest", "num_rows"])
 def _parts_kernel(
     heads, keys, values, lists, longest, num_rows, ends, bundles, parts, log_totals, Q: gl.constexpr, K: gl.constexpr,
-    OWN_Q: gl.constexpr, SHARED_Q: gl.constexpr, SCALE: gl.constexpr, SOFTCAP: gl.constexpr,
+    OWN_Q: gl.constexpr, SHARED_Q: gl.constexpr, SCALE: gl.constexpr, SOFTCAP: gl.constexpr, STAGES: gl.constexpr,
 ):  # fmt: skip
     let_next_begin(True)
     S: gl.constexpr = keys.block_shape[1]
     program, cost, ahead = gl.program_id(1), gl.load(ends + 2 * num_rows - 1), ()
     entries = lists + program * longest * _ENTRY
-    for step in gl.static_range(_STAGES):
+    for step in gl.static_range(STAGES):
         ahead += (_page_and_end(entries, step),)  # type: ignore[assignment]
-    key_ring = gl.allocate_shared_memory(keys.dtype, [_STAGES, 1, S, keys.block_shape[2]], keys.layout)
+    key_ring = gl.allocate_shared_memory(keys.dtype, [STAGES, 1, S, keys.block_shape[2]], keys.layout)
     value_ring = gl.allocate_shared_memory(keys.dtype, key_ring.shape, keys.layout)
-    cache, share = (keys, values, key_ring, value_ring, stage_barriers(_STAGES)), gl.cdiv(cost, gl.num_programs(1))
+    cache, share = (keys, values, key_ring, value_ring, stage_barriers(STAGES)), gl.cdiv(cost, gl.num_programs(1))
     num_steps = gl.minimum(share, cost - program * share)
-    for step in gl.static_range(_STAGES):
+    for step in gl.static_range(STAGES):
         _fetch(cache, step, ahead[step], (step < num_steps) & (ahead[step][1] > S))
     wait_for_previous(True)  # which writes to the last page of each row
-    for step in gl.static_range(_STAGES):
+    for step in gl.static_range(STAGES):
         _fetch(cache, step, ahead[step], (step < num_steps) & (ahead[step][1] <= S))
     done = 0
     while done < num_steps:
@@ -122,6 +122,7 @@ def _part(
     first_step, end_step, num_steps = steps
     S: gl.constexpr = keys.block_shape[1]
     D: gl.constexpr = keys.block_shape[2]
+    STAGES: gl.constexpr = ready.shape[0]
     total, mixed = accumulator(S, BLOCK_Q), accumulator(D, BLOCK_Q)
     ROWS: gl.constexpr = gl.SliceLayout(1, total.type.layout)
     COLUMNS: gl.constexpr = gl.SliceLayout(0, total.type.layout)
@@ -131,7 +132,7 @@ def _part(
     weights = gl.allocate_shared_memory(keys.dtype, [BLOCK_Q, S], queries.layout).permute((1, 0))
     publish()
     for step in range(first_step, end_step):
-        entry, later = entries + step * _ENTRY, _page_and_end(entries, step + _STAGES)
+        entry, later = entries + step * _ENTRY, _page_and_end(entries, step + STAGES)
         num_unseen = gl.maximum(gl.load(entry + _FIRST), 0) + gl.maximum(S - gl.load(entry + _END), 0)
         stage = filled_stage(ready, step)
         key, value = key_ring.index(stage).reshape([S, D]), value_ring.index(stage).reshape([S, D])
@@ -145,7 +146,7 @@ def _part(
         publish()
         mixed = warpgroup_mma(value.permute((1, 0)), weights, mixed * fade)
         barrier()
-        _fetch(cache, stage, later, step + _STAGES < num_steps)
+        _fetch(cache, stage, later, step + STAGES < num_steps)
     total = gl.sum(total, axis=0) + (highest == LOWEST)
     part = (gl.program_id(1) + row) * (K + 1) + (K if bundles is None else q // Q)
     part = (part * gl.num_programs(0) + gl.program_id(0)) * Q + q % Q
