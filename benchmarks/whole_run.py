@@ -3,6 +3,7 @@
     python -m benchmarks.whole_run --tokenizer FOLDER                  # the shape of Llama 3.1 8B, on a GPU
     python -m benchmarks.whole_run --tokenizer FOLDER --model tiny     # the script itself, on a CPU, too
     python -m benchmarks.whole_run --tokenizer FOLDER --layers 6 trainer.rs.max_steps=2     # any settings may follow
+    python -m benchmarks.whole_run --tokenizer FOLDER --model 1.7b --lengths gsm8k --gpu-gib 48 --prompts 2000
 
 FOLDER has the files of a tokenizer of at most 49,152 tokens, SmolLM2's for example. Every line that the run prints
 comes with its time and with the most that was in use since the line before it: of the card, of the host's memory, and
@@ -21,6 +22,7 @@ import tempfile
 import threading
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 import torch
@@ -41,8 +43,27 @@ LLAMA_1B = {
     "hidden_size": 2048, "intermediate_size": 5504, "num_hidden_layers": 24, "num_attention_heads": 16,
     "num_key_value_heads": 16, "head_dim": 128,
 }  # fmt: skip
-MODELS = {"8b": LLAMA_8B, "1b": LLAMA_1B, "tiny": TINY}
+SMOLLM2_1_7B = {
+    "hidden_size": 2048, "intermediate_size": 8192, "num_hidden_layers": 24, "num_attention_heads": 32,
+    "num_key_value_heads": 32, "head_dim": 64,
+}  # fmt: skip
+QWEN_3B = {
+    "hidden_size": 2048, "intermediate_size": 11_008, "num_hidden_layers": 36, "num_attention_heads": 16,
+    "num_key_value_heads": 2, "head_dim": 128,
+}  # fmt: skip
+MODELS = {"8b": LLAMA_8B, "3b": QWEN_3B, "1.7b": SMOLLM2_1_7B, "1b": LLAMA_1B, "tiny": TINY}
 REWARD = "def reward(responses):\n    return [len(response) % 100 / 100 for response in responses]\n"
+
+
+class Lengths(NamedTuple):
+    """The range of a prompt's words; the mean tokens of responses if they were not cut off; and their limit."""
+
+    prompt_words: tuple[int, int]
+    mean_length: int
+    max_length: int
+
+
+LENGTHS = {"long": Lengths((100, 500), 1024, 2048), "gsm8k": Lengths((60, 160), 320, 512)}
 
 
 def write_model(folder: Path, sizes: dict[str, int], mean_length: int, vocabulary: int = VOCABULARY) -> None:
@@ -83,13 +104,39 @@ def write_model(folder: Path, sizes: dict[str, int], mean_length: int, vocabular
     (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
 
 
-def write_task(folder: Path, num_prompts: int) -> None:
-    """Prompts of 100 to 500 words, and a reward."""
+def write_task(folder: Path, num_prompts: int, num_words: tuple[int, int] = LENGTHS["long"].prompt_words) -> None:
+    """Write a reward, and prompts whose lengths are in the range `num_words`."""
     rng = random.Random(0)
     words = ["one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten"]
-    texts = [" ".join(rng.choices(words, k=rng.randint(100, 500))) for _ in range(num_prompts)]
+    texts = [" ".join(rng.choices(words, k=rng.randint(*num_words))) for _ in range(num_prompts)]
     (folder / "prompts.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     (folder / "reward.py").write_text(REWARD)
+
+
+def write_inputs(folder: Path, sizes: dict[str, int], tokenizer: Path, num_prompts: int, lengths: Lengths) -> None:
+    """Write the model and the task, unless `folder` has them."""
+    if (model := folder / "model").exists():
+        return
+    model.mkdir(parents=True)
+    writer = multiprocessing.get_context("spawn").Process(target=write_model, args=(model, sizes, lengths.mean_length))
+    writer.start()  # apart, as a process that has used the card keeps some of its memory
+    writer.join()
+    for file in tokenizer.glob("*token*.json"):
+        shutil.copy(file, model)
+    write_task(folder, num_prompts, lengths.prompt_words)
+
+
+def train_arguments(folder: Path, lengths: Lengths) -> list[str]:
+    """Return the arguments of `megatron-rs` that train on the files of `write_inputs`."""
+    return [
+        "train", f"{folder}/model", "--prompts", f"{folder}/prompts.jsonl", "--reward", f"{folder}/reward.py:reward",
+        "--run", f"{folder}/run", f"model.rs.length_params.max_length={lengths.max_length}",
+    ]  # fmt: skip
+
+
+def share_of_gpu(gib: float) -> float:
+    """Return the fraction of the first GPU's memory that so many GiB are."""
+    return gib * GIB / torch.cuda.get_device_properties(0).total_memory
 
 
 class Monitor(threading.Thread):
@@ -152,32 +199,23 @@ def main() -> None:
     parser.add_argument("--model", choices=MODELS, default="8b")
     parser.add_argument("--layers", type=int, help="fewer than the model has")
     parser.add_argument("--prompts", type=int, default=80, help="a fifth of them is held out")
-    parser.add_argument("--max-length", type=int, default=2048)
-    parser.add_argument("--mean-length", type=int, default=1024, help="of responses, if they were not cut off")
-    parser.add_argument("--card-share", type=float, help="of the card's memory that torch may take")
+    parser.add_argument("--lengths", choices=LENGTHS, default="long", help="of prompts and responses")
+    parser.add_argument("--max-length", type=int, help="in place of that of --lengths")
+    parser.add_argument("--mean-length", type=int, help="of responses, if they were not cut off")
+    parser.add_argument("--gpu-gib", type=float, help="the memory that torch may take")
     parser.add_argument("--until", help="kill the run at the first line with this text; the same command resumes it")
     parser.add_argument("--folder", type=Path, help="where all is written, and stays")
     args, settings = parser.parse_known_args()
 
     folder = args.folder or Path(tempfile.mkdtemp(prefix="whole_run_"))
-    model = folder / "model"
     sizes = MODELS[args.model] | ({"num_hidden_layers": args.layers} if args.layers else {})
-    start = time.monotonic()
-    if not model.exists():
-        model.mkdir(parents=True)
-        writer = multiprocessing.get_context("spawn").Process(target=write_model, args=(model, sizes, args.mean_length))
-        writer.start()  # apart, as a process that has used the card keeps some of its memory
-        writer.join()
-        for file in args.tokenizer.glob("*token*.json"):
-            shutil.copy(file, model)
-        write_task(folder, args.prompts)
-        print(f"written in {time.monotonic() - start:.0f} s", flush=True)
-    limit = f"import torch; torch.cuda.set_per_process_memory_fraction({args.card_share}); " if args.card_share else ""
-    command = [
-        sys.executable, "-c", f"{limit}from nemo_aligner.commands.main import app; app()", "train", str(model),
-        "--prompts", str(folder / "prompts.jsonl"), "--reward", f"{folder}/reward.py:reward",
-        "--run", str(folder / "run"), f"model.rs.length_params.max_length={args.max_length}", *settings,
-    ]  # fmt: skip
+    words, mean_length, max_length = LENGTHS[args.lengths]
+    lengths = Lengths(words, args.mean_length or mean_length, args.max_length or max_length)
+    write_inputs(folder, sizes, args.tokenizer, args.prompts, lengths)
+    code = "from nemo_aligner.commands.main import app; app()"
+    if args.gpu_gib:
+        code = f"import torch; torch.cuda.set_per_process_memory_fraction({share_of_gpu(args.gpu_gib)}); {code}"
+    command = [sys.executable, "-c", code, *train_arguments(folder, lengths), *settings]
     monitor = Monitor(folder)
     monitor.start()
     start = time.monotonic()
@@ -189,6 +227,7 @@ def main() -> None:
             kill(run.pid)
     print(f"ended with {run.wait()} after {time.monotonic() - start:.0f} s, {monitor.take()}")
     print(phases(folder / "run"))
+    sys.exit(run.returncode if args.until is None else 0)
 
 
 if __name__ == "__main__":

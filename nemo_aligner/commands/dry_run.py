@@ -34,6 +34,7 @@ from nemo_aligner.loading.origin import origin_in_words
 from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config, tokenizer_path
 from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, tokens_at_a_time
 from nemo_aligner.memory.model_size import num_in_adapters, num_with_norms
+from nemo_aligner.memory.packs import small_pack_lines
 from nemo_aligner.memory.plan import check_room, plan_in_words
 from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
@@ -123,6 +124,7 @@ def _model_and_length(request: TrainRequest, config: RunConfig) -> Iterator[str]
     """Yield the lines on the model, its memory and the length of the run."""
     model, run, loop = config.values.model, Sizing.of(config.values), config.settings.trainer.rs
     yield from model_lines(request.model, num_with_norms(model), num_in_adapters(model, run.lora), run, is_exact=False)
+    yield from small_pack_lines(model, run)
     needed = memory_of_run(model, run)
     yield (
         f"needs      about {needed.in_training(tokens_at_a_time(run), run.streams) / GIB:.1f} of "

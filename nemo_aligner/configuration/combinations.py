@@ -198,12 +198,12 @@ def _check_model(model: DictConfig, run: RunSettings) -> None:
 
 
 def _check_rollouts(model: DictConfig, run: RunSettings) -> None:
-    rs, optim, stages = run.model.rs, model.optim, run.model.pipeline_model_parallel_size
-    repeats, packs = rs.num_val_rollouts_per_prompt > 1, rs.training.max_tokens_per_pack is not None
+    rs, optim = run.model.rs, model.optim
+    repeats = rs.num_val_rollouts_per_prompt > 1
     streams, stream = rs.training.stream_adam_states, "model.rs.training.stream_adam_states=True"
     has_apex, kind = has_package(APEX), kind_of(optim.name)
     has_wandb = has_package("wandb")
-    check_rounding(rs.rounding, run.trainer.precision, run.model.megatron_amp_O2, optim.name)
+    check_rounding(rs.rounding, run.trainer.precision, run.model.megatron_amp_O2)
     for key, source in (("model_gbs", "global_batch_size"), ("model_mbs", "micro_batch_size")):
         given, size = getattr(run.trainer.rs, key), getattr(run.model, source)
         check_needs((f"trainer.rs.{key}={given}", given is not None, f"to be model.{source}={size}", given == size))
@@ -216,7 +216,6 @@ def _check_rollouts(model: DictConfig, run: RunSettings) -> None:
             "val_sampling_params.use_greedy=False",
             not rs.val_sampling_params.use_greedy,
         ),
-        ("model.rs.training.max_tokens_per_pack", packs, f"{PP}=1", stages == 1),
         (f"model.optim.name={optim.name}", kind.needs_apex, "Apex; use mcore_distributed_optim or adamw", has_apex),
         (stream, streams, "a distributed optimizer as model.optim.name", kind.is_distributed),
         (stream, streams, "model.megatron_amp_O2=True", run.model.megatron_amp_O2),

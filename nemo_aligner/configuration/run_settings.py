@@ -25,6 +25,7 @@ from nemo_aligner.models.settings import (
     LoraSettings,
     OptimizerSettings,
 )
+from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.precision import PRECISION, ROUNDING, is_bf16
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.settings import leaves, sections
@@ -133,7 +134,10 @@ def changes_in_words(keys: list[str], stored: dict, own: dict) -> str:
 
 
 def check_immutable(stored: dict, own: dict, ckpt_path: str | Path) -> None:
-    """Raise ConfigError if a checkpoint with the `stored` settings cannot be continued with this run's."""
+    """Raise ConfigError if a checkpoint with the `stored` settings, if it has any, cannot continue with this run's."""
+    _check_can_dither(stored, own, ckpt_path)
+    if not stored:
+        return
     for key in (key for key in changed_settings(stored, own) if key in IMMUTABLE_KEYS):
         raise ConfigError(
             f"{assigned(key, own.get(key))}: the checkpoint to resume from was made with {stored.get(key)} and cannot "
@@ -145,6 +149,20 @@ def check_immutable(stored: dict, own: dict, ckpt_path: str | Path) -> None:
             f"{assigned(ROUNDING, 'nearest')}: the checkpoint to resume from rounds stochastically, and its master "
             f"weights keep that noise; set {assigned(ROUNDING, 'stochastic')}, or start anew in another folder "
             f"({run_folder_setting()}) ({ckpt_path})"
+        )
+
+
+def _check_can_dither(stored: Mapping[str, object], own: Mapping[str, object], ckpt_path: str | Path) -> None:
+    """Raise ConfigError if a resumed run switches to stochastic rounding although its optimizer cannot.
+
+    Apex's dither needs remainders of zero, and a checkpoint's remainders hold the updates that rounding has lost.
+    """
+    optimizer = str(own.get("model.optim.name"))
+    if is_dithered(own) and not is_dithered(stored) and kind_of(optimizer).stores_remainders:
+        raise ConfigError(
+            f"{assigned(ROUNDING, 'stochastic')}: the checkpoint to resume from does not round stochastically, and "
+            f"{optimizer} cannot switch during a run; set {assigned(ROUNDING, 'nearest')}, or start anew in another "
+            f"folder ({run_folder_setting()}) ({ckpt_path})"
         )
 
 
@@ -164,9 +182,9 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
         ConfigError: if the checkpoint cannot be continued with a changed setting.
     """
     stored = state.get("settings")
+    check_immutable(stored or {}, own, ckpt_path)
     if stored is None:
         return
-    check_immutable(stored, own, ckpt_path)
     if changed := changed_settings(stored, own):
         differences = changes_in_words(changed, stored, own)
         log.warning(f"resuming {ckpt_path} with changed settings, which apply to the steps from here on: {differences}")

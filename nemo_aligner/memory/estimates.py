@@ -22,6 +22,7 @@ from nemo_aligner.memory.model_size import (
     num_in_per_layer_tables,
     num_on_largest_rank,
     num_parameters,
+    saved_on_gpu,
     saved_per_token,
 )
 from nemo_aligner.memory.sizing import Sizing
@@ -113,13 +114,17 @@ def memory_of_run(model: Mapping, run: Sizing) -> RunMemory:
     samples_from_copy = not (run.on_gpu or in_bf16 or run.data_impl == "rollouts")
     not_copied = num_in_experts(own) // shards + num_in_per_layer_tables(own) // tensor_size
     held_bytes = held * held_here + of_trained * num_adapted // shards
+    if run.on_gpu:
+        saved = saved_on_gpu(own, run.is_fused, is_recomputed, tensor_size)
+    else:  # half of a CPU's memory stays free, so this suffices; the pack size that follows from it affects the results
+        saved = saved_per_token(own, run.is_fused, is_recomputed) // tensor_size
     return RunMemory(
         held=held_bytes,
         state=state_here,
         passing=min(state_here, state * under_way) if optimizer.saves_from_host else None,
         gathered=weight * of_experts // shards,
         # the first stage has a share of the layers, but as many micro-batches under way as there are stages
-        per_token=weight * saved_per_token(own, run.is_fused, is_recomputed) // tensor_size,
+        per_token=weight * saved,
         checkpoint=in_checkpoint * (num_adapted if run.has_lora else whole),
         on_gpu=run.on_gpu,
         graphs=_graph_pool(own, run, weight, held_bytes, shards) if run.on_gpu else 0,

@@ -78,6 +78,24 @@ def saved_per_token(model: Mapping, is_fused: bool, is_recomputed: bool) -> int:
     return saved
 
 
+def saved_on_gpu(model: Mapping, is_fused: bool, is_recomputed: bool, tensor_size: int) -> int:
+    """Return the activations per token on one of `tensor_size` GPUs, at the peak of the backward pass.
+
+    Beyond an equal share of `saved_per_token`, they include the inputs of post-norms and of the norms of queries and
+    keys, and the residual stream, which every tensor-parallel rank has in full unless sequence parallelism is on.
+    """
+    layers, hidden = _layers(model), model["hidden_size"]
+    streams = [hidden * len(mixers) for _, mixers in layers]
+    heads = [_matrices(own, "attention")[0].outputs for own, mixers in layers if "attention" in mixers]
+    at_once = max if is_recomputed else sum
+    of_stream = at_once(streams) + is_recomputed * len(layers) * hidden
+    of_post_norms = at_once(streams) if (model.get("norms") or "before") != "before" else 0
+    of_head_norms = at_once([0, *heads]) if model.get("qk_layernorm") else 0
+    total = saved_per_token(model, is_fused, is_recomputed) + of_post_norms + of_head_norms
+    replicated = 0 if model.get("sequence_parallel") else of_stream + of_post_norms
+    return replicated + (total - replicated) // tensor_size
+
+
 def cache_sizes(model: Mapping) -> tuple[int, int]:
     """Numbers in the KV cache for each token, and float32 numbers of recurrent state for each sequence."""
     layers, sizes, of_state = _layers(model), model.get("recurrence"), 0

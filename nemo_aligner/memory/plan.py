@@ -42,7 +42,6 @@ from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.settings import plain
 
 _MCORE = "mcore_distributed_optim"
-_PACK_SIZES = {"gpu": (4096, 8192, 16384), "cpu": (512, 1024)}  # tokens
 _SHARE_OF_WEIGHTS = 0.7  # of a GPU's memory, if possible; the rest is for the KV cache
 _GPUS_PER_NODE = 8
 _LARGER_JOBS = (2, 4, 8, 16, 32, 64, 128)  # numbers of GPUs that an error may suggest
@@ -96,34 +95,6 @@ def plan_training(
     return None if closest is None else closest[1]
 
 
-def plan_spare_memory(model: Mapping, run: Sizing, earlier: Sizing | None) -> Settings:
-    """The settings that save time where training takes at most half of the memory: large packs, and no offloading.
-
-    The other half is left to the KV cache. With short packs, a GPU waits for kernel launches, and a CPU reads the
-    weights and adds up their gradients for a few tokens at a time.
-
-    Args:
-        earlier: of the run that is resumed. One that began without these goes on without them.
-    """
-    had_none = earlier is not None and (earlier.offloads if run.on_gpu else earlier.tokens_per_pack is None)
-    if had_none or run.streams:
-        return {}
-    least = tokens_at_a_time(run)
-    if (size := affordable_pack(model, run, least)) < least:
-        return {}
-    settings: Settings = {OFFLOAD: False} if run.on_gpu else {}
-    # Unset, the size follows the real length of the rows, which may be far below `least`.
-    if run[PP] == 1 and run.can_resize_packs and (size > least or not run.on_gpu):
-        settings[PACK] = size
-    return settings
-
-
-def affordable_pack(model: Mapping, run: Sizing, *other_sizes: int) -> int:
-    """Tokens of the largest usual pack with which training takes at most half of the memory; 0 if there is none."""
-    needed, sizes = memory_of_run(model, run), (*_PACK_SIZES["gpu" if run.on_gpu else "cpu"], *other_sizes)
-    return max((size for size in sizes if 2 * needed.in_training(size, False) <= memory_there(run)), default=0)
-
-
 def _candidates(model: Mapping, run: Sizing, is_fixed: Callable[[str], bool]) -> Iterator[Settings]:
     if not run.on_gpu:
         yield {}
@@ -145,8 +116,7 @@ def _candidates(model: Mapping, run: Sizing, is_fixed: Callable[[str], bool]) ->
         wanted = {key: value for part in parts for key, value in part.items()}
         changed = {key: value for key, value in wanted.items() if run[key] != value}
         is_untested = EP in wanted and wanted.get(STREAM)
-        is_invalid = wanted.get(PACK, run[PACK]) and wanted.get(PP, run[PP]) > 1
-        if not (is_untested or is_invalid or any(map(is_fixed, changed))):
+        if not (is_untested or any(map(is_fixed, changed))):
             yield changed
 
 
@@ -222,7 +192,7 @@ def _smallest_change(model: Mapping, run: Sizing) -> str:
         return None
 
     if (settings := plan({})) is not None:
-        return f"set {_as_typed(settings)}"
+        return f"set {as_typed(settings)}"
     for count in range(run.devices - 1, 1, -1) if run.on_gpu and run.num_nodes == 1 else ():
         if plan(_job(count)) is not None:
             return f"the model cannot be split evenly over {run.num_ranks} GPUs, but fits with --devices {count}"
@@ -242,8 +212,8 @@ def _job(num_gpus: int) -> Settings:
     return {"trainer.devices": per_node, "trainer.num_nodes": num_gpus // per_node, TP: 1, PP: 1, EP: 1}
 
 
-def _as_typed(settings: Settings) -> str:
-    """Hydra needs ++ for keys that the default config does not have."""
+def as_typed(settings: Settings) -> str:
+    """Return settings as a user types them, with the ++ that Hydra needs for keys outside the default config."""
     typed = ("++" * (key in (*RECOMPUTED, EP)) + assigned(key, value) for key, value in settings.items())
     return " ".join(typed).replace("'", "")
 
@@ -260,7 +230,7 @@ def check_room(config: Mapping) -> None:
     needed, there, num_tokens = memory_of_run(model, run), memory_there(run), tokens_at_a_time(run)
     peak = needed.in_training(num_tokens, run.streams)
     if needed.on_gpu and peak > there:
-        fix = _as_typed(plan_training(model, run, lambda key: False) or {})
+        fix = as_typed(plan_training(model, run, lambda key: False) or {})
         fix = fix or f"a lower model.micro_batch_size or {named('model.rs.length_params.max_length')}"
         log.warning(
             f"training on {num_tokens} tokens at a time may take {peak / GIB:.0f} GiB, and a GPU has "
@@ -321,12 +291,3 @@ def gpus_for_sampling(model: Mapping, weight_bytes: int, there: int, num_tokens:
         if plan_sampling(model, layouts(model, per_node, count // per_node), weight_bytes, there, num_tokens):
             return count
     return None
-
-
-def fit_with_optimizer(stored: Mapping, cfg: Mapping, is_given: Callable[[str], bool], optimizer: str) -> int:
-    """Return how well a run fits in memory with this optimizer: 0 not at all, 1 with short sequences, 2 with all."""
-    run = Sizing.of(cfg).with_settings({OPTIMIZER: optimizer})
-    if (plan := plan_training(stored, run, is_given)) is None:
-        return 0
-    run = run.with_settings(plan)
-    return 2 if memory_of_run(stored, run).in_training(tokens_at_a_time(run), run.streams) <= memory_there(run) else 1

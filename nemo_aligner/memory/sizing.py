@@ -14,6 +14,7 @@ SCHEME, OPTIMIZER = "model.peft.peft_scheme", "model.optim.name"
 TARGETS, RANK = "model.peft.lora_tuning.target_modules", "model.peft.lora_tuning.adapter_dim"
 OFFLOAD, STREAM = "model.rs.offload_adam_states", "model.rs.training.stream_adam_states"
 PACK, CHECKPOINTING = "model.rs.training.max_tokens_per_pack", "model.activations_checkpoint_granularity"
+SEQUENCE_PARALLEL = "model.sequence_parallel"
 RESERVED, LONGEST_PROMPT = "model.rs.memory.reserved_gib", "model.rs.memory.longest_prompt"
 RECOMPUTED = {
     CHECKPOINTING: "full", "model.activations_checkpoint_method": "uniform",
@@ -38,6 +39,7 @@ class Sizing:
     tensor_parallel: int | None = _at(TP, OF_THE_MODEL)
     pipeline_parallel: int | None = _at(PP, OF_THE_MODEL)
     expert_parallel: int | None = _at(EP, OF_THE_MODEL)
+    sequence_parallel: bool | None = _at(SEQUENCE_PARALLEL, OF_THE_MODEL)
     checkpointing: str | None = _at(CHECKPOINTING, OF_THE_MODEL)
     checkpointing_method: str | None = _at("model.activations_checkpoint_method")
     checkpointed_layers: int | None = _at("model.activations_checkpoint_num_layers")
@@ -83,7 +85,8 @@ class Sizing:
 
     def over(self, model: Mapping) -> dict[str, Any]:
         """A model's own config, with the run's layout and activation checkpointing."""
-        own = {key.removeprefix("model."): getattr(self, _FIELDS[key]) for key in (TP, PP, EP, CHECKPOINTING)}
+        keys = (TP, PP, EP, SEQUENCE_PARALLEL, CHECKPOINTING)
+        own = {key.removeprefix("model."): getattr(self, _FIELDS[key]) for key in keys}
         return {**model, **{name: value for name, value in own.items() if value is not OF_THE_MODEL}}
 
     @property

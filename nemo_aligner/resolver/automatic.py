@@ -14,6 +14,7 @@ from omegaconf import DictConfig
 
 from nemo_aligner.algorithms.progress import data_position
 from nemo_aligner.configuration.combinations import APEX, has_package
+from nemo_aligner.configuration.continuing import AS_BEFORE
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import (
     BUDGET,
@@ -37,19 +38,20 @@ from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.log import log
 from nemo_aligner.memory.estimates import GIB
 from nemo_aligner.memory.inputs import longest_prompt, longest_with_answer, reserved_bytes
-from nemo_aligner.memory.plan import plan_spare_memory, plan_training
+from nemo_aligner.memory.packs import plan_spare_memory
+from nemo_aligner.memory.plan import plan_training
 from nemo_aligner.memory.sizing import LONGEST_PROMPT, OPTIMIZER, RESERVED, TARGETS, Sizing
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_settings
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.report.scores import TARGET_ERROR
 from nemo_aligner.resolver import classification
-from nemo_aligner.resolver.precision import for_precision, optimizer_for_rounding, possible_rounding
+from nemo_aligner.resolver.precision import for_precision, possible_rounding
 from nemo_aligner.resolver.train_request import SAMPLES_PER_KEPT, Data
 from nemo_aligner.rewards.functions.instances import default_num_workers
 from nemo_aligner.rewards.names import built_in_threshold, calls_a_model, is_judge, is_majority_vote
 from nemo_aligner.rewards.sources import function_sections, reward_sources
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
-from nemo_aligner.settings import check_multiple
+from nemo_aligner.settings import check_multiple, value_at
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
 _PER_PROMPT = 8  # responses
@@ -161,7 +163,8 @@ def for_hardware(
         yield Choice(RESERVED, round(reserved / GIB, 1), "what reward models and other processes take")
         if data is not None and not draft.is_given(LONGEST_PROMPT):
             yield Choice(LONGEST_PROMPT, _longest_prompt(data, draft), "counted in the data")
-    yield from optimizer_for_rounding(stored, draft)
+    if optimizer := value_at(earlier, OPTIMIZER):  # the checkpoint will set it, and its memory has to be planned for
+        yield Choice(OPTIMIZER, optimizer, AS_BEFORE)
     plan = plan_training(stored, Sizing.of(draft.values), lambda key: draft.origin(key) > Origin.AUTOMATIC)
     yield from _each(plan or {}, "so that the run fits in memory")
     yield from possible_rounding(draft)

@@ -1,7 +1,6 @@
 """The automatic settings of `megatron-rs train` that concern its precision and its rounding to bf16."""
 
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 from omegaconf import DictConfig
@@ -10,13 +9,10 @@ from nemo_aligner.configuration.continuing import AS_BEFORE
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
-from nemo_aligner.memory.plan import fit_with_optimizer
 from nemo_aligner.memory.sizing import OPTIMIZER
 from nemo_aligner.optim.settings import kind_of, rounding_obstacle
 from nemo_aligner.precision import O2, PRECISION, ROUNDING, chosen_rounding, is_bf16
 from nemo_aligner.settings import value_at
-
-_MCORE = "mcore_distributed_optim"
 
 
 def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
@@ -34,18 +30,9 @@ def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
         yield Choice(ROUNDING, value_at(earlier, ROUNDING, "nearest"), AS_BEFORE)
 
 
-def optimizer_for_rounding(stored: DictConfig, draft: Draft) -> Iterator[Choice]:
-    """Replace an optimizer that cannot round stochastically, unless only it fits the model with the config `stored`."""
-    needs_dither = draft[ROUNDING] == "stochastic" and _has_bf16_weights(draft.values)
-    is_unable = needs_dither and not kind_of(draft[OPTIMIZER]).can_dither
-    fit = partial(fit_with_optimizer, stored, draft.values, lambda key: draft.origin(key) > Origin.AUTOMATIC)
-    if is_unable and fit(_MCORE) >= fit(draft[OPTIMIZER]):
-        yield Choice(OPTIMIZER, _MCORE, "Apex's optimizer does not round stochastically")
-
-
 def possible_rounding(draft: Draft) -> Iterator[Choice]:
-    """Fall back to rounding to nearest if the final choice of the optimizer and the precision allows no other."""
-    if obstacle := rounding_obstacle(draft[PRECISION], draft[O2], draft[OPTIMIZER]):
+    """Fall back to rounding to nearest if the precision settings allow no other."""
+    if obstacle := rounding_obstacle(draft[PRECISION], draft[O2]):
         yield Choice(ROUNDING, "nearest", f"stochastic rounding needs {obstacle}")
 
 

@@ -22,6 +22,7 @@ from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.log import log, note
+from nemo_aligner.memory.packs import small_pack_lines
 from nemo_aligner.memory.plan import plan_in_words
 from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.monitoring.example_watch import first_example
@@ -48,6 +49,7 @@ def show_header(config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_
     reasons = example is None or may_reason(model.tokenizer, example.text)
     for line in [
         *model_lines(name, _count(model.parameters()) - num_adapted, num_adapted, sizing),
+        *small_pack_lines(config.values.model, sizing),
         *_prompt_lines(trainer, settings.model.data.in_order),
         *(f"read as    {understood}" for understood in data_in_words(config.values.model.data)),
         *label_lines(config, reasons),

@@ -22,7 +22,7 @@ from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.origin import check_options
 from nemo_aligner.loading.pretrained import as_archive, drop_weights, locate
 from nemo_aligner.log import log
-from nemo_aligner.memory.plan import affordable_pack
+from nemo_aligner.memory.packs import affordable_pack
 from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
 from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
@@ -103,13 +103,13 @@ def restore_policy(
 
 
 def _default_rounding(cfg: DictConfig) -> Rounding:
-    """Return "stochastic" if the optimizer and the precision allow it; otherwise warn and return "nearest".
+    """Return "stochastic" if the precision settings allow it; otherwise warn and return "nearest".
 
     `model.rs.rounding` does not affect the result, but an unknown value raises ConfigError.
     """
     if (given := value_at(cfg, ROUNDING, "nearest")) not in get_args(Rounding):
         raise ConfigError(f"{ROUNDING}: {given!r} is neither stochastic nor nearest")
-    if obstacle := rounding_obstacle(cfg.trainer.precision, value_at(cfg, O2), cfg.model.optim.name):
+    if obstacle := rounding_obstacle(cfg.trainer.precision, value_at(cfg, O2)):
         log.warning(f"bf16 rounds to nearest, which loses small updates; stochastic rounding needs {obstacle}")
     return "nearest" if obstacle else chosen_rounding()
 

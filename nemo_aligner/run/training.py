@@ -49,6 +49,7 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_from_nemo
 from nemo_aligner.models.settings import has_adapters
+from nemo_aligner.precision import PRECISION
 from nemo_aligner.report.run_files import read_metrics
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.functions.trial import check_references, try_opening_tag
@@ -153,8 +154,8 @@ def _check_checkpoint(cfg: DictConfig) -> None:
     """Refuse a checkpoint that this run cannot continue, while nothing in its folder has changed."""
     if (checkpoint := checkpoint_to_resume(cfg)) is not None:
         check_can_resume(checkpoint)
-        if stored := read_run_state(checkpoint).get("settings"):
-            check_immutable(stored, tracked_settings(cfg.model, None, 0), checkpoint)
+        stored = read_run_state(checkpoint).get("settings") or {}
+        check_immutable(stored, tracked_settings(cfg.model, None, 0) | {PRECISION: cfg.trainer.precision}, checkpoint)
 
 
 @waiting("trying the prompts and the reward")

@@ -155,3 +155,14 @@ def test_the_place_within_an_epoch_is_rounded_up_to_a_whole_step(num_prompts, pe
 def test_without_settings_the_steps_count():
     # the original NeMo-Aligner counted selected responses
     assert data_position({"step": 3, "consumed_samples": 48}, 20, 4) == (12, 0)
+
+
+@pytest.mark.parametrize("before", [{"model.rs.rounding": "nearest"}, {"trainer.precision": 32}, None])
+def test_apex_cannot_switch_to_stochastic_rounding_on_resume(before):
+    """None is a checkpoint without stored settings."""
+    own = settings(optim__name="distributed_fused_adam", rs__rounding="stochastic") | {"trainer.precision": "bf16"}
+    check_resumed({"settings": own}, own, "saved")
+    with pytest.raises(ConfigError, match=r"distributed_fused_adam cannot switch during a run; set .*nearest"):
+        check_resumed({"settings": before and own | before}, own, "saved")
+    other = own | {"model.optim.name": "mcore_distributed_optim"}
+    check_resumed({"settings": before and other | before}, other, "saved")

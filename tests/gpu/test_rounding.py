@@ -1,12 +1,10 @@
-"""Stochastic rounding on a GPU, with each optimizer. Apex's is tested although runs may not use it yet."""
+"""Stochastic rounding on a GPU, with each optimizer."""
 
 import importlib.util
-from dataclasses import replace
 
 import pytest
 import torch
 
-from nemo_aligner.optim.settings import OF_MEGATRON
 from nemo_aligner.rounding import dither_, rounded
 from tests.support.kept_update import kept_share, trained, weights_of, with_optimizer
 from tests.support.tiny import convert_on_cpu, save_tiny_llama
@@ -18,12 +16,6 @@ OPTIMIZERS = [
     pytest.param("fused_adam", marks=needs_apex),
     pytest.param("distributed_fused_adam", marks=needs_apex),
 ]
-
-
-@pytest.fixture(autouse=True)
-def dithering_apex(monkeypatch):
-    kind = replace(OF_MEGATRON["distributed_fused_adam"], can_dither=True)
-    monkeypatch.setitem(OF_MEGATRON, "distributed_fused_adam", kind)
 
 
 @pytest.fixture(scope="module")

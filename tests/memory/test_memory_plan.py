@@ -1,20 +1,15 @@
 """The plans for popular models on usual machines are valid, fit, and are the same in every command."""
 
-import copy
-import functools
 import json
 import re
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
-import torch
 from typer.testing import CliRunner
 
 from nemo_aligner.commands import doctor
 from nemo_aligner.commands.main import app
-from nemo_aligner.configuration import combinations, command_line
-from nemo_aligner.configuration.config import resolve_config
+from nemo_aligner.configuration import combinations
 from nemo_aligner.convert import hub
 from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.errors import ConfigError
@@ -23,58 +18,17 @@ from nemo_aligner.memory import estimates as memory
 from nemo_aligner.memory import inputs as memory_inputs
 from nemo_aligner.memory.estimates import GIB
 from nemo_aligner.memory.model_size import num_parameters
-from nemo_aligner.memory.plan import check_room, plan_in_words
+from nemo_aligner.memory.plan import plan_in_words
 from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.offline import layout
 from nemo_aligner.offline.settings import Resources
 from nemo_aligner.resolver import automatic
-from nemo_aligner.resolver.resolve import resolve
+from tests.support.planning import GPUS, folder_of, machine, planned
 from tests.support.published import PUBLISHED
-from tests.support.resolving import request_of
 from tests.support.tiers import exhaustive_except
 from tests.support.tiny import save_tokenizer
 
-GPUS = {24: 23.6, 80: 79.2, 141: 139.8}  # GB on the box, and GiB that torch reports
-SMALL_GPUS = {16: 15.6}
-composed_once = functools.cache(command_line._composed)  # Hydra would take half the time of these tests
-
-
-@pytest.fixture
-def machine(monkeypatch, tmp_path):
-    """Sets the number and size of the GPUs, each with 200 GiB of host memory."""
-
-    def composed(folder, name, overrides):
-        return copy.deepcopy(composed_once(folder, name, tuple(overrides)))
-
-    monkeypatch.setattr(command_line, "_composed", composed)
-    monkeypatch.chdir(tmp_path)
-    Path("prompts.jsonl").write_text("".join(json.dumps({"text": f"{n} +", "answer": n}) + "\n" for n in range(200)))
-
-    def of(count, gigabytes, used=0):
-        properties = SimpleNamespace(total_memory=(size := int((GPUS | SMALL_GPUS)[gigabytes] * GIB)))
-        monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
-        monkeypatch.setattr(torch.cuda, "get_device_capability", lambda index: (9, 0))
-        monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: properties)
-        monkeypatch.setattr(torch.cuda, "get_per_process_memory_fraction", lambda index: 1.0)
-        monkeypatch.setattr(torch.cuda, "mem_get_info", lambda index: (size - int(used * GIB), size))
-        monkeypatch.setattr(memory, "host_memory", lambda: 200 * count * GIB)
-
-    return of
-
-
-def folder_of(name) -> Path:
-    Path(name).mkdir(exist_ok=True)
-    Path(name, "config.json").write_text(json.dumps(PUBLISHED[name][1]))
-    return Path(name)
-
-
-def planned(name, *settings, **flags):
-    """The config with which `train` would start, after all checks of a run."""
-    request = request_of(name, {"prompts": ["prompts.jsonl"], "reward": ["math"], **flags}, settings, Path("run"))
-    stored = stored_config(folder_of(name))
-    cfg = resolve_config(resolve(request, stored).draft.values, stored).values
-    check_room(cfg)
-    return cfg
+__all__ = ["machine"]  # a fixture
 
 
 def test_every_family_is_listed_with_its_published_size(machine):
@@ -342,15 +296,21 @@ def optimizer_and_rounding(*settings, **flags):
     return cfg.model.optim.name, cfg.model.rs.rounding
 
 
-def test_apex_gives_way_to_an_optimizer_that_rounds_stochastically_if_the_model_fits(machine, with_apex, monkeypatch):
+def test_apex_is_chosen_and_rounds_stochastically(machine, with_apex):
     machine(1, 141)
-    assert optimizer_and_rounding() == ("mcore_distributed_optim", "stochastic")
+    assert optimizer_and_rounding() == ("distributed_fused_adam", "stochastic")
     assert optimizer_and_rounding(rounding="nearest") == ("distributed_fused_adam", "nearest")
-    assert optimizer_and_rounding("model.optim.name=distributed_fused_adam") == ("distributed_fused_adam", "nearest")
-    monkeypatch.setattr(memory, "host_memory", lambda: 64 * GIB)  # too little for megatron-core's state
-    assert optimizer_and_rounding() == ("distributed_fused_adam", "nearest")
-    with pytest.raises(ConfigError, match="rounding=stochastic needs mcore_distributed_optim or adamw"):
-        optimizer_and_rounding(rounding="stochastic")
+
+
+def test_a_resumed_run_is_planned_for_its_own_optimizer(machine, with_apex):
+    machine(1, 141)
+    earlier = planned("Llama-3.1-8B", "model.optim.name=mcore_distributed_optim")
+    assert (
+        earlier.model.rs.training.stream_adam_states
+        and not planned("Llama-3.1-8B").model.rs.training.stream_adam_states
+    )
+    resumed = planned("Llama-3.1-8B", earlier=earlier).model
+    assert resumed.optim.name == "mcore_distributed_optim" and resumed.rs.training.stream_adam_states
 
 
 def test_float32_on_a_gpu_is_planned_for_its_own_memory(machine):

@@ -479,10 +479,10 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """With `rs.rounding=stochastic` in bf16, have a new optimizer round stochastically. Its checkpoints keep that.
 
         Raises:
-            ConfigError: if the optimizer or the precision settings allow only rounding to nearest.
+            ConfigError: if the precision settings allow only rounding to nearest.
         """
         if self.cfg.rs.get("rounding") == "stochastic" and is_bf16(self.cfg.precision):
-            check_rounding("stochastic", self.cfg.precision, self.megatron_amp_O2, self.cfg.optim.name)
+            check_rounding("stochastic", self.cfg.precision, self.megatron_amp_O2)
             with self._adam_state.copies.on_host():
                 gradients.optimizer_of(self).dither(ModelSettings.view(self.cfg).seed)
 

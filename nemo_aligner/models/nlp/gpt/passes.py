@@ -21,8 +21,10 @@ from nemo_aligner.log import warn_once
 from nemo_aligner.models.settings import TrainingSettings
 from nemo_aligner.optim.step import GRADIENT_RESET
 from nemo_aligner.overrides import is_overridden
+from nemo_aligner.tensors import round_up
 
 Rows = list[tuple[torch.Tensor, torch.Tensor]]  # see `rows_of`
+_PACKS_PER_STAGE = 4  # at least, so that the pipeline bubble is below a fifth of the time
 
 
 class PipelineModel(Protocol):
@@ -215,12 +217,11 @@ class PackedPasses:
     def pack(self, rows: Rows, width: int, num_microbatches: int) -> list[Pack]:
         """Pack rows that would be `width` tokens wide; with a loss per micro-batch, each keeps its micro-batch.
 
-        With pipeline stages there are always `num_microbatches`: fewer would enlarge the pipeline bubble, and virtual
-        stages need a multiple of the number of stages.
+        With pipeline stages there are `num_microbatches` packs, unless a pack size is configured.
         """
         config = self._policy.model_parallel_config
-        has_stages = parallel_state.get_pipeline_model_parallel_world_size() > 1
-        in_order = is_loss_per_micro_batch(self._policy)
+        num_stages = parallel_state.get_pipeline_model_parallel_world_size()
+        has_stages, in_order = num_stages > 1, is_loss_per_micro_batch(self._policy)
         max_tokens = None if has_stages else self._max_tokens(width)
         if max_tokens and self._backoff.num_halvings and not in_order:
             lengths = [len(tokens) for tokens, weights in rows if weights.any()]
@@ -238,6 +239,10 @@ class PackedPasses:
                 share_up_to=max_tokens if max_tokens and fuses_all_layers(self._gpt_model) else 0,
             )
 
+        if has_stages and self.settings.max_tokens_per_pack is not None:
+            fewest = len(packed(num_microbatches, self.settings.max_tokens_per_pack))
+            # Virtual stages need a multiple of the number of stages.
+            num_microbatches = min(num_microbatches, round_up(max(fewest, _PACKS_PER_STAGE * num_stages), num_stages))
         packs = packed(num_microbatches, max_tokens)
         if config.expert_model_parallel_size > 1:  # these replicas exchange tokens in every layer
             most = int(over_ranks("MAX", len(packs), parallel_state.get_expert_model_parallel_group()))
