@@ -64,11 +64,17 @@ def stages(args: argparse.Namespace) -> dict[str, Stage]:
         "--seeds", 1, "--seconds", args.seconds, "--rs", "model.rs.max_rollouts_per_prompt=4", "--no-baseline",
         "--no-control", tiny="--seconds 1 --snapshots 1 --limit 2 --samples 2",
     )  # fmt: skip
+    step = module(
+        "benchmarks.whole_run", "--tokenizer", args.model, "--model", "1.7b", "--lengths", "gsm8k", "--prompts", 2000,
+        *([] if args.rehearse else ["--gpu-gib", 48]), "trainer.rs.max_steps=4", "trainer.rs.val_check_interval=0",
+        "--folder", args.folder / "step", tiny="--model tiny --max-length 4 --prompts 10",
+    )  # fmt: skip
     return {
         "tests": Stage(["make", "test-gpu", f"GPU_PYTHON={sys.executable}", "ARGS="], args.test_seconds),
         "readme": Stage(readme, 420),
         "kernels": benchmark("kernel_profile", args.model, args.train, tiny="--prompts 2 --max-length 4"),
         "gsm8k": Stage(gsm8k, args.seconds + 300, waits_for_turn=True),
+        "step": Stage(step, 420),
         "lora": benchmark("lora", tiny="--cpu"),
         "hybrid": benchmark("hybrid_rollouts", tiny="--cpu --rows 8 --tokens 8"),
         "moe": benchmark("long_rollouts", "--model", "30b-a3b", "--longest", 1024, tiny="--cpu --longest 16"),

@@ -37,7 +37,7 @@ def clock() -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, help="where all is written")
-    parser.add_argument("--tokenizer", type=Path, required=True)
+    parser.add_argument("--tokenizer", required=True)
     parser.add_argument("--model", choices=whole_run.MODELS, default="1.7b")
     parser.add_argument("--gpu-gib", type=float, help="the memory that torch may take")
     parser.add_argument("--prompts", type=int, default=96, help="per step; the best of four responses is trained on")

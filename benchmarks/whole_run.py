@@ -5,7 +5,7 @@
     python -m benchmarks.whole_run --tokenizer FOLDER --layers 6 trainer.rs.max_steps=2     # any settings may follow
     python -m benchmarks.whole_run --tokenizer FOLDER --model 1.7b --lengths gsm8k --gpu-gib 48 --prompts 2000
 
-FOLDER has the files of a tokenizer of at most 49,152 tokens, SmolLM2's for example. Every line that the run prints
+FOLDER, or a name on the Hub, has a tokenizer of at most 49,152 tokens, such as SmolLM2's. Every line of the run
 comes with its time and with the most that was in use since the line before it: of the card, of the host's memory, and
 of the disk. The reward costs nothing. With `--mean-length 256 model.rs.top_n_rollouts=8`, a step does the same work as
 one of trl_step.py.
@@ -28,6 +28,7 @@ import psutil
 import torch
 from safetensors.torch import save_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from transformers import AutoTokenizer
 
 GIB = 2**30
 VOCABULARY = 49_152
@@ -113,7 +114,7 @@ def write_task(folder: Path, num_prompts: int, num_words: tuple[int, int] = LENG
     (folder / "reward.py").write_text(REWARD)
 
 
-def write_inputs(folder: Path, sizes: dict[str, int], tokenizer: Path, num_prompts: int, lengths: Lengths) -> None:
+def write_inputs(folder: Path, sizes: dict[str, int], tokenizer: str, num_prompts: int, lengths: Lengths) -> None:
     """Write the model and the task, unless `folder` has them."""
     if (model := folder / "model").exists():
         return
@@ -121,8 +122,7 @@ def write_inputs(folder: Path, sizes: dict[str, int], tokenizer: Path, num_promp
     writer = multiprocessing.get_context("spawn").Process(target=write_model, args=(model, sizes, lengths.mean_length))
     writer.start()  # apart, as a process that has used the card keeps some of its memory
     writer.join()
-    for file in tokenizer.glob("*token*.json"):
-        shutil.copy(file, model)
+    AutoTokenizer.from_pretrained(tokenizer).save_pretrained(model)
     write_task(folder, num_prompts, lengths.prompt_words)
 
 
@@ -195,7 +195,7 @@ def phases(run: Path) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tokenizer", type=Path, required=True)
+    parser.add_argument("--tokenizer", required=True)
     parser.add_argument("--model", choices=MODELS, default="8b")
     parser.add_argument("--layers", type=int, help="fewer than the model has")
     parser.add_argument("--prompts", type=int, default=80, help="a fifth of them is held out")

@@ -176,7 +176,8 @@ MODELS = {
         "layer_types": LAYERS * 4,
         "num_kv_shared_layers": 2,
         "use_double_wide_mlp": True,
-        "hidden_size_per_layer_input": 8,
+        # With 8 channels, GELU closes nearly all for some tokens, and the next norm magnifies their rounding errors.
+        "hidden_size_per_layer_input": 32,
         "vocab_size_per_layer_input": 384,
     },
     "gemma4_moe": {
