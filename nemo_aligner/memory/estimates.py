@@ -168,9 +168,14 @@ def longest_sequence(run: Sizing) -> int:
 
 
 def tokens_at_a_time(run: Sizing) -> int:
-    """Of the longest packs."""
+    """Return the tokens of the longest pack. There are never more packs than micro-batches, whatever the setting."""
     num_rows = run.micro_batch_size * (2 if run.is_fused and not run.num_experts else 1)
-    return run.tokens_per_pack or num_rows * longest_sequence(run)
+    return max(run.tokens_per_pack or num_rows * longest_sequence(run), smallest_pack(run))
+
+
+def smallest_pack(run: Sizing) -> int:
+    """Return the tokens of a micro-batch of the longest sequences."""
+    return run.micro_batch_size * longest_sequence(run)
 
 
 def memory_there(run: Sizing) -> int:

@@ -4,12 +4,13 @@ With small packs, a GPU waits for kernel launches, and a CPU reads the weights a
 tokens at a time. The KV cache is freed before training, so it does not compete with the packs.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from nemo_aligner.configuration.combinations import EP, PP, TP
-from nemo_aligner.memory.estimates import longest_sequence, memory_of_run, memory_there, tokens_at_a_time
-from nemo_aligner.memory.plan import as_typed
-from nemo_aligner.memory.sizing import OFFLOAD, PACK, RECOMPUTED, Settings, Sizing
+from nemo_aligner.memory import estimates
+from nemo_aligner.memory.estimates import memory_of_run, memory_there, on_host, smallest_pack, tokens_at_a_time
+from nemo_aligner.memory.plan import as_typed, candidate_plans, plan_training
+from nemo_aligner.memory.sizing import OFFLOAD, OPTIMIZER, PACK, TARGETS, Settings, Sizing
 from nemo_aligner.settings import plain
 from nemo_aligner.terminal import INDENT
 
@@ -18,8 +19,27 @@ from nemo_aligner.terminal import INDENT
 _SHARES = {4096: 0.95, 8192: 0.85, 16384: 0.7}
 _FAST_PACK = min(_SHARES)
 _MARGIN = 0.05  # of a GPU, where the model is split: such a run cannot retry with smaller packs
+_TOLERANCE = 0.02  # of a GPU, for a resumed run: the memory of other processes varies from start to start
+_NOTABLE_SLOWDOWN = 1.3
 _SIZE_STEP = 256  # tokens
 _CPU_SIZES = (512, 1024)
+
+
+def plan_with_packs(
+    model: Mapping, run: Sizing, earlier: Sizing | None, is_fixed: Callable[[str], bool]
+) -> Settings | None:
+    """Return the plan of `plan_training`, but shorten very long packs first, which costs no time.
+
+    Args:
+        earlier: the settings of the run that is resumed; None for a new run.
+    """
+    size = max(_FAST_PACK, smallest_pack(run))
+    may_resize = run.on_gpu and run.can_resize_packs and not is_fixed(PACK)
+    if may_resize and size < tokens_at_a_time(run) and (earlier is None or earlier.tokens_per_pack is not None):
+        plan = plan_training(model, run.with_settings({PACK: size}), is_fixed)
+        if plan is not None and (largest_pack(model, run.with_settings(plan)) or 0) >= size:
+            return {PACK: size, **plan}
+    return plan_training(model, run, is_fixed)
 
 
 def plan_spare_memory(model: Mapping, run: Sizing, earlier: Sizing | None) -> Settings:
@@ -60,33 +80,39 @@ def largest_pack(model: Mapping, run: Sizing) -> int | None:
     Returns None if there is no room for a micro-batch of the longest sequences. The setting then stays unset, so that
     the packs follow the real lengths, which may be far shorter.
     """
-    needed, there = memory_of_run(model, run), memory_there(run)
-    margin = _MARGIN if run[TP] * run[PP] * run[EP] > 1 else 0
-    smallest = run.micro_batch_size * longest_sequence(run)
+    needed, smallest = memory_of_run(model, run), smallest_pack(run)
+    limits = {tokens: _bytes_at(share, run) for tokens, share in _SHARES.items()}
+    # With a KL penalty, the reference weights may set the peak whatever the size is.
+    limits[_FAST_PACK] = max(limits[_FAST_PACK], min(needed.in_training(0, run.streams), memory_there(run)))
     fitting = (
         size
-        for limit, share in _SHARES.items()
-        for size in (smallest, *range(limit, smallest, -_SIZE_STEP))
-        if needed.in_training(size, run.streams) <= (share - margin) * there
+        for tokens, limit in limits.items()
+        for size in (smallest, *range(tokens, smallest, -_SIZE_STEP))
+        if needed.in_training(size, run.streams) <= limit
     )
     return max(fitting, default=None)
 
 
+def _bytes_at(share: float, run: Sizing) -> float:
+    """Return the bytes of this share of a GPU, less the margin of a split model."""
+    return (share - _MARGIN * (run[TP] * run[PP] * run[EP] > 1)) * memory_there(run)
+
+
 def _resumed_pack(model: Mapping, run: Sizing, earlier: Sizing) -> int | None:
-    """Return the pack size of a resumed run, which shrinks only if it no longer fits or more memory is reserved."""
+    """Return the pack size of a resumed run, which changes only if it no longer suits the memory or the sequences."""
     if (size := earlier.tokens_per_pack) is None:
         return None
-    # An out-of-memory error advises a higher reserve. The measured one varies a little from start to start.
-    reserves_more = (run.reserved_gib or 0) >= (earlier.reserved_gib or 0) + 1
-    if reserves_more or memory_of_run(model, run).in_training(size, run.streams) > memory_there(run):
-        return min(size, largest_pack(model, run) or longest_sequence(run))
-    return size
+    peak = memory_of_run(model, run).in_training(size, run.streams)
+    reserves_more = (run.reserved_gib or 0) >= (earlier.reserved_gib or 0) + 1  # as an out-of-memory error advises
+    if reserves_more or peak > _bytes_at(_SHARES[_FAST_PACK] + _TOLERANCE, run):
+        size = min(size, largest_pack(model, run) or smallest_pack(run))
+    return max(size, smallest_pack(run)) if smallest_pack(run) > smallest_pack(earlier) else size
 
 
 def small_pack_lines(model: Mapping, run: Sizing) -> Iterator[str]:
     """Yield the header lines that say what small packs cost on a GPU and what helps; none if the packs are large."""
     size = tokens_at_a_time(run)
-    if run.on_gpu and run.can_resize_packs and size < _FAST_PACK:
+    if run.on_gpu and run.can_resize_packs and _FAST_PACK / size >= _NOTABLE_SLOWDOWN:
         yield (
             f"packs      at most {size:,} tokens, so an update can take up to {_FAST_PACK / size:.1f} times as long as "
             f"with {_FAST_PACK:,}"
@@ -97,9 +123,14 @@ def small_pack_lines(model: Mapping, run: Sizing) -> Iterator[str]:
 def _way_to_larger_packs(model: Mapping, run: Sizing) -> str:
     if (size := largest_pack(model, run) or 0) >= _FAST_PACK:
         return f"there is room for larger ones; set {as_typed({PACK: size})}"
-    if (size := largest_pack(model, run.with_settings(RECOMPUTED)) or 0) >= _FAST_PACK:
-        return (
-            f"memory is short; activation checkpointing makes room, but computes a third more, so it pays only if the "
-            f"GPU is often idle: {as_typed({**RECOMPUTED, PACK: size})}"
-        )
-    return f"memory is short; use more or larger GPUs{'' if run.has_lora else ', or start a new run with --lora'}"
+    for plan in candidate_plans(model, run, lambda key: key in (OPTIMIZER, TARGETS, PACK)):
+        trial = run.with_settings(plan)
+        size = largest_pack(model, trial) or 0
+        needed = memory_of_run(model, trial)
+        fits = needed.at_least(trial.streams) <= memory_there(run) and on_host(needed, trial) <= estimates.host_memory()
+        if size >= _FAST_PACK and fits:
+            return (
+                "memory is short; these settings make room, but also cost time, so they pay only if the GPU is often "
+                f"idle: {as_typed({**plan, PACK: size})}"
+            )
+    return f"memory is short; use GPUs with more memory{'' if run.has_lora else ', or start a new run with --lora'}"

@@ -17,10 +17,10 @@ from nemo_aligner.memory import estimates as memory
 from nemo_aligner.memory.estimates import (
     GIB,
     REST,
-    longest_sequence,
     memory_of_run,
     memory_there,
     on_host,
+    smallest_pack,
     tokens_at_a_time,
 )
 from nemo_aligner.memory.model_size import cache_sizes, num_on_largest_rank, num_parameters
@@ -78,7 +78,7 @@ def plan_training(
     closest: tuple[int, Settings] | None = None
     model, there = plain(model), memory_there(run)
     too_large = set()  # layouts and targets whose weights alone do not fit, which spares trying the other settings
-    for settings in _candidates(model, run, is_fixed):
+    for settings in candidate_plans(model, run, is_fixed):
         if (kind := repr([settings.get(key) for key in (TP, PP, EP, TARGETS, OPTIMIZER)])) in too_large:
             continue
         trial = run.with_settings(settings)
@@ -95,7 +95,8 @@ def plan_training(
     return None if closest is None else closest[1]
 
 
-def _candidates(model: Mapping, run: Sizing, is_fixed: Callable[[str], bool]) -> Iterator[Settings]:
+def candidate_plans(model: Mapping, run: Sizing, is_fixed: Callable[[str], bool]) -> Iterator[Settings]:
+    """Yield the changes of settings that may save memory, beginning with those that cost the least time."""
     if not run.on_gpu:
         yield {}
         return
@@ -110,7 +111,7 @@ def _candidates(model: Mapping, run: Sizing, is_fixed: Callable[[str], bool]) ->
             states += [{STREAM: True, OPTIMIZER: _MCORE}]
             states += [{STREAM: True}] if kind_of(run.optimizer).is_distributed else []
     recomputed: list[Settings] = [{}, RECOMPUTED] if run.checkpointing is OF_THE_MODEL else [{}]
-    if run.can_resize_packs and (pack := longest_sequence(run)) < tokens_at_a_time(run):
+    if run.can_resize_packs and (pack := smallest_pack(run)) < tokens_at_a_time(run):
         recomputed.append({**recomputed[-1], PACK: pack})
     for parts in itertools.product(_splits(model, run), targets, recomputed, states):
         wanted = {key: value for part in parts for key, value in part.items()}
@@ -161,7 +162,7 @@ def training_problem(model: Mapping, run: Sizing) -> str | None:
 def _least_of_any_plan(model: Mapping, run: Sizing) -> float:
     """Bytes on each GPU with all savings that `plan_training` may switch on, and for which the host has room."""
     least = math.inf
-    for trial in map(run.with_settings, _candidates(model, run, lambda key: False)):
+    for trial in map(run.with_settings, candidate_plans(model, run, lambda key: False)):
         needed = memory_of_run(model, trial)
         if on_host(needed, trial) <= memory.host_memory():
             least = min(least, needed.at_least(trial.streams))
@@ -233,8 +234,8 @@ def check_room(config: Mapping) -> None:
         fix = as_typed(plan_training(model, run, lambda key: False) or {})
         fix = fix or f"a lower model.micro_batch_size or {named('model.rs.length_params.max_length')}"
         log.warning(
-            f"training on {num_tokens} tokens at a time may take {peak / GIB:.0f} GiB, and a GPU has "
-            f"{there / GIB:.0f}{_beside_others(run)}; if it does, set {fix}"
+            f"training on {num_tokens} tokens at a time may take {peak / GIB:.1f} GiB, and a GPU has "
+            f"{there / GIB:.1f}{_beside_others(run)}; if it does, set {fix}"
         )
     manager = config["exp_manager"]
     if manager["create_checkpoint_callback"]:

@@ -38,8 +38,7 @@ from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.log import log
 from nemo_aligner.memory.estimates import GIB
 from nemo_aligner.memory.inputs import longest_prompt, longest_with_answer, reserved_bytes
-from nemo_aligner.memory.packs import plan_spare_memory
-from nemo_aligner.memory.plan import plan_training
+from nemo_aligner.memory.packs import plan_spare_memory, plan_with_packs
 from nemo_aligner.memory.sizing import LONGEST_PROMPT, OPTIMIZER, RESERVED, TARGETS, Sizing
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_settings
 from nemo_aligner.models.settings import has_adapters
@@ -165,7 +164,8 @@ def for_hardware(
             yield Choice(LONGEST_PROMPT, _longest_prompt(data, draft), "counted in the data")
     if optimizer := value_at(earlier, OPTIMIZER):  # the checkpoint will set it, and its memory has to be planned for
         yield Choice(OPTIMIZER, optimizer, AS_BEFORE)
-    plan = plan_training(stored, Sizing.of(draft.values), lambda key: draft.origin(key) > Origin.AUTOMATIC)
+    before = None if earlier is None else Sizing.of(earlier)
+    plan = plan_with_packs(stored, Sizing.of(draft.values), before, lambda key: draft.origin(key) > Origin.AUTOMATIC)
     yield from _each(plan or {}, "so that the run fits in memory")
     yield from possible_rounding(draft)
 

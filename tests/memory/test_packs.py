@@ -9,7 +9,7 @@ from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, toke
 from nemo_aligner.memory.model_size import saved_on_gpu
 from nemo_aligner.memory.packs import small_pack_lines
 from nemo_aligner.memory.sizing import PACK, RESERVED, Sizing
-from tests.support.planning import machine, planned
+from tests.support.planning import GPUS, machine, planned
 
 __all__ = ["machine"]  # a fixture
 
@@ -109,3 +109,36 @@ def test_tensor_parallel_ranks_each_save_the_residual_stream():
     assert saved_on_gpu({**model, "sequence_parallel": True}, True, False, 8) == 10 * (2 * 64 + split) // 8
     with_norms = {**model, "norms": "both", "qk_layernorm": True}
     assert saved_on_gpu(with_norms, True, False, 1) == 10 * (4 * 64 + split + 3 * 64)
+
+
+def test_long_packs_shrink_before_the_plan_costs_time(machine, monkeypatch):
+    monkeypatch.setitem(GPUS, 48, 47.5)
+    machine(1, 48)
+    cfg = planned("Qwen3-4B", "model.encoder_seq_length=8192", max_length=2048)
+    assert pack(cfg) >= 4096 and Sizing.of(cfg).checkpointing != "full"
+
+
+def test_the_estimate_is_never_below_a_micro_batch(machine):
+    machine(1, 80)
+    assert (
+        tokens_at_a_time(Sizing.of(planned("Qwen2.5-7B", f"{PACK}=16", "model.micro_batch_size=4", lora=True))) == 2048
+    )
+
+
+def test_a_resumed_run_gets_room_for_longer_sequences(machine):
+    machine(1, 24)
+    earlier = planned("Qwen2.5-7B", lora=True)
+    assert pack(earlier) < pack(planned("Qwen2.5-7B", lora=True, max_length=1024, earlier=earlier)) == 2048
+
+
+def test_a_resumed_split_run_keeps_a_margin(machine):
+    machine(2, 80)
+    earlier = planned("Llama-3.1-8B", lora=True, tensor_parallel=2)
+    for used in (0, 0.5):
+        machine(2, 24, used)
+        assert share_used(planned("Llama-3.1-8B", lora=True, tensor_parallel=2, earlier=earlier)) <= 0.92
+
+
+def test_packs_take_the_memory_that_the_reference_policy_needs_anyway(machine):
+    machine(8, 80)
+    assert pack(planned("Llama-3.1-8B", kl_penalty=0.05)) >= 4096
