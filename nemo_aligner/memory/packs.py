@@ -22,6 +22,7 @@ _MARGIN = 0.05  # of a GPU, where the model is split: such a run cannot retry wi
 _TOLERANCE = 0.02  # of a GPU, for a resumed run: the memory of other processes varies from start to start
 _NOTABLE_SLOWDOWN = 1.3
 _SIZE_STEP = 256  # tokens
+_LAYOUT = (TP, PP, EP)
 _CPU_SIZES = (512, 1024)
 
 
@@ -57,6 +58,8 @@ def plan_spare_memory(model: Mapping, run: Sizing, earlier: Sizing | None) -> Se
         if affordable >= least and not (earlier is not None and earlier.offloads):
             settings[OFFLOAD] = False
         size = largest_pack(model, run) if earlier is None or not earlier.on_gpu else _resumed_pack(model, run, earlier)
+        if size is None and earlier is None and _is_split(run) and smallest_pack(run) < least:
+            size = smallest_pack(run)  # the closest that it can come to its margin
     else:
         began_without = earlier is not None and earlier.tokens_per_pack is None
         size = affordable if affordable >= least and run[PP] == 1 and not began_without else None
@@ -77,8 +80,7 @@ def affordable_pack(model: Mapping, run: Sizing, *other_sizes: int) -> int:
 def largest_pack(model: Mapping, run: Sizing) -> int | None:
     """Return the tokens of the largest useful pack that training has room for on a GPU.
 
-    Returns None if there is no room for a micro-batch of the longest sequences. The setting then stays unset, so that
-    the packs follow the real lengths, which may be far shorter.
+    Returns None if there is no room for a micro-batch of the longest sequences.
     """
     needed, smallest = memory_of_run(model, run), smallest_pack(run)
     limits = {tokens: _bytes_at(share, run) for tokens, share in _SHARES.items()}
@@ -95,7 +97,11 @@ def largest_pack(model: Mapping, run: Sizing) -> int | None:
 
 def _bytes_at(share: float, run: Sizing) -> float:
     """Return the bytes of this share of a GPU, less the margin of a split model."""
-    return (share - _MARGIN * (run[TP] * run[PP] * run[EP] > 1)) * memory_there(run)
+    return (share - _MARGIN * _is_split(run)) * memory_there(run)
+
+
+def _is_split(run: Sizing) -> bool:
+    return any(run[key] > 1 for key in _LAYOUT)
 
 
 def _resumed_pack(model: Mapping, run: Sizing, earlier: Sizing) -> int | None:
@@ -128,9 +134,10 @@ def _way_to_larger_packs(model: Mapping, run: Sizing) -> str:
         size = largest_pack(model, trial) or 0
         needed = memory_of_run(model, trial)
         fits = needed.at_least(trial.streams) <= memory_there(run) and on_host(needed, trial) <= estimates.host_memory()
-        if size >= _FAST_PACK and fits:
+        if size >= _FAST_PACK and fits and not (trial.streams and trial[EP] > 1):  # the two are untested together
+            layout = {key: trial[key] for key in _LAYOUT if trial[key] > 1}  # or the plan might choose a tighter one
             return (
                 "memory is short; these settings make room, but also cost time, so they pay only if the GPU is often "
-                f"idle: {as_typed({**plan, PACK: size})}"
+                f"idle: {as_typed({**layout, **plan, PACK: size})}"
             )
     return f"memory is short; use GPUs with more memory{'' if run.has_lora else ', or start a new run with --lora'}"

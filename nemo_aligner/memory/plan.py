@@ -232,7 +232,8 @@ def check_room(config: Mapping) -> None:
     peak = needed.in_training(num_tokens, run.streams)
     if needed.on_gpu and peak > there:
         fix = as_typed(plan_training(model, run, lambda key: False) or {})
-        fix = fix or f"a lower model.micro_batch_size or {named('model.rs.length_params.max_length')}"
+        fewer_rows = "model.micro_batch_size or " * (run.micro_batch_size > 1)
+        fix = fix or f"a lower {fewer_rows}{named('model.rs.length_params.max_length')}"
         log.warning(
             f"training on {num_tokens} tokens at a time may take {peak / GIB:.1f} GiB, and a GPU has "
             f"{there / GIB:.1f}{_beside_others(run)}; if it does, set {fix}"

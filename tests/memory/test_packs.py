@@ -142,3 +142,16 @@ def test_a_resumed_split_run_keeps_a_margin(machine):
 def test_packs_take_the_memory_that_the_reference_policy_needs_anyway(machine):
     machine(8, 80)
     assert pack(planned("Llama-3.1-8B", kl_penalty=0.05)) >= 4096
+
+
+def test_the_advice_for_a_split_model_keeps_its_margin(machine, monkeypatch):
+    monkeypatch.setitem(GPUS, 48, 47.5)
+    machine(4, 48)
+    cfg = planned("OLMoE-1B-7B", "model.micro_batch_size=2", kl_penalty=0.05)
+    advised = planned("OLMoE-1B-7B", "model.micro_batch_size=2", *re.findall(r"\S+=\S+", lines(cfg)), kl_penalty=0.05)
+    assert pack(advised) >= 4096 and share_used(advised) <= 0.9
+
+
+def test_a_split_model_without_a_margin_gets_the_smallest_pack(machine):
+    machine(8, 24)
+    assert pack(planned("Mistral-Small-24B", max_length=1024)) == 2048
