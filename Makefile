@@ -70,7 +70,7 @@ test: $(INSTALLED)-test
 test-slow: $(INSTALLED)-test-slow | browser
 	$(PYTEST) -m "slow and not exhaustive"
 
-test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser .megatron .transformers4 .mistral .servers .triton/$(TRITON)
+test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser slurm .megatron .transformers4 .mistral .servers .triton/$(TRITON)
 	$(PYTEST) -m exhaustive
 	$(PYTEST_KERNELS) -m exhaustive
 
@@ -118,6 +118,13 @@ browser: | $(INSTALLED)-test-slow
 	@{ command -v chromium || command -v google-chrome; } > /dev/null || $(BIN)/playwright install --only-shell chromium > /dev/null 2>&1 \
 		|| { [ "$$(id -u)" = 0 ] && apt-get update -qq && apt-get install -qq -y --no-install-recommends chromium; } \
 		> /dev/null 2>&1 || echo "no Chromium: some tests will be skipped"
+
+# Two hosts as network namespaces, with a real SLURM.
+.PHONY: slurm
+slurm:
+	@{ command -v slurmd && command -v ip; } > /dev/null || { [ "$$(id -u)" = 0 ] && apt-get update -qq \
+		&& apt-get install -qq -y --no-install-recommends iproute2 slurmd slurmctld slurm-client; } \
+		> /dev/null 2>&1 || echo "no SLURM without root and apt-get: some tests will be skipped"
 
 # The newest megatron-core, on which the algorithm and the engine run without NeMo.
 .megatron: | $(INSTALLED)

@@ -36,6 +36,7 @@ nav:
       - models.md
       - trained_model.md
       - many_gpus.md
+      - cluster.md
       - python.md
       - reference.md
       - flags.md

@@ -33,6 +33,9 @@ trainer: # hardware and the training loop
     best_can_resume: true # the best checkpoint includes the optimizer state; False: only weights, a third of the size
     # megatron-rs train ends as before 0.6.0, such as with 0 after a pause; null: if the run began then
     legacy_exit_codes: null
+    # how long a rank waits for the others in a collective before it fails; it must exceed the longest wait for a
+    # reward, a checkpoint or a slower replica
+    collective_timeout_minutes: 30.0
     report: true # write <log dir>/report.html at each validation and at the end
     # true: trace one RS step, after one warm-up step, into <log dir>/profile; 2 to 5: trace that many steps
     profile: false

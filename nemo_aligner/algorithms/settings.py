@@ -58,6 +58,12 @@ class LoopSettings(OpenSection):
         None,
         description="megatron-rs train ends as before 0.6.0, such as with 0 after a pause; null: if the run began then",
     )
+    collective_timeout_minutes: float = Field(
+        30.0,
+        gt=0,
+        description="how long a rank waits for the others in a collective before it fails; it must exceed the longest "
+        "wait for a reward, a checkpoint or a slower replica",
+    )
     report: bool = Field(True, description="write <log dir>/report.html at each validation and at the end")
     profile: Annotated[int, BeforeValidator(lambda steps: int(steps) if steps is True else steps or 0)] = Field(
         0,

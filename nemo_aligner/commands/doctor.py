@@ -22,6 +22,7 @@ from nemo_aligner.configuration.command_line import configuration, exit_on_confi
 from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.device import lacks_bf16, triton_problem
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.layers.dispatch import linear_attention_problem
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.origin import origin_in_words
@@ -40,6 +41,7 @@ from nemo_aligner.self_test.runner import checks_for_this_machine, run_checks
 from nemo_aligner.terminal import INDENT, waiting
 
 # Packages that may be missing, and what that costs.
+_ARRIVAL_MINUTES = 5  # for all processes of a self-test on several hosts
 OPTIONAL = {
     APEX: "Apex optimizers are unavailable; set model.optim.name to mcore_distributed_optim or adamw",
     "transformer_engine": "FP8 is unavailable; the built-in layers are used",
@@ -69,13 +71,24 @@ def report() -> Iterator[str]:
     yield _line("sandbox", "works" if lack is None else f"unavailable, so the code grader cannot run: {lack}")
 
 
+@exit_on_config_error()
 def run_self_test() -> bool:
-    """Print the installation and each check's outcome, as a block for a bug report. Returns whether all passed."""
-    start = time.monotonic()
+    """Print the installation and each check's outcome, as a block for a bug report. Returns whether all passed.
+
+    Under a launcher with several hosts, the hosts are compared first, and then one process of each tests its machine.
+    """
+    start, outcomes = time.monotonic(), {}
+    if (meeting := meet_hosts(_ARRIVAL_MINUTES)) is not None:
+        from nemo_aligner.self_test.cluster import check_cluster
+
+        outcomes = check_cluster(meeting)
+        if meeting.rank % meeting.per_node:
+            return True
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the checks' files are removed
     with waiting("testing this machine; a GPU's first run also compiles the kernels"):
-        outcomes = run_checks(checks_for_this_machine())
+        outcomes |= run_checks(checks_for_this_machine())
     lines = [_line("megatron-rs", __version__), _line("system", platform.platform()), *report(), *_gpu_software(), ""]
+    lines[:0] = [] if meeting is None else [_line("host", meeting.host)]
     for name, outcome in outcomes.items():
         first, *others = outcome.details
         lines.append(_line(name, f"{'ok' if outcome.is_ok else 'FAILED'}: {first}"))

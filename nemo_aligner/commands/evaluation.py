@@ -20,7 +20,8 @@ from nemo_aligner.data.nlp.held_out import content_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.distributed.agreement import from_first_process, world_size
 from nemo_aligner.errors import ConfigError, RewardError
-from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.launch.launcher import check_unused_nodes, is_first_process
+from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.offline.dataset import Tally
 from nemo_aligner.offline.evaluation_folder import WORK, EvaluationFolder
@@ -78,6 +79,9 @@ def evaluate(
     local = {name: given for name, given in sampled.items() if not is_endpoint(given)}
     if not (local or is_first_process()):
         return
+    if local:
+        check_unused_nodes(is_training=False)
+        meet_hosts(settings.resources.collective_timeout)
     numbered = (_FOLDER.with_name(f"{_FOLDER.name}_{number}") for number in itertools.count(2))
     folder = output or next(path for path in itertools.chain([_FOLDER], numbered) if not os.path.lexists(path))
     with JobFolder(folder / WORK) as owner:
@@ -85,7 +89,8 @@ def evaluate(
         if output is not None:  # otherwise it is new, and only rank 0 knows its name yet
             rules = JobRules.of_sampling(owner.folder, owner.folder.glob("*/"))
         results = EvaluationFolder(folder, owner, named)
-        with Job(settings, list(sampled.values()), rules) as job, contextlib.ExitStack() as stack:
+        known = owner.folder if output is not None or is_first_process() else None
+        with Job(settings, list(sampled.values()), rules, known) as job, contextlib.ExitStack() as stack:
             results.notes = _notes(replace(settings, rewards=job.rewards.settings), bool(sampled))
             if threshold != PASSES:
                 results.notes = {**results.notes, THRESHOLD: threshold}
@@ -118,6 +123,7 @@ def evaluate(
                     write_page(folder, staged.parent, tables)
                 print_evaluation(folder, tables)
                 print(f"report     {owner.outputs.place_of(folder / PAGE)}")
+            job.hosts.warn()
             if not worst.outcomes["failed"]:
                 results.remove_work(sampled)
     retry = f"the same command with --output {folder} retries only these"

@@ -11,7 +11,8 @@ from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.distributed.agreement import from_first_process
 from nemo_aligner.distributed.out_of_memory import OutOfMemory
 from nemo_aligner.errors import ConfigError, RewardError
-from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.launch.launcher import check_unused_nodes, is_first_process
+from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.log import log
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.failures import report_failures
@@ -37,6 +38,9 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
     rollouts = sibling(output, "rollouts") if is_dataset else output
     if is_endpoint(model) and not is_first_process():
         return
+    if not is_endpoint(model):
+        check_unused_nodes(is_training=False)
+        meet_hosts(settings.resources.collective_timeout)
     warn_of_misleading_name(output)
     with JobFolder(folder) as owner:
         rules = JobRules.of_sampling(folder, [folder])
@@ -44,7 +48,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
         is_released_job = rules.version is not None
         for path in () if is_released_job else filter(None, paths.values()):
             owner.claim_output(path)
-        with Job(settings, [model], rules) as job, contextlib.ExitStack() as stack:
+        with Job(settings, [model], rules, folder) as job, contextlib.ExitStack() as stack:
             with job.all_ranks():
                 from_first_process(lambda: job.check(model, folder))
                 if is_released_job:
@@ -55,6 +59,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
                 _sample(job, model, sampler)
             if is_first_process():
                 tally = job.write(sampler, owner.outputs, rollouts, paths["dataset"])
+                job.hosts.warn()
                 _finish(tally, settings, owner, rollouts, output)
 
 

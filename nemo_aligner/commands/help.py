@@ -5,6 +5,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from nemo_aligner.launch.meeting import leave_meeting
 from nemo_aligner.log import log
 from nemo_aligner.resolver.other_names import pointer
 
@@ -21,6 +22,14 @@ def _hide_types(parameters: list[Any]) -> None:
 
 class Group(TyperGroup):
     """The top-level command."""
+
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)
+        except (typer.BadParameter, SystemExit):
+            if ctx.invoked_subcommand in ("train", "generate", "evaluate"):
+                leave_meeting()  # this host alone may lack a file
+            raise
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         _hide_types(self.get_params(ctx))

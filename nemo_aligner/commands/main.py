@@ -71,12 +71,15 @@ def _check_installation(
     ] = False,
 ) -> None:
     from nemo_aligner.compat.megatron.install import MISSING, is_installed
-    from nemo_aligner.launch.launcher import is_first_process
+    from nemo_aligner.errors import ConfigError
+    from nemo_aligner.launch.launcher import is_first_process, prepare_launch
     from nemo_aligner.launch.quiet_terminal import show_warnings
     from nemo_aligner.terminal import console
 
-    console.quiet = not is_first_process()  # or every rank would print its progress lines
     show_warnings()
+    with contextlib.suppress(ConfigError):  # a command that needs all ranks reports it
+        prepare_launch()
+    console.quiet = not is_first_process()  # or every rank would print its progress lines
     if context.invoked_subcommand != "install-megatron" and not is_installed():
         typer.echo(f"error: {MISSING}", err=True)
         raise typer.Exit(2)
@@ -117,6 +120,8 @@ def _check_and_train(
     from nemo_aligner.configuration.command_line import exit_on_config_error
     from nemo_aligner.errors import ConfigError
     from nemo_aligner.hf_weights.model_paths import is_run
+    from nemo_aligner.launch.launcher import check_unused_nodes
+    from nemo_aligner.launch.meeting import meet_hosts
     from nemo_aligner.loading.pretrained import (
         before_long_preparation,
         check_model_for_run,
@@ -134,6 +139,9 @@ def _check_and_train(
     with exit_on_config_error(), explaining_a_full_disk("repeat the command"), contextlib.ExitStack() as stack:
         if flags.with_prompt and (output is None or output.suffix == ".nemo"):
             raise ConfigError("--with-prompt applies to an export; give a folder as --output, or leave out the flag")
+        if not flags.dry_run:
+            check_unused_nodes(is_training=True)
+            meet_hosts(flags.collective_timeout)
         run = run_folder(flags)
         beside = flags.config.with_suffix("") if flags.config and "run" not in flags.given else run
         if is_run(beside) and beside.resolve() != run.resolve():

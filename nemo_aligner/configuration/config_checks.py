@@ -23,17 +23,16 @@ from nemo_aligner.configuration.settings import MachineSettings, RunSettings, ch
 from nemo_aligner.data.nlp.data_files import check_prompt_files, count_split_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
+from nemo_aligner.launch.launcher import is_slurm_task, started_layout
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora_settings import check_peft
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, ScheduleSettings
 from nemo_aligner.optim.settings import OF_MEGATRON, kind_of
 from nemo_aligner.rewards.build import check_reward_servers
 from nemo_aligner.settings import misspelt, sections
+from nemo_aligner.words import counted
 
-CLUSTERS = (
-    environments.SLURMEnvironment, environments.TorchElasticEnvironment,
-    environments.LSFEnvironment, environments.MPIEnvironment,
-)  # fmt: skip
+CLUSTERS = (environments.TorchElasticEnvironment, environments.LSFEnvironment, environments.MPIEnvironment)
 
 
 def check_rs_config(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
@@ -133,7 +132,9 @@ def check_machine(cfg: MachineSettings | DictConfig) -> None:
     trainer = getattr(cfg, "trainer", cfg)
     if trainer.accelerator == "gpu" and torch.cuda.device_count() == 0:
         raise ConfigError("trainer.accelerator=gpu, but this machine has no GPU; set trainer.accelerator=cpu to use it")
-    if trainer.num_nodes > 1 and "MASTER_ADDR" not in os.environ and not any(c.detect() for c in CLUSTERS):
+    # A batch script often sets MASTER_ADDR for the srun that it lacks.
+    is_by_hand = "MASTER_ADDR" in os.environ and ("NODE_RANK" in os.environ or "SLURM_NTASKS" not in os.environ)
+    if trainer.num_nodes > 1 and not (is_by_hand or is_slurm_task() or any(c.detect() for c in CLUSTERS)):
         raise ConfigError(
             f"trainer.num_nodes={trainer.num_nodes}, but nothing has started processes on other nodes: start the "
             "script with srun or torchrun, or set trainer.num_nodes=1"
@@ -143,20 +144,22 @@ def check_machine(cfg: MachineSettings | DictConfig) -> None:
             f"{assigned('trainer.devices', trainer.devices)} must be {os.environ['LOCAL_WORLD_SIZE']}, as many "
             "processes as torchrun has started on this node (--nproc-per-node)"
         )
-    # Lightning takes the variables of SLURM's batch script for those of srun, and starts no processes of its own.
-    num_tasks, num_ranks = int(os.environ.get("SLURM_NTASKS") or 1), trainer.devices * trainer.num_nodes
-    is_task = environments.SLURMEnvironment.detect() and not environments.TorchElasticEnvironment.detect()
-    if is_task and num_tasks != num_ranks:
+    layout, num_gpus = started_layout(), torch.cuda.device_count()
+    if layout is None and int(os.environ.get("NODE_RANK") or 0) >= trainer.num_nodes:
         raise ConfigError(
-            f"{assigned('trainer.devices', trainer.devices)} and trainer.num_nodes={trainer.num_nodes} need "
-            f"{num_ranks} tasks, but "
-            f"SLURM has {num_tasks}; ask for --ntasks-per-node={trainer.devices} and start the command with srun, or, "
-            "if there is one node, with SLURM_JOB_NAME=bash before it"
+            f"NODE_RANK={os.environ['NODE_RANK']}, but trainer.num_nodes={trainer.num_nodes}; set that to the number "
+            "of nodes, or start the command with torchrun on each of them"
         )
-    if is_task and num_ranks > 1 and not {"SLURM_STEP_ID", "SLURM_STEPID"} & os.environ.keys():
-        log.warning(
-            f"srun does not seem to have started this process, which waits for {num_ranks - 1} more; if nothing else "
-            "starts them, that is in vain: start the command with srun"
+    if layout is not None and is_slurm_task() and layout != (trainer.num_nodes, trainer.devices):
+        raise ConfigError(
+            f"{assigned('trainer.devices', trainer.devices)} and trainer.num_nodes={trainer.num_nodes}, but srun has "
+            f"started {counted(layout[1], 'task')} on each of {counted(layout[0], 'node')}; ask for "
+            f"--nodes={trainer.num_nodes} and --ntasks-per-node={trainer.devices}"
+        )
+    if is_slurm_task() and trainer.accelerator == "gpu" and 1 < num_gpus < trainer.devices:
+        raise ConfigError(
+            f"each of a node's {trainer.devices} tasks sees {num_gpus} GPUs, but needs to see one or all; ask for "
+            f"--gpus-per-node={trainer.devices}"
         )
 
 

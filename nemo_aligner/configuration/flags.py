@@ -26,6 +26,7 @@ _ALL = (*_SAMPLING, "score")
 MAX_STEPS, MAX_EPOCHS, SFT_STEPS = "trainer.rs.max_steps", "trainer.rs.max_epochs", "model.rs.sft_steps"
 BUDGET, SPLIT = "model.rs.max_rollouts_per_prompt", ("model.data.held_out", "model.data.splits_string")
 RETRY_ROUNDS, SKIP_UNSOLVED = "model.rs.retry.rounds", "model.rs.selection.skip_unsolved"
+COLLECTIVE_TIMEOUT = "trainer.rs.collective_timeout_minutes"
 SAMPLING_PLAN = (BUDGET, RETRY_ROUNDS, SKIP_UNSOLVED)
 _BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
 _FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl")
@@ -303,6 +304,10 @@ class Flags:
     )
     pipeline_parallel: int | None = flag(
         None, "Hardware", "Pipeline-parallel size: stages that split the layers", commands=_OFFLINE, min=1
+    )
+    collective_timeout: float = flag(
+        30.0, "Hardware", "Minutes that a rank waits for the others, at the start or in a collective, before it fails",
+        commands=_SAMPLING, key=COLLECTIVE_TIMEOUT, metavar="MINUTES", min=0.1,
     )
 
     concurrency: int = flag(16, "Endpoint", "Maximum number of requests in flight", commands=_OFFLINE, min=1)

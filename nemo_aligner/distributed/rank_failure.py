@@ -18,6 +18,7 @@ from datetime import timedelta
 import torch
 from torch.distributed.elastic.multiprocessing.errors import ErrorHandler
 
+from nemo_aligner.compat.torch.restarts import name_of_start
 from nemo_aligner.distributed.out_of_memory import OutOfMemoryOnAllRanks
 from nemo_aligner.errors import ConfigError, RewardError
 
@@ -163,7 +164,7 @@ def _connect() -> torch.distributed.TCPStore:
 
 def _key(name: str) -> str:
     """A key that is unique to each restart of the job by torchrun."""
-    return f"nemo_aligner/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{name}"
+    return f"nemo_aligner/{name_of_start()}/{name}"
 
 
 def _wait_for_silence(store: torch.distributed.TCPStore) -> None:

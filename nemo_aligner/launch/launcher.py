@@ -3,6 +3,14 @@
 import os
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log, warn_once
+
+# For a platform that starts one process per host and sets these variables, as Kubeflow does.
+TORCHRUN = (
+    "torchrun --nnodes $WORLD_SIZE --node-rank $RANK --nproc-per-node gpu --master-addr $MASTER_ADDR "
+    "--master-port $MASTER_PORT --no-python --"
+)
+_FIRST_RESERVED_STEP = 0xFFFFFFF0  # SLURM gives these numbers to a batch script and to the shell of salloc
 
 
 def is_first_process() -> bool:
@@ -13,32 +21,98 @@ def is_first_process() -> bool:
 
 
 def started_layout() -> tuple[int, int] | None:
-    """Nodes, and processes per node, that torchrun or srun has started; None if neither has.
+    """Return the nodes and the processes per node that torchrun or srun has started; None if neither has.
 
     Raises:
-        ConfigError: if SLURM was not told the number of tasks per node.
+        ConfigError: if SLURM has started more tasks on some nodes than on others.
     """
     if "LOCAL_WORLD_SIZE" in os.environ:
         per_node = int(os.environ["LOCAL_WORLD_SIZE"])
         return int(os.environ["WORLD_SIZE"]) // per_node, per_node
-    if _is_slurm_task():
-        num_nodes, num_tasks = _number("SLURM_NNODES") or 1, _number("SLURM_NTASKS")
-        if num_tasks > 1 and "SLURM_NTASKS_PER_NODE" not in os.environ:
-            raise ConfigError(f"SLURM's --ntasks={num_tasks} is not supported by Lightning; use --ntasks-per-node")
-        return num_nodes, num_tasks // num_nodes
+    if not is_slurm_task():
+        return None
+    num_nodes, num_tasks = _number("SLURM_STEP_NUM_NODES") or _number("SLURM_NNODES") or 1, _number("SLURM_NTASKS")
+    counts = os.environ.get("SLURM_STEP_TASKS_PER_NODE", "")  # such as 3(x2),2
+    if num_tasks % num_nodes or len({each.partition("(")[0] for each in counts.split(",")}) > 1:
+        raise ConfigError(
+            f"SLURM has started {num_tasks} tasks on {num_nodes} nodes{counts and f' ({counts})'}, but all nodes need "
+            "the same number; ask for --nodes and --ntasks-per-node in place of --ntasks"
+        )
+    return num_nodes, num_tasks // num_nodes
+
+
+def is_slurm_task() -> bool:
+    """Return whether srun has started this process as one of several ranks.
+
+    A batch script and an interactive shell have SLURM's variables too. A job named bash opts out, as in Lightning.
+    """
+    name, step = os.environ.get("SLURM_JOB_NAME"), os.environ.get("SLURM_STEP_ID", os.environ.get("SLURM_STEPID", ""))
+    is_shell = name == "bash" or (name == "interactive" and "SLURM_PTY_PORT" in os.environ)
+    is_in_step = step.isdigit() and int(step) < _FIRST_RESERVED_STEP
+    # A batch script inherits the step of the shell that has submitted it.
+    has_peers = _number("SLURM_NTASKS") > 1 and _number("SLURM_STEP_NUM_TASKS") != 1
+    return is_in_step and has_peers and not is_shell and "LOCAL_WORLD_SIZE" not in os.environ
+
+
+def sees_own_gpu_only(num_visible: int) -> bool:
+    """Return whether srun has started several tasks per node that each see one GPU, as with --gpus-per-task=1."""
+    return num_visible == 1 and is_slurm_task() and (started_layout() or (1, 1))[1] > 1
+
+
+def prepare_launch() -> None:
+    """Correct this process's environment variables, so that NeMo, Lightning and this library agree on its rank.
+
+    A process whose variables name a rank that no launcher has started runs alone, with a warning.
+    """
+    if advice := _advice_for_stray_rank():
+        log.warning(advice)
+        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
+            os.environ.pop(name, None)
+    prepare_slurm()
+
+
+def prepare_slurm() -> None:
+    """Correct the variables of SLURM that NeMo and Lightning would misread. Raises ConfigError as `started_layout`."""
+    if is_slurm_task():
+        os.environ["SLURM_NTASKS_PER_NODE"] = str((started_layout() or (1, 1))[1])  # Lightning refuses --ntasks alone
+    elif "SLURM_PROCID" in os.environ and "RANK" not in os.environ:
+        # NeMo prefers it to LOCAL_RANK, so every process that Lightning starts would take itself for rank 0.
+        os.environ["SLURM_PROCID"] = str(_number("LOCAL_RANK") or _number("NODE_RANK"))
+
+
+def _advice_for_stray_rank() -> str | None:
+    """Return a warning if this process has the rank variables of a job that it cannot join."""
+    if is_slurm_task() or os.environ.keys() & {"LOCAL_WORLD_SIZE", "NODE_RANK", "GROUP_RANK"}:
+        return None
+    # With LOCAL_RANK, a script may have started the ranks of one node itself.
+    is_local_rank = "LOCAL_RANK" in os.environ and _number("LOCAL_RANK") == _number("RANK")
+    if "RANK" in os.environ and (_number("RANK") > 0 or _number("WORLD_SIZE") > 1) and not is_local_rank:
+        return (
+            f"RANK={_number('RANK')} and WORLD_SIZE={_number('WORLD_SIZE')} are set, but no launcher has started this "
+            f"process, so it runs alone; to run one job on all hosts, put this before the command: {TORCHRUN}"
+        )
+    if _number("SLURM_PROCID") > 0 and "LOCAL_RANK" not in os.environ:
+        return (
+            f"SLURM's task {_number('SLURM_PROCID')} runs alone, because its job is named "
+            f"{os.environ.get('SLURM_JOB_NAME')}; to run one job on all tasks, give srun another --job-name"
+        )
     return None
 
 
-def ignore_slurm_without_tasks() -> None:
-    """In a batch script without srun, or as a single task, let Lightning start a process for each GPU."""
-    is_in_step = "SLURM_STEP_ID" in os.environ or "SLURM_STEPID" in os.environ
-    if _is_slurm_task() and (_number("SLURM_NTASKS") == 1 or not is_in_step):
-        os.environ["SLURM_JOB_NAME"] = "bash"  # Lightning's documented switch
+def check_unused_nodes(is_training: bool) -> None:
+    """Warn if a SLURM job has further nodes on which nothing has been started.
 
-
-def _is_slurm_task() -> bool:
-    """Lightning's rule: in an interactive allocation, it starts the processes itself."""
-    return "SLURM_NTASKS" in os.environ and os.environ.get("SLURM_JOB_NAME") not in ("bash", "interactive")
+    Raises:
+        ConfigError: in place of the warning, for training in a batch job that has asked for tasks.
+    """
+    is_started = started_layout() is not None or os.environ.keys() & {"NODE_RANK", "LOCAL_RANK"}
+    if is_started or (num_nodes := _number("SLURM_NNODES")) < 2:
+        return
+    problem = f"this SLURM job has {num_nodes} nodes, but srun has not started the command on them"
+    fix = "put srun before the command, with one task per GPU (--ntasks-per-node)"
+    if is_training and "SLURM_NTASKS" in os.environ and os.environ.get("SLURM_JOB_NAME") not in ("bash", "interactive"):
+        raise ConfigError(f"{problem}; {fix}")
+    warn_once(f"{problem}, so it runs on this node alone; to use all, {fix}")
 
 
 def _number(variable: str) -> int:

@@ -72,6 +72,7 @@ class RolloutLog:
         self.tokenizer = tokenizer
         self.end_strings = end_strings
         self.rank = rank
+        self.sends_validation = False  # to global rank 0, which then writes it, because not all ranks share the folder
         self._record_keys = {*record_keys, ORIGINAL, TASK_INDEX}
         self.reward_columns, self.labels = candidate_columns(record_keys), labels
 
@@ -81,6 +82,9 @@ class RolloutLog:
         Args:
             kept: those of them that were selected for training.
         """
+        if self.folder is not None and split == "val" and self.sends_validation:
+            self._send_validation(step, rollouts if self.rank > 0 and is_replica_source() else ())
+            rollouts = rollouts if self.rank == 0 else ()
         if self.folder is None or not is_replica_source():
             return
         try:
@@ -98,6 +102,17 @@ class RolloutLog:
                 )
         except OSError as error:  # training does not depend on the log
             log.warning(f"rollouts of step {step} are missing in {self._path(split)}: {error}")
+
+    def _send_validation(self, step: int, rollouts: Sequence[Rollout]) -> None:
+        """Have global rank 0 append every rank's rollouts to its own file. Collective over all ranks."""
+        lines = self._lines(step, [each for each in rollouts if not each.prompt.is_padding], set())
+        gathered: list[list[dict]] = [[]] * torch.distributed.get_world_size()
+        torch.distributed.gather_object(lines, gathered if torch.distributed.get_rank() == 0 else None)
+        try:
+            for of_rank in filter(None, gathered):
+                self._append("val", of_rank)
+        except OSError as error:
+            log.warning(f"rollouts of step {step} are missing in {self._path('val')}: {error}")
 
     def _save_episode_prompt(self, rollout: Rollout, replaces: bool) -> None:
         assert self.folder is not None

@@ -23,7 +23,9 @@ from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.environments.pool import having_tools
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.fast_imports import long_lived_objects
+from nemo_aligner.launch.hosts import HostReport, compare_hosts
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.log import log
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
@@ -63,13 +65,18 @@ class Job(contextlib.ExitStack):
     Args:
         models: all that will be sampled from. They, the prompts and the user's code are checked before any is loaded.
         rules: of the job that is resumed.
+        folder: the job's work folder, which all hosts must share; None if only the first process knows it yet.
+
+    Attributes:
+        hosts: how the hosts differ.
 
     Raises:
         ConfigError: one line with the option or file and the fix.
     """
 
-    def __init__(self, settings: OfflineSettings, models: Sequence[str], rules: JobRules):
+    def __init__(self, settings: OfflineSettings, models: Sequence[str], rules: JobRules, folder: Path | None):
         super().__init__()
+        self._folder, self.hosts = folder, HostReport()
         self._layouts: dict[str, tuple[int, int]] = {}  # of the local models; the first process plans them
         self._may_drop_options, self._num_models = rules.of_release.drops_options, len(models)
         with waiting("reading the prompts"):
@@ -162,10 +169,21 @@ class Job(contextlib.ExitStack):
         with long_lived_objects():
             from nemo_aligner.offline.local_model import join_job
 
+        self._compare_hosts()
         join_job(self.settings.resources)
         signatures, self._layouts = from_first_process(lambda: (signatures, self._layouts))
         assert signatures is not None
         return signatures
+
+    def _compare_hosts(self) -> None:
+        from nemo_aligner.run.hosts import facts_of
+
+        settings = self.settings
+        if (meeting := meet_hosts(settings.resources.collective_timeout)) is not None:
+            files = {file.path: file.fingerprint for file in self.prompts.files}
+            targets = [*settings.rewards.targets, settings.tools.environment, *settings.tools.tools]
+            facts = facts_of(files, targets, {"models": self._local_models, **asdict(settings)})
+            self.hosts = compare_hosts(meeting, self._folder, facts, lambda *_: ("their responses would be lost", True))
 
     def _connect(self, url: str) -> Any:
         from nemo_aligner.offline.endpoint import Endpoint

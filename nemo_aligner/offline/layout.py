@@ -8,7 +8,7 @@ import torch
 from nemo_aligner.configuration.combinations import split_sizes
 from nemo_aligner.device import default_precision, gpu_memory
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.launch.launcher import started_layout
+from nemo_aligner.launch.launcher import sees_own_gpu_only, started_layout
 from nemo_aligner.layers.overrides import all_values, pipeline_problem
 from nemo_aligner.memory.estimates import GIB, REST
 from nemo_aligner.memory.model_size import num_parameters
@@ -25,7 +25,7 @@ def layout_of(resources: Resources) -> tuple[int, int]:
     num_nodes, per_node = started or (1, resources.devices or max(1, num_gpus))
     if resources.devices not in (None, per_node):
         raise ConfigError(f"--devices {resources.devices}, but the launcher started {per_node} processes per node")
-    if 0 < num_gpus < per_node:
+    if 0 < num_gpus < per_node and not sees_own_gpu_only(num_gpus):
         raise ConfigError(f"{per_node} processes per node need as many GPUs, but this node has {num_gpus}")
     sizes = {"--tensor-parallel": resources.tensor_parallel, "--pipeline-parallel": resources.pipeline_parallel}
     check_multiple(

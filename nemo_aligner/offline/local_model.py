@@ -12,13 +12,14 @@ from pytorch_lightning import Trainer
 from nemo_aligner.chat.template import template_of
 from nemo_aligner.compat import cpu
 from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
+from nemo_aligner.configuration.flags import COLLECTIVE_TIMEOUT
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_text
 from nemo_aligner.device import current_device
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
-from nemo_aligner.launch.launcher import ignore_slurm_without_tasks
+from nemo_aligner.launch.lightning import connect, trainer_for_launch
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
@@ -32,16 +33,22 @@ from nemo_aligner.run.policy import restore_policy
 def join_job(resources: Resources) -> None:
     """Start the other processes, unless a launcher has, and connect all of them. Does nothing for one process."""
     show_only_notes()
-    ignore_slurm_without_tasks()
     num_nodes, per_node = layout_of(resources)
     if num_nodes * per_node == 1:
         return
     if current_device().type == "cpu":
         cpu.enable()
-    machine = {"accelerator": current_device().type, "num_nodes": num_nodes, "devices": per_node}
-    trainer = Trainer(strategy=NLPDDPStrategy(), logger=False, enable_checkpointing=False, **machine)
+    accelerator = current_device().type
+
+    def build(plugins: list, devices: int) -> Trainer:
+        return Trainer(
+            strategy=NLPDDPStrategy(), plugins=plugins, logger=False, enable_checkpointing=False,
+            accelerator=accelerator, num_nodes=num_nodes, devices=devices,
+        )  # fmt: skip
+
+    trainer = trainer_for_launch(build, per_node, accelerator != "cpu", resources.collective_timeout)
     trainer.strategy.launcher.launch(lambda: None, trainer=trainer)
-    trainer.strategy.setup_environment()
+    connect(trainer)
 
 
 @contextlib.contextmanager
@@ -72,6 +79,7 @@ def local_model(
     overrides = (
         f"trainer.num_nodes={num_nodes}",
         f"trainer.devices={per_node}",
+        f"++{COLLECTIVE_TIMEOUT}={resources.collective_timeout}",
         f"model.tensor_model_parallel_size={sizes[0]}",
         f"model.pipeline_model_parallel_size={sizes[1]}",
         f"model.global_batch_size={num_nodes * per_node}",

@@ -112,6 +112,7 @@ class Resources:
         concurrency: requests in flight to an endpoint.
         api_key_env: the name of the environment variable with the endpoint's key.
         token_budget: the prompt and completion tokens of an endpoint, over all starts of a job; None is no limit.
+        collective_timeout: minutes that a rank waits for the others.
     """
 
     devices: int | None = None
@@ -120,6 +121,7 @@ class Resources:
     concurrency: int = Flags.concurrency
     api_key_env: str = Flags.api_key_env
     token_budget: int | None = None
+    collective_timeout: float = Flags.collective_timeout
 
 
 @dataclass(frozen=True)

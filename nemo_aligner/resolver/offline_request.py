@@ -1,6 +1,6 @@
 """The flags of `generate`, `evaluate` and `score` as immutable settings. Imports neither torch nor NeMo."""
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any
 
 from nemo_aligner.configuration.flags import Flags
@@ -91,7 +91,6 @@ def _settings(flags: Flags, rewards: Rewards, selection: DatasetSettings) -> Off
     check_environment_weight(rewards.environment_weight, flags.environment is not None, rewards.targets)
     end_strings = list(map(with_escapes_read, flags.end or ()))
     extra_body = mapping("--extra-body", flags.extra_body) or None
-    of_resources = ("devices", "tensor_parallel", "pipeline_parallel", "concurrency", "api_key_env", "token_budget")
     return OfflineSettings(
         prompts=list(flags.prompts or ()),
         form=form_of(flags),
@@ -99,7 +98,7 @@ def _settings(flags: Flags, rewards: Rewards, selection: DatasetSettings) -> Off
         selection=selection,
         rewards=rewards,
         tools=Tools(flags.environment, list(flags.tools or ()), flags.max_turns, flags.tools_timeout),
-        resources=Resources(**{name: getattr(flags, name) for name in of_resources}),
+        resources=Resources(**{each.name: getattr(flags, each.name) for each in fields(Resources)}),
         options=ModelOptions(flags.base_model, flags.chat_template, flags.expert_lora_layout),
         precision="float32" if flags.precision == "32" else flags.precision,
         rounding=flags.rounding,

@@ -18,6 +18,8 @@ from nemo_aligner.configuration.typed_text import read_escapes
 from nemo_aligner.data.nlp.prompt_tokens import tokenize_batch
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import check_end_strings
+from nemo_aligner.launch.launcher import prepare_slurm
+from nemo_aligner.launch.lightning import trainer_for_launch
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.reward_model_classes import REWARD_MODEL_CLASS_DICT, RewardModelType
@@ -65,13 +67,18 @@ def serve_model(cfg: DictConfig, input_options: InputOptions | None = None) -> N
     resolve_interpolations(cfg)
     check_archive(cfg.rm_model_file, key="rm_model_file")
     settings = ModelServerRun.of(cfg)
+    prepare_slurm()
     check_machine(settings.trainer)
     if is_global_rank_zero():
         check_port_is_free(settings.inference.address, settings.inference.port)
     with open_dict(cfg):
         cfg.model = load_and_override_model_config(cfg.rm_model_file, cfg.model)
     model_class = reward_model_class(cfg.model.get("reward_model_type", RewardModelType.BINARY_RANKING.value))
-    trainer = Trainer(strategy=NLPDDPStrategy(), **cfg.trainer)
+
+    def build(plugins: list, devices: int) -> Trainer:
+        return Trainer(strategy=NLPDDPStrategy(), **{"plugins": plugins, **cfg.trainer, "devices": devices})
+
+    trainer = trainer_for_launch(build, settings.trainer.devices, settings.trainer.accelerator == "gpu", None)
 
     model = load_from_nemo(model_class, cfg.model, trainer, strict=True, restore_path=cfg.rm_model_file)
     model.freeze()

@@ -23,8 +23,10 @@ from nemo_aligner.checkpoint.resuming import read_run_state, restoring
 from nemo_aligner.checkpoint.saving import custom_save_ckpt_func, write_missing_archive
 from nemo_aligner.compat.megatron import adam_step
 from nemo_aligner.configuration.config import resolve_in_place
+from nemo_aligner.configuration.flags import COLLECTIVE_TIMEOUT
 from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.configuration.run_settings import TRACKED_TRAINER_KEYS, check_resumed, is_dithered, tracked_settings
+from nemo_aligner.launch.lightning import connect, trainer_for_launch
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.lora import add_adapters_
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, PeftSettings
@@ -55,8 +57,19 @@ def create_trainer(cfg: DictConfig, pop_trainer_key: str) -> Trainer:
     with open_dict(cfg):
         cfg.model.setdefault("gradient_as_bucket_view", True)
     tracked = {f"trainer.{key}": OmegaConf.select(cfg.trainer, key) for key in TRACKED_TRAINER_KEYS}
-    with temp_pop_from_config(cfg.trainer, pop_trainer_key):
-        trainer = MegatronTrainerBuilder(cfg).create_trainer()
+    timeout, devices = OmegaConf.select(cfg, COLLECTIVE_TIMEOUT), cfg.trainer.get("devices")
+
+    def build(plugins: list, visible: int) -> Trainer:
+        class Builder(MegatronTrainerBuilder):
+            def _plugins(self) -> list:
+                return [*super()._plugins(), *plugins]
+
+        with temp_pop_from_config(cfg.trainer, pop_trainer_key):
+            if visible == devices:
+                return Builder(cfg).create_trainer()
+            return Builder(OmegaConf.merge(cfg, {"trainer": {"devices": visible}})).create_trainer()
+
+    trainer = trainer_for_launch(build, devices, cfg.trainer.get("accelerator") != "cpu", timeout)
     # Lightning's Rich summary prints to the terminal; the plain one goes to the log.
     trainer.callbacks = [ModelSummary() if isinstance(each, RichModelSummary) else each for each in trainer.callbacks]
     trainer.tracked_settings = tracked  # which checkpoints store with those of the model
@@ -81,7 +94,7 @@ def join_started_processes(ptl_trainer: Trainer) -> None:
     Lightning as the launcher starts the others only once rank 0 restores the model.
     """
     if ptl_trainer.strategy.cluster_environment.creates_processes_externally:
-        ptl_trainer.strategy.setup_environment()
+        connect(ptl_trainer)
 
 
 def init_distributed(ptl_trainer: Trainer, ptl_model, use_te: bool = False) -> None:

@@ -23,6 +23,7 @@ from nemo_aligner.compat.offline_wandb import repeat_curves
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
 from nemo_aligner.configuration.continuing import checkpoint_to_resume
+from nemo_aligner.configuration.flags import COLLECTIVE_TIMEOUT, Flags
 from nemo_aligner.configuration.run_settings import check_immutable, has_same_data, tracked_settings
 from nemo_aligner.convert.model_card import SCORES
 from nemo_aligner.data.nlp.builders import (
@@ -40,7 +41,9 @@ from nemo_aligner.distributed.agreement import from_first_process, is_replica_so
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.errors import naming
-from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.launch.hosts import HostReport
+from nemo_aligner.launch.launcher import check_unused_nodes, is_first_process, prepare_launch
+from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.pretrained import archive_for_run
@@ -54,6 +57,7 @@ from nemo_aligner.report.run_files import read_metrics
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.functions.trial import check_references, try_opening_tag
 from nemo_aligner.run.header import show_header
+from nemo_aligner.run.hosts import check_hosts
 from nemo_aligner.run.left_out import warn_of_left_out, warn_of_long_answers
 from nemo_aligner.run.model_record import save_usage, scores_in_words
 from nemo_aligner.run.prompt_search import checked_prompt
@@ -115,6 +119,7 @@ class Supervisor:
 def run(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Supervisor | None = None) -> bool:
     """`train`, in which an error ends all ranks, and one that the user can fix is a single line."""
     with exit_on_config_error(), exit_on_reward_error(), end_all_ranks_on_error():
+        prepare_launch()
         show_only_notes()
         return train(cfg, user_code, supervisor)
 
@@ -126,6 +131,8 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
         cfg: is not changed.
         user_code: processes that the caller has already started; they are ended here.
     """
+    check_unused_nodes(is_training=True)
+    meet_hosts(OmegaConf.select(cfg, COLLECTIVE_TIMEOUT) or Flags.collective_timeout)
     config, supervisor = resolve_config(_with_archive(cfg)), supervisor or Supervisor()
     _check_checkpoint(config.values)
     with user_code or UserCode() as user_code:
@@ -143,11 +150,12 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
         with waiting("starting"):
             trainer = create_trainer(for_nemo, "rs")
             check_room(config.values)
+            hosts = check_hosts(config)
             join_started_processes(trainer)
         if (known_dir := config.settings.exp_manager.explicit_log_dir) is not None:
             supervisor.lock(known_dir)  # must come before an earlier start's logs are moved
         with supervisor.started(rules):
-            return _train(config, for_nemo, trainer, user_code, supervisor)
+            return _train(config, for_nemo, trainer, user_code, supervisor, hosts)
 
 
 def _check_checkpoint(cfg: DictConfig) -> None:
@@ -198,13 +206,22 @@ def _join_user_code(config: RunConfig, user_code: UserCode, tokenizer: Any) -> N
         user_code.try_out(config.scoring, records, partial(_tokenized, tokenizer), scores=is_replica_source())
 
 
-def _train(config: RunConfig, for_nemo: DictConfig, trainer, user_code: UserCode, supervisor: Supervisor) -> bool:
+def _train(
+    config: RunConfig,
+    for_nemo: DictConfig,
+    trainer: Any,
+    user_code: UserCode,
+    supervisor: Supervisor,
+    hosts: HostReport,
+) -> bool:
     rs_trainer, log_dir = _set_up(config, for_nemo, trainer, user_code, supervisor)
+    rs_trainer.monitor.rollout_log.sends_validation = bool(hosts.without_folder)
     rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
         supervisor.finished()
         show_results(config.settings, log_dir, rs_trainer, supervisor.output, supervisor.with_prompt)
+    hosts.warn()
     return is_complete
 
 

@@ -37,7 +37,7 @@ def run_checks(checks: dict[str, list[Request]], timeout_s: float = TIMEOUT_S) -
     with tempfile.TemporaryDirectory(prefix="megatron-rs-") as root, contextlib.closing(WorkerPool(Checks())) as pool:
         # The user's model cache may be full, and must not lose a model to these.
         variables, names = {"HF_ASSETS_CACHE": root, "OMP_NUM_THREADS": "1"}, {}
-        variables["SLURM_JOB_NAME"] = "bash"  # for which Lightning ignores the tasks of a SLURM job
+        variables |= {"SLURM_JOB_NAME": "bash", "SLURM_PROCID": "0", "SLURM_NNODES": "1"}  # each check runs alone
         # NVIDIA's image turns on TF32, whose rounding exceeds the limits of the float32 checks.
         variables |= {"NVIDIA_TF32_OVERRIDE": "0", "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE": "0"}
         for name, requests in checks.items():

@@ -207,7 +207,7 @@ def test_validation_starts_no_process(files, monkeypatch):
 def test_the_first_task_of_another_node_is_not_first(monkeypatch):
     for name in ("RANK", "LOCAL_RANK", "NODE_RANK", "LOCAL_WORLD_SIZE"):
         monkeypatch.delenv(name, raising=False)
-    for name, value in {"SLURM_NTASKS": 8, "SLURM_NNODES": 2, "SLURM_PROCID": 4, "SLURM_NTASKS_PER_NODE": 4}.items():
+    for name, value in {"SLURM_NTASKS": 8, "SLURM_NNODES": 2, "SLURM_PROCID": 4, "SLURM_STEP_ID": 0}.items():
         monkeypatch.setenv(name, str(value))
     assert not is_first_process() and started_layout() == (2, 4)
     monkeypatch.setenv("SLURM_PROCID", "0")

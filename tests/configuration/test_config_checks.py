@@ -165,15 +165,14 @@ def test_slurm_has_to_have_started_as_many_processes(files, monkeypatch):
     for name, value in batch_script.items():
         monkeypatch.setenv(name, value)
     check_rs_config(config("trainer.devices=1"))
-    assert "need 2 tasks, but SLURM has 1; ask for --ntasks-per-node=2 and start" in refusal("trainer.devices=2")
-    shown = []
-    monkeypatch.setattr(log, "warning", shown.append)
+    check_rs_config(config("trainer.devices=2"))  # Lightning starts the other one
+    monkeypatch.setenv("MASTER_ADDR", "10.0.0.1")
+    monkeypatch.delenv("NODE_RANK", raising=False)
+    assert "srun or torchrun" in refusal("trainer.num_nodes=2", "trainer.devices=1")
     monkeypatch.setenv("SLURM_NTASKS", "2")
-    check_rs_config(config("trainer.devices=2"))
-    assert "srun does not seem to have started this process, which waits for 1 more" in shown[0]
     monkeypatch.setenv("SLURM_STEP_ID", "0")
     check_rs_config(config("trainer.devices=2"))
-    assert len(shown) == 1
+    assert "2 tasks on each of 1 node; ask for --nodes=1 and --ntasks-per-node=1" in refusal("trainer.devices=1")
     monkeypatch.setenv("SLURM_JOB_NAME", "bash")
     check_machine(MachineSettings(devices=2, num_nodes=1, accelerator="cpu"))
 

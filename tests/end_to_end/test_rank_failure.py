@@ -131,7 +131,7 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
 # What srun sets for the tasks of a one-node job, besides their numbers. Without MASTER_PORT the job id gives the port.
 SLURM = {
     "SLURM_JOB_ID": "1", "SLURM_JOB_NAME": "test", "SLURM_NTASKS": "2", "SLURM_NTASKS_PER_NODE": "2",
-    "SLURM_NODELIST": "localhost", "SLURM_NODEID": "0",
+    "SLURM_NODELIST": "localhost", "SLURM_NODEID": "0", "SLURM_STEP_ID": "0",
 }  # fmt: skip
 
 

@@ -6,6 +6,7 @@ import hashlib
 import importlib
 import importlib.util
 import inspect
+import os
 import pickle
 import re
 import sys
@@ -114,9 +115,23 @@ def files_of(source: Source, function: Callable) -> list[Path]:
         return []
     if file is None or not Path(file).is_file():
         return []
-    own = _own_modules(source.folder, _imported_modules(Path(file))).values()
+    return _with_own_modules(source, Path(file))
+
+
+def files_of_target(source: Source) -> list[Path]:
+    """Return the file that a target names and the user's modules that it imports, without running any of them.
+
+    The result is empty for an installed module, and for a target that names no code.
+    """
+    path, is_file, _ = source.target.rpartition(":")
+    file = Path(path).expanduser() if is_file else _module_file(source.folder, source.target.rpartition(".")[0] or "-")
+    return _with_own_modules(source, file.resolve()) if file is not None and os.path.isfile(file) else []
+
+
+def _with_own_modules(source: Source, file: Path) -> list[Path]:
+    own = _own_modules(source.folder, _imported_modules(file)).values()
     packages = [path for module in own if module.name == "__init__.py" for path in module.parent.rglob("*.py")]
-    return sorted({Path(file), *own, *packages})
+    return sorted({file, *own, *packages})
 
 
 def _import_module(source: Source, name: str, folder: Path) -> ModuleType:

@@ -1,0 +1,52 @@
+"""Keeps the keys of a restarted job apart from those of its earlier starts.
+
+torchrun keeps its store when it restarts the workers (`--max-restarts`), but `init_process_group` assumes a new one. A
+rank can then read the address that another had before the restart, and fails to connect.
+Removal: with a torch that gives each restart a store or a prefix of its own; 2.13 does not.
+"""
+
+import contextlib
+import functools
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import torch.distributed as dist
+
+_token: str | None = None
+
+
+def name_this_start(token: str) -> None:
+    """Set the name of this start, on which all hosts have agreed. Their counts of restarts can differ."""
+    global _token
+    _token = token
+
+
+def name_of_start() -> str:
+    """Return a name that all ranks share, and that differs in each restart by torchrun."""
+    if not _is_store_kept():
+        return "0"
+    return _token or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+
+
+@contextlib.contextmanager
+def without_stale_keys() -> Iterator[None]:
+    """Make `init_process_group` use keys of this start alone, within this context."""
+    original = dist.init_process_group
+
+    @functools.wraps(original)
+    def with_prefix(*args: Any, **options: Any) -> None:
+        store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), timeout=options["timeout"])
+        original(*args, store=dist.PrefixStore(name_of_start(), store), **options)
+
+    is_on_one_host = os.environ.get("LOCAL_WORLD_SIZE") == os.environ.get("WORLD_SIZE")
+    if _is_store_kept() and (_token or is_on_one_host):
+        dist.init_process_group = with_prefix
+    try:
+        yield
+    finally:
+        dist.init_process_group = original
+
+
+def _is_store_kept() -> bool:
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"

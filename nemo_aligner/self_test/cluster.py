@@ -1,0 +1,42 @@
+"""The checks of `doctor --self-test` under a launcher with several hosts: those that a run makes, and an all-reduce."""
+
+import importlib.metadata
+import os
+import time
+from pathlib import Path
+
+import torch
+
+from nemo_aligner.device import current_device
+from nemo_aligner.launch.hosts import compare_hosts
+from nemo_aligner.launch.meeting import Meeting
+from nemo_aligner.launch.network import INTERFACE
+from nemo_aligner.offline.local_model import join_job
+from nemo_aligner.offline.settings import Resources
+from nemo_aligner.self_test.checks import Outcome
+
+_PACKAGES = ("torch", "nemo-toolkit", "megatron-core", "transformers")
+_NUM_REDUCED = 2**22  # float32 numbers
+
+
+def check_cluster(meeting: Meeting) -> dict[str, Outcome]:
+    """Return the outcome of each check by its name. The folder that is tested is the working directory.
+
+    Collective over the meeting. Raises ConfigError as the start of a run does if the ranks cannot connect.
+    """
+    facts = {f"the version of {name}": importlib.metadata.version(name) for name in _PACKAGES}
+    report = compare_hosts(meeting, Path.cwd(), facts, lambda *_: ("no run should be written there", False))
+    hosts = f"{meeting.size // meeting.per_node} hosts share {Path.cwd()} and have the same versions"
+    join_job(Resources(collective_timeout=2))
+    for _ in range(2):  # the first one connects
+        summed, start = torch.ones(_NUM_REDUCED, device=current_device()), time.monotonic()
+        torch.distributed.all_reduce(summed)
+        is_right, seconds = bool((summed == meeting.size).all()), time.monotonic() - start
+    backend = torch.distributed.get_backend()
+    torch.distributed.destroy_process_group()
+    speed = f"{backend} all-reduce of {summed.nbytes >> 20} MiB over {meeting.size} ranks in {1000 * seconds:.0f} ms"
+    interface = [f"{INTERFACE}={os.environ[INTERFACE]}"] if INTERFACE in os.environ else []
+    return {
+        "hosts": Outcome(not report.warnings, report.warnings or [hosts]),
+        "network": Outcome(is_right, [speed if is_right else "the all-reduce gave wrong values", *interface]),
+    }
