@@ -169,7 +169,8 @@ def longest_sequence(run: Sizing) -> int:
 
 def tokens_at_a_time(run: Sizing) -> int:
     """Return the tokens of the longest pack. There are never more packs than micro-batches, whatever the setting."""
-    num_rows = run.micro_batch_size * (2 if run.is_fused and not run.num_experts else 1)
+    takes_half = run.is_fused and not run.num_experts and run.checkpointing != "full"  # as in `PackedPasses`
+    num_rows = run.micro_batch_size * (2 if takes_half else 1)
     return max(run.tokens_per_pack or num_rows * longest_sequence(run), smallest_pack(run))
 
 

@@ -58,8 +58,6 @@ def plan_spare_memory(model: Mapping, run: Sizing, earlier: Sizing | None) -> Se
         if affordable >= least and not (earlier is not None and earlier.offloads):
             settings[OFFLOAD] = False
         size = largest_pack(model, run) if earlier is None or not earlier.on_gpu else _resumed_pack(model, run, earlier)
-        if size is None and earlier is None and _is_split(run) and smallest_pack(run) < least:
-            size = smallest_pack(run)  # the closest that it can come to its margin
     else:
         began_without = earlier is not None and earlier.tokens_per_pack is None
         size = affordable if affordable >= least and run[PP] == 1 and not began_without else None

@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
+from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.configuration.combinations import EP, PP, TP, split_sizes
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned, named
@@ -127,7 +128,10 @@ def _splits(model: Mapping, run: Sizing) -> Iterator[Settings]:
     for tp, pp in layouts(model, run.devices, run.num_nodes):
         if run.has_lora and (run.lora_rank or 0) % tp:
             continue
-        yield {TP: tp, PP: pp}
+        if virtual_stages.count(model) > 1 and pp != run[PP]:  # other stage counts need other settings
+            continue
+        if run[EP] == 1 or (run.num_ranks % (tp * pp * run[EP]) == 0 and (tp == 1 or model.get("sequence_parallel"))):
+            yield {TP: tp, PP: pp}
         if model.get("num_moe_experts") and not run.has_lora and tp == 1:  # with TP it would need sequence parallelism
             num_replicas = run.num_ranks // pp
             sizes = (size for size in range(2, num_replicas + 1) if num_replicas % size == 0)

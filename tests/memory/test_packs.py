@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from nemo_aligner.configuration.combinations import PP, VPP
 from nemo_aligner.memory import estimates
 from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, tokens_at_a_time
 from nemo_aligner.memory.model_size import saved_on_gpu
@@ -152,6 +153,26 @@ def test_the_advice_for_a_split_model_keeps_its_margin(machine, monkeypatch):
     assert pack(advised) >= 4096 and share_used(advised) <= 0.9
 
 
-def test_a_split_model_without_a_margin_gets_the_smallest_pack(machine):
+def test_short_sequences_do_not_fill_a_pack_that_barely_fits(machine):
     machine(8, 24)
-    assert pack(planned("Mistral-Small-24B", max_length=1024)) == 2048
+    assert pack(planned("Llama-3.3-70B", lora=True, max_length=1024)) is None
+
+
+def test_the_packs_of_a_split_model_without_a_margin_follow_its_actual_sequences(machine):
+    machine(8, 24)
+    assert pack(planned("Mistral-Small-24B", max_length=1024)) is None
+
+
+@pytest.mark.parametrize(
+    ("name", "count", "size", "settings"),
+    [
+        ("Qwen3-30B-A3B", 8, 80, []),
+        ("OLMoE-1B-7B", 8, 24, []),
+        ("Llama-3.1-8B", 8, 24, [f"{PP}=2", f"{VPP}=2", "+model.batch_p2p_comm=False"]),
+    ],
+)
+def test_the_advice_is_a_possible_layout(machine, name, count, size, settings):
+    machine(count, size)
+    cfg = planned(name, *settings)
+    advised = planned(name, *settings, *re.findall(r"\S+=\S+", lines(cfg)))
+    assert (pack(advised) or 0) >= (pack(cfg) or 0)

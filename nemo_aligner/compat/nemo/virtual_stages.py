@@ -13,6 +13,7 @@ whose `_batched_p2p_ops` orders its messages by the parity of the rank, as `_p2p
 """
 
 import contextlib
+from collections.abc import Mapping
 
 from omegaconf import DictConfig, open_dict
 
@@ -33,7 +34,7 @@ def apply() -> None:
     NLPDDPStrategy.configure_ddp = configure_ddp_of_whole_models
 
 
-def count(cfg: DictConfig) -> int:
+def count(cfg: Mapping) -> int:
     """Model chunks per pipeline rank, according to the model section of a configuration."""
     return cfg.get("virtual_pipeline_model_parallel_size") or 1
 
