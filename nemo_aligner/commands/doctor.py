@@ -22,6 +22,7 @@ from nemo_aligner.configuration.command_line import configuration, exit_on_confi
 from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.device import lacks_bf16, triton_problem
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.launcher import node_and_local_rank
 from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.layers.dispatch import linear_attention_problem
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
@@ -82,7 +83,7 @@ def run_self_test() -> bool:
         from nemo_aligner.self_test.cluster import check_cluster
 
         outcomes = check_cluster(meeting)
-        if meeting.rank % meeting.per_node:
+        if node_and_local_rank(meeting.rank, meeting.per_node)[1]:
             return True
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the checks' files are removed
     with waiting("testing this machine; a GPU's first run also compiles the kernels"):

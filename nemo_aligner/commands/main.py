@@ -78,7 +78,7 @@ def _check_installation(
 
     show_warnings()
     with contextlib.suppress(ConfigError):  # a command that needs all ranks reports it
-        prepare_launch()
+        prepare_launch(is_training=context.invoked_subcommand == "train")
     console.quiet = not is_first_process()  # or every rank would print its progress lines
     if context.invoked_subcommand != "install-megatron" and not is_installed():
         typer.echo(f"error: {MISSING}", err=True)

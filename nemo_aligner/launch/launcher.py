@@ -46,12 +46,27 @@ def is_slurm_task() -> bool:
 
     A batch script and an interactive shell have SLURM's variables too. A job named bash opts out, as in Lightning.
     """
-    name, step = os.environ.get("SLURM_JOB_NAME"), os.environ.get("SLURM_STEP_ID", os.environ.get("SLURM_STEPID", ""))
-    is_shell = name == "bash" or (name == "interactive" and "SLURM_PTY_PORT" in os.environ)
+    name = os.environ.get("SLURM_JOB_NAME")
+    return _has_slurm_peers() and not (name == "bash" or (name == "interactive" and "SLURM_PTY_PORT" in os.environ))
+
+
+def _has_slurm_peers() -> bool:
+    """Return whether srun has started several tasks, and no torchrun has started this process."""
+    step = os.environ.get("SLURM_STEP_ID", os.environ.get("SLURM_STEPID", ""))
     is_in_step = step.isdigit() and int(step) < _FIRST_RESERVED_STEP
     # A batch script inherits the step of the shell that has submitted it.
     has_peers = _number("SLURM_NTASKS") > 1 and _number("SLURM_STEP_NUM_TASKS") != 1
-    return is_in_step and has_peers and not is_shell and "LOCAL_WORLD_SIZE" not in os.environ
+    return is_in_step and has_peers and "LOCAL_WORLD_SIZE" not in os.environ
+
+
+def _is_task_of_bash() -> bool:
+    """Return whether this is one of several tasks that run alone, as under `srun bash -c`."""
+    return _has_slurm_peers() and not is_slurm_task() and "SLURM_PTY_PORT" not in os.environ
+
+
+def node_and_local_rank(rank: int, per_node: int) -> tuple[int, int]:
+    """Return the place of this process, whose global rank is `rank`. srun may deal out the ranks in any order."""
+    return (_number("SLURM_NODEID"), _number("SLURM_LOCALID")) if is_slurm_task() else divmod(rank, per_node)
 
 
 def sees_own_gpu_only(num_visible: int) -> bool:
@@ -59,14 +74,15 @@ def sees_own_gpu_only(num_visible: int) -> bool:
     return num_visible == 1 and is_slurm_task() and (started_layout() or (1, 1))[1] > 1
 
 
-def prepare_launch() -> None:
+def prepare_launch(is_training: bool = True) -> None:
     """Correct this process's environment variables, so that NeMo, Lightning and this library agree on its rank.
 
-    A process whose variables name a rank that no launcher has started runs alone, with a warning.
+    A process whose variables name a rank that no launcher has started runs alone, with a warning. Only training can
+    be started on each node with NODE_RANK alone.
     """
-    if advice := _advice_for_stray_rank():
+    if advice := _advice_for_stray_rank(is_training):
         log.warning(advice)
-        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
+        for name in ("NODE_RANK", "RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
             os.environ.pop(name, None)
     prepare_slurm()
 
@@ -80,10 +96,17 @@ def prepare_slurm() -> None:
         os.environ["SLURM_PROCID"] = str(_number("LOCAL_RANK") or _number("NODE_RANK"))
 
 
-def _advice_for_stray_rank() -> str | None:
+def _advice_for_stray_rank(is_training: bool) -> str | None:
     """Return a warning if this process has the rank variables of a job that it cannot join."""
-    if is_slurm_task() or os.environ.keys() & {"LOCAL_WORLD_SIZE", "NODE_RANK", "GROUP_RANK"}:
+    if is_slurm_task() or os.environ.keys() & {"LOCAL_WORLD_SIZE", "GROUP_RANK"}:
         return None
+    if "NODE_RANK" in os.environ:
+        if is_training or _number("NODE_RANK") == 0:
+            return None
+        return (
+            f"NODE_RANK={_number('NODE_RANK')} is set, but no launcher has started this process, so it runs alone; to "
+            "run one job on all hosts, start the command with torchrun on each of them"
+        )
     # With LOCAL_RANK, a script may have started the ranks of one node itself.
     is_local_rank = "LOCAL_RANK" in os.environ and _number("LOCAL_RANK") == _number("RANK")
     if "RANK" in os.environ and (_number("RANK") > 0 or _number("WORLD_SIZE") > 1) and not is_local_rank:
@@ -91,7 +114,7 @@ def _advice_for_stray_rank() -> str | None:
             f"RANK={_number('RANK')} and WORLD_SIZE={_number('WORLD_SIZE')} are set, but no launcher has started this "
             f"process, so it runs alone; to run one job on all hosts, put this before the command: {TORCHRUN}"
         )
-    if _number("SLURM_PROCID") > 0 and "LOCAL_RANK" not in os.environ:
+    if (_is_task_of_bash() or _number("SLURM_PROCID") > 0) and "LOCAL_RANK" not in os.environ:
         return (
             f"SLURM's task {_number('SLURM_PROCID')} runs alone, because its job is named "
             f"{os.environ.get('SLURM_JOB_NAME')}; to run one job on all tasks, give srun another --job-name"
@@ -106,7 +129,7 @@ def check_unused_nodes(is_training: bool) -> None:
         ConfigError: in place of the warning, for training in a batch job that has asked for tasks.
     """
     is_started = started_layout() is not None or os.environ.keys() & {"NODE_RANK", "LOCAL_RANK"}
-    if is_started or (num_nodes := _number("SLURM_NNODES")) < 2:
+    if is_started or _is_task_of_bash() or (num_nodes := _number("SLURM_NNODES")) < 2:
         return
     problem = f"this SLURM job has {num_nodes} nodes, but srun has not started the command on them"
     fix = "put srun before the command, with one task per GPU (--ntasks-per-node)"

@@ -16,11 +16,11 @@ from datetime import timedelta
 from typing import Any
 
 from nemo_aligner.errors import CommandFailed, ConfigError, one_line
-from nemo_aligner.launch.launcher import is_slurm_task, started_layout
+from nemo_aligner.launch.launcher import is_slurm_task, node_and_local_rank, started_layout
 from nemo_aligner.launch.network import INTERFACE, choose_interface, source_address
 from nemo_aligner.log import warn_from_any_rank
 
-CONNECT_S = 30.0  # for Gloo to connect processes that are all waiting for it
+CONNECT_S = 30.0  # for each of Gloo's attempts to connect processes that are all waiting for it
 _PATIENCE_S = 60.0  # until a warning says what this process is waiting for
 _LEAVING_MINUTES = 0.5
 _POLL_S = 0.1
@@ -49,7 +49,7 @@ class Meeting:
     @property
     def host(self) -> str:
         """This host's name and number, for messages."""
-        return f"{socket.gethostname()} (node {self.rank // self.per_node})"
+        return f"{socket.gethostname()} (node {node_and_local_rank(self.rank, self.per_node)[0]})"
 
     def wait(self) -> None:
         """Wait for all processes. Raises CommandFailed if one of them has ended."""
@@ -108,13 +108,13 @@ def _meet(rank: int, size: int, per_node: int, timeout: timedelta) -> Meeting:
 
     from nemo_aligner.compat.torch.restarts import name_this_start
 
-    address, port = _main_address()
+    (address, port), (node, local_rank) = _main_address(), node_and_local_rank(rank, per_node)
     late = (
         f"not all {size} processes have reached the first host, {address}:{port}; check that the command has started "
         f"on every host, and that they can reach that address (MASTER_ADDR, MASTER_PORT and {INTERFACE})"
     )
     is_server = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-    with _failing_with(late), _warning_if_slow(f"still waiting: {late}", rank % per_node == 0):
+    with _failing_with(late), _warning_if_slow(f"still waiting: {late}", local_rank == 0):
         # The job's own store shares this server.
         shared = dist.TCPStore(address, port, None, is_server, timeout, wait_for_workers=False, multi_tenant=True)
         token = _gather(shared, size) if rank == 0 else _register(shared, rank)
@@ -124,10 +124,10 @@ def _meet(rank: int, size: int, per_node: int, timeout: timedelta) -> Meeting:
         f"the hosts cannot connect to each other, as seen from {socket.gethostname()}; set {INTERFACE} on each host to "
         "the interface that leads to the others (`ip route get OTHER_HOST` shows it), and open all ports between them"
     )
-    with _failing_with(unreachable):
+    with _failing_with(unreachable), _warning_if_slow(f"still trying: {unreachable}", local_rank == 0):
         if rank == size - 1:  # on the first host, MASTER_ADDR itself may be a loopback address
             store.set("peer", source_address(address) or address)
-        choose_interface(store.get("peer").decode() if rank < per_node else address)
+        choose_interface(store.get("peer").decode() if node == 0 else address)
         group = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, size, timedelta(seconds=CONNECT_S))
         group.barrier().wait()
     return Meeting(rank, size, per_node, token, store, group, timeout)

@@ -123,7 +123,7 @@ def test_several_nodes_without_srun_end_at_once(cluster):
 
 def test_the_self_test_tries_the_cluster(cluster):
     output = cluster.run("srun", *TWO_NODES, "megatron-rs", "doctor", "--self-test")
-    assert output.count("ok: 2 hosts share") == output.count("GLOO_SOCKET_IFNAME=wire") == 2, output
+    assert output.count("ok: 2 hosts share") == output.count("  GLOO_SOCKET_IFNAME=wire") == 2, output
 
 
 def test_nodes_without_internet_use_the_download(cluster, smollm2):

@@ -12,7 +12,13 @@ from pytorch_lightning.strategies import DDPStrategy
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch import lightning, network
-from nemo_aligner.launch.launcher import check_unused_nodes, is_first_process, prepare_launch, started_layout
+from nemo_aligner.launch.launcher import (
+    check_unused_nodes,
+    is_first_process,
+    node_and_local_rank,
+    prepare_launch,
+    started_layout,
+)
 from nemo_aligner.launch.meeting import meet_hosts
 from tests.support.launch import environment
 
@@ -102,6 +108,7 @@ def test_nodes_without_srun(launched, log_lines):
         ({"RANK": 1, "WORLD_SIZE": 2, "MASTER_ADDR": "other"}, "torchrun --nnodes"),
         ({"RANK": 1, "WORLD_SIZE": 2, "LOCAL_RANK": 0}, "torchrun --nnodes"),
         (TASK | {"SLURM_JOB_NAME": "bash"}, "--job-name"),
+        (TASK | FIRST | {"SLURM_JOB_NAME": "bash"}, "--job-name"),
         ({"RANK": 1, "WORLD_SIZE": 2, "LOCAL_RANK": 1}, None),
         ({"RANK": 1, "WORLD_SIZE": 2, "NODE_RANK": 1}, None),
     ],
@@ -111,6 +118,23 @@ def test_a_rank_without_a_launcher_runs_alone(launched, log_lines, variables, ad
     assert is_first_process() == is_global_rank_zero() == (advice is not None)
     assert [advice in line for line in log_lines] == ([True] if advice else [])
     assert "MASTER_ADDR" not in os.environ
+
+
+def test_sampling_on_a_further_node_without_a_launcher_runs_alone(launched, log_lines):
+    launched({"NODE_RANK": 1, "RANK": 1, "WORLD_SIZE": 2})
+    prepare_launch(is_training=False)
+    assert is_first_process() and len(log_lines) == 1 and "torchrun" in log_lines[0]
+
+
+def test_the_tasks_of_bash_are_not_told_to_use_srun(launched, log_lines):
+    launched(TASK | {"SLURM_JOB_NAME": "bash"})
+    check_unused_nodes(is_training=False)
+    assert len(log_lines) == 1
+
+
+def test_a_cyclic_distribution_of_tasks(launched):
+    launched(TASK | {"SLURM_PROCID": 2, "SLURM_NODEID": 0, "SLURM_LOCALID": 1})
+    assert node_and_local_rank(2, 2) == (0, 1)
 
 
 @pytest.mark.parametrize(
