@@ -28,7 +28,7 @@ def started_layout() -> tuple[int, int] | None:
     """
     if "LOCAL_WORLD_SIZE" in os.environ:
         per_node = int(os.environ["LOCAL_WORLD_SIZE"])
-        return int(os.environ["WORLD_SIZE"]) // per_node, per_node
+        return (_number("WORLD_SIZE") or per_node) // per_node, per_node
     if not is_slurm_task():
         return None
     num_nodes, num_tasks = _number("SLURM_STEP_NUM_NODES") or _number("SLURM_NNODES") or 1, _number("SLURM_NTASKS")
