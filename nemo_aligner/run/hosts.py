@@ -1,6 +1,7 @@
 """What the hosts of a run or an offline job must have in common, and what a run loses without a shared folder."""
 
 import os
+import re
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
@@ -18,6 +19,7 @@ from nemo_aligner.storage.checksums import checksums
 
 # These follow from a host's own cores and memory, and change no result.
 _OF_EACH_HOST = ("num_workers", "reserved_gib")
+_MEMBER_PREFIX = re.compile(r"^nemo:[0-9a-f]{32}_")  # random, so it differs if each host has converted the model
 _CHECKPOINT = "the checkpoint to resume from"
 
 
@@ -35,7 +37,10 @@ def facts_of(files: Mapping[str, object], targets: Iterable[str | None], setting
         code = [Path(target)] if os.path.isfile(target) else files_of_target(source)  # a grader may be a JSON file
         for file, checksum in zip(code, checksums(code), strict=True):
             facts[f"the file {os.path.relpath(file, source.folder)} (for {target})"] = checksum
-    return facts | {f"the setting {key}": x for key, x in leaves(settings) if not key.endswith(_OF_EACH_HOST)}
+    for key, value in leaves(settings):
+        if not key.endswith(_OF_EACH_HOST):
+            facts[f"the setting {key}"] = _MEMBER_PREFIX.sub("", value) if isinstance(value, str) else value
+    return facts
 
 
 def check_hosts(config: RunConfig) -> HostReport:

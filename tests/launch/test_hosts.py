@@ -1,6 +1,7 @@
 """The meeting and the comparison of many hosts, each a thread."""
 
 import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
@@ -10,6 +11,7 @@ from torch.distributed import HashStore, TCPStore
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch import hosts, meeting
+from nemo_aligner.run import hosts as run_hosts
 
 
 class CountingStore:
@@ -71,3 +73,8 @@ def test_a_restart_does_not_take_the_token_of_an_earlier_start(has_registered):
         other = threads.submit(meeting._register, TCPStore("127.0.0.1", store.port, timeout=store.timeout), 1)
         threading.Event().wait(0.3)
         assert meeting._gather(store, 2) == other.result() != "earlier"
+
+
+def test_hosts_that_convert_the_same_model_do_not_differ():
+    one, other = (run_hosts.facts_of({}, [], {"file": f"nemo:{uuid.uuid4().hex}_tokenizer.json"}) for _ in range(2))
+    assert one == other == {"the setting file": "tokenizer.json"}
