@@ -20,7 +20,7 @@ _FEW_LABELS = 12
 _UNIQUE_SHARE = 0.1
 _QUOTES_AND_EMPHASIS = " \"'`*_\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb\u300c\u300d"
 _FINAL_PUNCTUATION = ".!?,;:\u3002\u0964"
-_VALUE_AND_NAME = re.compile(r"(-?\d+|[Tt]rue|[Ff]alse)=(.+)")
+_VALUE_AND_NAME = re.compile(r"(-?\d+(?:\.0)?|true|false)=(.+)", re.IGNORECASE)
 _WHOLE_FLOAT = re.compile(r"^(-?\d+)\.0$")  # as pandas writes integers into a CSV file if one is missing
 _ONE_ITEM = re.compile(r"""\[\s*(?:(-?\d+)|"([^"\\]+)"|'([^'\\]+)')\s*\]""")
 _LETTER = r"[[\p{L}\p{N}\p{M}]--[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]]"  # these scripts have no word breaks
@@ -110,8 +110,8 @@ class LabelSet:
 
     def label_for(self, reference: str) -> str | None:
         """Return the label that a value of the reference column stands for; None if it is not in the set."""
-        for text in (reference, only_item(reference), _WHOLE_FLOAT.sub(r"\1", reference)):
-            if label := self.names[self.values.index(text)] if text in self.values else self.bare_label(text):
+        for key in map(label_key, (reference, only_item(reference))):
+            if label := self._by_value.get(key) or self._by_key.get(key):
                 return label
         return None
 
@@ -148,6 +148,10 @@ class LabelSet:
         return any(_AFTER_DENIAL.match(text, found.start()) for found in pattern.finditer(text))
 
     @functools.cached_property
+    def _by_value(self) -> dict[str, str]:
+        return dict(zip(map(label_key, self.values), self.names, strict=False))
+
+    @functools.cached_property
     def _by_key(self) -> dict[str, str]:
         return {label_key(name): name for name in reversed(self.names)}
 
@@ -175,7 +179,7 @@ def given_labels(value: object) -> list[str] | None:
         if (
             all(keys)
             and 2 <= len(set(keys)) == len(keys)
-            and len({*labels.values}) == len(labels.values)
+            and len({*map(label_key, labels.values)}) == len(labels.values)
             and not is_mixed
         ):
             return labels.entries
@@ -186,8 +190,8 @@ def given_labels(value: object) -> list[str] | None:
 
 
 def label_key(text: str) -> str:
-    """Return a text without case, surrounding quotes and emphasis, and final punctuation, to compare it as a label."""
-    return _bare(unicodedata.normalize("NFKC", text)).casefold()
+    """Return the form in which labels are compared: without case, quotes, emphasis, final punctuation and ".0"."""
+    return _WHOLE_FLOAT.sub(r"\1", _bare(unicodedata.normalize("NFKC", text)).casefold())
 
 
 def is_short(reference: str) -> bool:

@@ -74,3 +74,17 @@ def test_given_labels(value, expected):
 def test_unusable_labels_are_refused(value):
     with pytest.raises(ConfigError, match="--labels"):
         given_labels(value)
+
+
+@pytest.mark.parametrize("names", [("0", "1"), ("0.0", "1.0")])
+def test_a_whole_number_is_one_label_in_both_spellings(names):
+    labels = LabelSet(names)
+    assert {read(text) for read in (labels.read, labels.label_for) for text in ("1", "1.0")} == {names[1]}
+    assert labels.bare_label("1.01") is None
+
+
+@pytest.mark.parametrize(
+    ("given", "value"), [("FALSE=no,TRUE=yes", "true"), ("false=no,true=yes", "TRUE"), ("0.0=no,1.0=yes", "1")]
+)
+def test_values_are_named_in_any_spelling(given, value):
+    assert LabelSet.from_entries(given_labels(given)).label_for(value) == "yes"

@@ -46,7 +46,8 @@ def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
         if labels != LabelSet():
             labels = _with_trained(labels, search(None, data.trained), is_closed=given is not None)
     else:
-        labels = search(given, data.trained, validation=data.validation)
+        resumed = LabelSet.from_saved(unprotected(value_at(request.earlier, LABEL_SET)))  # it has the run's targets
+        labels = search(given, data.trained, saved=resumed, validation=data.validation)
     saved = None if labels is None else protected(labels.saved())
     if saved != value_at(draft.values, LABEL_SET):
         draft.overwrite(LABEL_SET, saved, Origin.AUTOMATIC, "found in the data")

@@ -1,16 +1,20 @@
 """Warns before a command starts if a classifier would learn, or be scored on, something that was not meant."""
 
+import json
+import os
 import random
+import shlex
 from collections.abc import Callable, Collection
 from typing import Any
 
+from nemo_aligner.data.files import hub
 from nemo_aligner.data.nlp.columns import columns_flag
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.labels import LONGEST_LABEL, MOST_NAMED_LABELS, LabelSet, is_short, value_text
 from nemo_aligner.log import warn_once
 from nemo_aligner.rewards.sources import RewardSource
-from nemo_aligner.run.label_search import Record, read_records
+from nemo_aligner.run.label_search import Record, read_records, source_column
 from nemo_aligner.words import counted
 
 _MOST_COMPARED = 1000  # rows
@@ -49,6 +53,21 @@ def warn_of_labels(
         )
     if has_sft or any(source.reads_labels for source in sources):
         _warn_of_unused_names(labels, path, form, read_row)
+        _warn_of_names_in_card(labels, path, form)
+
+
+def _warn_of_names_in_card(labels: LabelSet, path: str, form: RecordForm) -> None:
+    """Warn if only the card of a Hub dataset has the names of its classes, as for files of JSON Lines or CSV."""
+    if labels.values or not hub.is_name(path) or os.path.exists(path):
+        return
+    column = source_column(form.open(path)[0], str(labels.column), form)
+    if names := hub.class_names_in_card(path, column):
+        entries = [f"{number}={name}" for number, name in enumerate(names)]
+        flag = shlex.quote(json.dumps(entries, ensure_ascii=False) if "," in "".join(names) else ",".join(entries))
+        warn_once(
+            f"the labels are numbers, but the card of {path} has names for them; if the model is to answer with these "
+            f"names, pass --labels {flag}"
+        )
 
 
 def _warn_of_unused_names(

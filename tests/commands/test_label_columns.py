@@ -9,6 +9,7 @@ import datasets
 import pytest
 from omegaconf import OmegaConf
 
+from nemo_aligner.data.files import hub
 from nemo_aligner.log import warn_once
 from nemo_aligner.offline.job_rules import JobRules
 from tests.support.commands import cli, dry_run, in_a_process, invoke  # noqa: F401
@@ -259,3 +260,22 @@ def test_a_function_that_takes_all_columns_is_warned_of_a_split_without_labels(c
     write_classes("rows.parquet", [-1] * 3, response=NAMES)
     printed = cli("score rows.parquet --reward own.py:grade") + "".join(log_lines)
     assert "3 responses" in printed and "is -1 (no label) in every row" in printed
+
+
+def test_a_resumed_run_keeps_the_spelling_of_its_labels(plan, monkeypatch):
+    Path("rows.csv").write_text("question,label\n" + "".join(f"Day {n},{n % 2}.0\n" for n in range(200)))
+    given = "--prompts", "rows.csv", "--reward", "label"
+    earlier = plan(*given)[0]
+    assert sorted(earlier.model.data.label_set.labels) == ["0", "1"]
+    earlier.model.data.label_set.labels = ["0.0", "1.0"]  # as 0.10.0 saved it
+    monkeypatch.setattr("nemo_aligner.resolver.train_request.earlier_settings", lambda folder: earlier)
+    assert plan(*given)[0].model.data.label_set.labels == ["0.0", "1.0"]
+
+
+@pytest.mark.parametrize("names", [["cold", "hot"], {"0": "cold", "1": "hot"}])
+def test_the_class_names_in_a_card(tmp_path, monkeypatch, names):
+    (snapshot := tmp_path / "snapshots/commit").mkdir(parents=True)
+    features = [{"name": "text", "dtype": "string"}, {"name": "label", "dtype": {"class_label": {"names": names}}}]
+    (snapshot / "README.md").write_text(f"---\n{json.dumps({'dataset_info': {'features': features}})}\n---\n")
+    monkeypatch.setattr(hub, "fetch", lambda source: [str(snapshot / "data/train.jsonl")])
+    assert [hub.class_names_in_card("me/weather", column) for column in ("label", "text")] == [["cold", "hot"], []]

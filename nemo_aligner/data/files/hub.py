@@ -2,6 +2,9 @@
 
 import functools
 import re
+from pathlib import Path
+
+import yaml
 
 from nemo_aligner.data.files.hub_splits import converted_splits, declared_splits
 from nemo_aligner.errors import ConfigError
@@ -40,6 +43,21 @@ def fetch(source: str) -> list[str]:
     name, revision, parts = given["name"], given["revision"], given["parts"]
     with fetching(name, revision, "data set"):
         return _fetch(name, revision, parts.split(":") if parts else [])
+
+
+def class_names_in_card(source: str, column: str) -> list[str]:
+    """Return the names that a Hub dataset's card declares for a column; none if its configurations disagree."""
+    from huggingface_hub.repocard import metadata_load
+
+    try:
+        snapshot = next(folder for folder in Path(fetch(source)[0]).parents if folder.parent.name == "snapshots")
+        infos = (metadata_load(snapshot / "README.md") or {})["dataset_info"]
+        features = [each for info in (infos if isinstance(infos, list) else [infos]) for each in info["features"]]
+        declared = (each["dtype"]["class_label"]["names"] for each in features if each["name"] == column)
+        (names,) = {tuple(each.values() if isinstance(each, dict) else each) for each in declared}
+    except (StopIteration, OSError, LookupError, TypeError, ValueError, yaml.YAMLError):
+        return []
+    return [*map(str, names)]
 
 
 def _fetch(name: str, revision: str | None, parts: list[str]) -> list[str]:

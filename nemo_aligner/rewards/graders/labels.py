@@ -38,8 +38,8 @@ class LabelAwareGrader(Grader):
 
     def references(self, answer: object) -> list[str]:
         """Return the accepted texts of a reference answer, with each value of the label set replaced by its name."""
-        names = dict(zip(self.label_set.values, self.label_set.names, strict=False))
-        return [names.get(text, text) for text in right_answers(answer)]
+        names = dict(zip(map(label_key, self.label_set.values), self.label_set.names, strict=False))
+        return [names.get(label_key(text), text) for text in right_answers(answer)]
 
 
 @dataclass(frozen=True)
@@ -49,6 +49,8 @@ class Label(LabelAwareGrader):
     The reference is the prompt's `answer`; a prompt without one has it in the column `label` (case-insensitive).
     A truncated response gets 0.
     """
+
+    version = 2
 
     def __call__(self, responses, answer=None, label=None, prompts=None, records=None, finished=None) -> list[float]:
         columns = ([None] * len(responses) if column is None else column for column in (answer, label))
