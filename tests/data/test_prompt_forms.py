@@ -193,7 +193,9 @@ REFUSED = [
     ({"messages": "a" * (LONGEST + 1)}, {}, "a prompt of 10,000,001 characters; the longest may have 10,000,000"),
     (NESTED, {"messages": "{context} {b}"}, "no 'b' among the keys ['q', 'context', 'reward_model.ground_truth'"),
     (NESTED, {"messages": "{context"}, "of --columns (model.data.columns) has the invalid template '{context'"),
-    (NESTED, {"messages": "{spans}"}, "joins 'spans', which is a list; name texts or numbers"),
+    ({"chat": [A]}, {"messages": "Go on: {chat}"}, "joins 'chat', which is or holds an object"),
+    ({"id": "row_1", "question": [[{"role": "user", "content": "q"}]]}, {}, "{messages: question.0}"),
+    ({"question": [[{"role": "user", "content": "q"}]]}, {"messages": "question"}, "{messages: question.0}"),
     (NESTED, {"answer": "reward_model.truth"}, "no 'reward_model.truth' among the keys"),
 ]
 
@@ -250,3 +252,8 @@ def test_prompts_without_an_answer_among_others_are_said(tmp_path, log_lines):
 def test_columns_are_typed_as_they_are_called(plus, typed, name):
     cfg = configuration("gpt_rs_actor", [f"{plus}model.data.columns.answer={typed}"])
     assert dict(cfg.model.data.columns) == {"answer": name}
+
+
+def test_a_list_goes_into_a_template_as_json():
+    record = with_prompt({"nums": [31, 4.5], "words": ["é"]}, RecordForm((("messages", "Use {nums} and {words}."),)))
+    assert record["messages"][0]["content"] == 'Use [31, 4.5] and ["é"].'

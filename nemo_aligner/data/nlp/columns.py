@@ -170,13 +170,14 @@ def _filled_in(record: dict, template: str, key: str) -> str:
             continue
         name += f"!{conversion}" * bool(conversion) + f":{spec}" * bool(spec)  # a column may be called so
         value = value_of(record, name, key) if name else MISSING
-        if isinstance(value, (dict, list)) and key in ("response", "completion"):
+        is_plain_list = isinstance(value, list) and not any(isinstance(each, dict) for each in value)  # no chat
+        if is_plain_list or (isinstance(value, (dict, list)) and key in ("response", "completion")):
             value = json.dumps(value, ensure_ascii=False)
         if value is MISSING or isinstance(value, (dict, list)):
-            what = "an empty name" if value is MISSING else f"{name!r}, which is a {type(value).__name__}"
+            what = "an empty name" if value is MISSING else f"{name!r}, which is or holds an object"
             raise ValueError(
-                f"{setting} joins {what}; name texts or numbers, such as {{{names_in(record)[0]}}}, and write {{{{ "
-                "and }} for braces"
+                f"{setting} joins {what}; name texts, numbers or lists of them, such as {{{names_in(record)[0]}}}, "
+                "and write {{ and }} for braces"
             )
         text += "" if value is None else str(value)
     return text

@@ -154,7 +154,8 @@ def lack_of_prompt(record: dict) -> str:
     if "text" in record:
         return f'"text" is a {type(record["text"]).__name__}; put the prompt there as a string'
     names = names_in(record)
-    example = longest_text(record) or (names[0] if names else "question")
+    nested = (f"{key}.0" for key, x in record.items() if isinstance(x, list) and x and is_valid_chat(x[0]))
+    example = next(nested, None) or longest_text(record) or (names[0] if names else "question")
     return (
         f"no prompt among the keys {names}; name the column of the question or chat, as in "
         f"--columns '{{messages: {example}}}', or use `text` in place of `messages` for raw text without a chat "
