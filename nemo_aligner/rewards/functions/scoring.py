@@ -2,10 +2,12 @@
 
 import copy
 import functools
+import itertools
 import math
 import numbers
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -16,6 +18,7 @@ from nemo_aligner.errors import RewardError, one_line
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.environments.state import EnvironmentState
 from nemo_aligner.rewards.functions.call import RewardFunction, as_list
+from nemo_aligner.rewards.functions.missed_answers import MissedAnswers
 from nemo_aligner.rewards.functions.parameters import OF_A_RUN, OF_TOOLS
 from nemo_aligner.rewards.functions.process import FunctionProcess
 from nemo_aligner.rewards.functions.signature import Signature
@@ -24,6 +27,7 @@ from nemo_aligner.rewards.scores import Scores
 from nemo_aligner.workers.failure import Failure, failed
 
 FLOAT32_MAX = torch.finfo(torch.float32).max
+_missed_answers: WeakKeyDictionary[Callable, MissedAnswers] = WeakKeyDictionary()
 
 
 def score(function: Callable, prompts: list[str], responses: list[str], *, lost: dict | None = None, **columns):
@@ -116,6 +120,9 @@ def scores_of(
         zeros = (row for row, value in enumerate(values) if value == 0 and finished[row])
         if warning := next(filter(None, (advice(responses[row], records[row]) for row in zeros)), None):
             warn_once(warning)
+    if isinstance(signature, Signature) and (endings := signature.traits.expected_endings):
+        ended = itertools.compress(zip(responses, records, values, strict=True), finished)
+        _missed_answers.setdefault(function, MissedAnswers()).count(endings, ended)
     return _read(values, len(prompts), name_row)
 
 

@@ -17,7 +17,7 @@ class Traits:
 
     Attributes:
         is_grader: it is a `Grader`.
-        reads_tags, in_words, check_record, advice: see `Grader`; None where the grader keeps the default.
+        reads_tags, in_words, check_record, advice, expected_endings: see `Grader`; None where it keeps the default.
         is_openai_grader: it runs a user's grader in OpenAI's form; see `OpenAIGrader`, also for the other attributes.
     """
 
@@ -31,6 +31,7 @@ class Traits:
     calls_per_response: int = 0
     detail_names: Sequence[str] = ()
     record_keys: frozenset[str] = frozenset()
+    expected_endings: Callable[[Mapping], list[str]] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,6 +12,7 @@ from nemo_aligner.rewards.graders.fences import code_blocks
 FUTURE_IMPORT = re.compile(r"^from __future__ import .*$", re.MULTILINE)  # only valid at the start of a module
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom, ast.Assign)
 _INDENTED = re.compile(r"[\r\n]*[ \t]+\S")
+_FENCE = re.compile(r"```[\w+.-]*[ \t]*(?:\r?\n|\Z)")
 _TOP_LEVEL = re.compile(r"^(?=[^\s#])", re.MULTILINE)
 
 
@@ -43,6 +44,31 @@ def continued(stub: str, response: str) -> str | None:
     own = [each for each in found if each.lineno > stub.count("\n")]
     kept = found[: len(found) - len(own)] + list(takewhile(lambda each: isinstance(each, DEFINITIONS), own))
     return "\n".join((stub + response).split("\n")[: kept[-1].end_lineno]) if kept else None
+
+
+def in_open_block(question: str, response: str) -> str | None:
+    """Return the code of a block that the prompt has opened and the response closes; None if there is no such block."""
+    before, fences = _FENCE.split(question), _FENCE.findall(response)
+    if len(before) % 2 or len(fences) % 2 == 0 or fences[0].strip() != "```":
+        return None
+    own = _FENCE.split(response)[0]
+    return next((code for code in (before[-1] + own, own) if own.strip() and statements(code)), None)
+
+
+def with_asserts(tests: str) -> str:
+    """Return tests in which every statement that is only a comparison, such as `f(2) == 4`, asserts it."""
+    lines = tests.encode(errors="replace").splitlines(keepends=True)  # ast counts bytes
+    nodes = (node for each in statements(tests) for node in ast.walk(each))
+    places = [(x.lineno - 1, x.col_offset) for x in nodes if isinstance(x, ast.Expr) and _is_comparison(x.value)]
+    for row, column in sorted(places, reverse=True):
+        lines[row] = lines[row][:column] + b"assert " + lines[row][column:]
+    return b"".join(lines).decode() if places else tests
+
+
+def _is_comparison(node: ast.expr) -> bool:
+    if isinstance(node, ast.BoolOp):  # but not `x == 4 or fail()`
+        return all(map(_is_comparison, node.values))
+    return isinstance(node, ast.Compare) or (isinstance(node, ast.UnaryOp) and isinstance(node.op, ast.Not))
 
 
 def with_helpers(code: str, stub: str, entry_point: str | None) -> str:

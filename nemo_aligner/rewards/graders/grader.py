@@ -35,10 +35,15 @@ class Grader(Section):
         """Return a warning about a response that has scored 0, or None."""
         return None
 
+    def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
+        """Return the texts with which a correct response may end, for `MissedAnswers`."""
+        return []
+
     @property
     def traits(self) -> Traits:
         """The properties of the grader that are sent to other processes."""
         # Pickling a bound method copies the whole grader, which may hold a model, so only overridden ones are sent.
         check_record = None if type(self).check_record is Grader.check_record else self.check_record
         advice = None if type(self).advice is Grader.advice else self.advice
-        return Traits(True, self.reads_tags, self.in_words, check_record, advice)
+        endings = None if type(self).expected_endings is Grader.expected_endings else self.expected_endings
+        return Traits(True, self.reads_tags, self.in_words, check_record, advice, expected_endings=endings)

@@ -20,6 +20,7 @@ from nemo_aligner.rewards.graders.restatements import stated_label
 from nemo_aligner.rewards.graders.right_answers import offered_options
 from nemo_aligner.rewards.graders.texts import ExactMatch, judge_choice
 from nemo_aligner.rewards.graders.values import formulas, has_words
+from nemo_aligner.rewards.graders.wrappers import unwrapped
 
 _SHORT_WORDS = 3  # an unmarked response of at most this many words is its own answer
 _MAX_VALUES = 12  # that are tried for one response, from its end
@@ -47,7 +48,7 @@ class MajorityVote(LabelAwareGrader):
     All responses to a prompt must arrive in one call. See self-consistency (arXiv 2203.11171) and TTRL (2504.16084).
     """
 
-    version = 2
+    version = 3
 
     min_share: float = Field(0.0, ge=0, le=1, description="minimum share of a prompt's responses that must agree")
 
@@ -77,7 +78,8 @@ class MajorityVote(LabelAwareGrader):
 
     def _vote(self, reply: Reply) -> str:
         """Return the answer that a reply votes for; empty if no acceptable answer can be extracted from it."""
-        labels = self.label_set
+        labels, bare = self.label_set, unwrapped(reply)
+        reply = bare if bare.said.strip() else reply  # the answer may be a tag
         if labels.has_words and reply.is_finished and (named := labels.named_in(deciding_text(reply.said, labels))):
             return next((label for label in named if self._exact_match.judge(reply, label)), "")
         answer = _answer_of(reply)

@@ -2,7 +2,8 @@
 
 import contextlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from pydantic.dataclasses import dataclass
 
@@ -17,6 +18,7 @@ from nemo_aligner.rewards.graders.prose import HEDGE, THEREFORE, asserts, conclu
 from nemo_aligner.rewards.graders.restatements import all_agree, stated_label
 from nemo_aligner.rewards.graders.right_answers import check_solution, offered_options, right_solutions
 from nemo_aligner.rewards.graders.values import ValueMatcher, has_words, is_words
+from nemo_aligner.rewards.graders.wrappers import unwrapped
 
 _AND = re.compile(r"(?<=[\d}$]) and (?=[-$\\\d])")  # between the values of an answer
 _KINDS = (
@@ -42,12 +44,15 @@ class MathAnswer(Grader):
     repeated question.
     """
 
-    version = 2
+    version = 3
     check_record = staticmethod(check_solution)
 
     def __post_init__(self):
         for formula in _KINDS:  # prepares math-verify, before each batch is judged in a copy of this process
             parse_value(formula)
+
+    def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
+        return right_solutions(record["answer"])
 
     def __call__(self, prompts, responses, answer, records=None, finished=None, error=None) -> list[float]:
         errors = [None] * len(responses) if error is None else error
@@ -57,6 +62,7 @@ class MathAnswer(Grader):
 
 
 def judge_math(reply: Reply, answer, error) -> float:
+    reply = unwrapped(reply, " ".join(right_solutions(answer)))
     right, question = [_AND.sub(", ", each) for each in right_solutions(answer)], reply.question
     if all(map(is_words, right)):
         return float(_is_correct(reply, right, PhraseMatcher(right, _as_words, question)))

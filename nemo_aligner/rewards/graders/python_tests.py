@@ -13,14 +13,17 @@ import joblib
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
+from nemo_aligner.log import warn_once
 from nemo_aligner.rewards.graders import code_tasks, sandbox
 from nemo_aligner.rewards.graders.answers import Reply, replies
 from nemo_aligner.rewards.graders.code_tasks import DEFINITIONS, FUTURE_IMPORT, defined_names, statements
 from nemo_aligner.rewards.graders.fences import code_blocks
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.sandbox import Launcher
+from nemo_aligner.rewards.graders.wrappers import code_within_tags
 
 _DEFINITION = re.compile(r"^\s*(?:async +def|def|class)\s", re.MULTILINE)
+_CHECK = re.compile(r"assert|raise|fail|exit", re.IGNORECASE)
 # Results come from JSON, which has no tuples, and some data sets put them into a list.
 _CALLS = """
 def check(candidate):
@@ -55,6 +58,8 @@ class PassesTests(Grader):
     Either may also be a string of JSON. `None` is the reward where the tests cannot be run; the log says why.
     """
 
+    version = 2
+
     timeout_s: float = Field(
         10.0, gt=0, description="CPU time limit for a function's tests, or for one run of a program"
     )
@@ -76,8 +81,10 @@ class PassesTests(Grader):
 
     @staticmethod
     def check_record(record: Mapping) -> None:
-        """Raise a ValueError if a prompt has no tests that can be run."""
-        _read_tests(record["tests"], record.get("entry_point"))
+        """Raise a ValueError if a prompt has no tests that can be run. Warn of tests that check nothing."""
+        tests, _ = _read_tests(record["tests"], record.get("entry_point"))
+        if isinstance(tests, str) and not _CHECK.search(code_tasks.with_setup(tests, record)):
+            warn_once("some tests have no assert, so any code that runs without an error passes them; add assert")
 
     async def __call__(
         self, responses, tests, entry_point=None, prompts=None, records=None, finished=None
@@ -100,7 +107,8 @@ class PassesTests(Grader):
         self, launchers: _Launchers, reply: Reply, tests: str | list, entry_point: str | None
     ) -> float | None:
         stub = code_tasks.prompt_code(reply.question, entry_point)
-        code = _code(reply, is_program=isinstance(tests, list))
+        reply = reply._replace(said=code_within_tags(reply.said))
+        code = code_tasks.in_open_block(reply.question, reply.said) or _code(reply, is_program=isinstance(tests, list))
         whole = code_tasks.continued(stub, code or "")
         if entry_point not in defined_names(code or ""):
             whole = whole or code_tasks.continued(stub, reply.said)  # it may close a code block of the prompt
@@ -191,9 +199,9 @@ def _read_tests(tests, entry_point: str | None) -> tuple[str | list[tuple[str, s
         with contextlib.suppress(ValueError):
             tests = json.loads(tests)
     if isinstance(tests, str) and tests.strip():
-        return tests, entry_point
+        return code_tasks.with_asserts(tests), entry_point
     if isinstance(tests, Sequence) and tests and all(isinstance(test, str) for test in tests):
-        return "\n".join(tests), entry_point
+        return code_tasks.with_asserts("\n".join(tests)), entry_point
     if isinstance(tests, Mapping) and {"inputs", "outputs"} <= tests.keys():
         entry_point = tests.get("fn_name") or entry_point
         tests = [

@@ -12,11 +12,13 @@ from pydantic import Field
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.labels import LabelSet, value_text
+from nemo_aligner.log import warn_once
 from nemo_aligner.rewards.graders.answers import (
     Reply,
     after_thinking,
     has_hedged_statements,
     plain,
+    question_of,
     repeats_question,
     replies,
     stated_answers,
@@ -41,10 +43,12 @@ from nemo_aligner.rewards.graders.right_answers import (
     right_answers,
     right_choice,
 )
+from nemo_aligner.rewards.graders.wrappers import unwrapped
 
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
 # What is within a number, or its sign, stays.
 _PUNCTUATION = re.compile(rf"(?<=\d)[-./:](?=\d)|(?<!\w)[-.](?=\d)|([{re.escape(string.punctuation)}])")
+_OPERATOR = re.compile(r"[<>=+*^]|\b[a-z] ?[-/] ?(?:[a-z]|\d+)\b")
 _NOTATIONS = re.compile(r"\d+(?:\.\d+)?"), re.compile(r"\d+/\d+")
 _SECONDS = 5.0  # for the pattern of one response
 
@@ -59,8 +63,7 @@ class ExactMatch(LabelAwareGrader):
     With `strict`, the whole answer must equal a correct one.
     """
 
-    version = 4
-    check_record = staticmethod(check_answer)
+    version = 5
 
     normalize: bool = Field(False, description="ignore case, punctuation, articles and repeated spaces, as SQuAD does")
     strict: bool = Field(False, description="accept only the reference itself, apart from surrounding white space")
@@ -77,6 +80,18 @@ class ExactMatch(LabelAwareGrader):
         quick = [self._bare_verdict(*row) for row in rows]
         others = iter(judge_each(self.judge, [row for row, known in zip(rows, quick, strict=True) if known is None]))
         return [next(others) if known is None else known for known in quick]
+
+    def check_record(self, record: Mapping[str, Any]) -> None:
+        """Raise ValueError if a prompt has no reference. Warn if `normalize` would remove an operator from it."""
+        check_answer(record)
+        if self.normalize and all(map(_OPERATOR.search, right_answers(record["answer"]))):
+            warn_once(
+                "normalize ignores the operators in the reference answers, so that x+1 equals x-1, and a < b equals "
+                "a > b; if they matter, leave normalize out, or use --reward math"
+            )
+
+    def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
+        return [] if self.label_set else right_answers(record["answer"])  # labels have their own caution
 
     def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
         """Return a warning if a response has scored 0 only because it spells its label in another case."""
@@ -112,6 +127,7 @@ class ExactMatch(LabelAwareGrader):
 
     def judge(self, reply: Reply, answer: object) -> float:
         """Score one response, without a time limit."""
+        reply = unwrapped(reply, " ".join(right_answers(answer)))
         known = self.label_set if self.label_set.has_words else LabelSet()
         references = list(dict.fromkeys([*right_answers(answer), *(self.references(answer) if known else ())]))
         words = [each for each in references if LabelSet((each,)).has_words]
@@ -176,7 +192,11 @@ class MultipleChoice(Grader):
     label or its text, alone or in a sentence: "(B)", "B. Paris", "The answer is B".
     """
 
+    version = 2
     check_record = staticmethod(check_choice)
+
+    def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
+        return [right_choice(record["answer"], record, question_of(record))[0]]
 
     def __call__(self, responses, answer, prompts=None, records=None, finished=None) -> list[float]:
         return judge_each(judge_choice, list(zip(replies(responses, prompts, records, finished), answer, strict=True)))
@@ -184,7 +204,7 @@ class MultipleChoice(Grader):
 
 def judge_choice(reply: Reply, answer) -> float:
     right, options = right_choice(answer, reply.record, reply.question)
-    matcher = ChoiceMatcher(right, options)
+    matcher, reply = ChoiceMatcher(right, options), unwrapped(reply, " ".join(options.values()))
     if stated := stated_answers(reply.said, matcher.has_candidate):
         options = offered_options(reply.record, reply.question)
 

@@ -47,3 +47,33 @@ def look():
     before = set(psutil.Process().children(recursive=True))
     assert rewards({"text": "Look.", "tests": "assert look() == (1, 1)"}, solution, solution) == [1, 1]
     assert set(psutil.Process().children(recursive=True)) <= before
+
+
+def test_a_response_may_close_the_block_of_the_prompt():
+    record, code = {"text": "Write double(x).\n```python\n", "tests": "assert double(2) == 4"}, "def double(x): return "
+    responses = f"{code}2 * x\n```", f"{code}2 * x\n```\nIt doubles.", f"Sure\n```\n{code}2 * x\n```", f"{code}x\n```"
+    assert rewards(record, *responses) == [1, 1, 1, 0]
+    assert rewards({**record, "text": f"{record['text']}def double(x):\n"}, "    return 2 * x\n```") == [1]
+
+
+def test_code_in_tags():
+    record = {"text": "Write double(x).", "tests": "assert double(2) == 4"}
+    for wrapper in (
+        "Here: <code>@</code>",
+        "[PYTHON]\n@\n[/PYTHON]",
+        "@\n[DONE]",
+        "<answer>```python\n@\n```</answer>",
+    ):
+        responses = (wrapper.replace("@", f"def double(x): return {value}") for value in ("2 * x", "x"))
+        assert rewards(record, *responses) == [1, 0], wrapper
+
+
+def test_comparisons_are_asserted():
+    for tests in (["double(2) == 4"], "é = 2; (double(é)\n == 4)", "def test_it():\n    not double(2) - 4"):
+        responses = "def double(x): return 2 * x", "def double(x): return x"
+        assert rewards({"text": "Write double(x).", "tests": tests}, *responses) == [1, 0], tests
+
+
+def test_tests_that_check_nothing_get_a_warning(log_lines):
+    PassesTests.check_record({"tests": ["print(double(2) == 4)"]})
+    assert len(log_lines) == 1 and "no assert" in log_lines[0]

@@ -1,0 +1,46 @@
+"""Warns if a built-in grader rejects many responses that end with their reference, in a form that it may not know."""
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+
+from nemo_aligner.errors import one_line
+from nemo_aligner.log import warn_once
+
+_FEWEST = 5
+_MANY = 0.25  # of the responses that end with their reference; some are wrong, such as "3 or 18" for 18
+_END = 1000  # characters
+_SHOWN = 100
+_TAG = re.compile(r"</?[\w|]+>|\[/\w+\]")
+_TOKEN = re.compile(r"(?<!\w)-?\d+(?:[.,/:]\d+)*(?!\w)|[^\W_]+")
+
+
+@dataclass
+class MissedAnswers:
+    """Counts over all batches that one grader scores in this process."""
+
+    num_ending: int = 0
+    num_missed: int = 0
+    has_warned: bool = False
+
+    def count(self, references_of: Callable[[Mapping], list[str]], rows: Iterable[tuple[str, Mapping, object]]) -> None:
+        """Count finished responses, each with its record and its reward, and warn once."""
+        example = ""
+        for response, record, reward in () if self.has_warned else rows:
+            if any(_ends_with(response, reference) for reference in references_of(record)):
+                self.num_ending += 1
+                self.num_missed += reward == 0
+                example = response.strip() if reward == 0 else example
+        if example and self.num_missed >= max(_FEWEST, _MANY * self.num_ending):
+            self.has_warned = True
+            warn_once(
+                f"{self.num_missed} of {self.num_ending} responses that end with their reference answer have scored 0, "
+                f"such as {'...' * (len(example) > _SHOWN) + one_line(example[-_SHOWN:])!r}; if these are correct, "
+                "ask for another form of the answer, or use your own reward function"
+            )
+
+
+def _ends_with(response: str, reference: str) -> bool:
+    """Return whether the last words and numbers are those of the reference, whatever markup surrounds them."""
+    said, wanted = _TOKEN.findall(_TAG.sub(" ", response[-_END:])), _TOKEN.findall(reference)
+    return bool(wanted) and said[-len(wanted) :] == wanted

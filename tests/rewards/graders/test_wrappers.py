@@ -1,0 +1,65 @@
+"""A verdict does not depend on the tags or brackets that a prompt asks for, and a warning covers unknown ones."""
+
+import pytest
+from nemo_aligner.rewards.python_reward import load_reward_function
+
+from nemo_aligner.rewards.functions.scoring import score
+from nemo_aligner.rewards.graders.maths import MathAnswer
+from nemo_aligner.rewards.graders.texts import ExactMatch, MultipleChoice
+
+pytestmark = pytest.mark.usefixtures("without_limits")
+
+WRAPPERS = [
+    "<answer> @ </answer>", "<ANSWER> @ </ANSWER>", "<SOLUTION>@</SOLUTION>", "<SOLUTION>@", "<b>@</b>",
+    "<start_working_out>Let me see.<end_working_out><SOLUTION>@</SOLUTION>", "<final_answer>\n@\n</final_answer>",
+    "<final_answer>@</final_answer><confidence>90</confidence>", "<|begin_of_box|>@<|end_of_box|>",
+    "[ANSWER]@[/ANSWER]", "The answer is {{@}}.", "Answer: {@}", "Answer: <@>", "<<@>>", "`@`", "__@__",
+]  # fmt: skip
+
+
+def rewards(grader, answer, *responses):
+    return grader(responses=responses, answer=[answer] * len(responses), prompts=["Which is it?"] * len(responses))
+
+
+@pytest.mark.parametrize(
+    ("grader", "right", "wrong"), [(MathAnswer, "18", "17"), (ExactMatch, "Paris", "Rome"), (MultipleChoice, "B", "C")]
+)
+def test_the_verdict_stays(grader, right, wrong):
+    for wrapper in WRAPPERS:
+        responses = (f"I have thought about it.\n{wrapper.replace('@', each)}" for each in (right, wrong))
+        assert rewards(grader(), right, *responses) == [1, 0], wrapper
+
+
+@pytest.mark.parametrize(
+    ("answer", "response", "reward"),
+    [
+        ("18", "It is not <value>18</value>.", 0),
+        ("3", "It is 2<sup>3</sup>", 0),
+        ("18", "So 9 * 2 = 18.<SOLUTION>17</SOLUTION>", 0),
+        ("18", "<output>17</output> That was a mistake, so the answer is 18.", 1),
+        ("18", "<final_answer>\nThere are 9 boxes of 2.\nSo there are 18 pens.\n</final_answer>", 1),
+        ("\\{1, 2\\}", "The answer is {2, 1}.", 1),
+    ],
+)
+def test_tags_change_no_meaning(answer, response, reward):
+    assert rewards(MathAnswer(), answer, response) == [reward]
+
+
+def test_a_tag_in_the_reference_is_text():
+    assert rewards(ExactMatch(), "<div>", "The answer is <div>", "The answer is <span>", "div") == [1, 0, 0]
+
+
+@pytest.mark.parametrize(("response", "num_warnings"), [("```\n18\n```", 1), ("It is 18.", 0), ("It is -18.", 0)])
+def test_many_missed_answers_get_one_warning(log_lines, response, num_warnings):
+    function = load_reward_function("nemo_aligner.rewards.graders.maths.MathAnswer")
+    columns = {"records": [{"answer": "18"}] * 2, "response_tokens": [[1]] * 2, "finished": [True] * 2}
+    for _ in range(5):
+        score(function, ["How many?"] * 2, [response] * 2, **columns)
+    assert ["6 of 6 responses" in line and "18" in line for line in log_lines] == [True] * num_warnings
+
+
+@pytest.mark.parametrize(("answer", "is_warned"), [("b > 3", True), ("x-1", True), ("Jean-Paul Sartre", False)])
+def test_normalize_warns_of_operators(monkeypatch, answer, is_warned):
+    monkeypatch.setattr("nemo_aligner.rewards.graders.texts.warn_once", (warnings := []).append)
+    ExactMatch(normalize=True).check_record({"answer": answer})
+    assert len(warnings) == is_warned
