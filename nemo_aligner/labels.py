@@ -20,7 +20,7 @@ _FEW_LABELS = 12
 _UNIQUE_SHARE = 0.1
 _QUOTES_AND_EMPHASIS = " \"'`*_\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb\u300c\u300d"
 _FINAL_PUNCTUATION = ".!?,;:\u3002\u0964"
-_VALUE_AND_NAME = re.compile(r"(-?\d+(?:\.0)?|true|false)=(.+)", re.IGNORECASE)
+_VALUE_AND_NAME = re.compile(r"(-?\d+(?:\.\d+)?|true|false)=(.+)", re.IGNORECASE)
 _WHOLE_FLOAT = re.compile(r"^(-?\d+)\.0$")  # as pandas writes integers into a CSV file if one is missing
 _ONE_ITEM = re.compile(r"""\[\s*(?:(-?\d+)|"([^"\\]+)"|'([^'\\]+)')\s*\]""")
 _LETTER = r"[[\p{L}\p{N}\p{M}]--[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]]"  # these scripts have no word breaks
@@ -220,6 +220,8 @@ def value_text(value: object) -> str | None:
 
 def words_pattern(label: str) -> str:
     """Return a regular expression for a label, with a space, a hyphen, an underscore or an article between words."""
+    if re.fullmatch(r"-?\d+", number := label_key(label)):
+        return rf"{number}(?:\.0(?!\d))?"
     words = re.split(rf"(?<=\w)[ {_HYPHENS}](?=\w)", _bare(label))
     return f"(?:[ {_HYPHENS}]| an? | the )".join(map(re.escape, words))
 

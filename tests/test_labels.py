@@ -80,6 +80,7 @@ def test_unusable_labels_are_refused(value):
 def test_a_whole_number_is_one_label_in_both_spellings(names):
     labels = LabelSet(names)
     assert {read(text) for read in (labels.read, labels.label_for) for text in ("1", "1.0")} == {names[1]}
+    assert labels.read("The label is 1.0") == labels.read("The label is 1") == names[1]
     assert labels.bare_label("1.01") is None
 
 

@@ -150,7 +150,7 @@ def _turn(message) -> list[dict]:
 
 def _message(message, is_filled: bool) -> dict:
     if isinstance(message, list) and is_valid_chat(message):
-        raise ValueError("the column is a list of chats; take its first one, as in --columns '{messages: question.0}'")
+        raise ValueError("the column is a list of chats; add .0 to its name, as in --columns '{messages: question.0}'")
     if not isinstance(message, dict):
         raise ValueError(f"{message!r:.80} is not a chat message; {_AS_MESSAGE}")
     found = without_nulls({key: value for key, value in message.items() if key not in _CALL_KEYS})

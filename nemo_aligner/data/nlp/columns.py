@@ -157,6 +157,10 @@ def _with_line_breaks(template: str) -> str:
     return _LINE_BREAK.sub(lambda found: "\n" if len(found[0]) == 2 else "\\n", template)
 
 
+def _holds_object(value: object) -> bool:
+    return isinstance(value, dict) or (isinstance(value, list) and any(map(_holds_object, value)))
+
+
 def _filled_in(record: dict, template: str, key: str) -> str:
     setting = _entry(key)
     try:
@@ -170,9 +174,8 @@ def _filled_in(record: dict, template: str, key: str) -> str:
             continue
         name += f"!{conversion}" * bool(conversion) + f":{spec}" * bool(spec)  # a column may be called so
         value = value_of(record, name, key) if name else MISSING
-        is_plain_list = isinstance(value, list) and not any(isinstance(each, dict) for each in value)  # no chat
-        if is_plain_list or (isinstance(value, (dict, list)) and key in ("response", "completion")):
-            value = json.dumps(value, ensure_ascii=False)
+        if isinstance(value, (dict, list)) and (key in ("response", "completion") or not _holds_object(value)):
+            value = json.dumps(value, ensure_ascii=False, default=str)
         if value is MISSING or isinstance(value, (dict, list)):
             what = "an empty name" if value is MISSING else f"{name!r}, which is or holds an object"
             raise ValueError(

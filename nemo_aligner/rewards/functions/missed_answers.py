@@ -42,5 +42,5 @@ class MissedAnswers:
 
 def _ends_with(response: str, reference: str) -> bool:
     """Return whether the last words and numbers are those of the reference, whatever markup surrounds them."""
-    said, wanted = _TOKEN.findall(_TAG.sub(" ", response[-_END:])), _TOKEN.findall(reference)
+    said, wanted = (_TOKEN.findall(_TAG.sub(" ", x[-_END:]).replace("}{", "/")) for x in (response, reference))
     return bool(wanted) and said[-len(wanted) :] == wanted

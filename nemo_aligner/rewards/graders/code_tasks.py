@@ -52,7 +52,9 @@ def in_open_block(question: str, response: str) -> str | None:
     if len(before) % 2 or len(fences) % 2 == 0 or fences[0].strip() != "```":
         return None
     own = _FENCE.split(response)[0]
-    return next((code for code in (before[-1] + own, own) if own.strip() and statements(code)), None)
+    if not own.strip() or own.strip().isidentifier():  # such as "Sure", before a block of the response's own
+        return None
+    return next((code for code in (before[-1] + own, own) if statements(code)), None)
 
 
 def with_asserts(tests: str) -> str:

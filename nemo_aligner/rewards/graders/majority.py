@@ -78,8 +78,7 @@ class MajorityVote(LabelAwareGrader):
 
     def _vote(self, reply: Reply) -> str:
         """Return the answer that a reply votes for; empty if no acceptable answer can be extracted from it."""
-        labels, bare = self.label_set, unwrapped(reply)
-        reply = bare if bare.said.strip() else reply  # the answer may be a tag
+        labels, reply = self.label_set, unwrapped(reply)
         if labels.has_words and reply.is_finished and (named := labels.named_in(deciding_text(reply.said, labels))):
             return next((label for label in named if self._exact_match.judge(reply, label)), "")
         answer = _answer_of(reply)

@@ -23,7 +23,7 @@ from nemo_aligner.rewards.graders.sandbox import Launcher
 from nemo_aligner.rewards.graders.wrappers import code_within_tags
 
 _DEFINITION = re.compile(r"^\s*(?:async +def|def|class)\s", re.MULTILINE)
-_CHECK = re.compile(r"assert|raise|fail|exit", re.IGNORECASE)
+_CHECK = re.compile(r"^[^#\n]*(?:assert|\b(?:raises?|fail|exit)\b)", re.MULTILINE)
 # Results come from JSON, which has no tuples, and some data sets put them into a list.
 _CALLS = """
 def check(candidate):

@@ -4,6 +4,7 @@ import re
 import string
 import unicodedata
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -13,6 +14,7 @@ from pydantic.dataclasses import dataclass
 
 from nemo_aligner.labels import LabelSet, value_text
 from nemo_aligner.log import warn_once
+from nemo_aligner.rewards.functions.signature import Traits
 from nemo_aligner.rewards.graders.answers import (
     Reply,
     after_thinking,
@@ -48,7 +50,7 @@ from nemo_aligner.rewards.graders.wrappers import unwrapped
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
 # What is within a number, or its sign, stays.
 _PUNCTUATION = re.compile(rf"(?<=\d)[-./:](?=\d)|(?<!\w)[-.](?=\d)|([{re.escape(string.punctuation)}])")
-_OPERATOR = re.compile(r"[<>=+*^]|\b[a-z] ?[-/] ?(?:[a-z]|\d+)\b")
+_OPERATOR = re.compile(r"(?i)[<>=^]|[\w)] ?\+ ?[\w(]|\b[a-z] ?[-*/] ?(?:[a-z]|\d+)\b|\d [-*/] (?:[a-z]|\d+)\b")
 _NOTATIONS = re.compile(r"\d+(?:\.\d+)?"), re.compile(r"\d+/\d+")
 _SECONDS = 5.0  # for the pattern of one response
 
@@ -64,6 +66,7 @@ class ExactMatch(LabelAwareGrader):
     """
 
     version = 5
+    check_record = staticmethod(check_answer)
 
     normalize: bool = Field(False, description="ignore case, punctuation, articles and repeated spaces, as SQuAD does")
     strict: bool = Field(False, description="accept only the reference itself, apart from surrounding white space")
@@ -81,10 +84,13 @@ class ExactMatch(LabelAwareGrader):
         others = iter(judge_each(self.judge, [row for row, known in zip(rows, quick, strict=True) if known is None]))
         return [next(others) if known is None else known for known in quick]
 
-    def check_record(self, record: Mapping[str, Any]) -> None:
-        """Raise ValueError if a prompt has no reference. Warn if `normalize` would remove an operator from it."""
-        check_answer(record)
-        if self.normalize and all(map(_OPERATOR.search, right_answers(record["answer"]))):
+    @property
+    def traits(self) -> Traits:
+        return replace(super().traits, check_record=self._check_operators) if self.normalize else super().traits
+
+    def _check_operators(self, record: Mapping[str, Any]) -> None:
+        """Raise as `check_record` does, and warn if `normalize` would remove an operator from the reference."""
+        if all(map(_OPERATOR.search, right_answers(record.get("answer")))):
             warn_once(
                 "normalize ignores the operators in the reference answers, so that x+1 equals x-1, and a < b equals "
                 "a > b; if they matter, leave normalize out, or use --reward math"

@@ -1,79 +1,79 @@
-"""Removes the tags and brackets that prompts ask a model to put around its answer or its code."""
+"""Reads the tags and brackets that prompts ask a model to put around its answer or its code.
+
+Only known wrappers count, and only around a whole answer. Any other tag may be a part of it, as in `List<int>`.
+"""
 
 import re
 
 from nemo_aligner.rewards.graders.answers import Reply
+from nemo_aligner.rewards.graders.code_tasks import statements
 
-_TAG = re.compile(
-    r"</?(?!su[bp]>)(?P<angle>[a-z][\w-]{0,40}|final answer)>|<\|(?P<bars>\w{3,40})\|>|\[/?(?P<square>[a-z_ ]{3,20})\]",
-    re.IGNORECASE,
-)
-_OF_ANSWER = re.compile(r"(?:(?:final|short|begin|start|end|of)[ _-]?)*answer(?:[_-]?(?:begin|start|end))?")
-_AFTER_WORD = re.compile(r"[^\W\d_] ?\Z")
-_BRACKETS = {"{{": "}}", "{": "}", "<<": ">>", "<": ">", "```": "```", "`": "`", "__": "__", "\u3010": "\u3011"}
-_LAST_CLOSING = re.compile(r"(?:</(\w{3,40})>|\[/([A-Z]{3,20})\]|^\[DONE\])\Z", re.MULTILINE)
+_MARKED = re.compile(r"\\(?:boxed|fbox)|<answer>")
+_FURTHER_ELEMENTS = re.compile(r"(?:\s*<(\w+)>[^<]*</\1>|\s*</\w+>)*[\s.]*")
+_BRACKETS = {"{{": "}}", "{": "}", "<<": ">>", "<b>": "</b>", "<": ">", "```": "```", "`": "`", "\u3010": "\u3011"}
+_CODE_TAGS = ("code", "python", "answer", "solution")  # the innermost first
+_FENCE = re.compile("```|~~~")
+
+
+def _element(name: str) -> re.Pattern[str]:
+    """Return a pattern for one line in tags of this name. An end string may have removed the closing tag."""
+    opening = rf"<{name}(?: \w+=[^<>\n]{{0,40}})?>|\[{name}\]|<\|?(?:begin_of|start)_{name}\|?>"
+    closing = rf"</{name}>|\[/{name}\]|<\|?end(?:_of)?_{name}\|?>"
+    line = rf"(?:(?!{opening}|{closing}).){{1,1000}}?"
+    return re.compile(rf"(?:{opening})\s{{0,9}}({line})\s{{0,9}}(?:({closing})|\Z)", re.IGNORECASE)
+
+
+_OF_ANSWER = _element("(?:final[ _-]?|short_)?answer")
+_OF_RESULT = _element(
+    "(?:solution|result|output|final|box)"
+)  # earlier in a response, they hold steps or a tool's output
 
 
 def unwrapped(reply: Reply, literal: str = "") -> Reply:
-    """Return a reply without tags other than <answer>, and without brackets such as {{...}} around its last words.
+    """Return a reply whose wrapped answer is in <answer> tags, or without its brackets.
 
     Args:
-        literal: the reference or the choices. Tags and brackets that occur there are text, as in a question about HTML.
+        literal: the reference or the choices. Wrappers that occur there are text.
     """
-    return reply._replace(said=_without_brackets(_without_tags(reply.said, literal), literal))
-
-
-def _without_tags(said: str, literal: str) -> str:
-    """Turn tags into white space, and an element of one line such as <FINAL_ANSWER> into <answer>."""
-    found, kept = [*_TAG.finditer(said)], {_name(tag) for tag in _TAG.finditer(literal)}
-    closed, words = {_name(tag) for tag in found if tag[0][1] == "/"}, literal.lower().split()
-
-    def is_markup(tag: re.Match[str]) -> bool:
-        # Without a closing tag, [ABC] is the area of a triangle, <x> an expected value, and <Paris> an answer.
-        name = _name(tag)
-        is_text = tag["square"] or len(name) < 3 or name in words
-        return name not in kept and tag[0] not in ("<answer>", "</answer>") and (name in closed or not is_text)
-
-    tags = [*filter(is_markup, found)]
-    starts = [*(tag.start() for tag in tags), len(said)]
-    parts, replacement = [said[: starts[0]]], ""
-    for tag, end in zip(tags, starts[1:], strict=True):
-        name, following = _name(tag), said[tag.end() : end]
-        is_opening = tag[0][1] != "/" and "end" not in name
-        if replacement == "<answer>":
-            replacement = "</answer>\n"
-        elif is_opening and _OF_ANSWER.fullmatch(name) and len(following.strip().splitlines()) == 1:
-            replacement = "<answer>"
-        else:  # the sentence must stay whole in "It is not <value>18</value>"
-            is_in_sentence = name in closed and _AFTER_WORD.search(said, max(0, tag.start() - 2), tag.start())
-            replacement = " " if is_in_sentence else "\n"
-        parts += [replacement, following]
-    return "".join(parts)
-
-
-def _without_brackets(said: str, literal: str) -> str:
-    earlier, _, line = said.rstrip(". \n").rpartition("\n")
-    if line.endswith("answer>"):
-        return said
+    said = reply.said if _MARKED.search(reply.said) else _with_answer_tags(reply.said, literal)
     for opening, closing in _BRACKETS.items():
-        before, has_opening, within = f" {line.removesuffix(closing)}".rpartition(f" {opening}")
-        is_plain = within.strip() and set(within).isdisjoint(f"{opening}{closing}\"'")  # neither nested nor JSON
-        if has_opening and line.endswith(closing) and is_plain and opening[0] not in literal:
-            return f"{earlier}\n{before} {within}".strip()
+        if opening in said and opening[0] not in literal:
+            said = _bracketed(opening, closing).sub(r"\1\2", said)
+    return reply._replace(said=said)
+
+
+def _with_answer_tags(said: str, literal: str) -> str:
+    for pattern in (_OF_ANSWER, _OF_RESULT):
+        if not (found := [*pattern.finditer(said)]) or pattern.search(literal):
+            continue
+        last = found[-1]
+        is_mention = not last[2] and re.search(r"\w $", said[max(0, last.start() - 2) : last.start()])
+        if not is_mention and (pattern is _OF_ANSWER or _FURTHER_ELEMENTS.fullmatch(said, last.end())):
+            return pattern.sub(r"<answer>\1</answer>", said)
     return said
 
 
+def _bracketed(opening: str, closing: str) -> re.Pattern[str]:
+    """Return a pattern for brackets around a whole line, or around all that follows a marker, but no list or JSON."""
+    before = r"(?:^|(?<=<answer>)|(?<=answer is)|(?<=answer is:)|(?<=answer:))"
+    within = rf"(?!/?answer>)(?:(?!, )[^\n\"'{re.escape(opening[0] + closing[-1])}]){{1,200}}"
+    after = r"(?=[.* ]{0,4}(?:$|</answer>))"
+    return re.compile(rf"{before}([* ]{{0,5}}){re.escape(opening)}({within}){re.escape(closing)}{after}", re.I | re.M)
+
+
 def code_within_tags(said: str) -> str:
-    """Return what the element at the end of a response holds, as in <code>...</code> or [BEGIN] ... [DONE].
+    """Return the code in <code>...</code>, [BEGIN] ... [DONE] or similar tags, of which the prompt may have the first.
 
-    The prompt may have written the opening tag. Any other response is returned as it is.
+    A response is returned as it is if it is code itself, or has a code block outside of the tags.
     """
-    if not (closing := _LAST_CLOSING.search(said.rstrip())):
-        return said
-    opening = f"<{closing[1]}>" if closing[1] else f"[{closing[2] or 'BEGIN'}]"
-    before, _, within = said[: closing.start()].rpartition(opening)
-    return said if "```" in before and "```" not in within else within
-
-
-def _name(tag: re.Match[str]) -> str:
-    return (tag["angle"] or tag["bars"] or tag["square"]).lower()
+    if said.rstrip().endswith("\n[DONE]"):
+        return said.rstrip().removesuffix("[DONE]").rpartition("[BEGIN]")[2]
+    for name in () if statements(said) else _CODE_TAGS:
+        *earlier, after = re.split(rf"(?i)</{name}>|\[/{name}\]|<\|end_of_{name}\|>", said)
+        if earlier:
+            *before, within = re.split(
+                rf"(?i)<{name}(?: [^<>]{{0,40}})?>|\[{name}\]|<\|begin_of_{name}\|>", earlier[-1]
+            )
+            if not _FENCE.search("".join([*earlier[:-1], *before, after])):
+                return within
+    return said

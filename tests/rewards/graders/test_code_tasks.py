@@ -59,7 +59,8 @@ def test_a_response_may_close_the_block_of_the_prompt():
 def test_code_in_tags():
     record = {"text": "Write double(x).", "tests": "assert double(2) == 4"}
     for wrapper in (
-        "Here: <code>@</code>",
+        "Here: <answer><code>@</code></answer> It doubles.",
+        "```python\n@\n```\n<code>f(2)</code>",
         "[PYTHON]\n@\n[/PYTHON]",
         "@\n[DONE]",
         "<answer>```python\n@\n```</answer>",

@@ -13,7 +13,8 @@ WRAPPERS = [
     "<answer> @ </answer>", "<ANSWER> @ </ANSWER>", "<SOLUTION>@</SOLUTION>", "<SOLUTION>@", "<b>@</b>",
     "<start_working_out>Let me see.<end_working_out><SOLUTION>@</SOLUTION>", "<final_answer>\n@\n</final_answer>",
     "<final_answer>@</final_answer><confidence>90</confidence>", "<|begin_of_box|>@<|end_of_box|>",
-    "[ANSWER]@[/ANSWER]", "The answer is {{@}}.", "Answer: {@}", "Answer: <@>", "<<@>>", "`@`", "__@__",
+    "[ANSWER]@[/ANSWER]", "The answer is {{@}}.", "Answer: {@}", "Answer: <@>", "<<@>>", "`@`", "**{{@}}**",
+    "<answer>{{@}}</answer>", "<result>@</result>\n<confidence>90</confidence>", '<answer type="x">@</answer>',
 ]  # fmt: skip
 
 
@@ -34,6 +35,15 @@ def test_the_verdict_stays(grader, right, wrong):
     ("answer", "response", "reward"),
     [
         ("18", "It is not <value>18</value>.", 0),
+        ("18", "The answer is <b>18</b> or <b>17</b>", 0),
+        ("18", "<final_answer>18<foo> or 17</final_answer>", 0),
+        ("18", "<SOLUTION>17</SOLUTION> or <SOLUTION>18</SOLUTION>", 0),
+        ("18", "<scratchpad>The answer is 18</scratchpad><SOLUTION>17</SOLUTION>", 0),
+        ("18", "<wrong_answer>18</wrong_answer>", 0),
+        ("5", "It is -<b>5</b>", 0),
+        ("18", "\\boxed {18}", 1),
+        ("18", "\\boxed{18}\n<final_answer>see above</final_answer>", 1),
+        ("18", "The answer is 18. I put it in <final_answer> tags.", 1),
         ("3", "It is 2<sup>3</sup>", 0),
         ("18", "So 9 * 2 = 18.<SOLUTION>17</SOLUTION>", 0),
         ("18", "<output>17</output> That was a mistake, so the answer is 18.", 1),
@@ -47,6 +57,7 @@ def test_tags_change_no_meaning(answer, response, reward):
 
 def test_a_tag_in_the_reference_is_text():
     assert rewards(ExactMatch(), "<div>", "The answer is <div>", "The answer is <span>", "div") == [1, 0, 0]
+    assert rewards(ExactMatch(), "List", "List<String>") == [0]
 
 
 @pytest.mark.parametrize(("response", "num_warnings"), [("```\n18\n```", 1), ("It is 18.", 0), ("It is -18.", 0)])
@@ -61,5 +72,5 @@ def test_many_missed_answers_get_one_warning(log_lines, response, num_warnings):
 @pytest.mark.parametrize(("answer", "is_warned"), [("b > 3", True), ("x-1", True), ("Jean-Paul Sartre", False)])
 def test_normalize_warns_of_operators(monkeypatch, answer, is_warned):
     monkeypatch.setattr("nemo_aligner.rewards.graders.texts.warn_once", (warnings := []).append)
-    ExactMatch(normalize=True).check_record({"answer": answer})
+    ExactMatch(normalize=True).traits.check_record({"answer": answer})
     assert len(warnings) == is_warned
