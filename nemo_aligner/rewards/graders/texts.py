@@ -12,7 +12,7 @@ import regex
 from pydantic import Field
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.labels import LabelSet, value_text
+from nemo_aligner.labels import LabelSet, label_key, value_text
 from nemo_aligner.log import warn_once
 from nemo_aligner.rewards.functions.signature import Traits
 from nemo_aligner.rewards.graders.answers import (
@@ -50,7 +50,7 @@ from nemo_aligner.rewards.graders.wrappers import unwrapped
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
 # What is within a number, or its sign, stays.
 _PUNCTUATION = re.compile(rf"(?<=\d)[-./:](?=\d)|(?<!\w)[-.](?=\d)|([{re.escape(string.punctuation)}])")
-_OPERATOR = re.compile(r"(?i)[<>=^]|[\w)] ?\+ ?[\w(]|\b[a-z] ?[-*/] ?(?:[a-z]|\d+)\b|\d [-*/] (?:[a-z]|\d+)\b")
+_OPERATOR = re.compile(r"[<>=^]|[\w)](?:[+*]| [+*] )[\w(]|\b[a-z] ?[-/] ?(?:[a-z]|\d+)\b|\d [-/] [a-z]\b")
 _NOTATIONS = re.compile(r"\d+(?:\.\d+)?"), re.compile(r"\d+/\d+")
 _SECONDS = 5.0  # for the pattern of one response
 
@@ -121,8 +121,11 @@ class ExactMatch(LabelAwareGrader):
         return reply.is_finished and not is_other_label and form(reply.said) in map(form, references)
 
     def _bare_verdict(self, reply: Reply, answer: object) -> float | None:
-        """Score a response that is a label exactly as the set spells it; None for all others, which need `judge`."""
+        """Score a response that is only a label of the set; None for all others, which need `judge`."""
         labels = self.label_set
+        number = labels.bare_label(reply.said) if label_key(reply.said).isdecimal() else None  # also 1.0 for 1
+        if reply.is_finished and number and number in map(labels.label_for, right_answers(answer)):
+            return 1.0
         if not (labels.has_words and reply.is_finished and reply.said.strip() in labels.names):
             return None
         references = self.references(answer)

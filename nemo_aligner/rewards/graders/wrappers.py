@@ -5,28 +5,38 @@ Only known wrappers count, and only around a whole answer. Any other tag may be 
 
 import re
 
-from nemo_aligner.rewards.graders.answers import Reply
+from nemo_aligner.rewards.graders.answers import Reply, stated_answers
 from nemo_aligner.rewards.graders.code_tasks import statements
 
 _MARKED = re.compile(r"\\(?:boxed|fbox)|<answer>")
 _FURTHER_ELEMENTS = re.compile(r"(?:\s*<(\w+)>[^<]*</\1>|\s*</\w+>)*[\s.]*")
+_SENTENCES = re.compile(r"\w\w[.!?] [A-Z]\w* \w+ ")  # a worked solution, in which the conclusion counts
 _BRACKETS = {"{{": "}}", "{": "}", "<<": ">>", "<b>": "</b>", "<": ">", "```": "```", "`": "`", "\u3010": "\u3011"}
 _CODE_TAGS = ("code", "python", "answer", "solution")  # the innermost first
 _FENCE = re.compile("```|~~~")
 
 
-def _element(name: str) -> re.Pattern[str]:
-    """Return a pattern for one line in tags of this name. An end string may have removed the closing tag."""
-    opening = rf"<{name}(?: \w+=[^<>\n]{{0,40}})?>|\[{name}\]|<\|?(?:begin_of|start)_{name}\|?>"
-    closing = rf"</{name}>|\[/{name}\]|<\|?end(?:_of)?_{name}\|?>"
-    line = rf"(?:(?!{opening}|{closing}).){{1,1000}}?"
-    return re.compile(rf"(?:{opening})\s{{0,9}}({line})\s{{0,9}}(?:({closing})|\Z)", re.IGNORECASE)
+class _Element:
+    """Tags of a name, around one line. An end string may have removed the closing tag."""
+
+    def __init__(self, name: str):
+        opening = rf"<{name}(?: \w+=[^<>\n]{{0,40}})?>|\[{name}\](?=.{{0,1000}}\[/)|<\|?(?:begin_of|start)_{name}\|?>"
+        closing = rf"</{name}>|\[/{name}\]|<\|?end(?:_of)?_{name}\|?>"
+        line = rf"(?:(?!{opening}|{closing}).){{1,1000}}?"
+        self._opening = re.compile(opening, re.IGNORECASE)
+        self.pattern = re.compile(rf"(?:{opening})\s{{0,9}}({line})\s{{0,9}}(?:({closing})|\Z)", re.IGNORECASE)
+
+    def last_in(self, said: str) -> re.Match[str] | None:
+        """Return the last element; None if it has several lines, or if the response only mentions the tag."""
+        start = max((found.start() for found in self._opening.finditer(said)), default=None)
+        last = None if start is None else self.pattern.match(said, start)
+        is_mention = last and not last[2] and re.search(r"(?:\w |`)$", said[max(0, last.start() - 2) : last.start()])
+        return None if is_mention else last
 
 
-_OF_ANSWER = _element("(?:final[ _-]?|short_)?answer")
-_OF_RESULT = _element(
-    "(?:solution|result|output|final|box)"
-)  # earlier in a response, they hold steps or a tool's output
+_ANSWER = _Element("(?:final[ _-]?|short_)?answer")
+_SOLUTION = _Element("(?:solution|box)")  # earlier in a response, it holds the steps
+_RESULT = _Element("(?:result|output|final)")  # it may also hold what a tool has printed
 
 
 def unwrapped(reply: Reply, literal: str = "") -> Reply:
@@ -43,20 +53,19 @@ def unwrapped(reply: Reply, literal: str = "") -> Reply:
 
 
 def _with_answer_tags(said: str, literal: str) -> str:
-    for pattern in (_OF_ANSWER, _OF_RESULT):
-        if not (found := [*pattern.finditer(said)]) or pattern.search(literal):
+    for element in (_ANSWER, _SOLUTION, _RESULT):
+        if (last := element.last_in(said)) is None or element.pattern.search(literal):
             continue
-        last = found[-1]
-        is_mention = not last[2] and re.search(r"\w $", said[max(0, last.start() - 2) : last.start()])
-        if not is_mention and (pattern is _OF_ANSWER or _FURTHER_ELEMENTS.fullmatch(said, last.end())):
-            return pattern.sub(r"<answer>\1</answer>", said)
+        is_at_end = _FURTHER_ELEMENTS.fullmatch(said, last.end()) is not None
+        if element is _ANSWER or (is_at_end and not (element is _RESULT and stated_answers(said[: last.start()]))):
+            return element.pattern.sub(r"\n\1\n" if _SENTENCES.search(last[1]) else r"<answer>\1</answer>", said)
     return said
 
 
 def _bracketed(opening: str, closing: str) -> re.Pattern[str]:
     """Return a pattern for brackets around a whole line, or around all that follows a marker, but no list or JSON."""
     before = r"(?:^|(?<=<answer>)|(?<=answer is)|(?<=answer is:)|(?<=answer:))"
-    within = rf"(?!/?answer>)(?:(?!, )[^\n\"'{re.escape(opening[0] + closing[-1])}]){{1,200}}"
+    within = rf"(?!/?answer>|(?-i:[a-z])>)(?:(?!, )[^\n\"'{re.escape(opening[0] + closing[-1])}]){{1,200}}"
     after = r"(?=[.* ]{0,4}(?:$|</answer>))"
     return re.compile(rf"{before}([* ]{{0,5}}){re.escape(opening)}({within}){re.escape(closing)}{after}", re.I | re.M)
 
@@ -66,7 +75,7 @@ def code_within_tags(said: str) -> str:
 
     A response is returned as it is if it is code itself, or has a code block outside of the tags.
     """
-    if said.rstrip().endswith("\n[DONE]"):
+    if said.rstrip().endswith("\n[DONE]") and not _FENCE.search(said):
         return said.rstrip().removesuffix("[DONE]").rpartition("[BEGIN]")[2]
     for name in () if statements(said) else _CODE_TAGS:
         *earlier, after = re.split(rf"(?i)</{name}>|\[/{name}\]|<\|end_of_{name}\|>", said)

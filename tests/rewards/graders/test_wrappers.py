@@ -44,6 +44,11 @@ def test_the_verdict_stays(grader, right, wrong):
         ("18", "\\boxed {18}", 1),
         ("18", "\\boxed{18}\n<final_answer>see above</final_answer>", 1),
         ("18", "The answer is 18. I put it in <final_answer> tags.", 1),
+        ("18", "<final_answer>18</final_answer>\n<final_answer>\nNo.\nIt is 17\n</final_answer>", 0),
+        ("18", "[Final Answer]: 18", 1),
+        ("18", "<solution>She has 9 boxes. Each has 2. In total she has 18 pens.</solution>", 1),
+        ("18", "The answer is 18.\n<output>True</output>", 1),
+        ("18", "So the answer is 18.<end_working_out><SOLUTION>18</SOLUTION>", 1),
         ("3", "It is 2<sup>3</sup>", 0),
         ("18", "So 9 * 2 = 18.<SOLUTION>17</SOLUTION>", 0),
         ("18", "<output>17</output> That was a mistake, so the answer is 18.", 1),
@@ -69,8 +74,13 @@ def test_many_missed_answers_get_one_warning(log_lines, response, num_warnings):
     assert ["6 of 6 responses" in line and "18" in line for line in log_lines] == [True] * num_warnings
 
 
-@pytest.mark.parametrize(("answer", "is_warned"), [("b > 3", True), ("x-1", True), ("Jean-Paul Sartre", False)])
+@pytest.mark.parametrize(("answer", "is_warned"), [("b > 3", True), ("x-1", True), ("B-52", False)])
 def test_normalize_warns_of_operators(monkeypatch, answer, is_warned):
     monkeypatch.setattr("nemo_aligner.rewards.graders.texts.warn_once", (warnings := []).append)
     ExactMatch(normalize=True).traits.check_record({"answer": answer})
     assert len(warnings) == is_warned
+
+
+def test_a_numeric_label_has_two_spellings():
+    assert rewards(ExactMatch(labels=["0", "1"]), "1", "1.0", "0.0") == [1, 0]
+    assert rewards(ExactMatch(), "3", "3.0") == [0]
