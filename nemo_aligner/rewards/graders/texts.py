@@ -123,8 +123,8 @@ class ExactMatch(LabelAwareGrader):
     def _bare_verdict(self, reply: Reply, answer: object) -> float | None:
         """Score a response that is only a label of the set; None for all others, which need `judge`."""
         labels = self.label_set
-        number = labels.bare_label(reply.said) if label_key(reply.said).isdecimal() else None  # also 1.0 for 1
-        if reply.is_finished and number and number in map(labels.label_for, right_answers(answer)):
+        number = labels.bare_label(reply.said) if label_key(reply.said).lstrip("-").isdecimal() else None
+        if reply.is_finished and number and number in map(labels.label_for, right_answers(answer)):  # also 1.0 for 1
             return 1.0
         if not (labels.has_words and reply.is_finished and reply.said.strip() in labels.names):
             return None

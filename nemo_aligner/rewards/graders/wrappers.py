@@ -11,6 +11,7 @@ from nemo_aligner.rewards.graders.code_tasks import statements
 _MARKED = re.compile(r"\\(?:boxed|fbox)|<answer>")
 _FURTHER_ELEMENTS = re.compile(r"(?:\s*<(\w+)>[^<]*</\1>|\s*</\w+>)*[\s.]*")
 _SENTENCES = re.compile(r"\w\w[.!?] [A-Z]\w* \w+ ")  # a worked solution, in which the conclusion counts
+_WORDS_OF_ANSWER = 3
 _BRACKETS = {"{{": "}}", "{": "}", "<<": ">>", "<b>": "</b>", "<": ">", "```": "```", "`": "`", "\u3010": "\u3011"}
 _CODE_TAGS = ("code", "python", "answer", "solution")  # the innermost first
 _FENCE = re.compile("```|~~~")
@@ -22,7 +23,8 @@ class _Element:
     def __init__(self, name: str):
         opening = rf"<{name}(?: \w+=[^<>\n]{{0,40}})?>|\[{name}\](?=.{{0,1000}}\[/)|<\|?(?:begin_of|start)_{name}\|?>"
         closing = rf"</{name}>|\[/{name}\]|<\|?end(?:_of)?_{name}\|?>"
-        line = rf"(?:(?!{opening}|{closing}).){{1,1000}}?"
+        # A response may repeat the instruction, as in "between <solution> and </solution>".
+        line = rf"(?!\s*(?:and|\.\.\.)\s*[<\[])(?:(?!{opening}|{closing}).){{1,1000}}?"
         self._opening = re.compile(opening, re.IGNORECASE)
         self.pattern = re.compile(rf"(?:{opening})\s{{0,9}}({line})\s{{0,9}}(?:({closing})|\Z)", re.IGNORECASE)
 
@@ -45,21 +47,29 @@ def unwrapped(reply: Reply, literal: str = "") -> Reply:
     Args:
         literal: the reference or the choices. Wrappers that occur there are text.
     """
-    said = reply.said if _MARKED.search(reply.said) else _with_answer_tags(reply.said, literal)
+    said = reply.said if _MARKED.search(reply.said) else _with_answer_tags(reply, literal)
     for opening, closing in _BRACKETS.items():
         if opening in said and opening[0] not in literal:
             said = _bracketed(opening, closing).sub(r"\1\2", said)
     return reply._replace(said=said)
 
 
-def _with_answer_tags(said: str, literal: str) -> str:
+def _with_answer_tags(reply: Reply, literal: str) -> str:
+    said = reply.said
     for element in (_ANSWER, _SOLUTION, _RESULT):
-        if (last := element.last_in(said)) is None or element.pattern.search(literal):
-            continue
-        is_at_end = _FURTHER_ELEMENTS.fullmatch(said, last.end()) is not None
-        if element is _ANSWER or (is_at_end and not (element is _RESULT and stated_answers(said[: last.start()]))):
+        last = element.last_in(said)
+        if last and not element.pattern.search(literal) and _is_answer(element, last, reply):
             return element.pattern.sub(r"\n\1\n" if _SENTENCES.search(last[1]) else r"<answer>\1</answer>", said)
     return said
+
+
+def _is_answer(element: _Element, last: re.Match[str], reply: Reply) -> bool:
+    """Return whether the last element holds the answer, and not a step, an explanation or a tool's output."""
+    if element is _ANSWER:
+        return reply.is_finished or bool(last[2])
+    may_be_other_text = element is _RESULT or len(last[1].split()) > _WORDS_OF_ANSWER
+    is_at_end = reply.is_finished and _FURTHER_ELEMENTS.fullmatch(reply.said, last.end()) is not None
+    return is_at_end and not (may_be_other_text and stated_answers(reply.said[: last.start()]))
 
 
 def _bracketed(opening: str, closing: str) -> re.Pattern[str]:

@@ -49,6 +49,8 @@ def test_the_verdict_stays(grader, right, wrong):
         ("18", "<solution>She has 9 boxes. Each has 2. In total she has 18 pens.</solution>", 1),
         ("18", "The answer is 18.\n<output>True</output>", 1),
         ("18", "So the answer is 18.<end_working_out><SOLUTION>18</SOLUTION>", 1),
+        ("18", "Answer: 18\n<solution>9 boxes times 2 pens</solution>", 1),
+        ("18", "I should use <final_answer> and </final_answer> tags. The answer is 18.", 1),
         ("3", "It is 2<sup>3</sup>", 0),
         ("18", "So 9 * 2 = 18.<SOLUTION>17</SOLUTION>", 0),
         ("18", "<output>17</output> That was a mistake, so the answer is 18.", 1),
@@ -84,3 +86,8 @@ def test_normalize_warns_of_operators(monkeypatch, answer, is_warned):
 def test_a_numeric_label_has_two_spellings():
     assert rewards(ExactMatch(labels=["0", "1"]), "1", "1.0", "0.0") == [1, 0]
     assert rewards(ExactMatch(), "3", "3.0") == [0]
+
+
+def test_a_truncated_solution_is_no_answer():
+    responses = ["<solution>She starts with 18", "<output>18</output>", "<final_answer>18</final_answer> Because"]
+    assert MathAnswer()(["How many?"] * 3, responses, ["18"] * 3, finished=[False] * 3) == [0, 0, 1]
