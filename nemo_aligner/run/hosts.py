@@ -1,4 +1,4 @@
-"""What the hosts of a run or an offline job must have in common, and what a run loses without a shared folder."""
+"""Lists the inputs that a job's hosts must have in common, and says what a run loses without a shared folder."""
 
 import os
 import re
