@@ -15,8 +15,8 @@ from pathlib import Path
 
 from nemo_aligner.chat.response_format import violation
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import load_function
-from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.names import full_target
 
 TEXTS = {"input": "{{sample.output_json.text}}", "reference": "{{item.text}}"}

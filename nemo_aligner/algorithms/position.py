@@ -20,7 +20,7 @@ from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.timers import Timer
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.log import log
-from nemo_aligner.rewards.functions.trl import Step
+from nemo_aligner.rewards.trl import Step
 from nemo_aligner.words import step_name
 
 

@@ -18,7 +18,7 @@ from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import ConfigError, PromptError, RewardError, one_line
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.monitoring.rollout_log import RolloutLog
-from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.legacy_identity import earlier_identities, identity_in_0_4
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, Key

@@ -18,8 +18,8 @@ from nemo_aligner.hf_weights.adapter_files import is_adapter
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.literal_text import protected
 from nemo_aligner.loading.pretrained import as_archive
+from nemo_aligner.rewards.classifier_server import serve_classifier
 from nemo_aligner.rewards.graders.classifier import RewardModel
-from nemo_aligner.rewards.reward_models.classifier_server import serve_classifier
 from nemo_aligner.rewards.reward_models.inputs import InputOptions
 from nemo_aligner.rewards.reward_models.loading import RewardModelFiles
 from nemo_aligner.run.serving import serve_function, serve_model

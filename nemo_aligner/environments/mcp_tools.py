@@ -7,7 +7,7 @@ import shlex
 from typing import Any
 
 from nemo_aligner.environments.user_tools import Tool
-from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.find_function import Source
 
 PREFIX = "mcp:"
 _URL = ("http://", "https://")

@@ -22,7 +22,7 @@ from nemo_aligner.generation.environments import Environments, Opening, opening_
 from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.environments.state import EnvironmentState
-from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.workers.failure import Failure
 from nemo_aligner.workers.pool import Worker, WorkerPool

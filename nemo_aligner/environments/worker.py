@@ -21,8 +21,8 @@ from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.rewards.environments.attribute_use import methods_calling
 from nemo_aligner.rewards.environments.live import EnvironmentServer
 from nemo_aligner.rewards.environments.state import EnvironmentState
+from nemo_aligner.rewards.find_function import Source, digest_of_files, find_named
 from nemo_aligner.rewards.functions.call import wait_for
-from nemo_aligner.rewards.functions.find import Source, digest_of_files, find_named
 from nemo_aligner.workers.failure import Failure, describe, location
 from nemo_aligner.workers.retry import retry
 from nemo_aligner.workers.service import Service

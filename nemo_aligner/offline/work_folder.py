@@ -19,7 +19,7 @@ from nemo_aligner.distributed.agreement import is_replica_source, share_from_sou
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
 from nemo_aligner.offline.legacy_jobs import job_today
-from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, digest_of_text
 from nemo_aligner.sampling.saved_rollout import text_line

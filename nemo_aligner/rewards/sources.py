@@ -8,7 +8,7 @@ from omegaconf import DictConfig
 from nemo_aligner.data.settings import saved_labels
 from nemo_aligner.labels import LabelSet
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.process import FunctionProcess, TimeLimits, plain_dict
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature

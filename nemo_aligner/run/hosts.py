@@ -13,7 +13,7 @@ from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.data_files import paths_of
 from nemo_aligner.launch.hosts import HostReport, compare_hosts
 from nemo_aligner.launch.meeting import meet_hosts
-from nemo_aligner.rewards.functions.find import Source, files_of_target
+from nemo_aligner.rewards.find_function import Source, files_of_target
 from nemo_aligner.settings import leaves, plain, value_at
 from nemo_aligner.storage.checksums import checksums
 

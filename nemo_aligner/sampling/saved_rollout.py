@@ -17,7 +17,7 @@ from nemo_aligner.rewards.environments.stored import (
     environment_as_plain,
     environment_from_plain,
 )
-from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rollout import NO_TOKENS, Episode, Prompt, Rollout
 from nemo_aligner.sampling.rollout_lines import as_line, from_line, set_scores
 

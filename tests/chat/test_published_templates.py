@@ -20,7 +20,7 @@ from nemo_aligner.generation.targets import Targets
 from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.direct_use import tokenized_prompts
-from nemo_aligner.rewards.functions.texts import text_columns
+from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Episode, Prompt, Rollout
 from nemo_aligner.sampling.rollout_lines import as_line
 from tests.support import sft

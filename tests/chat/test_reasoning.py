@@ -23,7 +23,7 @@ from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.targets import Targets
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
-from nemo_aligner.rewards.functions.texts import text_columns
+from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.rollout_lines import as_line
 from tests.support.templates import END, HARMONY, TEMPLATES, ByteTokenizer, template

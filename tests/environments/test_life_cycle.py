@@ -13,7 +13,7 @@ from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.generation.environments import Outcome
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.functions.scorer import start_reward_function
-from nemo_aligner.rewards.functions.trl import ChatText
+from nemo_aligner.rewards.trl import ChatText
 from tests.support.episodes import CHAT, ask, play, score
 
 pytestmark = pytest.mark.usefixtures("workers_in_new_interpreters")

@@ -11,7 +11,7 @@ from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.environments.pool import with_tools
 from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.resolver.offline_request import rewards_of
-from nemo_aligner.rewards.functions.find import Source, find_named
+from nemo_aligner.rewards.find_function import Source, find_named
 from nemo_aligner.rewards.functions.scorer import load_reward_function, start_reward_function
 from nemo_aligner.run.user_code import UserCode
 from tests.support.episodes import play, score

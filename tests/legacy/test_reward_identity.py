@@ -2,8 +2,8 @@
 
 import pytest
 
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import load_function
-from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.legacy_identity import _as_in_release
 from nemo_aligner.sampling.journal import Journal

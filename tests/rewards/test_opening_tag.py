@@ -12,18 +12,18 @@ from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS
 from nemo_aligner.models.nlp.gpt.direct_use import training_batch
 from nemo_aligner.rewards.build import build_scorer
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions import doubled_tag, opening_tag
 from nemo_aligner.rewards.functions.call import load_function
 from nemo_aligner.rewards.functions.doubled_tag import watch_for_doubled_tag
-from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.functions.opening_tag import TagChoice
 from nemo_aligner.rewards.functions.process import start_reward_function
 from nemo_aligner.rewards.functions.server import PythonRewardServer
-from nemo_aligner.rewards.functions.texts import response_text
 from nemo_aligner.rewards.functions.trial import try_opening_tag
 from nemo_aligner.rewards.graders.server import _texts
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.rewards.sources import ONLY, RewardSource
+from nemo_aligner.rewards.texts import response_text
 from nemo_aligner.run.user_code import UserCode
 from tests.support.letter_tokenizer import LetterTokenizer
 from tests.support.sft import user

@@ -3,9 +3,9 @@
 import pytest
 
 from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import load_function
-from nemo_aligner.rewards.functions.find import Source
-from nemo_aligner.rewards.functions.texts import response_text
+from nemo_aligner.rewards.texts import response_text
 
 TEXT = "<think>so</think>8"
 RESPONSE = response_text(Message.parse({"role": "assistant", "content": TEXT}))

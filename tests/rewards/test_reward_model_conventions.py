@@ -18,8 +18,8 @@ from tokenizers import processors
 from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards import classifier_server
 from nemo_aligner.rewards.graders.classifier import RewardModel
-from nemo_aligner.rewards.reward_models import classifier_server
 from nemo_aligner.rewards.reward_models.inputs import InputOptions, ModelInputs
 from nemo_aligner.rewards.reward_models.server import RewardModelServer
 from nemo_aligner.run import serving

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from nemo_aligner.rewards.environments.state import EnvironmentState
 from nemo_aligner.rewards.environments.stored import can_be_restored, environment_as_plain, environment_from_plain
-from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.find_function import Source
 
 OURS = Source("model.rs.environment", "argparse.Namespace")
 

@@ -14,10 +14,10 @@ import pytest
 import torch
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import as_list, load_function
-from nemo_aligner.rewards.functions.find import Source
-from nemo_aligner.rewards.functions.trl import Step
 from nemo_aligner.rewards.functions.worker import _plain
+from nemo_aligner.rewards.trl import Step
 
 ANSWERS = ["<answer>4</answer>", "It is 5, I think.", '{"value": 6}']
 IDS = [[5, 6, 0], [7, 8, 9, 0], [3, 0]]

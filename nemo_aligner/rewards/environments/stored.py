@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from nemo_aligner.rewards.environments.state import EnvironmentState
-from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.workers.failure import Failure
 
 Plain = tuple[str, dict[str, Any] | None]  # what `torch.load` reads with `weights_only=True`

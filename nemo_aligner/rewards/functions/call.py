@@ -8,11 +8,11 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any
 
+from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.environments.attribute_use import attributes_used
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD_DIGEST, environment_reward
-from nemo_aligner.rewards.functions import trl
+from nemo_aligner.rewards.find_function import GRADERS, Source, digest_of_files, find_function, is_grader_class
 from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, IS_WATCHED, watch_for_doubled_tag
-from nemo_aligner.rewards.functions.find import GRADERS, Source, digest_of_files, find_function, is_grader_class
 from nemo_aligner.rewards.functions.legacy_tag import with_single_tag
 from nemo_aligner.rewards.functions.opening_tag import TagChoice
 from nemo_aligner.rewards.functions.parameters import (
@@ -23,8 +23,9 @@ from nemo_aligner.rewards.functions.parameters import (
     takes_sample_and_item,
 )
 from nemo_aligner.rewards.functions.reasoning_view import Sees, TagMentions
-from nemo_aligner.rewards.functions.signature import Signature, Traits
-from nemo_aligner.rewards.functions.texts import as_sent, with_reasoning
+from nemo_aligner.rewards.functions.signature import Signature
+from nemo_aligner.rewards.texts import as_sent, with_reasoning
+from nemo_aligner.rewards.traits import Traits
 
 _TEXT_IN_VIEW: dict[Sees, Callable[[str], str]] = {
     "answer": lambda response: response,

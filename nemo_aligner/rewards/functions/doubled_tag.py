@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
-from nemo_aligner.rewards.functions.texts import Answer
+from nemo_aligner.rewards.texts import Answer
 from nemo_aligner.workers.service import LIFELINE_THREAD
 
 IS_WATCHED = "is_watched"  # an extra column of a trial's batch, which has one row

@@ -4,8 +4,8 @@ A function that is given the tag gets these texts, because it may add the tag al
 with a reward for the length of the reasoning.
 """
 
-from nemo_aligner.rewards.functions.texts import opening_tag_of, with_reasoning
-from nemo_aligner.rewards.functions.trl import ChatText
+from nemo_aligner.rewards.texts import opening_tag_of, with_reasoning
+from nemo_aligner.rewards.trl import ChatText
 
 
 class _TaggedText(ChatText):

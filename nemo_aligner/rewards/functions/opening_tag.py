@@ -22,7 +22,7 @@ from nemo_aligner.log import note_once, warn_once
 from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, IS_WATCHED
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
-from nemo_aligner.rewards.functions.texts import Answer, opening_tag_of, response_text
+from nemo_aligner.rewards.texts import Answer, opening_tag_of, response_text
 from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.workers.failure import failed
 

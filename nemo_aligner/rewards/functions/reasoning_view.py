@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from nemo_aligner.rewards.functions.find import GRADERS, Source, files_of
+from nemo_aligner.rewards.find_function import GRADERS, Source, files_of
 
 # With "full", `TagChoice` chooses between the next two.
 # "auto_0.5" counts comments too. "as_sent" has the reasoning only where its source had it within the text, as in 0.4.0.

@@ -15,15 +15,15 @@ from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.errors import RewardError
 from nemo_aligner.generation.completions import Detokenizer
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import RewardFunction, load_function
-from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.functions.instances import FunctionWorkers
 from nemo_aligner.rewards.functions.process import FunctionProcess, plain_dict, start_reward_function
 from nemo_aligner.rewards.functions.scoring import score, scores_of
 from nemo_aligner.rewards.functions.signature import Signature
-from nemo_aligner.rewards.functions.texts import text_columns
 from nemo_aligner.rewards.scorer import Scorer, ScoresFuture
 from nemo_aligner.rewards.scores import Scores
+from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Rollout, RolloutBatch
 
 __all__ = ["PythonRewardModel", "RewardError", "load_reward_function", "score", "start_reward_function"]

@@ -22,8 +22,8 @@ from nemo_aligner.rewards.functions.missed_answers import MissedAnswers
 from nemo_aligner.rewards.functions.parameters import OF_A_RUN, OF_TOOLS
 from nemo_aligner.rewards.functions.process import FunctionProcess
 from nemo_aligner.rewards.functions.signature import Signature
-from nemo_aligner.rewards.functions.texts import Answer
 from nemo_aligner.rewards.scores import Scores
+from nemo_aligner.rewards.texts import Answer
 from nemo_aligner.workers.failure import Failure, failed
 
 FLOAT32_MAX = torch.finfo(torch.float32).max

@@ -18,7 +18,7 @@ from nemo_aligner.generation.ends import model_end_ids
 from nemo_aligner.log import log
 from nemo_aligner.rewards.functions.scorer import RewardError, decode_rollouts
 from nemo_aligner.rewards.functions.scoring import scores_of, signature_of
-from nemo_aligner.rewards.functions.texts import response_text, with_parsed_turns
+from nemo_aligner.rewards.texts import response_text, with_parsed_turns
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.requests import (

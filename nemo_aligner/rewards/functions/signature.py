@@ -1,37 +1,15 @@
 """All that is decided about a reward function when it is loaded: its identity, its arguments and what it sees."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.functions.find import Source
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN, PROMPT_KEYS, REASONING, Parameters
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
-
-
-@dataclass(frozen=True)
-class Traits:
-    """The properties of a built-in grader that its callers need. A user's function has the default values.
-
-    Attributes:
-        is_grader: it is a `Grader`.
-        reads_tags, in_words, check_record, advice, expected_endings: see `Grader`; None where it keeps the default.
-        is_openai_grader: it runs a user's grader in OpenAI's form; see `OpenAIGrader`, also for the other attributes.
-    """
-
-    is_grader: bool = False
-    reads_tags: bool = True
-    in_words: str | None = None
-    check_record: Callable[[Mapping], None] | None = None
-    advice: Callable[[str, Mapping], str | None] | None = None
-    is_openai_grader: bool = False
-    has_code: bool = False
-    calls_per_response: int = 0
-    detail_names: Sequence[str] = ()
-    record_keys: frozenset[str] = frozenset()
-    expected_endings: Callable[[Mapping], list[str]] | None = None
+from nemo_aligner.rewards.traits import Traits
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,8 +16,8 @@ from nemo_aligner.rewards.functions.opening_tag import MADE_UP
 from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN
 from nemo_aligner.rewards.functions.process import FunctionProcess
 from nemo_aligner.rewards.functions.signature import Signature, check_records
-from nemo_aligner.rewards.functions.texts import response_text
-from nemo_aligner.rewards.functions.trl import Step
+from nemo_aligner.rewards.texts import response_text
+from nemo_aligner.rewards.trl import Step
 from nemo_aligner.workers.failure import Failure
 
 _FIRST_STEP = Step(0)

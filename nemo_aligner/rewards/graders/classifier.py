@@ -9,9 +9,9 @@ from typing import Any
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.rewards.functions.texts import whole_chat
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.reward_models.inputs import Chat, Encoding, InputOptions, ModelInputs, Reads
+from nemo_aligner.rewards.texts import whole_chat
 from nemo_aligner.workers.process import index_in_worker
 
 # Batches are sorted by length, so small ones have less padding. A CPU gains nothing from large ones.

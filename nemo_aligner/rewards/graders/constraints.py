@@ -10,7 +10,7 @@ from typing import Literal
 from pydantic import Field, NonNegativeInt
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.rewards.graders.answers import Reply, repeats_question, replies
+from nemo_aligner.rewards.extraction.answers import Reply, repeats_question, replies
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.ifeval import count_words, instruction_checks
 

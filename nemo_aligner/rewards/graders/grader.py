@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from nemo_aligner.rewards.functions.signature import Traits
+from nemo_aligner.rewards.traits import Traits
 from nemo_aligner.settings import Section
 
 

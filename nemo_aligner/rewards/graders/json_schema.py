@@ -8,8 +8,8 @@ from pydantic import Field
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.chat.response_format import parse_json, validator_of
-from nemo_aligner.rewards.graders.answers import Reply, replies
-from nemo_aligner.rewards.graders.fences import code_blocks
+from nemo_aligner.rewards.extraction.answers import Reply, replies
+from nemo_aligner.rewards.extraction.fences import code_blocks
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
 

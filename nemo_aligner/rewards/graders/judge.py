@@ -12,7 +12,7 @@ from nemo_aligner.chat.reasoning import text_of
 from nemo_aligner.endpoints.client import ChatClient
 from nemo_aligner.endpoints.options import Option, extra_options
 from nemo_aligner.errors import quoted
-from nemo_aligner.rewards.graders.answers import after_thinking
+from nemo_aligner.rewards.extraction.answers import after_thinking
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.judge_requests import JudgeRequests
 

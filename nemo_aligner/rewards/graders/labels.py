@@ -11,10 +11,10 @@ from pydantic.dataclasses import dataclass
 
 from nemo_aligner.data.nlp.columns import likely_column, names_in
 from nemo_aligner.labels import LabelSet, label_column, label_key, value_text, words_pattern
-from nemo_aligner.rewards.graders.answers import after_thinking, replies, stated_answers
+from nemo_aligner.rewards.extraction.answers import after_thinking, replies, stated_answers
+from nemo_aligner.rewards.extraction.prose import CORRECTION, JOINER, THEREFORE, is_tentative, sentences
+from nemo_aligner.rewards.extraction.right_answers import right_answers
 from nemo_aligner.rewards.graders.grader import Grader
-from nemo_aligner.rewards.graders.prose import CORRECTION, JOINER, THEREFORE, is_tentative, sentences
-from nemo_aligner.rewards.graders.right_answers import right_answers
 
 _CONCLUDES = re.compile(rf"{THEREFORE.pattern}|{CORRECTION.pattern}|but (?:it|this|that)(?: is|'s)\b", re.IGNORECASE)
 _END_OF_FIELD = re.compile(r'\n|(?<=[:.!])\s+|",\s*"|"\s*\}')

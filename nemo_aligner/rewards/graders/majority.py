@@ -10,17 +10,17 @@ from typing import Any
 from pydantic import Field
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.rewards.graders.answers import Reply, plain, replies, stated_answers
-from nemo_aligner.rewards.graders.equal_values import is_right, parse_value
+from nemo_aligner.rewards.extraction.answers import Reply, plain, replies, stated_answers
+from nemo_aligner.rewards.extraction.equal_values import is_right, parse_value
+from nemo_aligner.rewards.extraction.prose import HEDGE, sentences
+from nemo_aligner.rewards.extraction.restatements import stated_label
+from nemo_aligner.rewards.extraction.right_answers import offered_options
+from nemo_aligner.rewards.extraction.values import formulas, has_words
+from nemo_aligner.rewards.extraction.wrappers import unwrapped
 from nemo_aligner.rewards.graders.labels import LabelAwareGrader, deciding_text
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.graders.maths import judge_math
-from nemo_aligner.rewards.graders.prose import HEDGE, sentences
-from nemo_aligner.rewards.graders.restatements import stated_label
-from nemo_aligner.rewards.graders.right_answers import offered_options
 from nemo_aligner.rewards.graders.texts import ExactMatch, judge_choice
-from nemo_aligner.rewards.graders.values import formulas, has_words
-from nemo_aligner.rewards.graders.wrappers import unwrapped
 
 _SHORT_WORDS = 3  # an unmarked response of at most this many words is its own answer
 _MAX_VALUES = 12  # that are tried for one response, from its end

@@ -7,18 +7,18 @@ from typing import Any
 
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.rewards.graders.answers import Reply, plain, replies, stated_answers
-from nemo_aligner.rewards.graders.equal_values import is_right, parse_value
-from nemo_aligner.rewards.graders.fences import code_blocks
+from nemo_aligner.rewards.extraction.answers import Reply, plain, replies, stated_answers
+from nemo_aligner.rewards.extraction.equal_values import is_right, parse_value
+from nemo_aligner.rewards.extraction.fences import code_blocks
+from nemo_aligner.rewards.extraction.literals import ends_in_word, is_literal, join_literals
+from nemo_aligner.rewards.extraction.phrases import PhraseMatcher
+from nemo_aligner.rewards.extraction.prose import HEDGE, THEREFORE, asserts, concludes, with_plain_punctuation
+from nemo_aligner.rewards.extraction.restatements import all_agree, stated_label
+from nemo_aligner.rewards.extraction.right_answers import check_solution, offered_options, right_solutions
+from nemo_aligner.rewards.extraction.values import ValueMatcher, has_words, is_words
+from nemo_aligner.rewards.extraction.wrappers import unwrapped
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
-from nemo_aligner.rewards.graders.literals import ends_in_word, is_literal, join_literals
-from nemo_aligner.rewards.graders.phrases import PhraseMatcher
-from nemo_aligner.rewards.graders.prose import HEDGE, THEREFORE, asserts, concludes, with_plain_punctuation
-from nemo_aligner.rewards.graders.restatements import all_agree, stated_label
-from nemo_aligner.rewards.graders.right_answers import check_solution, offered_options, right_solutions
-from nemo_aligner.rewards.graders.values import ValueMatcher, has_words, is_words
-from nemo_aligner.rewards.graders.wrappers import unwrapped
 
 _AND = re.compile(r"(?<=[\d}$]) and (?=[-$\\\d])")  # between the values of an answer
 _KINDS = (

@@ -14,13 +14,14 @@ from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.log import warn_once
-from nemo_aligner.rewards.graders import code_tasks, sandbox
-from nemo_aligner.rewards.graders.answers import Reply, replies
-from nemo_aligner.rewards.graders.code_tasks import DEFINITIONS, FUTURE_IMPORT, defined_names, statements
-from nemo_aligner.rewards.graders.fences import code_blocks
+from nemo_aligner.rewards.extraction import code_tasks
+from nemo_aligner.rewards.extraction.answers import Reply, replies
+from nemo_aligner.rewards.extraction.code_tasks import DEFINITIONS, FUTURE_IMPORT, defined_names, statements
+from nemo_aligner.rewards.extraction.fences import code_blocks
+from nemo_aligner.rewards.extraction.wrappers import code_within_tags
+from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.sandbox import Launcher
-from nemo_aligner.rewards.graders.wrappers import code_within_tags
 
 _DEFINITION = re.compile(r"^\s*(?:async +def|def|class)\s", re.MULTILINE)
 _CHECK = re.compile(r"^[^#\n]*(?:assert|\b(?:raises?|fail|exit)\b)", re.MULTILINE)

@@ -14,8 +14,7 @@ from pydantic.dataclasses import dataclass
 
 from nemo_aligner.labels import LabelSet, label_key, value_text
 from nemo_aligner.log import warn_once
-from nemo_aligner.rewards.functions.signature import Traits
-from nemo_aligner.rewards.graders.answers import (
+from nemo_aligner.rewards.extraction.answers import (
     Reply,
     after_thinking,
     has_hedged_statements,
@@ -25,7 +24,18 @@ from nemo_aligner.rewards.graders.answers import (
     replies,
     stated_answers,
 )
-from nemo_aligner.rewards.graders.choices import ChoiceMatcher
+from nemo_aligner.rewards.extraction.choices import ChoiceMatcher
+from nemo_aligner.rewards.extraction.phrases import PhraseMatcher
+from nemo_aligner.rewards.extraction.prose import asserts, concludes, without_reasons
+from nemo_aligner.rewards.extraction.restatements import all_agree, is_value_of
+from nemo_aligner.rewards.extraction.right_answers import (
+    check_answer,
+    check_choice,
+    offered_options,
+    right_answers,
+    right_choice,
+)
+from nemo_aligner.rewards.extraction.wrappers import unwrapped
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.labels import (
     LabelAwareGrader,
@@ -35,17 +45,7 @@ from nemo_aligner.rewards.graders.labels import (
     with_false_mentions_hidden,
 )
 from nemo_aligner.rewards.graders.limited import judge_each
-from nemo_aligner.rewards.graders.phrases import PhraseMatcher
-from nemo_aligner.rewards.graders.prose import asserts, concludes, without_reasons
-from nemo_aligner.rewards.graders.restatements import all_agree, is_value_of
-from nemo_aligner.rewards.graders.right_answers import (
-    check_answer,
-    check_choice,
-    offered_options,
-    right_answers,
-    right_choice,
-)
-from nemo_aligner.rewards.graders.wrappers import unwrapped
+from nemo_aligner.rewards.traits import Traits
 
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
 # What is within a number, or its sign, stays.

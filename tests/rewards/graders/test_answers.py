@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from nemo_aligner.rewards.extraction.answers import after_thinking
+from nemo_aligner.rewards.extraction.right_answers import right_answers, right_choice
+from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import load_function
-from nemo_aligner.rewards.functions.find import Source
 from nemo_aligner.rewards.graders import limited
-from nemo_aligner.rewards.graders.answers import after_thinking
-from nemo_aligner.rewards.graders.right_answers import right_answers, right_choice
 from tests.support.graded import is_known_error
 from tests.support.tiers import slow_except
 

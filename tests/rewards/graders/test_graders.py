@@ -9,8 +9,8 @@ from typing import ClassVar
 import pytest
 
 from nemo_aligner.errors import ConfigError, RewardError
+from nemo_aligner.rewards.extraction.answers import stated_answers
 from nemo_aligner.rewards.functions.scorer import start_reward_function
-from nemo_aligner.rewards.graders.answers import stated_answers
 from tests.support.graded import graded
 
 

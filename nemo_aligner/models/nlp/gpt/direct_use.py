@@ -17,7 +17,7 @@ from nemo_aligner.generation.settings import LengthSettings, SamplingSettings
 from nemo_aligner.generation.targets import Targets
 from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.direct_settings import UNUSED_PARAMS
-from nemo_aligner.rewards.functions.texts import text_columns, with_reasoning
+from nemo_aligner.rewards.texts import text_columns, with_reasoning
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 
 

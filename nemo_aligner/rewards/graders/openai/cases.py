@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 from nemo_aligner.chat.messages import api_call, calls_of
 from nemo_aligner.chat.response_format import parse_json
-from nemo_aligner.rewards.functions.texts import assistant_turns
+from nemo_aligner.rewards.texts import assistant_turns
 
 SAMPLE_KEYS = ("output_text", "output_json", "output_tools", "choices")
 EMPTY_KEYS = ("output_json", "output_audio", "output_reasoning_summary")  # OpenAI passes them as None

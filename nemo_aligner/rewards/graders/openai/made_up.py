@@ -6,9 +6,9 @@ from typing import Any
 
 from nemo_aligner.chat.messages import Call, assistant_message, tools_of
 from nemo_aligner.chat.response_format import violation
-from nemo_aligner.rewards.functions.texts import with_parsed_turns
 from nemo_aligner.rewards.graders.openai.cases import sample_of
 from nemo_aligner.rewards.graders.openai.templates import as_text
+from nemo_aligner.rewards.texts import with_parsed_turns
 
 _MOST_COLUMNS, _DEEPEST = 6, 8
 _OF_TYPE = {"string": "1", "integer": 1, "number": 1, "boolean": True, "null": None}

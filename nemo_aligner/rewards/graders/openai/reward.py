@@ -14,8 +14,6 @@ from pydantic.dataclasses import dataclass
 
 from nemo_aligner.data.nlp.openai_rows import item_of
 from nemo_aligner.errors import ConfigError, naming, one_line
-from nemo_aligner.rewards.functions.signature import Traits
-from nemo_aligner.rewards.functions.texts import assistant_turns
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.openai import definitions, dry_run
 from nemo_aligner.rewards.graders.openai.arithmetic import Formula
@@ -26,6 +24,8 @@ from nemo_aligner.rewards.graders.openai.options import Options
 from nemo_aligner.rewards.graders.openai.plan import Part, Plan
 from nemo_aligner.rewards.graders.openai.python_graders import OwnFunction, PythonCode, SandboxedSource
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Variable
+from nemo_aligner.rewards.texts import assistant_turns
+from nemo_aligner.rewards.traits import Traits
 from nemo_aligner.words import counted
 
 

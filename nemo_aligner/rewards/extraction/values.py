@@ -4,12 +4,12 @@ import functools
 import re
 from collections.abc import Sequence
 
-from nemo_aligner.rewards.graders.equal_values import contradicts, is_right, is_rounded, satisfies, unit_of
-from nemo_aligner.rewards.graders.latex_numbers import with_plain_numbers
-from nemo_aligner.rewards.graders.literals import is_literal
-from nemo_aligner.rewards.graders.number_words import spelled_numbers
-from nemo_aligner.rewards.graders.prose import AND, HEDGE, answering_clause
-from nemo_aligner.rewards.graders.units import unit_symbol
+from nemo_aligner.rewards.extraction.equal_values import contradicts, is_right, is_rounded, satisfies, unit_of
+from nemo_aligner.rewards.extraction.latex_numbers import with_plain_numbers
+from nemo_aligner.rewards.extraction.literals import is_literal
+from nemo_aligner.rewards.extraction.number_words import spelled_numbers
+from nemo_aligner.rewards.extraction.prose import AND, HEDGE, answering_clause
+from nemo_aligner.rewards.extraction.units import unit_symbol
 
 # As in Markdown: what is no formula is dollars.
 _LATEX = re.compile(

@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from nemo_aligner.data.nlp.choices import label_of, options_of
-from nemo_aligner.rewards.graders.answers import question_of, solution_answers
-from nemo_aligner.rewards.graders.choices import inline_options, listed_options
-from nemo_aligner.rewards.graders.prose import with_plain_punctuation
+from nemo_aligner.rewards.extraction.answers import question_of, solution_answers
+from nemo_aligner.rewards.extraction.choices import inline_options, listed_options
+from nemo_aligner.rewards.extraction.prose import with_plain_punctuation
 
 # Where SQuAD, TriviaQA and DROP have answers within an object.
 _WITHIN = ("text", "value", "aliases", "normalized_aliases", "spans")

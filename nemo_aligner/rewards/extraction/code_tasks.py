@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from itertools import takewhile
 
 from nemo_aligner.data.nlp.columns import parsed
-from nemo_aligner.rewards.graders.fences import code_blocks
+from nemo_aligner.rewards.extraction.fences import code_blocks
 
 FUTURE_IMPORT = re.compile(r"^from __future__ import .*$", re.MULTILINE)  # only valid at the start of a module
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom, ast.Assign)

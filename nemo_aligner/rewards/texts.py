@@ -5,7 +5,7 @@ from typing import Any
 
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.reasoning import Message
-from nemo_aligner.rewards.functions.trl import ChatText, completion
+from nemo_aligner.rewards.trl import ChatText, completion
 
 
 class Answer(ChatText):

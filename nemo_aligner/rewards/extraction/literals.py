@@ -2,8 +2,8 @@
 
 import re
 
-from nemo_aligner.rewards.graders.prose import HEDGE, first_sentence, sentences
-from nemo_aligner.rewards.graders.units import unit_symbol
+from nemo_aligner.rewards.extraction.prose import HEDGE, first_sentence, sentences
+from nemo_aligner.rewards.extraction.units import unit_symbol
 
 _FONT = re.compile(r"\\(?:text(?:bf|it|rm)?|math(?:bf|rm)|mbox)\s?\{([^{}]*)\}")
 _TOKEN = re.compile(

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Callable, Sequence
 
-from nemo_aligner.rewards.graders import prose
-from nemo_aligner.rewards.graders.prose import AND, CJK, HEDGE, JOINER, OR, content_words
+from nemo_aligner.rewards.extraction import prose
+from nemo_aligner.rewards.extraction.prose import AND, CJK, HEDGE, JOINER, OR, content_words
 
 _TOKEN = re.compile(rf"{CJK}|(?:(?<!\w)[-.])?\d+(?:[-.,/:]\d+)*\w*|\w+")
 _DROPPED_TOKENS = 3  # that normalization may remove from an answer, such as articles

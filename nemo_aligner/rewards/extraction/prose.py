@@ -5,7 +5,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Protocol
 
-from nemo_aligner.rewards.graders.latex_numbers import with_plain_numbers
+from nemo_aligner.rewards.extraction.latex_numbers import with_plain_numbers
 
 _PUNCTUATION = str.maketrans(
     {"\uff1a": ": ", "\uff0c": ", ", "\u3002": ". ", "\uff1f": "? ", "\uff01": "! ", "\uff08": " (", "\uff09": ") "}

@@ -4,10 +4,10 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
 
-from nemo_aligner.rewards.graders.literals import is_literal, without_fonts
-from nemo_aligner.rewards.graders.number_words import spelled_numbers
-from nemo_aligner.rewards.graders.rationals import parse_rational
-from nemo_aligner.rewards.graders.units import split_unit
+from nemo_aligner.rewards.extraction.literals import is_literal, without_fonts
+from nemo_aligner.rewards.extraction.number_words import spelled_numbers
+from nemo_aligner.rewards.extraction.rationals import parse_rational
+from nemo_aligner.rewards.extraction.units import split_unit
 
 _LABEL = re.compile(r"(?i:option |choice )?\(?([A-J])\)?")
 _MARKUP = re.compile(r"(?<!\\)\\[,;:! ()\[\]]|\\?\$|\*\*|~")

@@ -10,8 +10,8 @@ from itertools import repeat
 from typing import NamedTuple
 
 from nemo_aligner.chat.reasoning import without_reasoning
-from nemo_aligner.rewards.functions.texts import Answer
-from nemo_aligner.rewards.graders.prose import CORRECTION, HEDGE, first_sentence, with_plain_punctuation
+from nemo_aligner.rewards.extraction.prose import CORRECTION, HEDGE, first_sentence, with_plain_punctuation
+from nemo_aligner.rewards.texts import Answer
 
 _BRACES = re.compile(r"\\(?:boxed|fbox)\s?\{|(?<!\\)[{}]")
 # GSM8K's marker. With words in it and more text after it, the line is a Markdown heading.

@@ -5,8 +5,8 @@ Only known wrappers count, and only around a whole answer. Any other tag may be 
 
 import re
 
-from nemo_aligner.rewards.graders.answers import Reply, stated_answers
-from nemo_aligner.rewards.graders.code_tasks import statements
+from nemo_aligner.rewards.extraction.answers import Reply, stated_answers
+from nemo_aligner.rewards.extraction.code_tasks import statements
 
 _MARKED = re.compile(r"\\(?:boxed|fbox)|<answer>")
 _FURTHER_ELEMENTS = re.compile(r"(?:\s*<(\w+)>[^<]*</\1>|\s*</\w+>)*[\s.]*")

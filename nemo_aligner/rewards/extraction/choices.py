@@ -4,7 +4,7 @@ import re
 import string
 from collections.abc import Mapping
 
-from nemo_aligner.rewards.graders.prose import AND, HEDGE, OR
+from nemo_aligner.rewards.extraction.prose import AND, HEDGE, OR
 
 # "(b)", "b)", or a capital letter or a number on its own; not the article "A" or the pronoun "I".
 _LABEL = re.compile(

@@ -12,9 +12,9 @@ from fractions import Fraction
 import sympy
 from math_verify import LatexExtractionConfig, parse, verify
 
-from nemo_aligner.rewards.graders.answers import plain
-from nemo_aligner.rewards.graders.rationals import DECIMAL, GROUPED, WITH_COMMA, parse_decimal, parse_rational
-from nemo_aligner.rewards.graders.units import split_unit
+from nemo_aligner.rewards.extraction.answers import plain
+from nemo_aligner.rewards.extraction.rationals import DECIMAL, GROUPED, WITH_COMMA, parse_decimal, parse_rational
+from nemo_aligner.rewards.extraction.units import split_unit
 
 _LONGEST = 1000  # characters of an answer
 _FRACTION = re.compile(r"/|\d\s*:\s*\d|\\[dtc]?frac|\\binom")
