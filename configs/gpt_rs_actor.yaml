@@ -225,8 +225,8 @@ model: # keys that are not listed here come from the checkpoint's own config
       total_timeout_s: 3600 # time limit in seconds for one batch, including all retries
       # answer: responses without their reasoning; full: with it, and with an opening tag that the prompt wrote unless
       # made-up responses score better without it; full_with_tag, full_without_tag: set that form without such a trial;
-      # auto: as in the resumed run, otherwise full if the function's code mentions a reasoning tag; auto_0.5: as in
-      # version 0.5.0, where comments count
+      # auto: as in the resumed run, otherwise the function's attribute reward_sees, otherwise full if its code mentions
+      # a reasoning tag; auto_0.5: as in version 0.5.0, where comments count
       sees: auto
       weight: 1.0 # factor of the reward, before any threshold applies; -1 negates it
       num_workers: 1 # reward worker processes per replica

@@ -17,7 +17,7 @@ FUNCTION = "path/to/file.py:function or package.module.function"
 REWARD_SEES = (
     "What a reward gets: answer, or full for the response with its reasoning. full_with_tag and full_without_tag also "
     "set whether that includes the opening tag that the prompt wrote "
-    "(default: full if the function's code mentions a reasoning tag)"
+    "(default: the function's attribute reward_sees, or else full if its code mentions a reasoning tag)"
 )
 _TRAIN, _OFFLINE = ("train",), ("generate", "evaluate")
 _SAMPLING = (*_TRAIN, *_OFFLINE)
@@ -182,7 +182,9 @@ class Flags:
         help_in={"score": "Add the environment's saved reward, the column reward_environment, with this weight"},
     )
     timeout: float | None = flag(
-        None, "Reward", "Time limit in seconds for one reward call (default: 600)",
+        None, "Reward",
+        "Time limit in seconds for one reward call (default: 600). The first call may load a model, "
+        "and has at least 1200",
         commands=_ALL, min=1, metavar="SECONDS",
     )
     reward_workers: int | None = flag(

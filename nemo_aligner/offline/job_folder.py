@@ -50,7 +50,7 @@ class JobFolder(Claim):
             if is_first_process():
                 rules.decided(rewards.settings).write(self.folder)
             for function in rewards.functions.values():
-                function.tag.keep_in(self.folder, may_save=is_first_process())
+                function.keep_tag_choice_in(self.folder, may_save=is_first_process())
             self.accept()
             yield
         except Exception:

@@ -71,6 +71,10 @@ def _view(title: str, function: Signature) -> str:
         return "gets reasoning and answer apart (`serve --reward-sees` sets what it sees)"
     seen, other = _VIEWS[function.view]
     also = "".join(f", and {argument}" for argument in function.reasoning_arguments)
+    if function.declared == function.view:
+        return f"sees {seen}{also}, as its reward_sees declares"
+    if function.declared:
+        return f"sees {seen}{also}; --reward-sees, or the run or job that is resumed, overrides its reward_sees"
     return f"sees {seen}{also} (--reward-sees {other} changes that)"
 
 

@@ -31,8 +31,8 @@ class FunctionSettings(Section):
         "auto",
         description="answer: responses without their reasoning; full: with it, and with an opening tag that the "
         "prompt wrote unless made-up responses score better without it; full_with_tag, full_without_tag: set that "
-        "form without such a trial; auto: as in the resumed run, otherwise full if the function's code mentions a "
-        "reasoning tag; auto_0.5: as in version 0.5.0, where comments count",
+        "form without such a trial; auto: as in the resumed run, otherwise the function's attribute reward_sees, "
+        "otherwise full if its code mentions a reasoning tag; auto_0.5: as in version 0.5.0, where comments count",
     )
 
     def __post_init__(self):

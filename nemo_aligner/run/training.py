@@ -55,6 +55,8 @@ from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import PRECISION
 from nemo_aligner.report.run_files import read_metrics
 from nemo_aligner.rewards.build import build_reward
+from nemo_aligner.rewards.functions.loaded import tag_choices_of
+from nemo_aligner.rewards.functions.tag_warning import warn_of_uncertain_tags
 from nemo_aligner.rewards.functions.trial import check_references, try_opening_tag
 from nemo_aligner.run.header import show_header
 from nemo_aligner.run.hosts import check_hosts
@@ -187,6 +189,9 @@ def check_user_code(config: RunConfig, user_code: UserCode, model: str | None = 
         user_code.keep_tag_choices_in(Path(folder), may_save=False)
     for function in functions.values() if is_first_process() else ():  # the other ranks read the saved result
         try_opening_tag(function, records, tokenize, tools and tools.begun)
+    choices = tag_choices_of([*functions.values()])
+    if not any(choice.awaits_responses for choice in choices):  # otherwise the one warning follows the first batch
+        warn_of_uncertain_tags(choices)
     data, max_length = config.values.model.data, config.settings.model.rs.length_params.max_length
     if data.data_impl != "mmap":
         paths = [*paths_of(data, "train"), *paths_of(data, "validation")]

@@ -71,7 +71,7 @@ class UserCode(contextlib.ExitStack):
     def keep_tag_choices_in(self, folder: Path, may_save: bool) -> None:
         """Call `TagChoice.keep_in` for the functions that were asked for so far."""
         for _, process in self._functions.values():
-            process.tag.keep_in(folder, may_save)
+            process.keep_tag_choice_in(folder, may_save)
 
     def reward_columns(self, sources: Collection[RewardSource], record: dict) -> list[str]:
         """Return the `candidate_columns` that these rewards read from a prompt's record.

@@ -131,3 +131,42 @@ def test_discarded_rewards_are_announced(cli):
     cli("score r.jsonl --reward mine.py:even", code=1)
     assert "discarded" not in cli("score r.jsonl --reward mine.py:even", code=1)
     assert "saved rewards are discarded" in cli("score r.jsonl --reward mine.py:length")
+
+
+def test_a_function_declares_what_it_sees_and_the_flag_wins(cli):
+    declarations = "\nfrom functools import partial\nseen.reward_sees = 'answer'\nwrapped = partial(seen)\n"
+    Path("tags.py").write_text(f"TAG = '<think>'\n{SEEN}{declarations}")
+    Path("plain.py").write_text(f"{SEEN}seen.reward_sees = 'full'\n")
+    write("r.jsonl", [{"question": "q", "response": TEXT}])
+    said = cli("score r.jsonl --reward plain.py:seen --reward tags.py:wrapped --output out.jsonl")
+    assert read("out.jsonl")[0]["details"] == {"seen/text": TEXT, "wrapped/text": "8"}
+    assert "tags.py:wrapped sees the answer without reasoning, as its reward_sees declares" in said
+    assert "overrides its reward_sees" in cli("score r.jsonl --reward plain.py:seen --reward-sees answer")
+    assert seen("r.jsonl") == {"8"}
+
+
+def test_an_unknown_declaration_is_refused(cli):
+    Path("plain.py").write_text(f"{SEEN}seen.reward_sees = 'all'\n")
+    write("r.jsonl", [{"question": "q", "response": TEXT}])
+    assert "its reward_sees is 'all'; set it to one of 'answer'," in cli("score r.jsonl --reward plain.py:seen", code=2)
+
+
+def test_one_warning_names_all_uncertain_functions_and_its_lines_end_it(cli):
+    code = "".join(f"def {name}(completions):\n    return ['</think>' in x for x in completions]\n" for name in "fg")
+    Path("tags.py").write_text(code)
+    write("r.jsonl", [{"text": f"q{n}<think>\n", "response": "so\n</think>\n8"} for n in range(3)])
+    command = "score r.jsonl --reward tags.py:f --reward tags.py:g --output"
+    said = cli(command, "guessed.jsonl")
+    pasted = [line.strip() for line in said.splitlines() if ".reward_sees = " in line]
+    assert said.count("it is not certain") == 1
+    assert pasted == ['f.reward_sees = "full_with_tag"', 'g.reward_sees = "full_with_tag"']
+    Path("tags.py").write_text(code + "\n".join(pasted))
+    said = cli(command, "declared.jsonl")
+    assert "it is not certain" not in said and "made-up" not in said
+    assert read("declared.jsonl") == read("guessed.jsonl")
+
+
+def test_a_slow_first_call_names_its_limit(cli):
+    Path("slow.py").write_text("import time\ndef f(responses):\n    time.sleep(1.5)\n    return [1]\n")
+    write("r.jsonl", [{"question": "q", "response": "8"}])
+    assert "its time limit is 1200 s (first_timeout_s)" in cli("score r.jsonl --reward slow.py:f --timeout 1")

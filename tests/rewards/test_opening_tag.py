@@ -13,11 +13,11 @@ from nemo_aligner.data.nlp.prompt_records import AS_IT_IS
 from nemo_aligner.models.nlp.gpt.direct_use import training_batch
 from nemo_aligner.rewards.build import build_scorer
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.functions import doubled_tag, opening_tag
+from nemo_aligner.rewards.functions import doubled_tag, opening_tag, tag_warning
 from nemo_aligner.rewards.functions.call import load_function
 from nemo_aligner.rewards.functions.doubled_tag import watch_for_doubled_tag
-from nemo_aligner.rewards.functions.opening_tag import TagChoice
 from nemo_aligner.rewards.functions.process import start_reward_function
+from nemo_aligner.rewards.functions.reasoning_view import TagMentions
 from nemo_aligner.rewards.functions.server import PythonRewardServer
 from nemo_aligner.rewards.functions.trial import try_opening_tag
 from nemo_aligner.rewards.graders.server import _texts
@@ -122,7 +122,7 @@ def test_a_format_check_times_accuracy_is_right_once_a_response_is_correct(load,
 @pytest.mark.parametrize("expression", ['1 - is_whole(f"<think>{x}")', "1 - is_whole(x)"])
 def test_a_function_with_a_negative_weight_prefers_lower_scores(load, expression):
     function = load(expression)
-    function.tag = TagChoice(function.signature, is_penalty=True)
+    function.is_penalty = True
     assert scores(function, RIGHT, TRUNCATED) == [0, 1]
 
 
@@ -446,7 +446,7 @@ def test_a_pattern_gets_the_form_that_it_expects(pattern):
 def test_a_server_finds_the_form_and_says_which(target, expression, word, monkeypatch):
     notes = []
     monkeypatch.setattr(opening_tag, "note_once", notes.append)
-    monkeypatch.setattr(opening_tag, "warn_once", notes.append)
+    monkeypatch.setattr(tag_warning, "warn_once", notes.append)
     sent = [_texts(PROMPT, each, {}) for each in opened(RIGHT, TRUNCATED)]
     request = {
         "sentences": np.array([[each["answer"].encode()] for each in sent], object),
@@ -499,10 +499,10 @@ def test_a_format_that_made_up_responses_fail_may_give_a_negative_score(load):
 
 
 def test_a_check_of_the_reasoning_that_loses_its_tag_gets_a_warning(load, monkeypatch):
-    monkeypatch.setattr(opening_tag, "warn_once", (warnings := []).append)
+    monkeypatch.setattr(tag_warning, "warn_once", (warnings := []).append)
     check = 'all("Nine" in each for each in re.findall("(?s)<think>(.*)</think>", x))'
     scores(load(f'"</think>" in x and {check}'), RIGHT)
-    assert "that check is now bypassed, so pass --reward-sees full_with_tag" in warnings[0]
+    assert "that check is now bypassed" in warnings[0] and warnings[0].endswith('f.reward_sees = "full_without_tag"')
 
 
 def test_a_run_decides_before_it_samples_and_other_workers_share_that(target):
@@ -522,3 +522,21 @@ def test_learn_accepts_a_doubled_tag(prefix):
     tokenizer, text = ByteTokenizer(TEMPLATES["Qwen3"]), f"<think>\n{RIGHT}"
     once, twice = training_batch([[user("Sum?")]] * 2, [text, prefix + text], tokenizer, AS_IT_IS, 1).rollouts
     assert once.response.tolist() == twice.response.tolist()
+
+
+@pytest.mark.parametrize(
+    ("declared", "setting", "expected"),
+    [
+        ("answer", "auto", "8"),
+        ("full", "auto", f"<think>\n{RIGHT}"),
+        ("full_without_tag", "auto", RIGHT),
+        ("full_without_tag", "full", RIGHT),  # as a resumed run has stored it
+        ("full_without_tag", "full_with_tag", f"<think>\n{RIGHT}"),
+    ],
+)
+def test_a_declaration_ends_the_scan_and_the_trial(tmp_path, monkeypatch, declared, setting, expected):
+    monkeypatch.setattr(TagMentions, "of", lambda *_: pytest.fail("the source was scanned"))
+    (tmp_path / "mine.py").write_text(CODE.format("is_whole(x)") + f"f.reward_sees = {declared!r}")
+    function = load_function(Source("reward", f"{tmp_path}/mine.py:f"), {}, sees=setting)
+    scores(function, RIGHT)
+    assert function.tag is None and scored_texts(function) == [expected]

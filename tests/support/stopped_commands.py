@@ -160,4 +160,10 @@ def _write_folder(run, settings, base, folder):
 def _without_process(source, adopted=None):
     function = load_reward_function(source.target, source.kwargs)
     idle = {"load": lambda: None, "close": lambda: None}
-    return SimpleNamespace(signature=function.signature, tag=function.tag, has_answered=True, **idle)
+    return SimpleNamespace(
+        signature=function.signature,
+        tag=None,
+        keep_tag_choice_in=function.keep_tag_choice_in,
+        has_answered=True,
+        **idle,
+    )

@@ -12,9 +12,9 @@ from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.environments.attribute_use import attributes_used
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD_DIGEST, environment_reward
 from nemo_aligner.rewards.find_function import GRADERS, Source, digest_of_files, find_function, is_grader_class
-from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, IS_WATCHED, watch_for_doubled_tag
+from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, watch_for_doubled_tag
 from nemo_aligner.rewards.functions.legacy_tag import with_single_tag
-from nemo_aligner.rewards.functions.opening_tag import TagChoice
+from nemo_aligner.rewards.functions.loaded import LoadedFunction
 from nemo_aligner.rewards.functions.parameters import (
     PROMPT_KEYS,
     REASONING,
@@ -22,7 +22,7 @@ from nemo_aligner.rewards.functions.parameters import (
     read_parameters,
     takes_sample_and_item,
 )
-from nemo_aligner.rewards.functions.reasoning_view import Sees, TagMentions
+from nemo_aligner.rewards.functions.reasoning_view import Sees, TagMentions, chosen_view, declared_view
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.texts import as_sent, with_reasoning
 from nemo_aligner.rewards.traits import Traits
@@ -49,9 +49,11 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
     function: Any = find_function(source)
     limits = function.limits if is_grader_class(function) else ()
     decisive = {name: value for name, value in constants.items() if name not in limits}
-    digest, mentions = _digest(source, function), TagMentions.of(source, function, constants)
+    digest, find_mentions = _digest(source, function), functools.partial(TagMentions.of, source, function, constants)
     if inspect.isclass(function):
         function, constants = _instance(source, function, constants), {}
+    declared = declared_view(source, function)
+    sees, mentions = chosen_view(sees, declared), TagMentions() if declared else find_mentions()
     if takes_sample_and_item(function) and (grader := _as_openai_grader(source, function, constants)):
         function, constants = grader, {}
     traits = function.traits if is_grader_class(type(function)) else Traits()
@@ -69,6 +71,7 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
         traits=traits,
         passes_messages=completions == "messages",
         sees=sees,
+        declared=declared,
         mentions=mentions,
         is_environment_reward=function is environment_reward,
         environment_attributes=attributes_used(function) if reads_environments else None,
@@ -157,18 +160,17 @@ def _raise(error: Exception) -> Any:
     raise error
 
 
-class RewardFunction:
+class RewardFunction(LoadedFunction):
     """A user's function in this process.
 
     Attributes:
-        tag: decides whether responses include the opening reasoning tag of their prompt.
         on_error: converts an exception raised for one response into that response's result. It applies only to
             functions that are called once per response. The default re-raises the exception.
     """
 
     def __init__(self, function: Any, constants: dict, signature: Signature):
         self.function, self._constants, self.signature = function, constants, signature
-        self.tag, self.on_error = TagChoice(signature), _raise
+        self.on_error = _raise
 
     @property
     def description(self) -> str:
@@ -183,12 +185,13 @@ class RewardFunction:
         `columns` must contain the rollout columns in `signature.columns`; others are optional. Outside a training run,
         the column `step` may be missing or contain None.
         """
-        return self.tag.value_of(self.call, {**columns, "prompts": prompts, "responses": responses, "records": records})
+        return self._value_of(self.call, {**columns, "prompts": prompts, "responses": responses, "records": records})
 
-    def call(self, columns: Mapping[str, Any], view: Sees) -> Any:
+    def call(self, columns: Mapping[str, Any], view: Sees, is_watched: bool = False) -> Any:
         """Score a batch with the given `view` of each response, without choosing a form of the opening tag.
 
-        A batch function is called once. A verl-style function is called once per response.
+        A batch function is called once. A verl-style function is called once per response. With `is_watched`, the
+        value reports whether the function has doubled the opening tag of the batch's only response.
         """
         takes, num_rows, log = self.signature.parameters, len(columns["prompts"]), trl.CallLog()
         steps = columns.get("step") or [None] * num_rows
@@ -200,7 +203,7 @@ class RewardFunction:
         if ((as_in_trl and is_training) or "trainer_state" in takes.keys) and steps and None not in steps:
             shared["trainer_state"] = trl.TrainerState(steps)
         with contextlib.ExitStack() as stack:
-            if IS_WATCHED in columns:
+            if is_watched:
                 report = functools.partial(log.log_metric, DOUBLES_TAG, 1)
                 stack.enter_context(watch_for_doubled_tag(columns["responses"][0], columns["prompts"][0], report))
             values = self._values(arguments, shared, num_rows)

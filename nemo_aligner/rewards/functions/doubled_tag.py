@@ -13,7 +13,6 @@ from typing import Any
 from nemo_aligner.rewards.texts import Answer
 from nemo_aligner.workers.service import LIFELINE_THREAD
 
-IS_WATCHED = "is_watched"  # an extra column of a trial's batch, which has one row
 DOUBLES_TAG = "doubles_opening_tag"  # the name under which the call's value reports a doubled tag
 _MAX_EVENTS = 100_000  # calls and returns; this limits the delay to a fraction of a second
 

@@ -2,7 +2,7 @@
 
 Some functions require that tag, and others add it themselves, as they must with TRL. A function loses the tag if it is
 seen to add one (see `doubled_tag`), or if a response scores better without it and `_confirmed` agrees. A function
-that this misjudges needs --reward-sees; add no rule for it. Imports neither torch nor NeMo.
+that this misjudges must declare `reward_sees`; add no rule for it. Imports neither torch nor NeMo.
 """
 
 import contextlib
@@ -14,12 +14,12 @@ from dataclasses import replace
 from functools import partial
 from numbers import Real
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 
 from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.endpoints.refusals import verdict_on
-from nemo_aligner.log import note_once, warn_once
-from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, IS_WATCHED
+from nemo_aligner.log import note_once
+from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.texts import Answer, opening_tag_of, response_text
@@ -41,7 +41,6 @@ Finding = Literal[
     "still_tied",
 ]
 Columns = Mapping[str, Any]
-Call = Callable[[Columns, Sees], Any]
 
 MADE_UP = "This is a made-up answer."
 SAVED_FINDINGS = "opening_tag_*.json"  # in the folder of a run or job
@@ -50,6 +49,12 @@ _DROP_TAG = ("adds", "without", "likely_without")
 _NEED_REAL = ("rejected", "tied", "likely_without")
 _NO_SCORE = -math.inf
 _NUM_REAL = 4  # responses that decide if the four made-up ones fail or tie
+
+
+class Call(Protocol):
+    """Scores a batch with the given view of each response. `is_watched` looks for a doubled tag in a batch of one."""
+
+    def __call__(self, columns: Columns, view: Sees, is_watched: bool = False) -> Any: ...
 
 
 class _OutageError(Exception):
@@ -64,12 +69,18 @@ class TagChoice:
 
     Args:
         is_penalty: the function has a negative weight, so its lower scores are the better ones.
+
+    Attributes:
+        name: the function's name in messages.
+        tag_text: the opening tag of the prompts; empty until the function has been given one.
+        has_warned: a warning has named the function, so no note about its form follows.
     """
 
     def __init__(self, signature: Signature, is_penalty: bool = False):
         self._signature, self._sign = signature, -1 if is_penalty else 1
-        self._name = "pattern" if signature.traits.is_grader else signature.source.target
-        self._finding: Finding | None = None
+        self.name = "pattern" if signature.traits.is_grader else signature.source.target
+        self.finding: Finding | None = None
+        self.tag_text, self.has_warned = "", False
         self._folder: Path | None = None
         self._best_tried = _NO_SCORE  # the best score with the tag among the responses that were compared
         self._may_save, self._lock = False, threading.Lock()
@@ -78,13 +89,16 @@ class TagChoice:
         """Use the finding that a run's or job's folder has for this code. With `may_save`, write findings there."""
         self._folder, self._may_save = folder, may_save
         self._load()
-        self._note(self._finding)
+        self._note(self.finding)
+
+    @property
+    def awaits_responses(self) -> bool:
+        """Whether the made-up responses were not conclusive, so that the first real ones will be tried too."""
+        return self.finding in _NEED_REAL
 
     def applies_to(self, records: Sequence[Mapping]) -> bool:
-        """Return whether the function reads the reasoning of these records' responses, and no form is given."""
-        signature = self._signature
-        reads_tags = signature.traits.reads_tags and "responses" in signature.columns
-        return reads_tags and signature.view_for(records) == "full"
+        """Return whether the function reads the reasoning of these records' responses."""
+        return self._signature.view_for(records) == "full"
 
     def run_trial(self, call: Call, columns: Columns) -> bool:
         """Score made-up responses to a batch's first prompt that opens reasoning, unless there is a finding already.
@@ -99,24 +113,24 @@ class TagChoice:
             return False
         tag = opening_tag_of(columns["responses"][row])
         with self._lock:
-            if self._finding in (None, "zeros", "still_tied", *_NEED_REAL):  # another rank may know more
+            if self.finding in (None, "zeros", "still_tied", *_NEED_REAL):  # another rank may know more
                 self._load()
-            if has_called := self._finding is None:
+            if has_called := self.finding is None:
                 note_once(
-                    f"reward     trying {self._name} on up to 16 made-up responses and then a few real ones, to find "
-                    f"out whether it expects the {tag.strip()} that the prompt wrote; --reward-sees full_with_tag or "
-                    "full_without_tag skips this"
+                    f"reward     trying {self.name} on up to 16 made-up responses and then a few real ones, to find "
+                    f"out whether it expects the {tag.strip()} that the prompt wrote; the attribute "
+                    "reward_sees, or --reward-sees full_with_tag or full_without_tag, skips this"
                 )
                 finding = self._trial(call, _one_row(columns, row), tag)
                 self._note("rejected" if finding == "zeros" else finding)
-            rows = _regular_rows(columns) if self._finding in _NEED_REAL else []
-            if self._finding in ("rejected", "tied") and rows:
+            rows = _regular_rows(columns) if self.finding in _NEED_REAL else []
+            if self.finding in ("rejected", "tied") and rows:
                 has_called, spaced = True, rows[:: math.ceil(len(rows) / _NUM_REAL)]
                 finding = self._tried(call, [_one_row(columns, row) for row in spaced])
-                is_tie = finding == "tied" or (finding, self._finding) == ("zeros", "tied")
+                is_tie = finding == "tied" or (finding, self.finding) == ("zeros", "tied")
                 self._note("still_tied" if is_tie else finding)
-            if self._finding == "likely_without" and rows:
-                note_once(f"reward     {self._name} scores one batch twice, to find out whether it expects the tag")
+            if self.finding == "likely_without" and rows:
+                note_once(f"reward     {self.name} scores one batch twice, to find out whether it expects the tag")
                 has_called = True
                 with_tag = self._scores(_attempt(call, columns, "full_with_tag"), len(columns["responses"]))
                 row = max(rows, key=with_tag.__getitem__)
@@ -127,10 +141,10 @@ class TagChoice:
     def value_of(self, call: Call, columns: Columns) -> Any:
         """Return the function's value for a batch, in the form that it expects. Its exception is raised."""
         self.run_trial(call, columns)
-        if self._finding is None or not self.applies_to(columns["records"]):
+        if self.finding is None or not self.applies_to(columns["records"]):
             return call(columns, self._signature.view_for(columns["records"]))
-        if self._finding not in ("zeros", "still_tied"):
-            return call(columns, "full_without_tag" if self._finding in _DROP_TAG else "full_with_tag")
+        if self.finding not in ("zeros", "still_tied"):
+            return call(columns, "full_without_tag" if self.finding in _DROP_TAG else "full_with_tag")
         value = self._value_while_open(call, columns)
         if tag := next(filter(None, map(opening_tag_of, columns["responses"])), ""):
             self._report(tag.strip())
@@ -155,8 +169,8 @@ class TagChoice:
         """Return the finding of `_compared`, unless the function doubles the tag during those calls."""
         values = []
 
-        def watched(columns: Columns, form: Sees) -> Any:
-            values.append(call({**columns, IS_WATCHED: [True]}, form))
+        def watched(columns: Columns, view: Sees, is_watched: bool = True) -> Any:
+            values.append(call(columns, view, is_watched))
             return values[-1]
 
         finding = self._compared(watched, examples)
@@ -197,24 +211,24 @@ class TagChoice:
         rows = _regular_rows(columns)
         if not rows or _is_outage(value):
             return value
-        if self._finding == "zeros" and _all_fail(with_tag):
+        if self.finding == "zeros" and _all_fail(with_tag):
             other = _attempt(call, columns, "full_without_tag")
             without_tag = self._scores(other, len(responses))
             row = max(rows, key=without_tag.__getitem__)
             with self._lock:
-                if self._finding == "zeros" and without_tag[row] > with_tag[row]:
+                if self.finding == "zeros" and without_tag[row] > with_tag[row]:
                     example = _one_row(columns, row)
                     self._note(self._confirmed(call, example, responses[row], without_tag[row], with_tag[row]))
-            return other if self._finding in _DROP_TAG else value
+            return other if self.finding in _DROP_TAG else value
         row = max(rows, key=with_tag.__getitem__)
         with self._lock:
-            if self._finding == "zeros" or (self._finding == "still_tied" and with_tag[row] > self._best_tried):
+            if self.finding == "zeros" or (self.finding == "still_tied" and with_tag[row] > self._best_tried):
                 example = _one_row(columns, row)
                 finding = self._tried(call, [example])
                 if finding == "likely_without":
                     finding = self._check_real_reasoning(call, example, with_tag[row])
                 self._note("unclear" if finding in ("tied", "zeros") else finding)
-        return _attempt(call, columns, "full_without_tag") if self._finding in _DROP_TAG else value
+        return _attempt(call, columns, "full_without_tag") if self.finding in _DROP_TAG else value
 
     def _confirmed(self, call: Call, example: Columns, response: Answer, untagged: float, tagged: float) -> Finding:
         """Return "without" if a response's better score without the tag is real, and otherwise "unclear".
@@ -268,33 +282,19 @@ class TagChoice:
         return [self._sign * float(x) if isinstance(x, Real) and math.isfinite(x) else _NO_SCORE for x in numbers]
 
     def _report(self, tag: str) -> None:
-        if self._finding == "with":
+        """Log a note if the finding is certain. `warn_of_uncertain_tags` reports the others."""
+        self.tag_text = tag
+        if self.has_warned:
+            return
+        if self.finding == "with":
             note_once(
-                f"reward     {self._name} gets responses with the {tag} that the prompt wrote "
+                f"reward     {self.name} gets responses with the {tag} that the prompt wrote "
                 "(--reward-sees full_without_tag changes that)"
             )
-        elif self._finding == "adds":
+        elif self.finding == "adds":
             note_once(
-                f"reward     {self._name} adds {tag} itself, so it gets responses without the {tag} that the prompt "
+                f"reward     {self.name} adds {tag} itself, so it gets responses without the {tag} that the prompt "
                 "wrote (--reward-sees full_with_tag changes that)"
-            )
-        elif self._finding == "without":  # a function that checks its reasoning also scores better if it finds none
-            warn_once(
-                f"{self._name} gets responses without the {tag} that the prompt wrote, because its scores are better "
-                f"without the tag. If it looks for {tag} to check the reasoning, that check is now bypassed, so pass "
-                "--reward-sees full_with_tag; if it adds the tag itself or expects none, pass full_without_tag"
-            )
-        elif self._finding == "zeros":
-            warn_once(
-                f"{self._name} has given only errors or a constant score of 0 or less so far. Until that changes, it "
-                f"scores each response with and without the {tag} that the prompt wrote, which can make the rewards "
-                "of a function with state wrong; --reward-sees full_with_tag or full_without_tag avoids that"
-            )
-        elif self._finding in ("unclear", "still_tied"):
-            warn_once(
-                f"the scores of {self._name} do not show whether it expects the {tag} that the prompt wrote, so it "
-                "gets the tag. If it adds the tag itself or expects none, pass --reward-sees full_without_tag; "
-                "otherwise pass full_with_tag"
             )
 
     def _file(self) -> Path | None:
@@ -306,14 +306,14 @@ class TagChoice:
 
     def _load(self) -> None:
         saved = self._saved()
-        self._finding = saved.get("finding") or self._finding
+        self.finding = saved.get("finding") or self.finding
         self._best_tried = max(self._best_tried, float(saved.get("best_tried", _NO_SCORE)))
 
     def _note(self, finding: Finding | None) -> None:
-        self._finding = finding
+        self.finding = finding
         if finding and self._may_save and (file := self._file()) and finding != self._saved().get("finding"):
             best = str(self._best_tried)  # JSON has no infinity
-            write_record(file, {"reward": self._name, "finding": finding, "best_tried": best})
+            write_record(file, {"reward": self.name, "finding": finding, "best_tried": best})
 
 
 def _attempt(call: Call, columns: Columns, form: TagForm) -> Any:

@@ -1,8 +1,10 @@
 """A user's reward function in a worker process, which is replaced when it hangs or crashes."""
 
+import contextlib
 import math
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -11,14 +13,18 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import unprotected
+from nemo_aligner.log import warn_once
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.functions.opening_tag import TagChoice
+from nemo_aligner.rewards.functions.loaded import LoadedFunction
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.functions.worker import RewardService
+from nemo_aligner.rewards.names import short_name
 from nemo_aligner.workers.failure import Failure
 from nemo_aligner.workers.pool import WorkerPool
 from nemo_aligner.workers.retry import retry_batch
+
+_LONG_WAIT_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -36,7 +42,7 @@ class TimeLimits:
     total: float = 3600.0
 
 
-class FunctionProcess:
+class FunctionProcess(LoadedFunction):
     """Called like a `RewardFunction`, one call at a time.
 
     Args:
@@ -44,7 +50,6 @@ class FunctionProcess:
         is_penalty: the function has a negative weight.
 
     Attributes:
-        tag: see `RewardFunction`.
         is_one_of_several: other rewards score the prompts that lack what this one needs.
         has_answered: a call has returned from the current process.
 
@@ -63,7 +68,7 @@ class FunctionProcess:
         signature: Signature | None = None,
         is_penalty: bool = False,
     ):
-        self.has_answered = False
+        self.has_answered, self.is_penalty = False, is_penalty
         self._worker: Any = None
         self._source, self.limits, self.is_one_of_several = source, limits, is_one_of_several
         self._first_limit_s = limits.first_call
@@ -73,7 +78,6 @@ class FunctionProcess:
         except BaseException:
             self.close()
             raise
-        self.tag = TagChoice(self.signature, is_penalty)
 
     def load(self) -> None:
         """Start the process unless it runs or was closed. Raises ConfigError as the constructor does."""
@@ -86,14 +90,16 @@ class FunctionProcess:
         """One attempt, of at most `within_s` seconds: a value or `Failure` per response, or one `Failure` for all."""
         columns = {"records": (), **columns, "prompts": prompts, "responses": responses}
         self.choose_tag(columns)
-        return self.tag.value_of(partial(self._attempt, deadline=time.monotonic() + within_s), columns)
+        return self._value_of(partial(self._attempt, deadline=time.monotonic() + within_s), columns)
 
     def choose_tag(self, columns: Mapping[str, Any]) -> None:
         """Run `TagChoice.run_trial`, and then replace the process, so that a function with state does not notice it."""
-        if self.tag.run_trial(self._attempt, columns):
+        if self.tag is not None and self.tag.run_trial(self._attempt, columns):
             self._pool.stop(self._worker)
 
-    def _attempt(self, columns: Mapping[str, Any], view: Sees, deadline: float = math.inf) -> list | Failure:
+    def _attempt(
+        self, columns: Mapping[str, Any], view: Sees, is_watched: bool = False, deadline: float = math.inf
+    ) -> list | Failure:
         within_s = deadline - time.monotonic()
         try:
             self.load()
@@ -101,11 +107,33 @@ class FunctionProcess:
             return Failure("busy", f"could not be started again: {error}")
         started = time.monotonic()
         limit_s = self.limits.call if self.has_answered else self._first_limit_s
-        result = self._pool.call(self._worker, "score", columns, view, timeout_s=min(within_s, limit_s))
+        timeout_s = min(within_s, limit_s)
+        with contextlib.nullcontext() if self.has_answered else self._naming_first_limit(timeout_s):
+            result = self._pool.call(self._worker, "score", columns, view, is_watched, timeout_s=timeout_s)
         if self._worker.is_alive and not self.has_answered:  # now it is known how long a replacement needs to warm up
             needed_s = self.limits.call + 2 * (time.monotonic() - started)
             self.has_answered, self._first_limit_s = True, min(self._first_limit_s, needed_s)
         return result
+
+    @contextlib.contextmanager
+    def _naming_first_limit(self, limit_s: float) -> Iterator[None]:
+        """Warn if the block takes long, since the user expects --timeout to end it."""
+        after_s = min(self.limits.call, _LONG_WAIT_S)
+        timer = threading.Timer(
+            after_s,
+            warn_once,
+            [
+                f"the first call of the reward {short_name(self._source.target)} has taken {after_s:g} s "
+                f"so far. A first call may load a model, so its time limit is {limit_s:.0f} s (first_timeout_s); "
+                "--timeout applies to the later calls"
+            ],
+        )
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     def with_retries(self, columns: Mapping[str, list]) -> list | Failure:
         """As a call with these arguments, but retried for up to `limits.total` seconds; see `retry_batch`."""

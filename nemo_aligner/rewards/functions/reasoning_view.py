@@ -1,6 +1,7 @@
-"""Whether a reward's `responses` include the reasoning: the setting `sees`, and the fallback where it is "auto".
+"""Decides whether a reward's `responses` include the reasoning: by the setting `sees`, or the function's `reward_sees`.
 
-The fallback searches the function's source for reasoning tags. Released programs depend on it, so it must not grow.
+Without either, a fallback searches the function's source for reasoning tags. Released programs depend on it,
+so it must not grow.
 """
 
 import ast
@@ -20,6 +21,13 @@ from nemo_aligner.rewards.find_function import GRADERS, Source, files_of
 # "auto_0.5" counts comments too. "as_sent" has the reasoning only where its source had it within the text, as in 0.4.0.
 Sees = Literal["auto", "answer", "full", "full_with_tag", "full_without_tag", "auto_0.5", "as_sent"]
 UNDECIDED = ("auto", "auto_0.5", None)
+# The values of a function's `reward_sees`, and their views. A declaration ends all trials, so "full" includes the tag.
+_DECLARED: dict[str, Sees] = {
+    "answer": "answer",
+    "full": "full_with_tag",
+    "full_with_tag": "full_with_tag",
+    "full_without_tag": "full_without_tag",
+}
 
 _TAG = re.compile(rb"</?think\b|\bthink\\?>|\bTHINK\\*\]")
 
@@ -43,6 +51,26 @@ class TagMentions:
         found = [text for text in texts if _has_tag(text.read_bytes() if isinstance(text, Path) else text)]
         in_code = any(isinstance(text, bytes) or _has_tag(_without_comments(text)) for text in found)
         return cls(in_code, bool(found))
+
+
+def declared_view(source: Source, function: object) -> Sees | None:
+    """Return the view that a function's attribute `reward_sees` declares, or None if it has no such attribute.
+
+    Raises:
+        ConfigError: if the value is not one that --reward-sees takes.
+    """
+    value = getattr(function, "reward_sees", None)
+    if value is None:
+        return declared_view(source, function.func) if isinstance(function, functools.partial) else None
+    if not isinstance(value, str) or value not in _DECLARED:
+        raise source.error(f"its reward_sees is {value!r}", f"set it to one of {', '.join(map(repr, _DECLARED))}")
+    return _DECLARED[value]
+
+
+def chosen_view(setting: Sees, declared: Sees | None) -> Sees:
+    """Return the setting, or the declared view where the setting leaves the view or the opening tag undecided."""
+    is_open = setting in UNDECIDED or (setting == "full" and declared != "answer")
+    return declared if declared and is_open else setting
 
 
 def identity_suffix(view: str) -> str:

@@ -17,7 +17,8 @@ from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import RewardError, one_line
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.environments.state import EnvironmentState
-from nemo_aligner.rewards.functions.call import RewardFunction, as_list
+from nemo_aligner.rewards.functions.call import as_list
+from nemo_aligner.rewards.functions.loaded import LoadedFunction
 from nemo_aligner.rewards.functions.missed_answers import MissedAnswers
 from nemo_aligner.rewards.functions.parameters import OF_A_RUN, OF_TOOLS
 from nemo_aligner.rewards.functions.process import FunctionProcess
@@ -90,7 +91,8 @@ def scores_of(
         if signature.misses_reasoning and any(isinstance(each, Answer) for each in responses):
             warn_once(
                 "reward functions get a response's answer without its reasoning; to judge the reasoning or its length, "
-                "pass --reward-sees full, or take the argument reasoning or raw_responses"
+                "set the function's reward_sees = 'full', pass --reward-sees full, or take "
+                "the argument reasoning or raw_responses"
             )
         for row, record in enumerate(records):
             is_in_run = step is not None and step[row] is not None
@@ -165,7 +167,7 @@ def _read(values, num_rows: int, name_row: Callable[[int], str]) -> Scores:
 
 def signature_of(function: Callable) -> Any:
     """Return the `Signature` of a loaded reward function. Any other callable is returned as it is."""
-    return function.signature if isinstance(function, FunctionProcess | RewardFunction) else function
+    return function.signature if isinstance(function, LoadedFunction) else function
 
 
 def _detail(value) -> float | str | None:

@@ -20,7 +20,8 @@ class Signature:
         identity: the function's target and constant arguments, as text.
         code_digest: identifies the contents of its files, or the version of a built-in grader.
         passes_messages: `completions` and the `prompts` of chats are plain lists of messages, as in TRL.
-        sees: the value of --reward-sees.
+        sees: the value of --reward-sees, or else the declared view.
+        declared: the view that the function's `reward_sees` declares, if it has that attribute.
         mentions: where its source mentions a reasoning tag, which decides `view` if `sees` is automatic.
         is_environment_reward: it returns the result of the environments' own `get_reward`.
         environment_attributes: the attributes and methods that it may use on the episodes' environments, which must
@@ -36,6 +37,7 @@ class Signature:
     traits: Traits
     passes_messages: bool
     sees: Sees
+    declared: Sees | None = None
     mentions: TagMentions
     is_environment_reward: bool
     environment_attributes: frozenset[str] | None
@@ -73,6 +75,12 @@ class Signature:
     def view_for(self, records: Iterable[Mapping]) -> Sees:
         """Return the `view` for a batch with these records."""
         return self._view(self.sees, any(REASONING in record for record in records))
+
+    @property
+    def leaves_tag_open(self) -> bool:
+        """Whether the function may get an opening reasoning tag, and nobody has said whether it expects one."""
+        reads_tags = self.traits.reads_tags and "responses" in self.columns
+        return reads_tags and self._view(self.sees, has_reasoning_column=True) == "full"
 
     def _view(self, sees: Sees, has_reasoning_column: bool) -> Sees:
         if sees not in UNDECIDED:

@@ -147,7 +147,7 @@ def try_function(
 def try_opening_tag(function: FunctionProcess, records: Records, tokenize: Tokenize, begun: Begun | None) -> None:
     """Decide before a run whether a function gets the opening reasoning tag, if its first prompt writes one."""
     record = next((record for _, record in records if function.signature.applies_to(record)), None)
-    if record is None or not function.tag.applies_to([record]):
+    if record is None or function.tag is None or not function.tag.applies_to([record]):
         return
     if (columns := _made_up_batch(function.signature, record, tokenize, _FIRST_STEP, begun)) is not None:
         message = Message.parse({"role": "assistant", "content": MADE_UP}, columns["prompts"][0], is_exact=True)

@@ -1,0 +1,48 @@
+"""The base class of reward functions, whether they run in this process or in a worker."""
+
+import functools
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from nemo_aligner.rewards.functions.opening_tag import Call, Columns, TagChoice
+from nemo_aligner.rewards.functions.signature import Signature
+from nemo_aligner.rewards.functions.tag_warning import warn_of_uncertain_tags
+
+
+class LoadedFunction:
+    """Shows a reward function the view of each response that it has declared, or else the one that is guessed.
+
+    Attributes:
+        is_penalty: the function has a negative weight.
+        warns_alone: each call warns if the guess is uncertain. A sum of rewards has one warning for all of them.
+    """
+
+    signature: Signature
+    is_penalty = False
+    warns_alone = True
+
+    @functools.cached_property
+    def tag(self) -> TagChoice | None:
+        """The guess about the opening reasoning tag; None if the function has declared its form or cannot see a tag."""
+        return TagChoice(self.signature, self.is_penalty) if self.signature.leaves_tag_open else None
+
+    def keep_tag_choice_in(self, folder: Path, may_save: bool) -> None:
+        """Use the guess that is saved in the folder of a run or job. With `may_save`, save later findings there."""
+        if self.tag is not None:
+            self.tag.keep_in(folder, may_save)
+
+    def _value_of(self, call: Call, columns: Columns) -> Any:
+        """Return the function's value for a batch. `call` scores the batch with a given view."""
+        if self.tag is None:
+            return call(columns, self.signature.view_for(columns["records"]))
+        try:
+            return self.tag.value_of(call, columns)
+        finally:
+            if self.warns_alone:
+                warn_of_uncertain_tags([self.tag])
+
+
+def tag_choices_of(functions: Sequence[LoadedFunction]) -> list[TagChoice]:
+    """Return the guesses of the functions that have one."""
+    return [function.tag for function in functions if function.tag is not None]
