@@ -43,7 +43,7 @@ class OwnAnswers:
         fits = len(prompt.tokens) + len(ids) <= self._seq_length
         if not fits and not self.is_counted:
             warn_once(f"answers {too_long(self._seq_length)} are left out")
-        return Rollout(prompt, ids, is_end=fits)
+        return Rollout(prompt, ids, is_end=fits, is_empty=not (answer["content"] or answer.get("tool_calls")))
 
 
 def given_responses(model_cfg: Any, dataset: Any, tokenizer: Any) -> GivenRollouts | OwnAnswers | None:

@@ -261,3 +261,21 @@ GEMMA = CallFormat(
 FORMATS = (HERMES, QWEN_XML, MISTRAL, PHI, GRANITE, NEMOTRON, OLMO, LLAMA, LFM, LFM_UNESCAPED, GEMMA)
 # Special tokens that stay in a response's text, since its calls cannot be read without them
 CALL_TOKENS = (LFM_BEGIN, LFM.end, _GEMMA_BEGIN, GEMMA.end, STRING_DELIMITER)
+
+
+def calls_in_text(text: str, parameters: Parameters | None = None) -> list[Call]:
+    """Return the calls in a text of an unknown model, by the first format that finds any.
+
+    Raises:
+        ValueError: if the text has the marker of a call, but no format with that marker can read it.
+    """
+    error = None
+    for each in (each for each in FORMATS if each is not LLAMA):
+        try:
+            if calls := each.parse(text, parameters)[1]:
+                return calls
+        except ValueError as problem:
+            error = error or problem
+    if error:
+        raise error
+    return LLAMA.parse(text, parameters)[1]  # it has no marker, and would also read a part of a malformed call

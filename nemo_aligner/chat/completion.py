@@ -11,6 +11,7 @@ from nemo_aligner.chat.response_format import violation
 from nemo_aligner.log import warn_once
 
 FinishReason = Literal["stop", "length", "error"]
+CallParsing = Literal["parsed", "malformed"]
 NULL_RESPONSE = "have rows whose response is null, which are skipped"
 
 # The finish reasons of OpenAI, and of servers that extend or resemble its API
@@ -52,6 +53,7 @@ class Completion:
         usage: the tokens that an endpoint has counted.
         parsed_response: the answer as an API's message, if a local model has called a tool that only the prompt lists.
             Nothing runs such a call, and `answer` keeps it as text.
+        call_parsing: the outcome of the model's or server's tool parser, if the prompt lists tools that nothing runs.
     """
 
     prompt: str
@@ -68,6 +70,7 @@ class Completion:
     error: str = ""
     usage: Mapping[str, int] | None = None
     parsed_response: Mapping[str, Any] | None = None
+    call_parsing: CallParsing | None = None
 
     @classmethod
     def failed(cls, error: str) -> "Completion":
@@ -107,6 +110,7 @@ class Completion:
             line.get("reasoning_field"),
             usage=usage,
             parsed_response=line.get("parsed_response"),
+            call_parsing=line.get("call_parsing"),
         )
 
     def as_fields(self) -> dict[str, Any]:
@@ -121,6 +125,7 @@ class Completion:
             "messages": None if self.turns is None else [turn.as_given() for turn in self.turns],
             "opening": self.opening,
             "parsed_response": self.parsed_response,
+            "call_parsing": self.call_parsing,
             "well_formed": None if self.is_well_formed else False,
         }
         return {

@@ -66,7 +66,7 @@ class Detokenizer:
             opening = {"messages": list(episode.messages[:first]), "tools": list(episode.tools)}
             completion = replace(completion, turns=turns, opening=opening, is_well_formed=episode.is_well_formed)
         elif self._template is not None and "messages" in record and tools_of(record) and rollout.is_end:
-            completion = replace(completion, parsed_response=self._with_calls(raw, prompt, tools_of(record)))
+            completion = self._with_calls(completion, raw, tools_of(record))
         if self._template is not None and "messages" in record and any(each.block for each in completion.messages):
             field = self._template.reasoning_field(record.get("chat_template_kwargs"))
             if field is None and self._think == CHANNEL_THINK:  # its templates would print a <think> block as text
@@ -74,17 +74,17 @@ class Detokenizer:
             completion = replace(completion, reasoning_field=None if field == "content" else field)
         return completion
 
-    def _with_calls(self, raw: str, prompt: str, tools: Sequence[dict]) -> dict[str, Any] | None:
-        """Return a turn as an API's message if it calls tools, in the chat template's format; otherwise None."""
+    def _with_calls(self, completion: Completion, raw: str, tools: Sequence[dict]) -> Completion:
+        """Return the completion with the tool calls that its turn makes in the chat template's format."""
         try:
-            _, content, calls = TurnParser(self._tokenizer, tools).parse(raw, prompt)
+            _, content, calls = TurnParser(self._tokenizer, tools).parse(raw, completion.prompt)
         except ConfigError as error:
             warn_once(f"rewards get the model's tool calls only as text: {error}")
-            return None
+            return completion
         except ValueError:  # a server returns such a turn as text, too
-            return None
-        tool_calls = list(map(api_call, numbered(calls)))
-        return {"role": "assistant", "content": content, "tool_calls": tool_calls} if calls else None
+            return replace(completion, call_parsing="malformed")
+        message = {"role": "assistant", "content": content, "tool_calls": list(map(api_call, numbered(calls)))}
+        return replace(completion, parsed_response=message if calls else None, call_parsing="parsed")
 
     def _decode(self, before: list[int], ids: list[int], is_end: bool) -> tuple[str, str, str]:
         """A turn with its reasoning tags, the same with all special tokens, and the stop string that both lack."""

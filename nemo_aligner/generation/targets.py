@@ -55,6 +55,10 @@ class Targets:
             for problem in rendered.problems:
                 raise ConfigError(problem)
             tokens, is_blank = rendered.tokens, self._is_blank(message)
+        elif message.get("tool_calls"):
+            raise ConfigError(
+                "a tool call needs a chat as its prompt, but this prompt is raw text; give it as messages"
+            )
         else:
             inline = Message.parse(message).inline if message.get("reasoning_content") else message["content"]
             tokens = response_ids(text, inline, self.tokenizer, is_finished)
@@ -110,4 +114,4 @@ class Targets:
 
     def _is_blank(self, message: dict) -> bool:
         content = without_end_tokens(message["content"], template_of(self.tokenizer).ends)
-        return not (content.strip() or message.get("reasoning_content"))
+        return not (content.strip() or message.get("reasoning_content") or message.get("tool_calls"))

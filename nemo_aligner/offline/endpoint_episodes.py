@@ -74,9 +74,9 @@ async def play(rollout: Rollout, ask: Ask, environments: AsyncEnvironments | Non
         return reply
     completion = reply.as_completion(record["messages"][-1]["content"] if "messages" in record else record["text"])
     if not reply.calls:
-        return completion
+        return replace(completion, call_parsing="parsed" if tools_of(record) else None)
     calls = reply.parsed_calls()  # of the tools that the prompt lists, which nothing runs
-    return replace(completion, turns=[reply.with_calls(calls)], is_well_formed=calls is not None)
+    return replace(completion, turns=[reply.with_calls(calls)], is_well_formed=calls is not None, call_parsing="parsed")
 
 
 class _Episode:

@@ -18,6 +18,8 @@ GRADERS = {
     "multiple_choice": f"{PACKAGE}texts.MultipleChoice",
     "pattern": f"{PACKAGE}texts.Pattern",
     "json_schema": f"{PACKAGE}json_schema.ValidJSON",
+    "json_match": f"{PACKAGE}json_values.JSONMatch",
+    "tool_calls": f"{PACKAGE}json_values.ToolCalls",
     "constraints": f"{PACKAGE}constraints.Constraints",
     "python_tests": f"{PACKAGE}python_tests.PassesTests",
     "judge": f"{PACKAGE}judge.ModelJudge",

@@ -55,7 +55,9 @@ def _inline(answer: Message, turns: Sequence[Message] | None, has_tag: bool) -> 
 
 def with_reasoning(response: str, has_tag: bool = True) -> str:
     """Return an entry of `responses` with its reasoning in tags. `has_tag` includes one that the prompt wrote."""
-    return _inline(*response.source, has_tag) if isinstance(response, Answer) else response
+    if not isinstance(response, Answer):
+        return response
+    return with_parsed_turns(_inline(*response.source, has_tag), response.parsed, response.call_parsing)
 
 
 def opening_tag_of(response: str) -> str:
@@ -81,17 +83,19 @@ def text_columns(completions: Sequence[Completion]) -> dict[str, Any]:
 
 def _response_of(response: Completion) -> str:
     text = response_text(response.answer, response.turns)
-    return with_parsed_turns(text, [response.parsed_response] if response.parsed_response else [])
+    parsing = response.call_parsing or ("parsed" if response.opening else None)
+    turns = [response.parsed_response] if response.parsed_response else []
+    return with_parsed_turns(text, turns, parsing if response.is_well_formed else "malformed")
 
 
-def with_parsed_turns(response: str, turns: Sequence[Mapping]) -> str:
-    """Attach parsed turns to an entry of `responses`, for `assistant_turns` to read, and return the entry.
+def with_parsed_turns(response: str, turns: Sequence[Mapping], call_parsing: str | None = None) -> str:
+    """Attach the results of a tool parser to an entry of `responses`, and return the entry; see `ChatText`.
 
-    A `ChatText` is changed in place, and a plain string is wrapped in one. Without turns, nothing changes.
+    A `ChatText` is changed in place, and a plain string is wrapped in one. Without any result, nothing changes.
     """
-    if turns:
+    if turns or call_parsing:
         response = completion(response)
-        response.parsed = turns
+        response.parsed, response.call_parsing = turns, call_parsing
     return response
 
 

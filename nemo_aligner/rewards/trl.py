@@ -13,10 +13,12 @@ class ChatText(str):
 
     Attributes:
         parsed: the messages with their tool calls apart, if `messages` have the calls as text or lack them.
+        call_parsing: "parsed" if a tool parser has read the response, "malformed" if it has failed, or else None.
     """
 
     messages: Sequence[Mapping] = ()
     parsed: Sequence[Mapping] = ()
+    call_parsing: str | None = None
 
     def __new__(cls, text: str, messages: Sequence[Mapping] = ()):
         self = super().__new__(cls, text)

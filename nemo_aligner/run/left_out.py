@@ -73,8 +73,8 @@ def _answer_lengths(
     file: PromptFile, targets: Targets, seq_length: int, skipped: Collection[str]
 ) -> Iterator[tuple[str, int]]:
     """Yield the place and token count of each answer that SFT trains on, beginning with the longest text."""
-    answers = ((row, Message.parse(file.answer(row)).inline) for row in _spaced_rows(file))
-    sizes = {row: len(text) for row, text in answers if text not in skipped}
+    answers = ((row, Message.parse(file.answer(row))) for row in _spaced_rows(file))
+    sizes = {row: len(f"{x.inline}{x.fields.get('tool_calls')}") for row, x in answers if x.inline not in skipped}
     for row in heapq.nlargest(_MOST_TOKENIZED, sizes, key=sizes.__getitem__):
         with contextlib.suppress(ConfigError):  # the step that reads this row reports it, with its place
             rollout = targets.of_answer(_prompt(file[row], targets), file.answer(row))
@@ -120,7 +120,8 @@ def _count_answers(file: PromptFile, targets: Targets, seq_length: int) -> None:
 
 def _count_invalid_answers(file: PromptFile, schema: str) -> None:
     rows = _spaced_rows(file)
-    if invalid := [row for row in rows if violation(Message.parse(file.answer(row)).content, schema)]:
+    answers = ((row, Message.parse(file.answer(row))) for row in rows)
+    if invalid := [row for row, x in answers if not x.fields.get("tool_calls") and violation(x.content, schema)]:
         count = f"{'about ' * (rows.step > 1)}{len(invalid) * rows.step:,} of {len(file):,} reference answers"
         _warn(count, _INVALID, file.place(invalid[0]))
 
@@ -162,7 +163,7 @@ def _may_exceed(record: dict, response: dict, seq_length: int) -> bool:
     """A token has at least one byte. Half of the length is left for what the chat template adds."""
     parts = [
         *map(record.get, PROMPT_KEYS),
-        *map(response.get, ("response", "content", "reasoning_content", "messages")),
+        *map(response.get, ("response", "content", "reasoning_content", "messages", "tool_calls")),
     ]
     return 2 * len(str(parts).encode(errors="replace")) > seq_length
 

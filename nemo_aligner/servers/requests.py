@@ -69,8 +69,8 @@ def read_sentences(sentences: np.ndarray) -> list[str]:
 def read_texts(texts: np.ndarray, num_rows: int) -> list[dict]:
     """JSON objects [B, 1] → dicts with `prompt`, `response` (with reasoning), `answer` and `chat` (messages or None).
 
-    A response with tool calls also has `turns`, the assistant's messages. If the prompt wrote the tag with which
-    `response` begins, `opening_tag` has that tag.
+    A response with tool calls also has `turns`, the assistant's messages. One that a tool parser has read has
+    `call_parsing`. If the prompt wrote the tag with which `response` begins, `opening_tag` has that tag.
 
     Raises:
         ValueError: for another shape or content.

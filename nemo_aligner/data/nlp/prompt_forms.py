@@ -239,7 +239,7 @@ def _each(known: dict, names: tuple[str, ...]) -> Iterator[tuple[object, str]]:
         is_rejected = name == "completion" and known.get("label") is False
         if value is not MISSING and value is not None and not is_rejected:
             is_message = name in RESPONSES + _SOLUTIONS and not is_data(value) and is_valid_chat(value)
-            yield as_chat(value)[-1]["content"] if is_message else value, column
+            yield answer_text(as_chat(value)[-1]) if is_message else value, column
 
 
 def whole_answer(record: dict) -> tuple[object, str]:

@@ -20,7 +20,7 @@ from nemo_aligner.data.nlp.prompt_records import (
     read,
     with_prompt,
 )
-from nemo_aligner.data.nlp.sft_answers import answer_to_learn
+from nemo_aligner.data.nlp.sft_answers import answer_to_learn, calls_to_learn
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.labels import value_text
 from nemo_aligner.log import log
@@ -157,7 +157,7 @@ def _with_answer(record: dict, records: RecordFile, row: int, form: RecordForm) 
         labels = form.target_labels
         if labels and (label := labels.label_for(value_text(prompt.get(labels.column or "answer")) or "")):
             return prompt, {"role": "assistant", "content": label}
-        return prompt, answer_to_learn(prompt, reading, form)
+        return prompt, calls_to_learn(prompt, reading, form) or answer_to_learn(prompt, reading, form)
     except ValueError as error:
         raise ConfigError(f"{records.place(row)}: {error}") from None
 

@@ -37,7 +37,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import warn_once
 
 _LARGEST = 3.4e38  # of float32
-_OF_OUR_LINES = ("opening", "well_formed", "stop_string", "reasoning_field", "parsed_response")
+_OF_OUR_LINES = ("opening", "well_formed", "stop_string", "reasoning_field", "parsed_response", "call_parsing")
 _NUMBER = re.compile(r"\s*[-+]?(\d+[.,]?\d*|[.,]\d+)(e[-+]?\d+)?\s*", re.IGNORECASE)
 _IN_WORDS = {"true": True, "false": False}
 

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from markdown_it import MarkdownIt
 
+from nemo_aligner.chat.response_format import parse_json
+
 _BEHIND_TEXT = re.compile(r"(?<=[^\s`~>])[ \t]*(```[\w+.-]*)[ \t]*$", re.MULTILINE)
 _IN_ONE_LINE = re.compile(r"^[ \t]*```([\w+.-]*)[ \t]+(\S.*?)[ \t]*```[ \t]*$", re.MULTILINE)
 
@@ -36,6 +38,13 @@ def code_blocks(text: str, is_finished: bool = False) -> tuple[list[Block], str]
             name = re.search(r"[\w+#-]+", fence.info)
             blocks.append(Block(name[0].lower() if name else "", fence.content))
     return blocks, "\n".join([*outside, *lines[end:]])
+
+
+def json_value_in(text: str, is_finished: bool = True) -> object:
+    """Return the value of a text that is one JSON document, in a code block or not. Raises ValueError otherwise."""
+    blocks, outside = code_blocks(text, is_finished)
+    document = blocks[0].code if len(blocks) == 1 and not outside.strip() else text
+    return parse_json(document.strip("\ufeff"))
 
 
 @functools.cache

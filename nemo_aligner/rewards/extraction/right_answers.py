@@ -38,7 +38,10 @@ def _texts(answer) -> Iterator[str]:
     if isinstance(answer, Mapping):
         held = [answer[key] for key in _WITHIN if key in answer]
         if not held:
-            raise ValueError(f"the prompt's answer is an object without {', '.join(_WITHIN[:3])}: {answer!r:.200}")
+            raise ValueError(
+                f"the prompt's answer is an object without {', '.join(_WITHIN[:3])}: {answer!r:.200}; to compare JSON "
+                "values, use --reward json_match, or for function calls, --reward tool_calls"
+            )
         yield from _texts(held)
     elif isinstance(answer, Sequence) and not isinstance(answer, str):
         for each in answer:

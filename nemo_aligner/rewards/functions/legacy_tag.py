@@ -4,7 +4,7 @@ A function that is given the tag gets these texts, because it may add the tag al
 with a reward for the length of the reasoning.
 """
 
-from nemo_aligner.rewards.texts import opening_tag_of, with_reasoning
+from nemo_aligner.rewards.texts import opening_tag_of, with_parsed_turns, with_reasoning
 from nemo_aligner.rewards.trl import ChatText
 
 
@@ -26,7 +26,7 @@ def with_single_tag(response: str) -> str:
     messages = [{**each, "content": _tagged(each["content"], tag)} for each in text.messages]
     result = _tagged(text, tag)
     result.messages = messages
-    return result
+    return with_parsed_turns(result, text.parsed, text.call_parsing)
 
 
 def _tagged(text: str, tag: str) -> _TaggedText:

@@ -137,8 +137,10 @@ class PythonRewardServer:
         else:
             texts = read_texts(inputs["texts"], len(responses))
             prompts, raw = [each["prompt"] for each in texts], [each["response"] for each in texts]
-            turns = (each.get("turns") or () for each in texts)
-            responses = list(map(with_parsed_turns, map(response_text, map(_message_in, texts)), turns))
+            responses = [
+                with_parsed_turns(response_text(_message_in(each)), each.get("turns") or (), each.get("call_parsing"))
+                for each in texts
+            ]
         return {
             "prompts": prompts,
             "responses": responses,

@@ -7,9 +7,9 @@ from typing import Any
 from pydantic import Field
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.chat.response_format import parse_json, validator_of
+from nemo_aligner.chat.response_format import validator_of
 from nemo_aligner.rewards.extraction.answers import Reply, replies
-from nemo_aligner.rewards.extraction.fences import code_blocks
+from nemo_aligner.rewards.extraction.fences import json_value_in
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
 
@@ -47,10 +47,8 @@ class ValidJSON(Grader):
 
 def _is_valid(reply: Reply, schema: str) -> float:
     validator = validator_of(schema)
-    blocks, outside = code_blocks(reply.said, reply.is_finished)
-    text = blocks[0].code if len(blocks) == 1 and not outside.strip() else reply.said
     try:
-        document = parse_json(text.strip("\ufeff"))
+        document = json_value_in(reply.said, reply.is_finished)
     except ValueError:
         return 0.0
     return float(validator.is_valid(document))

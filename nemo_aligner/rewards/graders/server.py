@@ -13,6 +13,7 @@ from pydantic.dataclasses import dataclass
 
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.texts import assistant_turns, opening_tag_of, whole_chat, with_reasoning
+from nemo_aligner.rewards.trl import completion
 from nemo_aligner.servers.http_client import ErrorStatus, ModelConnection
 from nemo_aligner.workers.failure import Failure
 
@@ -88,7 +89,8 @@ class RewardServer(Grader):
 def _texts(prompt: str, response: str, record: Mapping) -> dict[str, Any]:
     chat = whole_chat(prompt, response, record)
     turns = assistant_turns(response)
-    calls = {"turns": turns} if any(turn.get("tool_calls") for turn in turns) else {}
+    calls: dict[str, Any] = {"turns": turns} if any(turn.get("tool_calls") for turn in turns) else {}
+    calls |= {"call_parsing": parsing} if (parsing := completion(response).call_parsing) else {}
     tag = {"opening_tag": opening_tag_of(response)} if opening_tag_of(response) else {}
     return {"prompt": prompt, "response": with_reasoning(response), "answer": response, "chat": chat, **calls, **tag}
 

@@ -1,0 +1,110 @@
+"""The graders `json_match` and `tool_calls`, which compare JSON values with the reference answer."""
+
+from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from typing import Any
+
+from pydantic.dataclasses import dataclass
+
+from nemo_aligner.chat.messages import Call, tools_of
+from nemo_aligner.data.nlp.reference_calls import reference_calls
+from nemo_aligner.data.nlp.structured_values import as_json
+from nemo_aligner.errors import one_line
+from nemo_aligner.rewards.calls import tool_calls_of
+from nemo_aligner.rewards.extraction.answers import Reply, after_thinking, replies
+from nemo_aligner.rewards.extraction.fences import json_value_in
+from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.rewards.graders.limited import judge_each
+
+
+@dataclass(frozen=True)
+class JSONMatch(Grader):
+    """Scores 1 if a complete response is the reference's JSON value, in a code block or not, and 0 otherwise.
+
+    A reference that is a string is read as JSON text.
+    """
+
+    def __call__(
+        self,
+        responses: Sequence[str],
+        answer: Sequence[object],
+        prompts: Sequence[str] | None = None,
+        finished: Sequence[bool] | None = None,
+    ) -> list[float]:
+        return judge_each(_is_value, list(zip(replies(responses, prompts, finished=finished), answer, strict=True)))
+
+    def check_record(self, record: Mapping[str, Any]) -> None:
+        _reference_value(record.get("answer"))
+
+    def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
+        return [as_json(_reference_value(record.get("answer")))]
+
+
+@dataclass(frozen=True)
+class ToolCalls(Grader):
+    """Scores 1 if a complete response makes the reference's calls, in any order, and no others. No call is run."""
+
+    def __call__(
+        self,
+        responses: Sequence[str],
+        answer: Sequence[object],
+        records: Sequence[Mapping[str, Any]] = (),
+        finished: Sequence[bool] | None = None,
+    ) -> list[float]:
+        rows = zip(responses, answer, records or [{}] * len(answer), finished or [True] * len(answer), strict=True)
+        return [
+            float(is_finished and _makes_calls(response, {**record, "answer": reference}))
+            for response, reference, record, is_finished in rows
+        ]
+
+    def check_record(self, record: Mapping[str, Any]) -> None:
+        reference_calls(record)
+
+    def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
+        """Return a warning if the response has scored 0 because a call could not be read."""
+        if tool_calls_of(response, tools_of(record)) is not None:
+            return None
+        return (
+            "tool_calls gives 0 to calls that are malformed or not in the model's own format. If most are, teach the "
+            "format with --sft-epochs; for a model behind a server, check the server's tool parser"
+        )
+
+
+def _is_value(reply: Reply, answer: object) -> float:
+    reference = _comparable(_reference_value(answer))
+    try:
+        return float(reply.is_finished and _comparable(json_value_in(reply.said)) == reference)
+    except ValueError:
+        return 0.0
+
+
+def _reference_value(answer: object) -> object:
+    """Return the JSON value of a reference answer. Raises ValueError with the fix if it has none."""
+    if answer is None:
+        raise ValueError("the reference answer is missing; for JSON's null, write the text 'null'")
+    try:
+        return json_value_in(after_thinking(answer) if isinstance(answer, str) else as_json(answer))
+    except (ValueError, RecursionError) as error:
+        raise ValueError(
+            f"the reference answer {one_line(repr(answer), 80)} is not JSON ({error}); correct it, or compare texts "
+            "with --reward exact_match"
+        ) from None
+
+
+def _makes_calls(response: str, record: Mapping[str, Any]) -> bool:
+    expected = reference_calls(record)
+    calls = tool_calls_of(response, tools_of(record) or [{"name": call.name} for call in expected])
+    return calls is not None and _counted(calls) == _counted(expected)
+
+
+def _counted(calls: Iterable[Call]) -> Counter[Hashable]:
+    return Counter((call.name, _comparable(call.arguments)) for call in calls)
+
+
+def _comparable(value: Any) -> Hashable:
+    """Return a key that equal JSON values share. The order of keys does not matter, 2 is 2.0, and true is not 1."""
+    if isinstance(value, dict):
+        return frozenset((key, _comparable(each)) for key, each in value.items())
+    if isinstance(value, list):
+        return tuple(map(_comparable, value))
+    return (bool, value) if isinstance(value, bool) else value
