@@ -21,6 +21,7 @@ nav:
       - recipes/math.md
       - recipes/reward_model.md
       - recipes/code.md
+      - recipes/function_calling.md
       - recipes/agent.md
       - recipes/distillation.md
       - recipes/nemo_aligner.md

@@ -115,6 +115,10 @@ class LabelSet:
                 return label
         return None
 
+    def name_of_value(self, value: str) -> str | None:
+        """Return the name that the set gives to a value, such as "good" for 1; None if it has no such value."""
+        return self._by_value.get(label_key(value))
+
     def bare_label(self, text: str) -> str | None:
         """Return the label if the text is nothing else, apart from case, quotes, emphasis and final punctuation."""
         return self._by_key.get(label_key(text))

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeGuard
 
+import numpy as np
 import torch
 
 from nemo_aligner.chat.completion import Completion
@@ -19,6 +20,15 @@ from nemo_aligner.tensors import batch_pad_to_fixed_len
 NO_TOKENS = torch.empty(0, dtype=torch.int64)  # of prompts and responses that exist only as text
 PART_PREFIX = "reward_"  # of the columns with the parts of a weighted sum
 DETAIL_PREFIX = "reward/"  # of those with the numbers that a reward returned beside the score
+
+
+def shortest_reward(reward: float) -> float:
+    """Return the shortest decimal for a reward that has been through float32, such as 0.7 for 0.699999988079071.
+
+    Both are the same float32, so no comparison changes. Whole numbers and all other values stay as they are.
+    """
+    is_rounded = abs(reward) < 2**23 and float(np.float32(reward)) == reward
+    return float(str(np.float32(reward))) if is_rounded and reward != int(reward) else reward
 
 
 @dataclass(eq=False)

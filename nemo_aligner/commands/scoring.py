@@ -38,6 +38,7 @@ from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.run.label_search import find_labels, labels_line
 from nemo_aligner.run.label_warnings import warn_of_labels
 from nemo_aligner.sampling.journal import DISCARDED, Journal
+from nemo_aligner.sampling.rollout_lines import with_shortest_rewards
 from nemo_aligner.storage.claim import report_displaced
 from nemo_aligner.terminal import show
 from nemo_aligner.words import counted
@@ -213,7 +214,7 @@ def _saved_scores(journal: Journal) -> Iterator[dict[str, Any]]:
     """Of each row in order. The journal has them in that order, followed by those of failed rows that were retried."""
     retried = {key[0]: scores for key, _, scores, _ in journal.read() if key[1] == _RETRY and scores}
     first = (scores for key, _, scores, _ in journal.read() if key[1] != _RETRY and scores)
-    return (retried.get(number, scores) for number, scores in enumerate(first))
+    return (with_shortest_rewards(retried.get(number, scores)) for number, scores in enumerate(first))
 
 
 def _score_remaining(

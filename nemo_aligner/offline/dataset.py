@@ -3,7 +3,7 @@
 import contextlib
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -124,12 +124,15 @@ def write_dataset(
     rollouts: Path | None,
     dataset: Path | None,
     failed: Path | None = None,
+    *,
+    file_row: Callable[[int], int] = int,
 ) -> Tally:
     """Write all responses to `rollouts`, and the selected examples, without duplicates, to `dataset`.
 
     Args:
         groups: the rollouts of each prompt.
         failed: lists the prompts that failed or were left out.
+        file_row: converts a prompt's index to its row in the prompt file.
     """
     tally = Tally()
     with contextlib.ExitStack() as stack:
@@ -139,12 +142,13 @@ def write_dataset(
         write_failed = stack.enter_context(writing(failed)) if failed else None
         for group in groups:
             responses, rows = tally.add_responses(group), []
+            prompt = group[0].prompt
+            place = {"prompt_index": prompt.index, "file_row": file_row(prompt.index)}
             if write_failed is not None and (reason := _problem(group)):
-                prompt = group[0].prompt
-                write_failed({"prompt_index": prompt.index, "reason": plain_reason(reason), "record": prompt.record})
+                write_failed({**place, "reason": plain_reason(reason), "record": prompt.record})
             if write_response is not None:
                 for rollout in responses:
-                    write_response(as_line(rollout))
+                    write_response({**place, **as_line(rollout)})
             if write_example is not None:
                 rows = list(examples(responses, selection))
                 for row in (row for row in rows if seen.add(identity(row))):

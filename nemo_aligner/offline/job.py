@@ -349,7 +349,7 @@ class Job(contextlib.ExitStack):
         failed = sibling(dataset or rollouts, "failed")
         with contextlib.ExitStack() as stack:
             staged = [path and stack.enter_context(outputs.writing(path)) for path in (rollouts, dataset, failed)]
-            tally = write_dataset(groups, self.settings.selection, *staged)
+            tally = write_dataset(groups, self.settings.selection, *staged, file_row=self.prompts.file_row)
         for line in tally.skipped_in_words():
             say(line)
         for _, warning in tally.failed_grades.warnings():

@@ -20,7 +20,7 @@ from nemo_aligner.offline.settings import DatasetSettings
 from nemo_aligner.offline.work_folder import WorkFolder
 from nemo_aligner.offline.writing import text_digest
 from nemo_aligner.rollout import NO_TOKENS, PART_PREFIX, Prompt, Rollout
-from nemo_aligner.sampling.rollout_lines import as_line, from_line
+from nemo_aligner.sampling.rollout_lines import as_line, from_line, with_shortest_rewards
 
 Groups = Callable[[], Iterable[Sequence[Rollout]]]
 
@@ -60,7 +60,7 @@ class _Written:
             self._add(line["prompt_index"], line["number"], _response_of(line))
             failures |= {(line["prompt_index"], line["error"])} if line.get("error") else set()
         for index, number, fields in work.all_scores():
-            self._add(index, number, fields)
+            self._add(index, number, with_shortest_rewards(fields))
             if reason := (fields.get("details") or {}).get(SCORING_FAILED):
                 failures.add((index, scoring_failure(reason)))
         for rollout in (rollout for group in saved() for rollout in group):
@@ -123,7 +123,7 @@ def _holds(check: Callable[[], bool]) -> bool:
 def _rows(path: Path) -> Iterator[dict[str, Any]]:
     if not path.is_file():
         raise FileNotFoundError(path)
-    return iter(RecordFile(str(path)))
+    return map(with_shortest_rewards, RecordFile(str(path)))
 
 
 def _groups_of(path: Path) -> Iterator[list[Rollout]]:

@@ -28,9 +28,18 @@ class PromptSet:
 
     def place(self, row: int) -> str:
         """The file and the line of a record, for messages."""
+        file, row = self._located(row)
+        return file.place(row)
+
+    def file_row(self, row: int) -> int:
+        """Return the row that a record has in its own file, counted from 0."""
+        file, row = self._located(row)
+        return file.row_in_source(row)
+
+    def _located(self, row: int) -> tuple[PromptFile, int]:
         for file in self.files:
             if row < len(file):
-                return file.place(row)
+                return file, row
             row -= len(file)
         raise IndexError(row)
 

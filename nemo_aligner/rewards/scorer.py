@@ -9,7 +9,7 @@ import torch
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import FutureResult, share_from_source
 from nemo_aligner.rewards.scores import Scores
-from nemo_aligner.rollout import Rollout, RolloutBatch
+from nemo_aligner.rollout import Rollout, RolloutBatch, shortest_reward
 
 
 class ScoresFuture(FutureResult):
@@ -117,7 +117,8 @@ def assign(scores: Scores, rollouts: Sequence[Rollout]) -> None:
     parts = {name: part.tolist() for name, part in scores.parts.items()}
     reasons = {**scores.unjudged, **scores.lost}
     for row, (rollout, reward) in enumerate(zip(rollouts, scores.rewards.tolist(), strict=True)):
-        rollout.reward, rollout.parts = reward, {name: part[row] for name, part in parts.items()}
+        rollout.reward = shortest_reward(reward)
+        rollout.parts = {name: shortest_reward(part[row]) for name, part in parts.items()}
         rollout.details = dict(scores.details[row]) if scores.details else {}
         if row in reasons:
             rollout.details["unjudged"] = reasons[row]

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from nemo_aligner.labels import LabelSet
+
 
 @dataclass(frozen=True)
 class Traits:
@@ -11,6 +13,7 @@ class Traits:
     Attributes:
         is_grader: it is a `Grader`.
         reads_tags, in_words, check_record, advice, expected_endings: see `Grader`; None where it keeps the default.
+        labels_in_prose: the label set, if the grader accepts a label among other text.
         is_openai_grader: it runs a user's grader in OpenAI's form; see `OpenAIGrader`, also for the other attributes.
     """
 
@@ -25,3 +28,4 @@ class Traits:
     detail_names: Sequence[str] = ()
     record_keys: frozenset[str] = frozenset()
     expected_endings: Callable[[Mapping], list[str]] | None = None
+    labels_in_prose: LabelSet | None = None

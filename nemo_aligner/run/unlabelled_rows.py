@@ -91,7 +91,10 @@ def _count_unlabelled(file: RecordFile, column: str, must_keep: bool) -> None:
             f"{file.place(0)}: the column {column!r} is -1 (no label) in every row; use a split "
             "with labels, or `megatron-rs generate` without --reward to predict them"
         )
-    outcome = "they are neither trained on nor scored, and have no prompt_index"
+    outcome = (
+        "they are neither trained on nor scored. prompt_index does not count them, so join the output of generate "
+        "with the file on file_row"
+    )
     if must_keep:
         outcome = "they are kept, because an earlier version began this run or job with them; a new one leaves them out"
     log.warning(

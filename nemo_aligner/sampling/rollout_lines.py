@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from nemo_aligner.chat.completion import Completion
-from nemo_aligner.rollout import PART_PREFIX, Prompt, Rollout
+from nemo_aligner.rollout import PART_PREFIX, Prompt, Rollout, shortest_reward
 
 
 def as_line(rollout: Rollout) -> dict[str, Any]:
@@ -33,10 +33,15 @@ def set_scores(rollout: Rollout, fields: Mapping[str, Any]) -> None:
     rollout.parts = {name.removeprefix(PART_PREFIX): _or_nan(fields[name]) for name in named}
 
 
+def with_shortest_rewards(line: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored line or example with its rewards as they are written today; see `shortest_reward`."""
+    return {key: shortest_reward(x) if "reward" in key and isinstance(x, float) else x for key, x in line.items()}
+
+
 def as_json(line: Mapping) -> str:
     """One line of JSON Lines; write it with `errors="backslashreplace"`, as texts may have lone surrogates."""
     return json.dumps(line, ensure_ascii=False) + "\n"
 
 
 def _or_nan(reward: float | None) -> float:
-    return math.nan if reward is None else reward
+    return math.nan if reward is None else shortest_reward(reward)

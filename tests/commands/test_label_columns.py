@@ -14,6 +14,7 @@ from nemo_aligner.log import warn_once
 from nemo_aligner.offline.job_rules import JobRules
 from tests.support.commands import cli, dry_run, in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
+from tests.support.mock_endpoint import server  # noqa: F401
 from tests.support.tiny import save_tiny_llama
 
 NAMES = ["cold", "mild", "hot"]
@@ -279,3 +280,10 @@ def test_the_class_names_in_a_card(tmp_path, monkeypatch, names):
     (snapshot / "README.md").write_text(f"---\n{json.dumps({'dataset_info': {'features': features}})}\n---\n")
     monkeypatch.setattr(hub, "fetch", lambda source: [str(snapshot / "data/train.jsonl")])
     assert [hub.class_names_in_card("me/weather", column) for column in ("label", "text")] == [["cold", "hot"], []]
+
+
+def test_generate_writes_the_row_of_the_file(cli, server):  # noqa: F811
+    write_classes("rows.parquet", LABELS)
+    cli("generate", server.url, "--prompts rows.parquet --reward label -n 1 --format rollouts --output out.jsonl")
+    assert [row["file_row"] for row in read("out.jsonl")] == [n for n, label in enumerate(LABELS) if label >= 0]
+    assert all(row["record"]["question"] == f"Day {row['file_row']}" for row in read("out.jsonl"))

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from nemo_aligner.rollout import NO_TOKENS, Prompt
+from nemo_aligner.sampling.rollout_lines import from_line
 from tests.support.files import read, write
 from tests.support.mock_endpoint import error, reply
 
@@ -170,3 +172,25 @@ def test_a_slow_first_call_names_its_limit(cli):
     Path("slow.py").write_text("import time\ndef f(responses):\n    time.sleep(1.5)\n    return [1]\n")
     write("r.jsonl", [{"question": "q", "response": "8"}])
     assert "its time limit is 1200 s (first_timeout_s)" in cli("score r.jsonl --reward slow.py:f --timeout 1")
+
+
+def test_rewards_are_written_as_the_function_gave_them(cli):
+    Path("credit.py").write_text("def f(responses):\n    return list(map(float, responses))\n")
+    values = [0.7, 0.9, 0.1, -1e-7, 2.0**24]
+    write("r.jsonl", [{"question": "q", "response": str(value)} for value in values])
+    cli("score r.jsonl --reward credit.py:f --reward credit.py:f --weight 1 --weight 0")
+    assert [(row["reward"], row["reward_f"]) for row in read("r.jsonl")] == [(value, value) for value in values]
+
+
+def test_a_stored_reward_equals_the_one_that_is_computed_now():
+    stored = from_line({"response": "8", "reward": 0.699999988079071, "reward_f": 0.123456789012}, Prompt(NO_TOKENS), 0)
+    assert stored.score_fields() == {"reward": 0.7, "reward_f": 0.123456789012}
+
+
+@pytest.mark.parametrize(("kwargs", "is_told"), [("{}", True), ('{"strict":true}', False)])
+def test_accepted_responses_with_several_labels_are_counted(cli, kwargs, is_told):
+    both = "Some would call it positive. I classify it as negative."
+    rows = [{"answer": label, "response": text} for label in ("positive", "negative") for text in (both, label, label)]
+    write("r.jsonl", [{"question": str(n), **row} for n, row in enumerate(rows)])
+    said = cli("score r.jsonl --reward exact_match --kwargs", kwargs)
+    assert ("2 of the first 6 responses that exact_match has accepted name several labels" in said) == is_told

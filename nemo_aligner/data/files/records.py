@@ -66,7 +66,7 @@ class RecordFile(Sequence):
 
     def read(self, rows: Iterable[int]) -> Iterator[dict]:
         """The records with these numbers, from 0 on. Faster than one after the other, as each file is opened once."""
-        for number, of_file in groupby(map(self._row_in_source, rows), partial(bisect_right, self._ends)):
+        for number, of_file in groupby(map(self.row_in_source, rows), partial(bisect_right, self._ends)):
             version, records = self._files[number]
             version.check()
             start = self._ends[number] - len(records)
@@ -111,7 +111,7 @@ class RecordFile(Sequence):
         chosen._num_kept_before = tuple(row - count for count, row in enumerate(self.unlabelled_rows(column)))
         return chosen
 
-    def _row_in_source(self, row: int) -> int:
+    def row_in_source(self, row: int) -> int:
         """Return the number that a row has if those which `labelled` has left out are counted too."""
         return row + bisect_right(self._num_kept_before, row)
 
@@ -123,7 +123,7 @@ class RecordFile(Sequence):
 
     def place(self, row: int) -> str:
         """Where the user finds a record: "prompts.jsonl, line 7"."""
-        row = self._row_in_source(row)
+        row = self.row_in_source(row)
         number = bisect_right(self._ends, row)
         version, records = self._files[number]
         return f"{version.path}, {records.place(row - self._ends[number] + len(records))}"

@@ -32,7 +32,7 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
         record, reading: from `read`.
     """
     value, column = whole_answer(record)
-    in_column = parsed(find(record, column)) if column else None
+    in_column = parsed(find(record, column)) if column else []
     messages = reading.last_messages or (as_chat(in_column) if is_valid_chat(in_column) else [])
     if form.legacy_targets:
         return None

@@ -22,13 +22,16 @@ from nemo_aligner.rewards.functions.loaded import LoadedFunction
 from nemo_aligner.rewards.functions.missed_answers import MissedAnswers
 from nemo_aligner.rewards.functions.parameters import OF_A_RUN, OF_TOOLS
 from nemo_aligner.rewards.functions.process import FunctionProcess
+from nemo_aligner.rewards.functions.several_labels import SeveralLabels
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.scores import Scores
 from nemo_aligner.rewards.texts import Answer
+from nemo_aligner.rewards.traits import Traits
 from nemo_aligner.workers.failure import Failure, failed
 
 FLOAT32_MAX = torch.finfo(torch.float32).max
 _missed_answers: WeakKeyDictionary[Callable, MissedAnswers] = WeakKeyDictionary()
+_several_labels: WeakKeyDictionary[Callable, SeveralLabels] = WeakKeyDictionary()
 
 
 def score(function: Callable, prompts: list[str], responses: list[str], *, lost: dict | None = None, **columns):
@@ -118,14 +121,23 @@ def scores_of(
         first = _first_failing_row(function, prompts, responses, columns)
         where = f"; the batch begins with {name_row(0)}" if first is None else f" for {name_row(first)}"
         raise RewardError(problem + where) from cause
-    if isinstance(signature, Signature) and (advice := signature.traits.advice):
-        zeros = (row for row, value in enumerate(values) if value == 0 and finished[row])
-        if warning := next(filter(None, (advice(responses[row], records[row]) for row in zeros)), None):
-            warn_once(warning)
-    if isinstance(signature, Signature) and (endings := signature.traits.expected_endings):
-        ended = itertools.compress(zip(responses, records, values, strict=True), finished)
-        _missed_answers.setdefault(function, MissedAnswers()).count(endings, ended)
+    if isinstance(signature, Signature) and signature.traits.is_grader:
+        ended = itertools.compress(zip(responses, records, values, strict=False), finished)
+        _warn_of_verdicts(function, signature.traits, list(ended))
     return _read(values, len(prompts), name_row)
+
+
+def _warn_of_verdicts(function: Callable, traits: Traits, rows: Sequence[tuple[str, dict, object]]) -> None:
+    """Warn if a built-in grader may have misjudged finished responses, each given with its record and its reward."""
+    if advice := traits.advice:
+        warnings = (advice(response, record) for response, record, value in rows if value == 0)
+        if warning := next(filter(None, warnings), None):
+            warn_once(warning)
+    if traits.expected_endings:
+        _missed_answers.setdefault(function, MissedAnswers()).count(traits.expected_endings, rows)
+    if traits.labels_in_prose:
+        accepted = (response for response, _, value in rows if value == 1)
+        _several_labels.setdefault(function, SeveralLabels()).count(traits.labels_in_prose, accepted)
 
 
 def _of_rows(columns: Mapping[str, Sequence | None], rows: Sequence[int]) -> dict[str, Any]:

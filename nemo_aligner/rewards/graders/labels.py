@@ -38,8 +38,7 @@ class LabelAwareGrader(Grader):
 
     def references(self, answer: object) -> list[str]:
         """Return the accepted texts of a reference answer, with each value of the label set replaced by its name."""
-        names = dict(zip(map(label_key, self.label_set.values), self.label_set.names, strict=False))
-        return [names.get(label_key(text), text) for text in right_answers(answer)]
+        return [self.label_set.name_of_value(text) or text for text in right_answers(answer)]
 
 
 @dataclass(frozen=True)

@@ -86,7 +86,10 @@ class ExactMatch(LabelAwareGrader):
 
     @property
     def traits(self) -> Traits:
-        return replace(super().traits, check_record=self._check_operators) if self.normalize else super().traits
+        traits = replace(super().traits, check_record=self._check_operators) if self.normalize else super().traits
+        return (
+            replace(traits, labels_in_prose=self.label_set) if self.label_set.has_words and not self.strict else traits
+        )
 
     def _check_operators(self, record: Mapping[str, Any]) -> None:
         """Raise as `check_record` does, and warn if `normalize` would remove an operator from the reference."""
