@@ -34,7 +34,7 @@ class PromptSet:
     def file_row(self, row: int) -> int:
         """Return the row that a record has in its own file, counted from 0."""
         file, row = self._located(row)
-        return file.row_in_source(row)
+        return file.file_row(row)
 
     def _located(self, row: int) -> tuple[PromptFile, int]:
         for file in self.files:

@@ -1,15 +1,15 @@
 """Reads the tool calls of a response, for the grader `tool_calls` and for users' reward functions."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from nemo_aligner.chat.call_formats import calls_in_text, parameters_of
 from nemo_aligner.chat.messages import Call, calls_of
 from nemo_aligner.chat.reasoning import without_reasoning
 from nemo_aligner.rewards.texts import assistant_turns
-from nemo_aligner.rewards.trl import completion
+from nemo_aligner.rewards.trl import ChatText, completion
 
 
-def tool_calls_of(response: str, tools: Iterable[Mapping] = ()) -> list[Call] | None:
+def tool_calls_of(response: str | Sequence[Mapping], tools: Iterable[Mapping] | None = None) -> list[Call] | None:
     """Return the calls of all turns of a response, each with `name` and `arguments`; None if one cannot be read.
 
     A model that was given tools must call them in its own format, as its server would require. Any other text, such
@@ -19,8 +19,9 @@ def tool_calls_of(response: str, tools: Iterable[Mapping] = ()) -> list[Call] | 
         response: an entry of a reward function's `responses` or `completions`.
         tools: the prompt's tool schemas. They give the types of arguments in formats without quotes.
     """
-    parsing, parameters, calls = completion(response).call_parsing, parameters_of(tools), []
-    for turn in assistant_turns(response):
+    text = completion(response) if isinstance(response, str) else ChatText("", response)
+    parsing, parameters, calls = text.call_parsing, parameters_of(tools or ()), []
+    for turn in assistant_turns(text):
         try:
             in_text = calls_in_text(without_reasoning(turn.get("content") or ""), parameters)
             calls += [*calls_of(turn), *in_text]

@@ -6,6 +6,7 @@ import shlex
 from pathlib import Path
 
 import datasets
+import pandas as pd
 import pytest
 from omegaconf import OmegaConf
 
@@ -287,3 +288,10 @@ def test_generate_writes_the_row_of_the_file(cli, server):  # noqa: F811
     cli("generate", server.url, "--prompts rows.parquet --reward label -n 1 --format rollouts --output out.jsonl")
     assert [row["file_row"] for row in read("out.jsonl")] == [n for n, label in enumerate(LABELS) if label >= 0]
     assert all(row["record"]["question"] == f"Day {row['file_row']}" for row in read("out.jsonl"))
+
+
+def test_the_row_of_a_csv_file_is_that_of_pandas(cli, server):  # noqa: F811
+    Path("rows.csv").write_text('question,z\na,1\n,\n\n"b\nc",1\n,\nd,2\n')
+    cli("generate", server.url, "--prompts rows.csv -n 1 --output out.jsonl")
+    questions = pd.read_csv("rows.csv").question.dropna().to_dict()
+    assert {row["file_row"]: row["record"]["question"] for row in read("out.jsonl")} == questions

@@ -36,8 +36,8 @@ class Dialect:
     is_quoted: bool = True
 
 
-def read_rows(content: Content, dialect: Dialect) -> Iterator[Row]:
-    """Those that are not empty."""
+def read_rows(content: Content, dialect: Dialect, empty_rows: list[int] | None = None) -> Iterator[Row]:
+    """Yield the rows that are not empty. `empty_rows` receives the lines of the others, apart from blank lines."""
     csv.field_size_limit(LONGEST_RECORD)
     with io.TextIOWrapper(content.open(), encoding="utf-8-sig", newline="") as text:
         reader = csv.reader(
@@ -52,6 +52,8 @@ def read_rows(content: Content, dialect: Dialect) -> Iterator[Row]:
             for cells in reader:
                 if any(map(str.strip, cells)):
                     yield line, cells
+                elif empty_rows is not None and (len(cells) > 1 or cells == [""]):
+                    empty_rows.append(line)
                 line = reader.line_num + 1
         except csv.Error as error:
             of_tsv = f", or pass --delimiter {UNQUOTED_TAB} if quotes are text" if dialect.delimiter == "\t" else ""

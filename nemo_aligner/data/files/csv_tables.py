@@ -23,7 +23,8 @@ def read_csv(content: Content, delimiter: str | None) -> TableRecords:
     """The records of a table with a header, in memory; see `Dialect` for what may stand above."""
     decoded(content)  # raises if it is not UTF-8
     dialect = find_dialect(content, delimiter)
-    rows = read_rows(content, dialect)
+    empty_rows: list[int] = []
+    rows = read_rows(content, dialect, empty_rows)
     above = [cells for _, cells in islice(rows, dialect.num_above)]
     line, header = next(rows, (0, []))
     _check_is_no_fence((line, header))
@@ -41,7 +42,8 @@ def read_csv(content: Content, delimiter: str | None) -> TableRecords:
         batches.append([pa.array(column, pa.string()) for column in columns])
     named = _named_columns(header, batches)
     batches = [pa.record_batch([batch[column] for column in named.values()], names=list(named)) for batch in batches]
-    return TableRecords(MemoryBlocks(content, batches), np.asarray(numbers, np.int64))
+    empty_rows = [number for number in empty_rows if number > line]
+    return TableRecords(MemoryBlocks(content, batches), np.asarray(numbers, np.int64), empty_rows)
 
 
 def _is_mmlu_row(cells: list[str]) -> bool:

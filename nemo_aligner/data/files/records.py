@@ -66,7 +66,7 @@ class RecordFile(Sequence):
 
     def read(self, rows: Iterable[int]) -> Iterator[dict]:
         """The records with these numbers, from 0 on. Faster than one after the other, as each file is opened once."""
-        for number, of_file in groupby(map(self.row_in_source, rows), partial(bisect_right, self._ends)):
+        for number, of_file in groupby(map(self._row_in_source, rows), partial(bisect_right, self._ends)):
             version, records = self._files[number]
             version.check()
             start = self._ends[number] - len(records)
@@ -111,9 +111,17 @@ class RecordFile(Sequence):
         chosen._num_kept_before = tuple(row - count for count, row in enumerate(self.unlabelled_rows(column)))
         return chosen
 
-    def row_in_source(self, row: int) -> int:
+    def _row_in_source(self, row: int) -> int:
         """Return the number that a row has if those which `labelled` has left out are counted too."""
         return row + bisect_right(self._num_kept_before, row)
+
+    def file_row(self, row: int) -> int:
+        """Return a row's number from 0 as a spreadsheet or pandas has it, with unlabelled and empty rows counted."""
+        row = self._row_in_source(row)
+        number = bisect_right(self._ends, row)
+        _, records = self._files[number]
+        is_table = hasattr(records, "num_empty_before")
+        return row + (records.num_empty_before(row - self._ends[number] + len(records)) if is_table else 0)
 
     def only(self, names: Iterable[str]) -> "RecordFile":
         """The same rows with these columns alone, of those that there are; the others are not read."""
@@ -123,7 +131,7 @@ class RecordFile(Sequence):
 
     def place(self, row: int) -> str:
         """Where the user finds a record: "prompts.jsonl, line 7"."""
-        row = self.row_in_source(row)
+        row = self._row_in_source(row)
         number = bisect_right(self._ends, row)
         version, records = self._files[number]
         return f"{version.path}, {records.place(row - self._ends[number] + len(records))}"

@@ -23,10 +23,16 @@ class TableRecords:
 
     Args:
         numbers: int64 array, the lines of the user's file from which the rows were made, counted from 1.
+        empty_rows: the lines of that file's rows that were skipped because all their cells are empty.
     """
 
-    def __init__(self, blocks: "ParquetBlocks | ArrowBlocks | MemoryBlocks", numbers: np.ndarray | None = None):
-        self._blocks, self._numbers = blocks, numbers
+    def __init__(
+        self,
+        blocks: "ParquetBlocks | ArrowBlocks | MemoryBlocks",
+        numbers: np.ndarray | None = None,
+        empty_rows: Sequence[int] = (),
+    ):
+        self._blocks, self._numbers, self._empty_rows = blocks, numbers, empty_rows
         with blocks.content.open() as file:
             self.num_bytes = file.seek(0, 2)
         self._ends = list(accumulate(blocks.lengths))
@@ -75,6 +81,10 @@ class TableRecords:
             values = (value for block in blocks for value in self._blocks.read(block, [column])[column].to_pylist())
             self._unlabelled[column] = [row for row, value in enumerate(values) if value in (-1, None, [-1])]
         return self._unlabelled[column]
+
+    def num_empty_before(self, row: int) -> int:
+        """Return how many empty rows of the user's file were skipped before this one."""
+        return 0 if self._numbers is None else bisect_right(self._empty_rows, self._numbers[row])
 
     def place(self, row: int) -> str:
         return f"row {row + 1}" if self._numbers is None else f"line {self._numbers[row]}"

@@ -110,9 +110,9 @@ class PromptFile:
         """The prompts to try with a chat template before a model loads, each with its place; see `ChatShapes`."""
         return zip(map(self.place, self._rows_to_render), self.read(self._rows_to_render), strict=True)
 
-    def row_in_source(self, row: int) -> int:
-        """Return a prompt's row in the file, from 0, with the rows that are left out for having no label counted."""
-        return self._records.row_in_source(row)
+    def file_row(self, row: int) -> int:
+        """Return a prompt's row in the file, from 0, with the unlabelled and empty rows counted."""
+        return self._records.file_row(row)
 
     def place(self, row: int) -> str:
         return self._records.place(row)

@@ -10,7 +10,7 @@ from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.chat.response_format import SCHEMA_ERROR
 from nemo_aligner.data.files.records import RecordFile
-from nemo_aligner.data.nlp.chats import as_chat, is_chat
+from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_valid_chat
 from nemo_aligner.data.nlp.columns import MISSING, has, parsed, value_of
 from nemo_aligner.data.nlp.openai_rows import check_preferred_answer, is_preference_pair
 from nemo_aligner.data.nlp.original_columns import keeping_originals
@@ -22,8 +22,10 @@ from nemo_aligner.data.nlp.prompt_forms import (
     Reading,
     answer_text,
     chat_column,
+    has_prompt,
     has_reference_answer,
     is_implicit_reference,
+    read_form,
     whole_answer,
 )
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RESPONSE_KEYS, RecordForm, read_mapped
@@ -326,6 +328,9 @@ def _null_response() -> dict:
 def _transcript(fields: dict, response: object, all_turns: bool, is_sampled: bool) -> Transcript | None:
     """The line's chat, followed by `response` (messages, a text or None); None if it has no turns to split."""
     column = chat_column(fields)
+    if column is None and isinstance(response, (list, dict)) and is_valid_chat(response) and has_prompt(fields):
+        question = read_form(fields).prompt  # answered by a message with tool calls
+        fields, column = (fields, None) if isinstance(question, str) else ({**fields, "messages": question}, "messages")
     if column is None:
         return None
     chat, tools, completion = as_chat(fields[column]), tools_of({"tools": parsed(fields.get("tools"))}), []

@@ -5,7 +5,6 @@ All functions raise ValueError with the problem and its fix, without the place i
 
 from collections.abc import Mapping
 
-from nemo_aligner.chat.call_formats import parameters_of
 from nemo_aligner.chat.messages import assistant_message, numbered, tools_of, with_call_ids
 from nemo_aligner.chat.reasoning import reasoning_of
 from nemo_aligner.data.nlp.chats import as_chat, is_valid_chat, literal
@@ -14,7 +13,7 @@ from nemo_aligner.data.nlp.legacy_answers import cut_target
 from nemo_aligner.data.nlp.original_columns import AS_WRITTEN
 from nemo_aligner.data.nlp.prompt_forms import RESPONSES, Reading, answer_text, whole_answer
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.data.nlp.reference_calls import reference_calls
+from nemo_aligner.data.nlp.reference_calls import reference_calls, without_null_arguments
 from nemo_aligner.data.nlp.response_columns import reasoning_in, unwrap
 from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message, may_be_samples
 from nemo_aligner.errors import one_line
@@ -40,8 +39,8 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
         return with_call_ids(messages)[0]
     if messages or not tools_of(record):
         return None
-    target = parsed(value if column else record.get("answer"))
-    if not isinstance(target, (list, dict)) and target != "":  # a text is learned as it is written
+    target = value if column else record.get("answer")
+    if not isinstance(parsed(target), (list, dict)) and target != "":  # a text is learned as it is written
         return None
     try:
         calls = reference_calls({**record, "answer": target})
@@ -49,8 +48,7 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
         return None
     if not calls:
         warn_once('SFT leaves out the rows whose reference is an empty list of calls; put a reply under "response"')
-    elif not {call.name for call in calls} & {*parameters_of(tools_of(record))}:
-        return None  # data that merely has the key "name"
+    calls = calls if isinstance(target, str) else without_null_arguments(calls)
     reasoning = reasoning_in(record) if calls else ""
     return {**assistant_message("", numbered(calls)), **({"reasoning_content": reasoning} if reasoning else {})}
 

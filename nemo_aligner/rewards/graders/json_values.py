@@ -1,5 +1,7 @@
 """The graders `json_match` and `tool_calls`, which compare JSON values with the reference answer."""
 
+import contextlib
+import re
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any
@@ -7,7 +9,8 @@ from typing import Any
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.chat.messages import Call, tools_of
-from nemo_aligner.data.nlp.reference_calls import reference_calls
+from nemo_aligner.chat.response_format import parse_json
+from nemo_aligner.data.nlp.reference_calls import reference_calls, without_null_arguments
 from nemo_aligner.data.nlp.structured_values import as_json
 from nemo_aligner.errors import one_line
 from nemo_aligner.rewards.calls import tool_calls_of
@@ -15,6 +18,9 @@ from nemo_aligner.rewards.extraction.answers import Reply, after_thinking, repli
 from nemo_aligner.rewards.extraction.fences import json_value_in
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
+from nemo_aligner.rewards.texts import with_reasoning
+
+_IN_ONE_LINE = re.compile(r"\A\s*```(?:json)?([\[{].*)```\s*\Z", re.DOTALL)  # Markdown takes it for no code block
 
 
 @dataclass(frozen=True)
@@ -73,7 +79,7 @@ class ToolCalls(Grader):
 def _is_value(reply: Reply, answer: object) -> float:
     reference = _comparable(_reference_value(answer))
     try:
-        return float(reply.is_finished and _comparable(json_value_in(reply.said)) == reference)
+        return float(reply.is_finished and _comparable(json_value_in(_IN_ONE_LINE.sub(r"\1", reply.said))) == reference)
     except ValueError:
         return 0.0
 
@@ -82,8 +88,11 @@ def _reference_value(answer: object) -> object:
     """Return the JSON value of a reference answer. Raises ValueError with the fix if it has none."""
     if answer is None:
         raise ValueError("the reference answer is missing; for JSON's null, write the text 'null'")
+    text = answer if isinstance(answer, str) else as_json(answer)
+    with contextlib.suppress(ValueError, RecursionError):
+        return parse_json(text)
     try:
-        return json_value_in(after_thinking(answer) if isinstance(answer, str) else as_json(answer))
+        return json_value_in(after_thinking(text))  # such as the last message of a chat
     except (ValueError, RecursionError) as error:
         raise ValueError(
             f"the reference answer {one_line(repr(answer), 80)} is not JSON ({error}); correct it, or compare texts "
@@ -94,7 +103,13 @@ def _reference_value(answer: object) -> object:
 def _makes_calls(response: str, record: Mapping[str, Any]) -> bool:
     expected = reference_calls(record)
     calls = tool_calls_of(response, tools_of(record) or [{"name": call.name} for call in expected])
-    return calls is not None and _counted(calls) == _counted(expected)
+    only_reasons = with_reasoning(response).strip() and not after_thinking(response).strip()
+    if calls is None or (only_reasons and not calls):
+        return False
+    may_be_from_table = not isinstance(record["answer"], str)
+    if may_be_from_table and _counted(without_null_arguments(expected)) != _counted(expected):
+        calls, expected = without_null_arguments(calls), without_null_arguments(expected)
+    return _counted(calls) == _counted(expected)
 
 
 def _counted(calls: Iterable[Call]) -> Counter[Hashable]:

@@ -50,6 +50,7 @@ def call_rewards(responses, answer):
         ({"a": 1}, ['<think>{"a": 2}</think>{"a": 1}'], ['So {"a": 1}', '{"a": 1} {"a": 1}', '{"a": 2, "a": 1}', ""]),
         ({"a": 1}, [], ['```\n{"a": 1}\n```\nDone.', '```\n{"a": 1}\n```\n```\n{"a": 1}\n```', "[" * 100_000]),
         ([], ["[ ]"], ["{}", "null", "0", '""']),
+        ([1], ["```[1]```", "```json[1]```"], ["```[1]``` ```[1]```"]),
         (0, ["0", "-0.0", "0e3"], ["false", '"0"', "[0]"]),
         (False, ["false"], ["0", "False"]),
     ],
@@ -65,6 +66,7 @@ def test_json_match(value, right, wrong, as_text):
         ("json_values.JSONMatch", "Paris", "is not JSON"),
         ("json_values.JSONMatch", None, "is missing"),
         ("json_values.ToolCalls", "Paris", "is not a list of tool calls"),
+        ("json_values.ToolCalls", [assistant("[weather(city='Oslo')]")], "seems to call weather in a notation"),
         ("json_values.ToolCalls", None, r"or \[\] if no tool should be called"),
         ("json_values.ToolCalls", [{"weather": {"city": ["Oslo"]}}], "is not a list of tool calls"),
         ("texts.ExactMatch", json.dumps([OSLO]), "use --reward json_match, or for function calls, --reward tool_calls"),
@@ -72,7 +74,7 @@ def test_json_match(value, right, wrong, as_text):
 )
 def test_a_reference_of_another_kind_is_refused(grader, answer, problem):
     with pytest.raises(RewardError, match=problem):
-        graded(grader, ["x"], {"answer": answer})
+        graded(grader, ["x"], {"answer": answer, "tools": TOOLS})
 
 
 @pytest.mark.parametrize("written", [list, json.dumps])
@@ -89,7 +91,7 @@ def test_calls_match_in_any_order(calls, written):
 @pytest.mark.parametrize("answer", [[], "[]", "", {"role": "assistant", "content": "No.", "tool_calls": None}])
 def test_an_empty_reference_allows_no_call(answer):
     responses = ["No.", f"<think>{tagged(OSLO)}</think>No.", tagged(OSLO), "<tool_call>{oops", json.dumps(OSLO)]
-    assert call_rewards(responses, answer) == [1, 1, 0, 0, 0]
+    assert call_rewards([*responses, "<think>Hm"], answer) == [1, 1, 0, 0, 0, 0]
 
 
 def test_a_truncated_response_scores_0():
@@ -118,12 +120,23 @@ def test_the_last_message_of_a_chat_is_the_reference(cli, server):  # noqa: F811
 
 
 def test_the_nulls_of_a_parquet_file_are_no_arguments(cli):  # noqa: F811
-    calls = [OSLO, {"name": "clock", "arguments": {"zone": "UTC"}}]
+    calls = [OSLO, {"name": "clock", "arguments": {"zone": "UTC"}}, {"name": "weather", "arguments": {"city": "Rome"}}]
     tools = json.dumps([*TOOLS, {"name": "clock", "parameters": {"zone": {"type": "str"}}}])
     rows = [{"question": str(n), "tools": tools, "answer": [x], "response": tagged(x)} for n, x in enumerate(calls)]
     pq.write_table(pa.Table.from_pylist(rows), "r.parquet")
     cli("score r.parquet --reward tool_calls --output out.jsonl")
-    assert [row["reward"] for row in read("out.jsonl")] == [1, 1]
+    assert [row["reward"] for row in read("out.jsonl")] == [1, 1, 1]
+
+
+def test_an_api_reply_to_a_question_is_scored(cli):  # noqa: F811
+    replies = [reply(text, "tool_calls", tool_calls=as_openai(x))[1] for text, x in ((None, OSLO), ("Wait.", BERN))]
+    write("r.jsonl", [{"question": "Rain?", "tools": TOOLS, "answer": [OSLO], "response": each} for each in replies])
+    cli("score r.jsonl --reward tool_calls")
+    assert [row["reward"] for row in read("r.jsonl")] == [1, 0]
+
+
+def test_a_reward_reads_the_calls_of_plain_messages():
+    assert [call.arguments for call in tool_calls_of([assistant(tagged(OSLO))], None)] == [OSLO["arguments"]]
 
 
 def sampled(tokenizer, record, tokens):
