@@ -3,7 +3,7 @@
 import contextlib
 import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +15,16 @@ import torch
 from nemo_aligner.chat.end_of_turn import end_of_turn
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.configuration.command_line import exit_on_config_error
-from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
-from nemo_aligner.convert.export_precision import mention_precision
-from nemo_aligner.convert.export_prompt import mention_usage
-from nemo_aligner.convert.export_sampling import mention_sampling
+from nemo_aligner.convert import hf_to_nemo
+from nemo_aligner.convert.export import nemo_to_hf
+from nemo_aligner.convert.export.into_original import export_into_original
+from nemo_aligner.convert.export.model_card import mention_card
+from nemo_aligner.convert.export.options import PLAIN_EXPORT, ExportOptions
+from nemo_aligner.convert.export.peft_adapters import export_adapters
+from nemo_aligner.convert.export.precision import mention_precision
+from nemo_aligner.convert.export.prompt import mention_usage
+from nemo_aligner.convert.export.sampling import mention_sampling
 from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
-from nemo_aligner.convert.into_original import export_into_original
-from nemo_aligner.convert.model_card import mention_card
-from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.hf_weights.model_paths import is_archive, is_checkpoint, is_run
 from nemo_aligner.launch.quiet_terminal import show_only_notes
@@ -34,7 +36,7 @@ from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.loading.trained import base_and_adapters
 from nemo_aligner.log import log, note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
-from nemo_aligner.precision import Rounding, chosen_rounding, is_bf16
+from nemo_aligner.precision import chosen_rounding, is_bf16
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.claim import explaining_a_full_disk, report_displaced
 from nemo_aligner.storage.outputs import Outputs
@@ -50,10 +52,8 @@ class Conversion:
     tokenizer: Path | None
     lora: Path | None
     original: Path | None
-    all_stop_strings: bool
     options: ModelOptions = NO_OPTIONS
-    rounding: Rounding = field(default_factory=chosen_rounding)
-    with_prompt: bool = False
+    export: ExportOptions = PLAIN_EXPORT
 
 
 @exit_on_config_error()
@@ -64,8 +64,8 @@ def convert(job: Conversion, target: Path) -> None:
     for flag, value in (
         ("--lora", job.lora),
         ("--original", job.original),
-        ("--all-stop-strings", job.all_stop_strings),
-        ("--with-prompt", job.with_prompt),
+        ("--all-stop-strings", job.export.all_stop_strings),
+        ("--with-prompt", job.export.with_prompt),
     ):
         if value and not is_export:
             raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
@@ -85,7 +85,9 @@ def convert(job: Conversion, target: Path) -> None:
             _import(job, staged)
     if is_export and trained is not None:
         mention_sampling(outputs.place_of(target), trained)
-        mention_precision(outputs.place_of(target), trained, precision, job.rounding, job.original)
+        mention_precision(
+            outputs.place_of(target), trained, precision, chosen_rounding(job.export.rounding), job.original
+        )
     show(f"written    {outputs.place_of(target)}")
     report_displaced(outputs)
 
@@ -111,7 +113,7 @@ def _import(job: Conversion, target: Path) -> None:
             tokenizer_path=job.tokenizer,
             base_model=options.base_model,
             end_of_turn=token,
-            rounding=job.rounding,
+            rounding=chosen_rounding(job.export.rounding),
             expert_lora_layout=options.expert_lora_layout,
         )
     except ValueError as error:
@@ -122,7 +124,7 @@ def _import(job: Conversion, target: Path) -> None:
 
 def _export(job: Conversion, target: Path) -> Any:
     """Write a Hugging Face folder. Return the config of the trained model, or None if the folder has only adapters."""
-    original, options = job.original, (job.all_stop_strings, job.rounding, job.with_prompt)
+    original, options = job.original, asdict(job.export)
     if job.tokenizer is not None and job.options.chat_template is not None:
         raise ConfigError("--tokenizer brings its own chat template to an export; give it or --chat-template")
     with _as_archives(job.source, job.lora, job.options, is_bf16(job.precision)) as (archive, lora):
@@ -134,15 +136,15 @@ def _export(job: Conversion, target: Path) -> Any:
                     "--original lacks; give the run's folder in its place"
                 )
             with as_archive(original) as base:
-                export_into_original(base, target, original, archive, *options)
+                export_into_original(base, target, original, archive, **options)
         elif original is not None:
-            export_into_original(archive, target, original, lora, *options)
+            export_into_original(archive, target, original, lora, **options)
         elif are_adapters:
-            export_adapters(archive, target, job.precision, job.with_prompt)
+            export_adapters(archive, target, job.precision, job.export.with_prompt)
         else:
-            nemo_to_hf.export(archive, target, job.precision, lora, job.tokenizer, *options)
+            nemo_to_hf.export(archive, target, job.precision, lora, job.tokenizer, **options)
             nemo_to_hf.mention_omitted(stored_config(archive))
-        mention_usage(trained := stored_config(lora or archive), job.with_prompt)
+        mention_usage(trained := stored_config(lora or archive), job.export.with_prompt)
         mention_card(target)
     return trained if original is not None or not are_adapters else None
 

@@ -20,7 +20,7 @@ from nemo_aligner.commands.train import check_responses
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
 from nemo_aligner.configuration.draft import Draft
-from nemo_aligner.convert.export_prompt import usage_in_words
+from nemo_aligner.convert.export.prompt import usage_in_words
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.data.nlp.builders import build_dataset_generic
 from nemo_aligner.data.nlp.data_files import count_split_prompts, data_in_words

@@ -14,6 +14,7 @@ from nemo_aligner.commands.flag_options import as_bad_parameter, given_names, wi
 from nemo_aligner.commands.help import Command, Group
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.flags import DECLARED, FUNCTION, REWARD_SEES, Flags, spelled, spellings
+from nemo_aligner.convert.export.options import ExportOptions
 from nemo_aligner.flag_names import naming_flags
 from nemo_aligner.launch.fast_imports import freezing_imports, long_lived_objects, owning_the_process
 from nemo_aligner.loading.options import ModelOptions
@@ -147,11 +148,8 @@ def _check_and_train(
         if is_run(beside) and beside.resolve() != run.resolve():
             log.warning(f"{flags.config} names the run {run}; to use {beside}, pass --run {beside}")
         check_model_for_run(model, run)
-        folder = (
-            None
-            if flags.dry_run
-            else stack.enter_context(RunFolder(run, output, flags.all_stop_strings, flags.with_prompt))
-        )
+        export = ExportOptions(all_stop_strings=flags.all_stop_strings, with_prompt=flags.with_prompt)
+        folder = None if flags.dry_run else stack.enter_context(RunFolder(run, output, export))
         user_code = stack.enter_context(UserCode())
         request = train_request(model, flags, overrides, run)
         check_options_for_run(model, run, request.options)
@@ -415,10 +413,8 @@ def convert(
         from nemo_aligner.precision import chosen_rounding
 
     precision, rounding = "32" if precision == "float32" else precision, chosen_rounding(flags.rounding)
-    job = Conversion(
-        model, precision, of_tokenizer, lora, base, flags.all_stop_strings, options, rounding, flags.with_prompt
-    )
-    convert(job, target)
+    export = ExportOptions(all_stop_strings=flags.all_stop_strings, rounding=rounding, with_prompt=flags.with_prompt)
+    convert(Conversion(model, precision, of_tokenizer, lora, base, options, export), target)
 
 
 @command()

@@ -3,7 +3,7 @@
 import contextlib
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -17,11 +17,11 @@ from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.configuration.settings import RunSettings
-from nemo_aligner.convert import nemo_to_hf
-from nemo_aligner.convert.export_precision import mention_precision
-from nemo_aligner.convert.export_prompt import check_prompt, mention_usage, prompt_to_add, warn_of_removal
-from nemo_aligner.convert.export_sampling import mention_sampling
-from nemo_aligner.convert.model_card import mention_card
+from nemo_aligner.convert.export import nemo_to_hf
+from nemo_aligner.convert.export.model_card import mention_card
+from nemo_aligner.convert.export.precision import mention_precision
+from nemo_aligner.convert.export.prompt import check_prompt, mention_usage, prompt_to_add, warn_of_removal
+from nemo_aligner.convert.export.sampling import mention_sampling
 from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import CommandFailed, ConfigError
 from nemo_aligner.launch.launcher import is_first_process
@@ -66,19 +66,19 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     if is_first_process():
         check_responses(request, draft, archive)
         stored.check(request, writes_output=lambda: not folder.is_exported(), only_warns=is_legacy)
-        if folder.output is not None and not folder.with_prompt:
+        if folder.output is not None and not folder.export_options.with_prompt:
             warn_of_removal(folder.output)
         for name in folder.changed_inputs(inputs):
             log.warning(f"{name} has changed; the steps so far were trained with its old content")
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model
     if not stored.has_work_left and is_current(folder.archive, wants_best):
         trained = load_checkpoint_model_config(str(folder.archive))
-        if (prompt := prompt_to_add(trained, folder.with_prompt)) is not None:
+        if (prompt := prompt_to_add(trained, folder.export_options.with_prompt)) is not None:
             check_prompt(prompt, load_tokenizer(archive))
         folder.accept()
         folder.weights_saved(stored.step)
         stored.tell_finished(folder.archive, is_exported=folder.output is not None)
-        mention_usage(trained, folder.with_prompt)
+        mention_usage(trained, folder.export_options.with_prompt)
         _export(folder, settings, archive)
         return
     start = _Start(folder, stored, resolution, is_legacy, inputs)
@@ -110,7 +110,7 @@ class _Start(Supervisor):
 
     @property
     def with_prompt(self) -> bool:
-        return self.folder.with_prompt
+        return self.folder.export_options.with_prompt
 
     def lock(self, log_dir: Path) -> None:
         """The folder is claimed already."""
@@ -162,8 +162,8 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
 def _write_folder(run: RunFolder, settings: RunSettings, base: Path, folder: Path) -> None:
     whole, lora = (base, str(run.archive)) if has_adapters(settings.model) else (run.archive, None)
     precision = "bf16" if is_bf16(settings.trainer.precision) else "32"
-    options = run.all_stop_strings, settings.model.rs.rounding, run.with_prompt
-    nemo_to_hf.export(str(whole), str(folder), precision, lora, None, *options)
+    options = replace(run.export_options, rounding=settings.model.rs.rounding)
+    nemo_to_hf.export(str(whole), str(folder), precision, lora, **asdict(options))
     nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
 
 

@@ -21,10 +21,10 @@ from nemo_aligner.chat.preamble import split_preamble
 from nemo_aligner.chat.shared_prompt import ADDED_PROMPT
 from nemo_aligner.checkpoint.archive import ORIGINAL_FILES
 from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
+from nemo_aligner.convert.card_metadata import SOURCE_CARD, facts_of_source
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
 from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source, origin_of
-from nemo_aligner.convert.model_card import SOURCE_CARD, facts_of_source
 from nemo_aligner.convert.name_map import EMBEDDING, OF_VOCABULARY, has_rows_of_tokens, hf_names, turned
 from nemo_aligner.convert.original_files import OriginalFiles
 from nemo_aligner.convert.peft_base import base_of

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import transformers
 
-from nemo_aligner.convert.export_config import add_end_of_turn
+from nemo_aligner.convert.export.config import add_end_of_turn
 from nemo_aligner.convert.families import Family
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
 from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, OriginalFiles, write_files

@@ -15,10 +15,10 @@ from nemo_aligner.chat.preamble import split_preamble
 from nemo_aligner.chat.template import QUESTION
 from nemo_aligner.chat.tokens import model_end_ids
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, opened
-from nemo_aligner.convert.export_tokenizer import template_setting
+from nemo_aligner.convert.export.nemo_to_hf import stored_tokenizer
+from nemo_aligner.convert.export.tokenizer import template_setting
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
 from nemo_aligner.convert.hub import local_tokenizer
-from nemo_aligner.convert.nemo_to_hf import stored_tokenizer
 from nemo_aligner.convert.original_files import OriginalFiles
 from nemo_aligner.convert.peft_base import base_of, lone_template
 from nemo_aligner.errors import ConfigError, naming, one_line

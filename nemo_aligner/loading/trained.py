@@ -8,7 +8,7 @@ from pathlib import Path
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.checkpoint.to_archive import write_archive
 from nemo_aligner.configuration.run_settings import PRETRAINED
-from nemo_aligner.convert import nemo_to_hf
+from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading.converting import convert_apart
 from nemo_aligner.log import log, note

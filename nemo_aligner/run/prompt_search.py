@@ -11,7 +11,7 @@ from typing import Any
 
 from nemo_aligner.chat.shared_prompt import RAW_TEXT, STARTS_PLAIN, TOOLS, SharedPrompt
 from nemo_aligner.configuration.config import RunConfig
-from nemo_aligner.convert.export_prompt import check_prompt, fitted_to
+from nemo_aligner.convert.export.prompt import check_prompt, fitted_to
 from nemo_aligner.data.nlp.columns import texts_around_fields
 from nemo_aligner.data.nlp.data_files import paths_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm, read

@@ -17,7 +17,7 @@ from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.configuration.command_line import read_config_file
 from nemo_aligner.configuration.flags import SFT_STEPS
 from nemo_aligner.configuration.settings import RunSettings
-from nemo_aligner.convert.export_prompt import usage_in_words
+from nemo_aligner.convert.export.prompt import usage_in_words
 from nemo_aligner.log import note
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import is_bf16

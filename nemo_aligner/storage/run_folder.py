@@ -17,6 +17,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 
@@ -27,6 +28,7 @@ from typing_extensions import Self
 
 from nemo_aligner.configuration.interpolations import protect_escapes
 from nemo_aligner.configuration.legacy_settings import is_before_0_7
+from nemo_aligner.convert.export.options import PLAIN_EXPORT, ExportOptions
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.storage import legacy_run_folder as legacy
@@ -78,8 +80,7 @@ class RunFolder(Claim):
 
     Args:
         output: where the trained model is also written.
-        all_stop_strings: see `add_stop_strings`.
-        with_prompt: see `prompt_to_add`.
+        export_options: how `output` is written.
 
     Attributes:
         archive: the trained model, once the run has ended.
@@ -88,9 +89,9 @@ class RunFolder(Claim):
         ConfigError: on entering, also if `output` is taken or is a part of the run.
     """
 
-    def __init__(self, folder: Path, output: Path | None, all_stop_strings: bool = False, with_prompt: bool = False):
-        self.all_stop_strings, self.with_prompt = all_stop_strings, with_prompt
-        self._form = " with all stop strings" * all_stop_strings + " with the prompt" * with_prompt
+    def __init__(self, folder: Path, output: Path | None, export_options: ExportOptions = PLAIN_EXPORT):
+        self.export_options = options = export_options
+        self._form = " with all stop strings" * options.all_stop_strings + " with the prompt" * options.with_prompt
         self._is_of_0_6 = False
         super().__init__(folder, folder / _STATE / "outputs.json", "--run")
         self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"
@@ -139,7 +140,8 @@ class RunFolder(Claim):
         """
         if settings is not None and not self.began_before_0_6:
             self._is_of_0_6 = read_record(self._state / _ORIGIN).get("0.6", False) or is_before_0_7(settings)
-            self.all_stop_strings |= self._is_of_0_6
+        if self._is_of_0_6:
+            self.export_options = replace(self.export_options, all_stop_strings=True)
 
     def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
         """The names of the `inputs` that were different when the newest weights were trained."""

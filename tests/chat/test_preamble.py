@@ -7,8 +7,8 @@ import pytest
 from nemo_aligner.chat.preamble import split_preamble, with_preamble
 from nemo_aligner.chat.shared_prompt import SharedPrompt
 from nemo_aligner.chat.template import template_of
-from nemo_aligner.convert.export_prompt import check_prompt, fitted_to
-from nemo_aligner.convert.modelfile import go_template
+from nemo_aligner.convert.export.modelfile import go_template
+from nemo_aligner.convert.export.prompt import check_prompt, fitted_to
 from nemo_aligner.errors import ConfigError
 from tests.support import templates
 from tests.support.sft import PUBLISHED, published_tokenizer, user

@@ -12,8 +12,8 @@ from transformers import AutoTokenizer
 
 from nemo_aligner.chat.preamble import with_preamble
 from nemo_aligner.chat.shared_prompt import SharedPrompt
-from nemo_aligner.convert.model_card import training_facts
-from nemo_aligner.convert.modelfile import write_modelfile
+from nemo_aligner.convert.export.model_card import training_facts
+from nemo_aligner.convert.export.modelfile import write_modelfile
 from nemo_aligner.rewards.names import GRADERS
 from tests.support.commands import in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write

@@ -9,8 +9,8 @@ import transformers
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
+from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.convert.peft_merge import merge
 from tests.support.adapters import adapted, randomize_
 from tests.support.families import HAS_LFM_3, MODELS, num_layers_of

@@ -43,8 +43,8 @@ def peak_mib(function, *args) -> float:
 
 def peaks(rank: int, tiny_hf: Path, folder: Path, precision: str) -> tuple[float, float]:
     """MiB of converting `folder`, and of exporting the archive."""
+    from nemo_aligner.convert.export.nemo_to_hf import export
     from nemo_aligner.convert.hf_to_nemo import convert
-    from nemo_aligner.convert.nemo_to_hf import export
 
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**20)  # memory of freed tensors leaves the process at once
     torch.distributed.destroy_process_group()  # converters start without one

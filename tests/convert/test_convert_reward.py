@@ -17,8 +17,8 @@ from transformers import (
     LlamaForSequenceClassification,
 )
 
+from nemo_aligner.convert.export.nemo_to_hf import export
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import (
     MegatronGPTRegressionRewardModel,
     MegatronGPTRewardModel,

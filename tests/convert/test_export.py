@@ -12,10 +12,10 @@ from omegaconf import OmegaConf, open_dict
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from nemo_aligner.convert import nemo_to_hf
+from nemo_aligner.convert.export import nemo_to_hf
+from nemo_aligner.convert.export.nemo_to_hf import _choose_pad_token, export, family_of
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.name_map import pack, unpack
-from nemo_aligner.convert.nemo_to_hf import _choose_pad_token, export, family_of
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.testing.utils import Utils

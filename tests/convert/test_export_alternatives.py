@@ -9,9 +9,9 @@ import zipfile
 import pytest
 from transformers import AutoProcessor
 
+from nemo_aligner.convert.export.into_original import export_into_original
+from nemo_aligner.convert.export.nemo_to_hf import export
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.into_original import export_into_original
-from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.original_files import OriginalFiles
 from tests.support.families import family
 from tests.support.launch import REPOSITORY

@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from nemo_aligner import load_policy
+from nemo_aligner.convert.export.nemo_to_hf import export
+from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.hub import local_model
-from nemo_aligner.convert.nemo_to_hf import export
-from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.testing.utils import Utils

@@ -10,10 +10,10 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
+from nemo_aligner.convert.export.into_original import export_into_original
+from nemo_aligner.convert.export.nemo_to_hf import export
+from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.into_original import export_into_original
-from nemo_aligner.convert.nemo_to_hf import export
-from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.convert.source_config import read_config
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.overrides import all_values

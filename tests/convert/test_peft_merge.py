@@ -10,9 +10,9 @@ import transformers
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 
+from nemo_aligner.convert.export.nemo_to_hf import export
+from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.nemo_to_hf import export
-from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading.chat_template import tokenizer_of_model
 from nemo_aligner.loading.options import NO_OPTIONS

@@ -9,9 +9,9 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, Qwen3_5MoeConfig, Qwen3_5MoeForConditionalGeneration
 from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
+from nemo_aligner.convert.export.nemo_to_hf import export
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.source_config import read_config
 from nemo_aligner.memory.model_size import cache_sizes, num_parameters
 from tests.support.families import MODELS

@@ -12,10 +12,10 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 from typer.testing import CliRunner
 
 from nemo_aligner.commands.main import app
-from nemo_aligner.convert import peft_adapters
+from nemo_aligner.convert.export import peft_adapters
+from nemo_aligner.convert.export.into_original import export_into_original
+from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.families import FAMILIES
-from nemo_aligner.convert.into_original import export_into_original
-from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from tests.support.adapters import adapted, randomize_
 from tests.support.families import GEMMA_4, IMAGES, MODELS, QWEN_3_5, num_layers_of

@@ -10,8 +10,9 @@ from omegaconf import OmegaConf
 from safetensors.torch import load_file, save_file
 
 from nemo_aligner import load_policy
-from nemo_aligner.convert import hf_to_nemo, nemo_to_hf
-from nemo_aligner.convert.into_original import export_into_original
+from nemo_aligner.convert import hf_to_nemo
+from nemo_aligner.convert.export import nemo_to_hf
+from nemo_aligner.convert.export.into_original import export_into_original
 from tests.support.families import MODELS, num_layers_of
 from tests.support.kept_update import IN_BF16, kept_share, weights_of
 from tests.support.launch import end_layout, run_ranks

@@ -8,9 +8,9 @@ import sentencepiece
 import transformers
 from transformers import AutoTokenizer
 
+from nemo_aligner.convert.export.nemo_to_hf import export
 from nemo_aligner.convert.hf_source import folder_tokenizer
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from tests.support.gguf_files import CONTROL, NORMAL, save_gguf
 from tests.support.published_folders import SIZE, save_like_llama_2

@@ -9,7 +9,7 @@ from omegaconf import OmegaConf
 from tokenizers import Tokenizer, models
 from transformers import AutoModelForCausalLM, AutoTokenizer, LogitsProcessorList, PreTrainedTokenizerFast
 
-from nemo_aligner.convert.stop_strings import add_stop_strings
+from nemo_aligner.convert.export.stop_strings import add_stop_strings
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 
 TEXT = "one two three<|turn|> four five six"

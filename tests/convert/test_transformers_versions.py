@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer
 
-from nemo_aligner.convert import nemo_to_hf
+from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
 from nemo_aligner.convert.hf_to_nemo import model_config
 from nemo_aligner.convert.source_config import read_config

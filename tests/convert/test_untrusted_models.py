@@ -8,7 +8,7 @@ import pytest
 from nemo.collections.nlp.modules.common.tokenizer_utils import get_nmt_tokenizer
 from omegaconf import OmegaConf
 
-from nemo_aligner.convert import nemo_to_hf
+from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
 from nemo_aligner.errors import ConfigError
 

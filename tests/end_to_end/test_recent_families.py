@@ -6,8 +6,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from nemo_aligner.convert.export.nemo_to_hf import export
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.nemo_to_hf import export
 from tests.support.families import MODELS, num_layers_of
 from tests.support.tiny import save_tiny_llama
 from tests.support.training_runs import REWARD, run_script

@@ -8,10 +8,10 @@ import transformers
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
+from nemo_aligner.convert.export.into_original import export_into_original
+from nemo_aligner.convert.export.nemo_to_hf import export
 from nemo_aligner.convert.hf_source import open_source, source_config
 from nemo_aligner.convert.hf_to_nemo import convert
-from nemo_aligner.convert.into_original import export_into_original
-from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.rewards.reward_models.loading import RewardModelFiles
 from tests.support.families import MODELS
 from tests.support.quantized import copy_tokenizer, dequantized_by_transformers, save_bitsandbytes, save_fp8

@@ -10,9 +10,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from nemo_aligner.convert.export.nemo_to_hf import export
+from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.families import FAMILIES
-from nemo_aligner.convert.nemo_to_hf import export
-from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation import micro_batch, scheduler
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator

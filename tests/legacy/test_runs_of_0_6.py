@@ -16,7 +16,7 @@ def start(run, settings):
     with RunFolder(run, None) as folder:
         folder.note_checkpoint(settings)
         folder.begin("trainer: {}\n", {}, step=0)
-        return folder.all_stop_strings
+        return folder.export_options.all_stop_strings
 
 
 def test_only_its_exports_have_all_stop_strings(tmp_path):

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from nemo_aligner.checkpoint.resuming import extract_value_from_ckpt
-from nemo_aligner.convert import nemo_to_hf
+from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading import trained
 from nemo_aligner.loading.pretrained import archive_for_run, as_archive

@@ -10,10 +10,10 @@ from omegaconf import OmegaConf
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, LlamaForCausalLM, Qwen3Config, Qwen3ForCausalLM
 
+from nemo_aligner.convert.export.nemo_to_hf import export
+from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.name_map import hf_names, pack, unpack
-from nemo_aligner.convert.nemo_to_hf import export
-from nemo_aligner.convert.peft_adapters import export_adapters
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora import _join, _split, adapters_of, load_adapters_, read_adapters
 from nemo_aligner.models.nlp.gpt.lora_settings import check_peft

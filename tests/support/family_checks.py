@@ -4,10 +4,10 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from nemo_aligner.convert.export.nemo_to_hf import export
 from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.fused_experts import unfused, with_published_root
 from nemo_aligner.convert.name_map import turned
-from nemo_aligner.convert.nemo_to_hf import export
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.layers.packed_forward import packed_forward
 from nemo_aligner.layers.packing import pack_batch

@@ -10,7 +10,7 @@ import sys
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
-from nemo_aligner.convert.nemo_to_hf import PRECISIONS, export
+from nemo_aligner.convert.export.nemo_to_hf import PRECISIONS, export
 from nemo_aligner.errors import ConfigError
 
 

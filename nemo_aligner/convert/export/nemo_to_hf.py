@@ -23,20 +23,20 @@ from nemo_aligner.checkpoint.archive import ORIGINAL_FILES, Checkpoint, opened
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.compat.transformers.configs import build_config
 from nemo_aligner.convert.config_values import GLOBAL_HEAD_KEYS, ROPE_KEYS, flat_values
-from nemo_aligner.convert.export_config import restore_config, write_generation_config
-from nemo_aligner.convert.export_extras import write_extras
-from nemo_aligner.convert.export_prompt import prompt_to_add
-from nemo_aligner.convert.export_tokenizer import restore_tokenizer, save_tokenizer
+from nemo_aligner.convert.export.config import restore_config, write_generation_config
+from nemo_aligner.convert.export.extras import write_extras
+from nemo_aligner.convert.export.merge_lora import lora_updates
+from nemo_aligner.convert.export.prompt import prompt_to_add
+from nemo_aligner.convert.export.safetensors_files import write_sharded
+from nemo_aligner.convert.export.stop_strings import add_stop_strings
+from nemo_aligner.convert.export.tokenizer import restore_tokenizer, save_tokenizer
 from nemo_aligner.convert.families import COMMON, FAMILIES, KEPT, Family
 from nemo_aligner.convert.fused_experts import joined, unfused, with_published_root
 from nemo_aligner.convert.hf_source import folder_tokenizer
 from nemo_aligner.convert.hf_to_nemo import NEW_EMBEDDING, PRECISIONS, check_tokenizer
-from nemo_aligner.convert.merge_lora import lora_updates
 from nemo_aligner.convert.name_map import has_rows_of_tokens, turned
 from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, write_files
 from nemo_aligner.convert.output_folder import appearing_at
-from nemo_aligner.convert.safetensors_files import write_sharded
-from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.config import ADDED_SETTINGS

@@ -7,9 +7,9 @@ from pathlib import Path
 from omegaconf import DictConfig
 
 from nemo_aligner.checkpoint.archive import ORIGINAL_FILES
+from nemo_aligner.convert.card_metadata import SOURCE_CARD
+from nemo_aligner.convert.export.nemo_to_hf import merged_from
 from nemo_aligner.convert.hf_to_nemo import QUANTIZED_FROM
-from nemo_aligner.convert.model_card import SOURCE_CARD
-from nemo_aligner.convert.nemo_to_hf import merged_from
 from nemo_aligner.convert.original_files import CONFIG
 from nemo_aligner.hf_weights.quantization import quantization_in
 from nemo_aligner.log import log, note

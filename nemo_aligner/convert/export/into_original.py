@@ -13,16 +13,11 @@ import torch
 from nemo_aligner.chat.preamble import split_preamble
 from nemo_aligner.checkpoint.archive import opened
 from nemo_aligner.compat.transformers.configs import with_proportional_rope
-from nemo_aligner.convert.export_config import add_end_of_turn
-from nemo_aligner.convert.export_extras import write_extras
-from nemo_aligner.convert.export_prompt import prompt_to_add
-from nemo_aligner.convert.export_tokenizer import OF_MISTRAL_COMMON, restore_tokenizer, save_tokenizer
-from nemo_aligner.convert.fused_experts import joined
-from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
-from nemo_aligner.convert.model_card import is_our_card
-from nemo_aligner.convert.modelfile import MODELFILE
-from nemo_aligner.convert.name_map import EMBEDDING, hf_names
-from nemo_aligner.convert.nemo_to_hf import (
+from nemo_aligner.convert.card_metadata import is_our_card
+from nemo_aligner.convert.export.config import add_end_of_turn
+from nemo_aligner.convert.export.extras import write_extras
+from nemo_aligner.convert.export.modelfile import MODELFILE
+from nemo_aligner.convert.export.nemo_to_hf import (
     Cast,
     check_is_new,
     differing_settings,
@@ -31,10 +26,15 @@ from nemo_aligner.convert.nemo_to_hf import (
     hf_tensors,
     stored_tokenizer,
 )
+from nemo_aligner.convert.export.prompt import prompt_to_add
+from nemo_aligner.convert.export.safetensors_files import write_sharded
+from nemo_aligner.convert.export.stop_strings import add_stop_strings
+from nemo_aligner.convert.export.tokenizer import OF_MISTRAL_COMMON, restore_tokenizer, save_tokenizer
+from nemo_aligner.convert.fused_experts import joined
+from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
+from nemo_aligner.convert.name_map import EMBEDDING, hf_names
 from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, is_tokenizer_file, json_object
 from nemo_aligner.convert.output_folder import CARD, SPARE_CARD, appearing_at
-from nemo_aligner.convert.safetensors_files import write_sharded
-from nemo_aligner.convert.stop_strings import add_stop_strings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.hf_weights.files import Index
 from nemo_aligner.hf_weights.quantization import CONFIG_KEYS, MODELOPT_CONFIG, quantization_of

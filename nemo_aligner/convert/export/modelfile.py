@@ -12,8 +12,8 @@ from typing import Any
 from nemo_aligner.chat.response_format import instruction_for
 from nemo_aligner.chat.shared_prompt import SharedPrompt
 from nemo_aligner.chat.template import QUESTION, template_of
+from nemo_aligner.convert.export.stop_strings import STRINGS_OF_RUN
 from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, json_object
-from nemo_aligner.convert.stop_strings import STRINGS_OF_RUN
 from nemo_aligner.data.nlp.prompt_tokens import begin_token_before, prompt_ids
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log

@@ -12,25 +12,25 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.chat.end_of_turn import end_of_turn
 from nemo_aligner.checkpoint.archive import opened
-from nemo_aligner.convert.export_extras import write_extras
-from nemo_aligner.convert.export_prompt import prompt_to_add
-from nemo_aligner.convert.export_tokenizer import save_tokenizer
-from nemo_aligner.convert.families import Family
-from nemo_aligner.convert.fused_experts import name_in_class
-from nemo_aligner.convert.hf_to_nemo import HAD_PREAMBLE, PRECISIONS
-from nemo_aligner.convert.hub import local_model
-from nemo_aligner.convert.merge_lora import adapted_layers
-from nemo_aligner.convert.nemo_to_hf import (
+from nemo_aligner.convert.export.extras import write_extras
+from nemo_aligner.convert.export.merge_lora import adapted_layers
+from nemo_aligner.convert.export.nemo_to_hf import (
     check_is_new,
     has_other_template,
     matching_family,
     merged_from,
     stored_tokenizer,
 )
+from nemo_aligner.convert.export.prompt import prompt_to_add
+from nemo_aligner.convert.export.safetensors_files import write_sharded
+from nemo_aligner.convert.export.stop_strings import stop_strings_of
+from nemo_aligner.convert.export.tokenizer import save_tokenizer
+from nemo_aligner.convert.families import Family
+from nemo_aligner.convert.fused_experts import name_in_class
+from nemo_aligner.convert.hf_to_nemo import HAD_PREAMBLE, PRECISIONS
+from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.output_folder import appearing_at
-from nemo_aligner.convert.safetensors_files import write_sharded
 from nemo_aligner.convert.source_config import text_config
-from nemo_aligner.convert.stop_strings import stop_strings_of
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log

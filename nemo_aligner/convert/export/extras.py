@@ -5,9 +5,9 @@ from pathlib import Path
 from omegaconf import DictConfig
 
 from nemo_aligner.chat.shared_prompt import SharedPrompt
-from nemo_aligner.convert.export_prompt import add_prompt, fitted_to
-from nemo_aligner.convert.model_card import training_facts, write_card
-from nemo_aligner.convert.modelfile import write_modelfile
+from nemo_aligner.convert.export.model_card import training_facts, write_card
+from nemo_aligner.convert.export.modelfile import write_modelfile
+from nemo_aligner.convert.export.prompt import add_prompt, fitted_to
 from nemo_aligner.convert.original_files import CONFIG
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 
