@@ -16,7 +16,9 @@ from nemo_aligner.errors import ConfigError, one_line
 
 PREAMBLE_MARK = f"{{#- megatron-rs: the prompt of training. {SWITCH}=true turns it off. -#}}"
 _BEGIN = f"{PREAMBLE_MARK}\n"
-_END = "{#- megatron-rs: the model's own template follows. #}\n"  # trim_blocks removes the line break
+_END = "{#- megatron-rs: the model's own template follows. #}"
+# Follows `_END`, and keeps an engine from trimming the start of the model's template.
+_EMPTY = "{{- '' }}"
 _ESCAPES = str.maketrans({"\\": "\\\\", "'": "\\'", "\n": "\\n", "\r": "\\r"})  # llama.cpp knows no \u
 # Servers choose their parsers by searching a template's source for tags, so no literal may hold a whole tag.
 _WITHIN_TAGS = re.compile(r"(?<=[<\[{\"])(?=.)", re.DOTALL)
@@ -41,7 +43,9 @@ def with_preamble(template: str, prompt: SharedPrompt) -> str:
         statements += [setting] if name in PINNED else [f"if {name} is not defined", f"  {setting}", "endif"]
     lines = [*map(_tag, opening), _RULES.read_text(encoding="utf-8"), *map(_tag, statements)]
     lines += ["{{- rs_prompt.begin_token -}}\n"] if prompt.begin_token else []
-    return "".join([_BEGIN, *lines, "{%- endif -%}\n", _END, template])
+    # lstrip_blocks removes spaces only at the start of a line. Engines that have it also remove this line break.
+    gap = "\n" if template.startswith((" ", "\t")) else _EMPTY
+    return "".join([_BEGIN, *lines, "{%- endif -%}\n", _END, gap, template])
 
 
 def split_preamble(template: Any) -> tuple[Any, SharedPrompt | None]:
@@ -65,7 +69,7 @@ def split_preamble(template: Any) -> tuple[Any, SharedPrompt | None]:
         if not end or not preamble.lstrip().startswith(_BEGIN):
             raise ValueError("its first or last line has changed")
         module = ImmutableSandboxedEnvironment().from_string(preamble).make_module({SWITCH: True})
-        return plain, SharedPrompt(**vars(module)["rs_prompt"])
+        return plain.removeprefix(_EMPTY if plain.startswith(_EMPTY) else "\n"), SharedPrompt(**vars(module)["rs_prompt"])
     except Exception as error:  # a template is a program, and can raise anything
         raise ConfigError(
             f"the part of the chat template that --with-prompt wrote cannot be read ({one_line(str(error), 100)}); "

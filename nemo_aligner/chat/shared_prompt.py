@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from nemo_aligner.chat.response_format import with_instruction
+from nemo_aligner.chat.response_format import instruction_for, with_instruction
 from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.log import warn_once
 from nemo_aligner.words import counted
@@ -68,6 +68,11 @@ class SharedPrompt:
                 f"the model's recorded prompt cannot be read ({error}); use the version of megatron-rs that wrote it"
             ) from None
 
+    @property
+    def has_own_system(self) -> bool:
+        """Whether the system message has more than the schema's instruction, and so loses text if it is replaced."""
+        return bool(self.system) and self.system != (instruction_for(self.schema) if self.schema else None)
+
     def parts(self) -> dict[str, str]:
         """Return the parts that a chat template can add, in the form of `obstacles`."""
         parts = {}
@@ -104,10 +109,10 @@ class SharedPrompt:
         contents = [message["content"] for message in turns[:-1][: len(self.examples)]]
         if contents == [message["content"] for message in self.examples]:
             turns = turns[len(self.examples) :]
-        if turns and turns[0]["role"] == "user":
-            text = turns[0]["content"]
+        if (first := next((index for index, each in enumerate(turns) if each["role"] == "user"), None)) is not None:
+            text = turns[first]["content"]
             if not (text.startswith(self.before) and text.endswith(self.after)):
-                turns[0] = {**turns[0], "content": self.before + text + self.after}
+                turns[first] = {**turns[first], "content": self.before + text + self.after}
         chat = [*([] if system is None else [{"role": "system", "content": system}]), *self.examples, *turns]
         for name in (name for name in PINNED if name in variables and variables[name] != self.variables.get(name)):
             warn_once(f"the model's chat template fixes {name} as in training; to set it, also set {SWITCH}: true")

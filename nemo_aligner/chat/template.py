@@ -122,12 +122,20 @@ class ChatTemplate:
         chat = self._adapted(messages) if uses_tools else list(messages)
 
         def apply(chat: list[dict]) -> str:
-            arguments = self._placement(chat, tools) if tools else {"conversation": chat}
+            arguments = self.with_tools(chat, tools) if tools else {"conversation": chat}
             return self._apply({**(options or {}), "tools": None, **arguments}, uses_tools, add_generation_prompt)
 
         text = apply(chat)
         self._check_shows_all(chat, apply, bool(tools))
         return text
+
+    def with_tools(self, messages: list[dict], tools: Sequence[dict]) -> dict[str, Any]:
+        """Return the arguments of `apply_chat_template` that give a chat these tools, as training does.
+
+        Raises:
+            ConfigError: if the template cannot show tools.
+        """
+        return self._placement(messages, tools)
 
     def _check_shows_all(self, chat: list[dict], apply: Callable[[list[dict]], str], has_tools: bool) -> None:
         """Raise ConfigError if the template drops a message.

@@ -19,6 +19,7 @@ from nemo_aligner.convert import hf_to_nemo
 from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.export.into_original import export_into_original
 from nemo_aligner.convert.export.model_card import mention_card
+from nemo_aligner.convert.export.modelfile import mention_modelfile
 from nemo_aligner.convert.export.options import PLAIN_EXPORT, ExportOptions
 from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.export.precision import mention_precision
@@ -146,6 +147,7 @@ def _export(job: Conversion, target: Path) -> Any:
             nemo_to_hf.mention_omitted(stored_config(archive))
         mention_usage(trained := stored_config(lora or archive), job.export.with_prompt)
         mention_card(target)
+        mention_modelfile(target)
     return trained if original is not None or not are_adapters else None
 
 

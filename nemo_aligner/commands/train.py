@@ -19,6 +19,7 @@ from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.export.model_card import mention_card
+from nemo_aligner.convert.export.modelfile import mention_modelfile
 from nemo_aligner.convert.export.precision import mention_precision
 from nemo_aligner.convert.export.prompt import check_prompt, mention_usage, prompt_to_add, warn_of_removal
 from nemo_aligner.convert.export.sampling import mention_sampling
@@ -149,6 +150,7 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
             mention_sampling(place, trained := load_checkpoint_model_config(str(folder.archive)))
             mention_precision(place, trained, settings.trainer.precision, settings.model.rs.rounding)
             mention_card(place)
+            mention_modelfile(place)
             for file in sorted(place.glob("*.gguf")):
                 show(f"outdated   {file} was not written with this export; convert the folder to GGUF again")
         show(f"written    {place} (the trained model{', as a Hugging Face folder' if is_folder else ''})")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 TAKEN = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR)  # errors of linking and renaming
 CARD, SPARE_CARD = "README.md", "MODEL_CARD.md"  # a model card has the second name if the user has a README
+MODELFILE, SPARE_MODELFILE = "Modelfile", "Modelfile.generated"  # likewise
 _CONFIGS = ("config.json", "adapter_config.json")
 
 

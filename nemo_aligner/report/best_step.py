@@ -1,6 +1,7 @@
 """Which step of a run was best on its held-out prompts, and how sure that is."""
 
 import re
+from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
@@ -84,6 +85,18 @@ def warm_up_in_words(heldout: pd.DataFrame, num_sft_steps: int) -> list[str]:
     warm, last = (heldout[heldout.step == step] for step in (num_sft_steps, heldout.step.max()))
     change = with_error(*difference(warm, last), "+")
     return [f"warm-up    reached {warm.reward.mean():.3f}; rejection sampling changed that by {change}"]
+
+
+def shares_of_gain(validations: Mapping[int, pd.DataFrame], num_sft_steps: int) -> list[str]:
+    """Return a sentence on how much of the change in reward came from the SFT warm-up, and how much from later steps.
+
+    There is none unless the rollouts of the validations, by step, include the start, the warm-up's end and a later one.
+    """
+    if not ({0, num_sft_steps} <= validations.keys() and 0 < num_sft_steps < max(validations)):
+        return []
+    start, warm, last = (validations[step] for step in (0, num_sft_steps, max(validations)))
+    of_sft, of_sampling = with_error(*difference(start, warm), "+"), with_error(*difference(warm, last), "+")
+    return [f"The SFT warm-up changed the reward by {of_sft}, and rejection sampling then changed it by {of_sampling}"]
 
 
 def reason_for_more_sft(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int) -> str | None:

@@ -14,26 +14,27 @@ from nemo_aligner.words import counted
 FEWEST_OF_A_LABEL = 5  # prompts, before a model is said to fail on it
 MODELS_SIDE_BY_SIDE = 3
 _NO_LABEL = "no label"
-_LABELS_IN_A_MATRIX, _LABELS_ON_A_TERMINAL, _MOST_NAMED = 8, 12, 5
+_LABELS_IN_A_MATRIX, _LABELS_SHOWN, _MOST_NAMED = 8, 12, 5
 _CONFUSIONS_SHOWN = 20  # for all models together
 
 
 class Section(NamedTuple):
-    """A table with its heading, and the line below it."""
+    """A table with its heading, the line below it, and any further rows that a page shows only on request."""
 
     heading: str
     table: pd.DataFrame
     note: str = ""
+    folded: pd.DataFrame | None = None
 
 
-def label_sections(models: Mapping[str, pd.DataFrame], most_labels: int | None = None) -> list[Section]:
+def label_sections(models: Mapping[str, pd.DataFrame], keeps_all: bool = True) -> list[Section]:
     """Return the reward by label, the accuracies and the confusions.
 
     Without a label set, there is only the first table, and only if a few references repeat.
 
     Args:
         models: the rollouts of each model or validation, from `with_labels`.
-        most_labels: limits the table of rewards to those labels on which the last model is worst.
+        keeps_all: of many labels, the table of rewards has the last model's worst; this gives the others as `folded`.
     """
     models = {name: table[table.reference.notna()] for name, table in models.items() if "reference" in table}
     models = {name: table for name, table in models.items() if len(table)}
@@ -42,9 +43,9 @@ def label_sections(models: Mapping[str, pd.DataFrame], most_labels: int | None =
     everything = pd.concat(models.values(), ignore_index=True)
     counts = everything.drop_duplicates("prompt").reference.value_counts()
     has_labels = "answered" in everything
-    if not (has_labels or 2 <= len(counts) <= min(_LABELS_ON_A_TERMINAL, counts.sum() // 2)):
+    if not (has_labels or 2 <= len(counts) <= min(_LABELS_SHOWN, counts.sum() // 2)):
         return []
-    sections = [] if everything.reward.isna().all() else [_rewards(models, counts, most_labels)]
+    sections = [] if everything.reward.isna().all() else [_rewards(models, counts, keeps_all)]
     if not has_labels:
         return sections
     is_unread = everything.answered.isna()[everything.reward > PASSES / 2]
@@ -65,7 +66,7 @@ def label_sections(models: Mapping[str, pd.DataFrame], most_labels: int | None =
 def labels_in_words(models: Mapping[str, pd.DataFrame]) -> list[str]:
     """Return `label_sections` as lines for the terminal."""
     lines, width = [], shutil.get_terminal_size((120, 0)).columns
-    for heading, table, note in label_sections(models, _LABELS_ON_A_TERMINAL):
+    for heading, table, note, _ in label_sections(models, keeps_all=False):
         rows = [row.rstrip(" \\") for row in table.to_string(line_width=width).splitlines()]
         lines += ["", heading, *rows, *note.splitlines()]
     return lines[1:]
@@ -77,13 +78,13 @@ def listed(labels: pd.Index, separator: str = ", ") -> str:
     return separator.join(map(repr, labels[:_MOST_NAMED])) + others
 
 
-def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, most_labels: int | None) -> Section:
+def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, keeps_all: bool) -> Section:
     heading, shown = "reward by reference answer", counts.index
-    if most_labels is not None and len(counts) > most_labels:
+    if len(counts) > _LABELS_SHOWN:
         rewards = [*models.values()][-1].groupby("reference").reward.mean()
         rewards = rewards.reindex(counts.index).dropna()  # of labels that tie, those with more prompts come first
         num_below_best = (rewards < rewards.max()).sum()
-        shown = rewards.nsmallest(min(most_labels, num_below_best or _MOST_NAMED)).index
+        shown = rewards.nsmallest(min(_LABELS_SHOWN, num_below_best or _MOST_NAMED)).index
         heading += f", for the {len(shown)} lowest of the {len(counts)} labels in these prompts"
 
     def mean(rows: pd.DataFrame) -> str:
@@ -91,13 +92,15 @@ def _rewards(models: Mapping[str, pd.DataFrame], counts: pd.Series, most_labels:
         return "" if pd.isna(value) else with_error(value, error)
 
     means = {
-        name: {label: mean(rows) for label, rows in table.groupby("reference") if label in shown}
+        name: {label: mean(rows) for label, rows in table.groupby("reference") if keeps_all or label in shown}
         for name, table in models.items()
     }
-    table = pd.concat([counts.astype(str).rename("prompts"), pd.DataFrame(means)], axis=1).reindex(shown)
+    table = pd.concat([counts.astype(str).rename("prompts"), pd.DataFrame(means)], axis=1)
+    others = counts.index.difference(shown, sort=False)
+    table, folded = (table.reindex(rows).rename(index=repr).rename_axis(None).fillna("") for rows in (shown, others))
     rare = counts.index[counts < FEWEST_OF_A_LABEL]
     note = f"too few prompts to judge {listed(rare)} (a label needs {FEWEST_OF_A_LABEL})" if len(rare) else ""
-    return Section(heading, table.rename(index=repr).rename_axis(None).fillna(""), note)
+    return Section(heading, table, note, folded if keeps_all and len(others) else None)
 
 
 def _accuracies(

@@ -10,7 +10,7 @@ from jinja2 import Environment, PackageLoader, select_autoescape
 from plotly.offline import get_plotlyjs
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.report.best_step import best_in_words, sft_steps_of
+from nemo_aligner.report.best_step import best_in_words, sft_steps_of, shares_of_gain
 from nemo_aligner.report.confusion import label_sections
 from nemo_aligner.report.curves import curves, shared_template
 from nemo_aligner.report.evaluation import LABEL_SET, read_evaluation, read_notes, scores
@@ -63,12 +63,13 @@ def _of_run(run: Path) -> dict:
     splits = (given, sampled), (heldout,)  # each with numbers of its own for its prompts
     losses, num_sft_steps = read_losses(run / "rollouts"), sft_steps_of(run)
     drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg), losses, num_sft_steps)
+    by_step = {} if heldout.empty else dict(iter(heldout.groupby("step")))
     return {
         "settings": _settings(cfg),
         "example": Example.read(run / "rollouts"),
         "usage": usage_section(run),
         "scores": changes(heldout, num_sft_steps),
-        "best": best_in_words(run, heldout, num_sft_steps),
+        "best": [*shares_of_gain(by_step, num_sft_steps), *best_in_words(run, heldout, num_sft_steps)],
         "labels": label_sections(before_and_after(heldout)),
         "verdict": [*collapse_of_run(heldout), *no_gain(heldout), *losses_in_words(losses)],
         "figures": [(*texts, figure.to_json()) for *texts, figure in drawn],

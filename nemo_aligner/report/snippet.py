@@ -104,5 +104,7 @@ def _inputs(line: dict, prompt: SharedPrompt) -> list[str]:
         "messages = [",
         *(f"    {message!r}," for message in messages),
         "]",
-        f'inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt"{options})',
+        "inputs = tokenizer.apply_chat_template(",
+        f'    messages, add_generation_prompt=True, return_dict=True, return_tensors="pt"{options}',
+        ")",
     ]

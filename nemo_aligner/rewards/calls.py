@@ -22,11 +22,13 @@ def tool_calls_of(response: str | Sequence[Mapping], tools: Iterable[Mapping] | 
     text = completion(response) if isinstance(response, str) else ChatText("", response)
     parsing, parameters, calls = text.call_parsing, parameters_of(tools or ()), []
     for turn in assistant_turns(text):
+        content = without_reasoning(turn.get("content") or "")
         try:
-            in_text = calls_in_text(without_reasoning(turn.get("content") or ""), parameters)
+            in_text = calls_in_text(content, parameters)
             calls += [*calls_of(turn), *in_text]
         except ValueError:
             return None
-        if in_text and parsing:
+        is_python_call = "(" in content and content.lstrip("[ \n").partition("(")[0] in parameters  # no parser reads it
+        if is_python_call or (in_text and parsing):
             return None
     return None if parsing == "malformed" else calls

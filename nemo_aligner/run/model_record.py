@@ -9,6 +9,7 @@ from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT
 from nemo_aligner.convert.export.sampling import suggested_sampling
 from nemo_aligner.convert.export.stop_strings import stop_strings_of
 from nemo_aligner.monitoring.held_out_watch import Validation
+from nemo_aligner.report.best_step import shares_of_gain
 from nemo_aligner.report.scores import by_prompt, with_error
 from nemo_aligner.report.snippet import Usage
 from nemo_aligner.words import counted, step_name
@@ -23,10 +24,11 @@ def save_usage(cfg: Any, log_dir: Path, output: Path | None) -> None:
 
 
 def scores_in_words(trainer: RSTrainer) -> str:
-    """Return a JSON list with a sentence each for the run's first and its latest validation."""
+    """Return a JSON list with sentences on the run's first and latest validation, and on the warm-up's share."""
     validations = trainer.monitor.held_out.validations
     ends = [*validations[:1], *validations[1:][-1:]]
-    return json.dumps([_in_words(each, trainer.num_sft_steps) for each in ends])
+    shares = shares_of_gain({each.step: each.rollouts for each in validations if not each.is_loss}, trainer.num_sft_steps)
+    return json.dumps([*(_in_words(each, trainer.num_sft_steps) for each in ends), *shares])
 
 
 def _in_words(validation: Validation, num_sft_steps: int) -> str:

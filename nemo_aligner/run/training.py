@@ -25,7 +25,7 @@ from nemo_aligner.configuration.config import RunConfig, resolve_config
 from nemo_aligner.configuration.continuing import checkpoint_to_resume
 from nemo_aligner.configuration.flags import COLLECTIVE_TIMEOUT, Flags
 from nemo_aligner.configuration.run_settings import check_immutable, has_same_data, tracked_settings
-from nemo_aligner.convert.export.model_card import SCORES
+from nemo_aligner.convert.export.training_facts import SCORES
 from nemo_aligner.data.nlp.builders import (
     build_dataloader,
     build_train_valid_test_rlhf_datasets,

@@ -14,13 +14,15 @@ import shutil
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from nemo_aligner.convert.output_folder import CARD, SPARE_CARD, TAKEN, move_files, rename_folder
+from nemo_aligner.convert.output_folder import CARD, MODELFILE, SPARE_CARD, SPARE_MODELFILE, TAKEN, move_files, rename_folder
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.storage.checksums import checksums, hashing
 from nemo_aligner.stored_files import read_record, write_record
 
 Checksums = dict[str, str]  # by the path of each file within an output; "." for an output that is a file
-_CARDS = (CARD, SPARE_CARD)
+# The files of an export that users are meant to edit, each with the name that ours gets beside theirs
+_SPARE_NAMES = {CARD: SPARE_CARD, MODELFILE: SPARE_MODELFILE}
+_EDITABLE = {*_SPARE_NAMES, *_SPARE_NAMES.values()}
 
 
 class Outputs:
@@ -89,7 +91,7 @@ class Outputs:
         if self._sources.get(self._key(path)) != source:
             return False
         (files,) = self._written[self._key(path)]
-        files = {name: checksum for name, checksum in files.items() if name not in _CARDS}
+        files = {name: checksum for name, checksum in files.items() if name not in _EDITABLE}
         return _present(path, files) == files
 
     def with_source(self) -> Iterator[Path]:
@@ -130,8 +132,9 @@ class Outputs:
         if not staged.exists():
             self.withdraw(path)
             return path
-        if (staged / CARD).is_file() and any(_exists(path / name) for name in _CARDS):
-            self._spare_users_cards(staged, path)
+        for usual, spare in _SPARE_NAMES.items():
+            if (staged / usual).is_file() and (_exists(path / usual) or _exists(path / spare)):
+                self._spare_users_file(staged, path, usual, spare)
         names = _names_in(staged)
         if self._record is None:  # no later command will ask whether these files are unchanged
             files = dict.fromkeys(names, "")
@@ -165,13 +168,13 @@ class Outputs:
         for name in self._own_files(path):
             (path / name).unlink()
 
-    def _spare_users_cards(self, staged: Path, path: Path) -> None:
-        """Rename or remove a staged model card, if it is to replace an output in which the user has written one."""
+    def _spare_users_file(self, staged: Path, path: Path, usual: str, spare: str) -> None:
+        """Rename or remove a staged model card or Modelfile, if the output that it replaces has one of the user's."""
         own = self._own_files(path)
-        is_blocked = any(_exists(path / name) for name in {*_names_in(staged)} - own - {*_CARDS})
+        is_blocked = any(_exists(path / name) for name in {*_names_in(staged)} - own - _EDITABLE)
         if self._is_available(path, own) and not is_blocked:
-            name = next((name for name in _CARDS if name in own or not _exists(path / name)), None)
-            (staged / CARD).unlink() if name is None else (staged / CARD).replace(staged / name)
+            name = next((name for name in (usual, spare) if name in own or not _exists(path / name)), None)
+            (staged / usual).unlink() if name is None else (staged / usual).replace(staged / name)
 
     def _try_place(self, staged: Path, place: Path, files: Checksums) -> bool:
         key = self._key(place)
@@ -191,12 +194,12 @@ class Outputs:
         return True
 
     def _is_available(self, path: Path, own: set[str] | None = None) -> bool:
-        """Whether it is free, an empty folder, or an output in which others have changed at most the model card."""
+        """Whether it is free, an empty folder, or an output in which others have changed at most the card and Modelfile."""
         if not _exists(path) or (path.is_dir() and all(each.name.startswith(".partial-") for each in path.iterdir())):
             return True
         own = self._own_files(path) if own is None else own
         versions = self._written.get(self._key(path), [])
-        others = {name for files in versions for name in files} - own - {*_CARDS}
+        others = {name for files in versions for name in files} - own - _EDITABLE
         is_half_replaced = len(versions) > 1 and path.is_dir()
         return (bool(own) or is_half_replaced) and not any(_exists(path / name) for name in others)
 

@@ -1,32 +1,52 @@
 """Completes an export with the prompt in its chat template, the Modelfile and the model card."""
 
+import contextlib
 from pathlib import Path
+from typing import Any
 
 from omegaconf import DictConfig
 
 from nemo_aligner.chat.shared_prompt import SharedPrompt
-from nemo_aligner.convert.export.model_card import training_facts, write_card
+from nemo_aligner.convert.export.model_card import write_card
 from nemo_aligner.convert.export.modelfile import write_modelfile
 from nemo_aligner.convert.export.prompt import add_prompt, fitted_to
+from nemo_aligner.convert.export.training_facts import training_facts
 from nemo_aligner.convert.original_files import CONFIG
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import note
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 
 
-def write_extras(folder: Path, trained: DictConfig, prompt: SharedPrompt | None, has_chat_template: bool) -> None:
-    """Write the model card into an export that already has its configs and tokenizer.
+def write_extras(
+    folder: Path, trained: DictConfig, prompt: SharedPrompt | None, has_chat_template: bool, archive: Path | None = None
+) -> None:
+    """Write the model card and the Modelfile into an export that already has its configs and tokenizer.
 
-    If `prompt` is given, also add it to the chat template and, except for adapters, write an Ollama Modelfile.
+    Adapters and reward models get no Modelfile.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which are merged into it.
-        prompt: from `prompt_to_add`.
+        prompt: from `prompt_to_add`. It is added to the chat template.
+        archive: has the tokenizer, if the export has none.
 
     Raises:
         ConfigError: if the chat template cannot add the prompt.
     """
+    facts, tokenizer = training_facts(trained), _tokenizer(archive or folder, is_needed=prompt is not None)
     if prompt is not None:
-        tokenizer = load_tokenizer(folder)
         add_prompt(folder, prompt := fitted_to(prompt, tokenizer), tokenizer)
-        if (folder / CONFIG).exists():  # an adapter has none
-            write_modelfile(folder, prompt, tokenizer, training_facts(trained).get("sampling", {}))
-    write_card(folder, trained, prompt is not None and bool(prompt.parts()), has_chat_template)
+    if (folder / CONFIG).exists() and not trained.get("reward_model_type"):
+        if tokenizer is None:
+            note("Ollama     the export has no Modelfile, because its tokenizer has no end token or cannot be loaded")
+        else:
+            # Ollama's clients cannot set template variables, and this is the only one that holds no user's text.
+            plain = SharedPrompt(variables={key: facts[key] for key in facts.keys() & {"enable_thinking"}})
+            write_modelfile(folder, prompt or plain, tokenizer, facts.get("sampling", {}))
+    write_card(folder, trained, prompt, tokenizer, has_chat_template)
+
+
+def _tokenizer(path: Path, is_needed: bool) -> Any:
+    """Load a tokenizer in NeMo's wrapper. If that fails, raise ConfigError if it `is_needed`, or else return None."""
+    with contextlib.suppress(*(() if is_needed else (ConfigError,))):
+        return load_tokenizer(path)
+    return None

@@ -16,7 +16,7 @@ from nemo_aligner.compat.transformers.configs import with_proportional_rope
 from nemo_aligner.convert.card_metadata import is_our_card
 from nemo_aligner.convert.export.config import add_end_of_turn
 from nemo_aligner.convert.export.extras import write_extras
-from nemo_aligner.convert.export.modelfile import MODELFILE
+from nemo_aligner.convert.export.modelfile import is_our_modelfile
 from nemo_aligner.convert.export.nemo_to_hf import (
     Cast,
     check_is_new,
@@ -34,7 +34,7 @@ from nemo_aligner.convert.fused_experts import joined
 from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
 from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, is_tokenizer_file, json_object
-from nemo_aligner.convert.output_folder import CARD, SPARE_CARD, appearing_at
+from nemo_aligner.convert.output_folder import CARD, MODELFILE, SPARE_CARD, SPARE_MODELFILE, appearing_at
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.hf_weights.files import Index
 from nemo_aligner.hf_weights.quantization import CONFIG_KEYS, MODELOPT_CONFIG, quantization_of
@@ -87,10 +87,10 @@ def export_into_original(
         for key, value, other in differing_settings(cfg, source.config.settings_of_export()):
             raise ConfigError(f"--original: {original} is another model: its {key} is {other!r}, not {value!r}")
         tokenizer = stored_tokenizer(archive, Path(archive_path)) if cfg.tokenizer.get("files") else source.tokenizer()
-        plain, added_by_original = split_preamble(source.tokenizer().chat_template)
+        plain, _ = split_preamble(source.tokenizer().chat_template)
         is_own_template = plain == tokenizer.chat_template
         _copy_settings(original, folder)
-        _remove_outdated(original, folder, added_by_original is not None)
+        _remove_outdated(original, folder)
         _write_tokenizer(original, folder, tokenizer, is_own_template)
         of_run = cfg if lora_path is None else stored_lora_config(str(lora_path), "--lora")
         add_stop_strings(folder, of_run, tokenizer, all_stop_strings)
@@ -120,19 +120,17 @@ def _copy_settings(original: Path, folder: Path) -> None:
         (folder / CONFIG).write_text(f"{json.dumps(config, indent=2)}\n", encoding="utf-8")
 
 
-def _remove_outdated(original: Path, folder: Path, adds_prompt: bool) -> None:
+def _remove_outdated(original: Path, folder: Path) -> None:
     """Delete copied files that do not apply to the new export.
 
-    These are model cards that this library wrote, and the README of a model from the Hub. Any other README is kept.
-
-    Args:
-        adds_prompt: whether the original was exported with `--with-prompt`. If so, its Modelfile is deleted too.
+    These are the model cards and Modelfiles that this library wrote, and the README of a model from the Hub.
     """
     for name in (CARD, SPARE_CARD):
         if (name == CARD and origin_of(original)["revision"]) or is_our_card(original / name):
             (folder / name).unlink(missing_ok=True)
-    if adds_prompt:
-        (folder / MODELFILE).unlink(missing_ok=True)
+    for name in (MODELFILE, SPARE_MODELFILE):
+        if is_our_modelfile(original / name):
+            (folder / name).unlink()
 
 
 def _write_tokenizer(original: Path, folder: Path, trained: Any, is_own_template: bool) -> None:

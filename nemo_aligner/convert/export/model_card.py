@@ -1,8 +1,4 @@
-"""The model card of an export. It has no text and no path from the user's data or prompts.
-
-An archive keeps the facts for the card in its config. The card has them in its metadata, too, so that a copy of an
-export gets the same card.
-"""
+"""The model card of an export. It has no text and no path from the user's data or prompts."""
 
 import json
 from collections.abc import Collection, Mapping
@@ -13,57 +9,38 @@ from huggingface_hub import ModelCard, ModelCardData
 from jinja2 import Environment, PackageLoader
 from omegaconf import DictConfig
 
-from nemo_aligner.chat.shared_prompt import EXAMPLES, RAW_TEXT, SWITCH, SYSTEM, TRAINED_PROMPT, SharedPrompt
+from nemo_aligner.chat.shared_prompt import EXAMPLES, RAW_TEXT, SWITCH, SYSTEM, TOOLS, SharedPrompt
+from nemo_aligner.chat.template import has_chat_template, template_of
+from nemo_aligner.convert.export.prompt import REPLACES_SYSTEM, VLLM_WITHOUT_THINKING
+from nemo_aligner.convert.export.training_facts import training_facts
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.convert.card_metadata import LICENSE_KEYS, OUR_FACTS, SOURCE_CARD, is_our_card
 from nemo_aligner.convert.export.sampling import suggested_sampling
 from nemo_aligner.convert.export.stop_strings import STRINGS_OF_RUN
 from nemo_aligner.convert.original_files import GENERATION_CONFIG, json_object
-from nemo_aligner.convert.output_folder import CARD, SPARE_CARD
+from nemo_aligner.convert.output_folder import CARD, MODELFILE, SPARE_CARD
 from nemo_aligner.log import note
 from nemo_aligner.models.restore import WAS_FINE_TUNED
 from nemo_aligner.settings import value_at
 
-SCORES = "validation_scores"  # the key of an archive's config that has the run's scores, as a JSON list of sentences
 _SCORING = '"YOUR TEXT", function_to_apply="none"'  # the arguments with which the card calls a reward model
+_TOOL = {
+    "type": "function",
+    "function": {"name": "YOUR_FUNCTION", "description": "WHAT IT DOES", "parameters": {"type": "object", "properties": {}}},
+}
 
 
-def training_facts(trained: DictConfig) -> dict[str, Any]:
-    """Return the `method`, `scores`, `sampling` and `needs` of the run that trained a model; empty if there is none.
-
-    Args:
-        trained: the config of the exported archive, or that of the adapters which are merged into it.
-    """
-    if "rs" not in trained:
-        return json.loads(value_at(trained, SOURCE_CARD) or "{}").get(OUR_FACTS, {})
-    prompt = SharedPrompt.from_saved(trained.get(TRAINED_PROMPT))
-    return {
-        "method": _method(trained),
-        "scores": json.loads(trained.get(SCORES) or "[]") if prompt else [],
-        "sampling": suggested_sampling(trained),
-        "needs": None if prompt is None else [*prompt.parts(), *prompt.obstacles, *prompt.remarks],
-    }
-
-
-def _method(trained: DictConfig) -> str:
-    """Return the training method of an archive's run, in words."""
-    method = "rejection sampling"
-    if value_at(trained, "data.data_impl") == "rollouts":
-        method = "supervised fine-tuning (SFT)"
-    elif value_at(trained, "rs.sft_steps"):
-        method += " after an SFT warm-up"
-    has_lora = value_at(trained, "peft.peft_scheme") == "lora"
-    return method + (f", with LoRA of rank {value_at(trained, 'peft.lora_tuning.adapter_dim')}" if has_lora else "")
-
-
-def write_card(folder: Path, trained: DictConfig, adds_prompt: bool, has_chat_template: bool) -> None:
+def write_card(folder: Path, trained: DictConfig, added: SharedPrompt | None, tokenizer: Any, is_chat_model: bool) -> None:
     """Write the card of an export as its README, or as `SPARE_CARD` if the export has copied a README.
 
     It is left out if both names are taken.
 
     Args:
         trained: see `training_facts`.
-        adds_prompt: the export's chat template adds the prompt of training.
+        added: the prompt that the export's chat template adds, if it does.
+        tokenizer: the model's, in NeMo's wrapper; None if it cannot be loaded.
     """
+    adds_prompt = added is not None and bool(added.parts())
     source, facts = json.loads(value_at(trained, SOURCE_CARD) or "{}"), training_facts(trained)
     if "rs" in trained and (source.get(OUR_FACTS, {}).get("method") or value_at(trained, WAS_FINE_TUNED)):
         facts["method"] += ", starting from an earlier fine-tuned version of the base model"
@@ -90,8 +67,15 @@ def write_card(folder: Path, trained: DictConfig, adds_prompt: bool, has_chat_te
         license=", ".join(map(str, terms)) if isinstance(terms, list) else terms,
         adds_prompt=adds_prompt,
         switch=SWITCH,
+        replaces_system=added is not None and added.has_own_system and REPLACES_SYSTEM,
+        without_thinking=facts.get("enable_thinking") is False,
+        vllm_flag=VLLM_WITHOUT_THINKING,
+        # The pipeline takes an adapter's tokenizer from the base model, unless it is named.
+        has_adapter_tokenizer=is_adapter and (folder / "tokenizer_config.json").exists(),
+        modelfile=(folder / MODELFILE).exists(),
+        tools=_tools(tokenizer, facts.get("needs") or ()),
         task=task,
-        arguments=_SCORING if is_reward_model else _generation_arguments(facts, adds_prompt, has_chat_template),
+        arguments=_SCORING if is_reward_model else _generation_arguments(facts, adds_prompt, is_chat_model),
         stop_strings_key=has_stop_strings and STRINGS_OF_RUN,
     )
     if name := next((name for name in (CARD, SPARE_CARD) if not (folder / name).exists()), None):
@@ -113,10 +97,22 @@ def _placeholders(needs: Collection[str]) -> list[dict[str, str]]:
     return [{"role": role, "content": text} for role, text in [*turns, ("user", "YOUR MESSAGE")]]
 
 
-def _generation_arguments(facts: Mapping[str, Any], adds_prompt: bool, has_chat_template: bool) -> str:
+def _tools(tokenizer: Any, needs: Collection[str]) -> dict[str, Any] | None:
+    """Return the values for the card's section on tools; None if training had none, or the template cannot take any."""
+    if TOOLS not in needs or not has_chat_template(tokenizer):
+        return None
+    try:
+        arguments = template_of(tokenizer).with_tools(_placeholders(needs), [_TOOL])
+    except ConfigError:
+        return None
+    are_text = template_of(tokenizer).has_tools_as_text
+    return {"arguments": json.dumps(arguments, indent=4), "are_text": are_text, "are_standard": "tools" in arguments}
+
+
+def _generation_arguments(facts: Mapping[str, Any], adds_prompt: bool, is_chat_model: bool) -> str:
     """Return the arguments with which the card's snippet calls a text generation pipeline, as Python code."""
     needs = facts.get("needs") or ()
-    is_chat = has_chat_template and RAW_TEXT not in needs
+    is_chat = is_chat_model and RAW_TEXT not in needs
     given = json.dumps(_placeholders(() if adds_prompt else needs) if is_chat else "YOUR TEXT")
     sampling = {"max_new_tokens": 256, "return_full_text": False, **(facts.get("sampling") or {"do_sample": False})}
     return ", ".join([given, *(f"{key}={value!r}" for key, value in sampling.items())])

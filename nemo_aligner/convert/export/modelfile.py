@@ -1,4 +1,4 @@
-"""The Modelfile that gives Ollama the prompt of an export with `--with-prompt`.
+"""The Modelfile that gives Ollama an export's chat template, with the prompt that `--with-prompt` adds.
 
 Ollama 0.24 runs no Jinja. Its Go template is therefore built from the texts that our renderer writes around marker
 strings in place of the client's messages.
@@ -6,25 +6,28 @@ strings in place of the client's messages.
 
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from nemo_aligner.chat.response_format import instruction_for
 from nemo_aligner.chat.shared_prompt import SharedPrompt
-from nemo_aligner.chat.template import QUESTION, template_of
+from nemo_aligner.chat.template import QUESTION, has_chat_template, template_of
 from nemo_aligner.convert.export.stop_strings import STRINGS_OF_RUN
 from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, json_object
+from nemo_aligner.convert.output_folder import MODELFILE, SPARE_MODELFILE
 from nemo_aligner.data.nlp.prompt_tokens import begin_token_before, prompt_ids
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
-MODELFILE = "Modelfile"
+_HEADER = "# Convert this folder to model.gguf with llama.cpp, and then run: ollama create NAME -f Modelfile"
 _SYSTEM, _TEXT = "system7315", "text7315"
 _OWN_RENDERER = ("gemma4", "nemotron_h")  # for these model types, Ollama ignores a Modelfile's template
 _OPTIONS = {"temperature": "temperature", "top_k": "top_k", "top_p": "top_p", "repetition_penalty": "repeat_penalty"}
 # In tokens. Ollama silently cuts a prompt to its context, whose default can be this small; a long prompt extends it.
 _CONTEXT, _LONG_PROMPT = 4096, 512
 _GREEDY = {"temperature": 0, "top_k": 0, "top_p": 1, "repetition_penalty": 1}
+_ALTERNATING = ("user", "assistant")
 _TRIMMED = 'template "trimmed"'
 # Go's templates have no arithmetic: `len (slice $s N)` is the length of $s less N.
 _TRIM = r"""{{- define "trimmed" }}
@@ -38,53 +41,86 @@ _TRIM = r"""{{- define "trimmed" }}
 
 
 def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling: Mapping[str, Any]) -> None:
-    """Write `Modelfile` into an export, or warn if Ollama cannot be given its prompt.
+    """Write `Modelfile` into an export, or `SPARE_MODELFILE` if it has the user's. Warn if Ollama cannot serve it.
 
     Args:
+        prompt: what the template adds to a client's chat.
         tokenizer: the export's, in NeMo's wrapper and with the plain template.
-        sampling: from `suggested_sampling`, by their names in transformers. Without any, decoding is greedy.
+        sampling: from `suggested_sampling`, by their names in transformers. Without any, the temperature is 0.
     """
     try:
-        if json_object((folder / CONFIG).read_bytes())["model_type"].startswith(_OWN_RENDERER):
-            raise ConfigError("Ollama ignores the template of a Modelfile for this model family")
-        template = go_template(prompt, tokenizer)
+        template_lines = _template_lines(json_object((folder / CONFIG).read_bytes())["model_type"], prompt, tokenizer)
     except ConfigError as error:
-        log.warning(f"the export has no Modelfile: {error}; clients of Ollama must send the complete prompt")
+        log.warning(f"the export has no Modelfile: {error}; for Ollama, write one, or send it rendered prompts")
         return
     file = folder / GENERATION_CONFIG  # --original may have none
     strings = json_object(file.read_bytes()).get(STRINGS_OF_RUN, []) if file.is_file() else []
-    stops = [f'"""{text}"""' for text in [*template_of(tokenizer).ends, *strings] if '"""' not in text]
+    ends = template_of(tokenizer).ends if has_chat_template(tokenizer) else ()
+    # Ollama's /v1 replaces the temperature by 1 unless the request has one, but keeps top_k.
+    values = {**_GREEDY, **sampling, **({"top_k": 1} if sampling.get("do_sample") is False else {})}
+    lines = [
+        _HEADER,
+        "FROM ./model.gguf",
+        *template_lines,
+        *(f"PARAMETER {option} {values[key]}" for key, option in _OPTIONS.items()),
+        *(f'PARAMETER stop """{text}"""' for text in [*ends, *strings] if '"""' not in text),
+    ]
+    if name := next((name for name in (MODELFILE, SPARE_MODELFILE) if not (folder / name).exists()), None):
+        (folder / name).write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+
+def is_our_modelfile(file: Path) -> bool:
+    """Return whether a file begins as the Modelfile of one of our exports does."""
+    return file.is_file() and file.read_bytes().startswith(_HEADER.encode())
+
+
+def mention_modelfile(folder: Path) -> None:
+    """Warn if an export has kept a Modelfile that the user wrote or edited, which may not fit the new model."""
+    if (folder / SPARE_MODELFILE).exists():
+        log.warning(f"your {MODELFILE} is unchanged; for this export's template and settings, see {SPARE_MODELFILE}")
+
+
+def _template_lines(model_type: str, prompt: SharedPrompt, tokenizer: Any) -> list[str]:
+    """Return a Modelfile's template, and a longer context if the prompt is long. Raises ConfigError if it has none."""
+    if not has_chat_template(tokenizer):
+        return ['TEMPLATE """{{ .Prompt }}"""']
+    if model_type.startswith(_OWN_RENDERER):
+        if replace(prompt, variables={}).parts():
+            raise ConfigError("Ollama ignores the template of a Modelfile for this model family")
+        return []
     chat, variables = prompt.added_to([QUESTION], {})
     num_tokens = len(prompt_ids(template_of(tokenizer).render(chat, options=variables), tokenizer))
-    lines = [
-        "# Convert this folder to model.gguf with llama.cpp, and then run: ollama create NAME -f Modelfile",
-        "FROM ./model.gguf",
-        f'TEMPLATE """{template}"""',
-        *(f"PARAMETER {option} {sampling.get(key, _GREEDY[key])}" for key, option in _OPTIONS.items()),
-        *[f"PARAMETER num_ctx {num_tokens + _CONTEXT}"] * (num_tokens > _LONG_PROMPT),
-        *(f"PARAMETER stop {text}" for text in stops),
-    ]
-    if (folder / MODELFILE).exists():
-        log.warning(f"the export has a new {MODELFILE}, without the settings in that of --original")
-    (folder / MODELFILE).write_text("\n".join(lines) + "\n", encoding="utf-8")
+    context = [f"PARAMETER num_ctx {num_tokens + _CONTEXT}"] * (num_tokens > _LONG_PROMPT)
+    return [f'TEMPLATE """{go_template(prompt, tokenizer)}"""', *context]
 
 
 def go_template(prompt: SharedPrompt, tokenizer: Any) -> str:
     """Return a Go template that completes and renders a client's chat as the export's chat template does.
+
+    If the chat template refuses a chat that opens with the assistant's greeting, the Go template drops the greeting.
 
     Raises:
         ConfigError: if the chat template does more with a message than to trim it.
     """
     frames = _Frames(prompt, tokenizer)
     alone, (first, answer, question, _, last, end) = frames.around(1), frames.around(5)
-    is_alone, is_answer = "eq (len $turns) 1", 'eq .Role "assistant"'
-    before_question = _either("eq (len (slice $turns $index)) 1", last, question)
+    is_alone, is_answer, is_last = "eq (len $turns) 1", 'eq .Role "assistant"', "eq (len (slice $turns $index)) 1"
+    opening, before_question = _either(is_alone, alone[0], first), _either(is_last, last, question)
+    try:
+        short, long = frames.around(2, is_greeted=True), frames.around(4, is_greeted=True)
+    except ConfigError:
+        on_greeting = "{{ $turns = slice $turns 1 }}"
+    else:
+        on_greeting = "{{ $first = 1 }}"
+        opening = _either("$first", _either("eq (len $turns) 2", short[0], long[0]), opening)
+        before_question = _either("eq $index 1", _either(is_last, short[1], long[1]), before_question)
     lines = [
         *_client_chat(prompt),
+        '{{- $first := 0 }}{{ if and $turns (eq (index $turns 0).Role "assistant") }}' + on_greeting + "{{ end }}",
         "{{- range $index, $message := $turns }}",
         "  {{- $text := .Content }}",
-        "  {{- if eq $index 0 }}" + _either(is_alone, alone[0], first),
         *_wording(prompt),
+        "  {{- if eq $index 0 }}" + opening,
         "  {{- else }}" + _either(is_answer, answer, before_question),
         "  {{- end }}" + _either(is_answer, frames.text("assistant"), frames.text("user")),
         "{{- end }}" + _either(is_alone, alone[1], end),
@@ -112,8 +148,13 @@ def _client_chat(prompt: SharedPrompt) -> list[str]:
     ]
     if prompt.schema:
         instruction = instruction_for(prompt.schema)
-        lacks_it = f"and $system (not ({_has_ends('$system', '', instruction)}))"
-        lines += [f'{{{{- if {lacks_it} }}}}{{{{ $system = print $system "\\n\\n" {_go(instruction)} }}}}{{{{ end }}}}']
+        # Go's templates cannot search a text, so every position is compared.
+        lines += [
+            "{{- $lacks := true }}{{ range $at := len $system }}{{ $rest := slice $system $at }}",
+            f"  {{{{- if {_has_ends('$rest', instruction, '')} }}}}{{{{ $lacks = false }}}}{{{{ end }}}}",
+            "{{- end }}",
+            f'{{{{- if and $system $lacks }}}}{{{{ $system = print $system "\\n\\n" {_go(instruction)} }}}}{{{{ end }}}}',
+        ]
     if prompt.system:
         lines += [f'{{{{- if eq $system {_go(prompt.system)} }}}}{{{{ $system = "" }}}}{{{{ end }}}}']
     if count := len(prompt.examples):
@@ -124,11 +165,11 @@ def _client_chat(prompt: SharedPrompt) -> list[str]:
 
 
 def _wording(prompt: SharedPrompt) -> list[str]:
-    """Return the Go statement that puts the prompt's wording around `$text`, unless it has that wording already."""
+    """Return the Go statement that puts the prompt's wording around the first user message, unless it has it."""
     if not (prompt.before or prompt.after):
         return []
     has_it, worded = _has_ends("$text", prompt.before, prompt.after), f"{_go(prompt.before)} $text {_go(prompt.after)}"
-    return [f"    {{{{- if not ({has_it}) }}}}{{{{ $text = print {worded} }}}}{{{{ end }}}}"]
+    return [f"  {{{{- if and (eq $index $first) (not ({has_it})) }}}}{{{{ $text = print {worded} }}}}{{{{ end }}}}"]
 
 
 def _has_ends(variable: str, start: str, end: str) -> str:
@@ -152,14 +193,19 @@ class _Frames:
     def __init__(self, prompt: SharedPrompt, tokenizer: Any):
         self._prompt, self._template = prompt, template_of(tokenizer)
         self._begin = begin_token_before(_TEXT, tokenizer)  # Ollama adds it
-        before, after = self._rendered(prompt.system, [_TEXT]).split(_TEXT, 1)
+        before, _, after = self._rendered(prompt.system, [_TEXT]).partition(_TEXT)
         worded = prompt.before + _TEXT + prompt.after
         if self._rendered(prompt.system, [worded]) not in (before + worded + after, before + worded.strip() + after):
             raise ConfigError("the chat template changes the wording of a message")
 
-    def around(self, num_turns: int) -> list[str]:
-        """Return the actions for the text before each of a client's turns, and for the text after the last one."""
-        usual, own = (self._rendered(system, [_TEXT] * num_turns) for system in (self._prompt.system, _SYSTEM))
+    def around(self, num_turns: int, is_greeted: bool = False) -> list[str]:
+        """Return the actions for the text before each of a client's turns, and for the text after the last one.
+
+        Args:
+            is_greeted: the first turn is the assistant's.
+        """
+        texts = [_TEXT] * num_turns
+        usual, own = (self._rendered(system, texts, is_greeted) for system in (self._prompt.system, _SYSTEM))
         if not usual.count(_TEXT) == own.count(_TEXT) == num_turns:
             raise ConfigError("the chat template drops or repeats messages")
         system = _printed("$system", f" {_SYSTEM} " not in self._rendered(f" {_SYSTEM} ", [_TEXT]))
@@ -176,9 +222,9 @@ class _Frames:
         texts = [f" {_TEXT} " if each == role else "?" for each in ("user", "assistant", "user")]
         return _printed("$text", f" {_TEXT} " not in self._rendered(self._prompt.system, texts))
 
-    def _rendered(self, system: str | None, texts: list[str]) -> str:
+    def _rendered(self, system: str | None, texts: list[str], is_greeted: bool = False) -> str:
         """Return the rendered chat of the system message, the examples, and these turns of user and assistant."""
-        turns = [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)]
+        turns = [{"role": _ALTERNATING[at % 2], "content": text} for at, text in enumerate(texts, is_greeted)]
         chat = [*([] if system is None else [{"role": "system", "content": system}]), *self._prompt.examples, *turns]
         return self._template.render(chat, options=self._prompt.variables).removeprefix(self._begin)
 

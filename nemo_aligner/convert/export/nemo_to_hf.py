@@ -252,11 +252,18 @@ def matching_family(cfg: DictConfig, path: Path) -> Family:
     candidates = [FAMILIES[known_as]] if known_as in FAMILIES else candidates
     closest = None
     for family in candidates:
-        differing = differing_settings(cfg, family.settings(flat_values(_completed(family, settings, kept))))
+        try:
+            differing = differing_settings(cfg, family.settings(flat_values(_completed(family, settings, kept))))
+        except Exception:  # transformers' config classes raise anything for the settings of another architecture
+            if len(candidates) == 1:
+                raise
+            continue
         if not differing:
             return family
         if closest is None or len(differing) < len(closest[1]):
             closest = family, differing
+    if closest is None:
+        raise ConfigError(f"{path}: the model fits no Hugging Face family that can be exported")
     family, ((key, value, needed), *_) = closest
     raise ConfigError(f"{path}: model.{key} is {value!r}: a {family.model_type} model needs {needed!r}")
 

@@ -87,9 +87,9 @@ def export_adapters(
         (folder / "adapter_config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
         write_sharded(folder, shapes, PRECISIONS[precision], tensors.items(), name="adapter_model")
-        if has_other_template(cfg) or prompt is not None or OmegaConf.select(cfg, HAD_PREAMBLE):
+        if has_tokenizer := has_other_template(cfg) or prompt is not None or OmegaConf.select(cfg, HAD_PREAMBLE):
             _write_tokenizer(Path(archive_path), folder)
-        write_extras(folder, cfg, prompt, has_chat_template=True)
+        write_extras(folder, cfg, prompt, has_chat_template=True, archive=None if has_tokenizer else Path(archive_path))
     if strings := stop_strings_of(cfg):
         log.warning(f"an adapter has no generation config; pass the stop strings of its run, {strings}, at inference")
 

@@ -17,6 +17,11 @@ from nemo_aligner.log import log, note
 from nemo_aligner.terminal import INDENT
 
 FLAG = "--with-prompt"
+REPLACES_SYSTEM = (
+    'A client\'s system message replaces that of training, and many clients send "You are a helpful assistant." unasked'
+)
+# vLLM's reasoning parsers read the variable from the request, and do not see that a chat template fixes it.
+VLLM_WITHOUT_THINKING = """--default-chat-template-kwargs '{"enable_thinking": false}'"""
 
 
 def prompt_to_add(trained: DictConfig, is_asked: bool) -> SharedPrompt | None:
@@ -114,6 +119,8 @@ def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]
         yield from (f"{INDENT}the client still supplies {name} ({detail})" for name, detail in prompt.remarks.items())
         if prompt.parts():
             yield f"{INDENT}the template variable {SWITCH}=true turns the addition off"
+        if prompt.has_own_system:
+            yield f"caution    {REPLACES_SYSTEM[0].lower()}{REPLACES_SYSTEM[1:]}; turn that off in the client"
     elif needs := [*prompt.needs_in_words()]:
         yield "prompt     besides its own message, a client must send the prompt of training, which has"
         yield from (f"{INDENT}- {line}" for line in needs)
@@ -121,6 +128,9 @@ def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]
             yield f"{INDENT}{FLAG} cannot build this prompt into an export; the run's report shows how to send it"
         elif prompt.parts():
             yield f"{INDENT}an export with {FLAG} adds what all rows share, so that clients need not send it"
+    if prompt.variables.get("enable_thinking") is False:
+        yield "vLLM       with --reasoning-parser, also pass this flag, or replies can have no content:"
+        yield INDENT + VLLM_WITHOUT_THINKING
 
 
 def mention_usage(trained: DictConfig, is_asked: bool) -> None:

@@ -212,6 +212,7 @@ def read_response(
         return read_mapped(fields, form)[0], _null_response()
     is_in_chat = response is None
     all_turns = form.assistant_turns == "all" and not is_preference_pair(line)  # whose history is not preferred
+    fields = fields if may_be_answer or is_sampled else _with_reference_apart(fields, response)
     transcript = _transcript(fields, sampled_turns or response, all_turns, is_sampled)
     if transcript is not None:
         others = {key: value for key, value in fields.items() if key not in (chat_column(fields), "tools")}
@@ -323,6 +324,17 @@ def _source_in_row(fields: dict, reading: Reading) -> str:
 
 def _null_response() -> dict:
     return {"response": None, "reward": None, "finished": False, "response_tokens": None}
+
+
+def _with_reference_apart(fields: dict, response: object) -> dict:
+    """Move the answer with which a chat ends to `answer`, if the response to score is another assistant's message."""
+    if not (isinstance(response, (list, dict)) and is_valid_chat(response) and (column := chat_column(fields))):
+        return fields
+    reading = read_form(fields)
+    if not reading.last_messages or as_chat(response)[0]["role"] != "assistant":
+        return fields
+    reference = {"answer": list(reading.last_messages) if fields.get("tools") else reading.answer}
+    return {**fields, column: reading.prompt, **(reference if reading.answer_column == LAST_MESSAGE else {})}
 
 
 def _transcript(fields: dict, response: object, all_turns: bool, is_sampled: bool) -> Transcript | None:

@@ -5,6 +5,7 @@ All functions raise ValueError with the problem and its fix, without the place i
 
 from collections.abc import Mapping
 
+from nemo_aligner.chat.call_formats import parameters_of
 from nemo_aligner.chat.messages import assistant_message, numbered, tools_of, with_call_ids
 from nemo_aligner.chat.reasoning import reasoning_of
 from nemo_aligner.data.nlp.chats import as_chat, is_valid_chat, literal
@@ -48,6 +49,8 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
         return None
     if not calls:
         warn_once('SFT leaves out the rows whose reference is an empty list of calls; put a reply under "response"')
+    elif not any(call.arguments or call.name in parameters_of(tools_of(record)) for call in calls):
+        return None  # data that merely has the key "name"
     calls = calls if isinstance(target, str) else without_null_arguments(calls)
     reasoning = reasoning_in(record) if calls else ""
     return {**assistant_message("", numbered(calls)), **({"reasoning_content": reasoning} if reasoning else {})}

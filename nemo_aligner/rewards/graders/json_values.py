@@ -10,6 +10,7 @@ from pydantic.dataclasses import dataclass
 
 from nemo_aligner.chat.messages import Call, tools_of
 from nemo_aligner.chat.response_format import parse_json
+from nemo_aligner.data.nlp.chats import without_nulls
 from nemo_aligner.data.nlp.reference_calls import reference_calls, without_null_arguments
 from nemo_aligner.data.nlp.structured_values import as_json
 from nemo_aligner.errors import one_line
@@ -18,7 +19,7 @@ from nemo_aligner.rewards.extraction.answers import Reply, after_thinking, repli
 from nemo_aligner.rewards.extraction.fences import json_value_in
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
-from nemo_aligner.rewards.texts import with_reasoning
+from nemo_aligner.rewards.texts import as_sent, with_reasoning
 
 _IN_ONE_LINE = re.compile(r"\A\s*```(?:json)?([\[{].*)```\s*\Z", re.DOTALL)  # Markdown takes it for no code block
 
@@ -37,10 +38,22 @@ class JSONMatch(Grader):
         prompts: Sequence[str] | None = None,
         finished: Sequence[bool] | None = None,
     ) -> list[float]:
-        return judge_each(_is_value, list(zip(replies(responses, prompts, finished=finished), answer, strict=True)))
+        rows = zip(replies(responses, prompts, finished=finished), map(as_sent, responses), answer, strict=True)
+        return judge_each(_is_value, list(rows))
 
     def check_record(self, record: Mapping[str, Any]) -> None:
         _reference_value(record.get("answer"))
+
+    def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
+        """Return a warning if the response lacks only the keys that are null in a reference of objects."""
+        if isinstance(answer := record.get("answer"), str) or (given := without_nulls(answer)) == answer:
+            return None
+        if not _has_value(after_thinking(response), given):
+            return None
+        return (
+            "json_match gives 0 to a response that omits the reference's null keys. A Parquet file adds such keys if "
+            "its objects differ; in that case, store the references as JSON text"
+        )
 
     def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
         return [as_json(_reference_value(record.get("answer")))]
@@ -76,12 +89,18 @@ class ToolCalls(Grader):
         )
 
 
-def _is_value(reply: Reply, answer: object) -> float:
-    reference = _comparable(_reference_value(answer))
+def _is_value(reply: Reply, whole: str, answer: object) -> float:
+    """Score a response. `whole` is its text with any reasoning, whose tags may be only a part of a JSON string."""
+    reference = _reference_value(answer)
+    text = whole if "think>" in as_json(reference) and whole.lstrip()[:1] in ("{", "[") else reply.said
+    return float(reply.is_finished and _has_value(text, reference))
+
+
+def _has_value(text: str, value: object) -> bool:
     try:
-        return float(reply.is_finished and _comparable(json_value_in(_IN_ONE_LINE.sub(r"\1", reply.said))) == reference)
-    except ValueError:
-        return 0.0
+        return _comparable(json_value_in(_IN_ONE_LINE.sub(r"\1", text))) == _comparable(value)
+    except (ValueError, RecursionError):
+        return False
 
 
 def _reference_value(answer: object) -> object:

@@ -50,6 +50,7 @@ def call_rewards(responses, answer):
         ({"a": 1}, ['<think>{"a": 2}</think>{"a": 1}'], ['So {"a": 1}', '{"a": 1} {"a": 1}', '{"a": 2, "a": 1}', ""]),
         ({"a": 1}, [], ['```\n{"a": 1}\n```\nDone.', '```\n{"a": 1}\n```\n```\n{"a": 1}\n```', "[" * 100_000]),
         ([], ["[ ]"], ["{}", "null", "0", '""']),
+        ({"a": "</think>"}, ['{"a": "</think>"}'], ['{"a": ""}']),
         ([1], ["```[1]```", "```json[1]```"], ["```[1]``` ```[1]```"]),
         (0, ["0", "-0.0", "0e3"], ["false", '"0"', "[0]"]),
         (False, ["false"], ["0", "False"]),
@@ -91,7 +92,7 @@ def test_calls_match_in_any_order(calls, written):
 @pytest.mark.parametrize("answer", [[], "[]", "", {"role": "assistant", "content": "No.", "tool_calls": None}])
 def test_an_empty_reference_allows_no_call(answer):
     responses = ["No.", f"<think>{tagged(OSLO)}</think>No.", tagged(OSLO), "<tool_call>{oops", json.dumps(OSLO)]
-    assert call_rewards([*responses, "<think>Hm"], answer) == [1, 1, 0, 0, 0, 0]
+    assert call_rewards([*responses, "<think>Hm", "[weather(days=2)]"], answer) == [1, 1, 0, 0, 0, 0, 0]
 
 
 def test_a_truncated_response_scores_0():
@@ -189,3 +190,24 @@ def test_a_local_model_must_use_its_own_format(reasoning):
         for view in (response, with_reasoning(response)):
             calls = tool_calls_of(view, TOOLS)
             assert (calls and [call.name for call in calls]) == expected
+
+
+def test_the_reference_at_the_end_of_a_chat_is_no_part_of_the_response(cli):  # noqa: F811
+    called, other = (assistant(None, tool_calls=as_openai(call)) for call in (OSLO, BERN))
+    row = {"messages": [user("Rain?"), called], "tools": TOOLS}
+    rows = [{"response": called}, {"response": [other]}, {"response": called, "answer": [OSLO, OSLO]}]
+    rows += [{"response": called, "messages": [user("Hi"), assistant("Hello.")]}]
+    write("r.jsonl", [row | each for each in rows])
+    cli("score r.jsonl --reward tool_calls")
+    assert [row["reward"] for row in read("r.jsonl")] == [1, 0, 0, 0]
+
+
+def test_the_warm_up_teaches_other_data_as_json(tmp_path):
+    row = {"question": "Who?", "tools": TOOLS, "answer": {"name": "Bob"}}
+    assert targets(ByteTokenizer(TEMPLATES["Qwen2.5"]), tmp_path, [row], "jsonl")[0].startswith('{"name": "Bob"}')
+
+
+def test_null_keys_that_a_table_may_have_added_get_a_warning(cli):  # noqa: F811
+    rows = [{"question": key, "answer": {key: 1}, "response": json.dumps({key: 1})} for key in "ab"]
+    pq.write_table(pa.Table.from_pylist(rows), "r.parquet")
+    assert "store the references as JSON text" in cli("score r.parquet --reward json_match")

@@ -1,0 +1,83 @@
+"""The facts about a model's training that its card states. They have no text and no path from the user's data.
+
+A card also has them in its metadata, so that a copy of an export gets the same card.
+"""
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from omegaconf import DictConfig
+
+from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT, SharedPrompt
+from nemo_aligner.convert.card_metadata import OUR_FACTS, SOURCE_CARD
+from nemo_aligner.convert.export.sampling import suggested_sampling
+from nemo_aligner.rewards.names import short_name
+from nemo_aligner.settings import value_at
+
+SCORES = "validation_scores"  # the key of an archive's config that has the run's scores, as a JSON list of sentences
+_MEASURES = {
+    "math": "1 if the final answer equals the reference mathematically",
+    "exact_match": "1 if the response states the reference text",
+    "label": "1 if the response is only the reference label",
+    "multiple_choice": "1 if the response names the correct choice",
+    "pattern": "1 if the response matches a regular expression",
+    "json_schema": "1 if the response is JSON that satisfies a schema, whether or not its values are correct",
+    "json_match": "1 if the response is the reference's JSON value",
+    "tool_calls": "1 if the response makes the reference's tool calls and no others",
+    "constraints": "1 if the response meets all of the prompt's constraints on its form",
+    "python_tests": "1 if the code passes the prompt's unit tests",
+    "judge": "the rating of another language model, from 0 to 1",
+    "majority_vote": "1 if the answer is the most common one among the model's own, whether or not it is correct",
+}
+
+
+def training_facts(trained: DictConfig) -> dict[str, Any]:
+    """Return the facts about the run that trained a model; empty if there is none.
+
+    The keys are `method`, `scores`, `sampling` and `needs`; and where they apply, `reward` and `enable_thinking`.
+
+    Args:
+        trained: the config of the exported archive, or that of the adapters which are merged into it.
+    """
+    if "rs" not in trained:
+        return json.loads(value_at(trained, SOURCE_CARD) or "{}").get(OUR_FACTS, {})
+    prompt = SharedPrompt.from_saved(trained.get(TRAINED_PROMPT))
+    thinks, reward = prompt and prompt.variables.get("enable_thinking"), _reward(trained)
+    return {
+        "method": _method(trained),
+        "scores": json.loads(trained.get(SCORES) or "[]") if prompt else [],
+        "sampling": suggested_sampling(trained),
+        "needs": None if prompt is None else [*prompt.parts(), *prompt.obstacles, *prompt.remarks],
+        **({"reward": reward} if reward else {}),
+        **({"enable_thinking": thinks} if isinstance(thinks, bool) else {}),
+    }
+
+
+def _method(trained: DictConfig) -> str:
+    """Return the training method of an archive's run, in words."""
+    method = "rejection sampling"
+    if value_at(trained, "data.data_impl") == "rollouts":
+        method = "supervised fine-tuning (SFT)"
+    elif value_at(trained, "rs.sft_steps"):
+        method += " after an SFT warm-up"
+    has_lora = value_at(trained, "peft.peft_scheme") == "lora"
+    return method + (f", with LoRA of rank {value_at(trained, 'peft.lora_tuning.adapter_dim')}" if has_lora else "")
+
+
+def _reward(trained: DictConfig) -> str | None:
+    """Return what the run's reward measures; None if no part of it is a built-in grader."""
+    sections = [*filter(None, (value_at(trained, "rs.rewards") or {}).values())] or [value_at(trained, "rs.reward") or {}]
+    if not any(short_name(str(section.get("target"))) in _MEASURES for section in sections):
+        return None
+    terms = list(map(_term, sections))
+    terms += ["any reward of the environment"] * bool(value_at(trained, "rs.environment.target"))
+    gate = "; an answer that violates the response format scores 0" * bool(value_at(trained, "data.response_format"))
+    return " + ".join(terms) + gate
+
+
+def _term(section: Mapping[str, Any]) -> str:
+    """Return one reward of a weighted sum in words. The name of a user's function may reveal a path."""
+    name, weight = short_name(str(section.get("target"))), section.get("weight", 1)
+    what = f"`{name}` ({_MEASURES[name]})" if name in _MEASURES else "a reward of the author's"
+    return what if weight == 1 else f"{weight:g} x {what}"
