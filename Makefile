@@ -143,10 +143,14 @@ slurm:
 
 # llama.cpp and Ollama, which serve exports. In one environment, Ollama would load llama.cpp's libraries and crash.
 # Later builds of llama.cpp on conda-forge lack its converter.
-.servers:
+# TGI renders chat templates with minijinja, and transformers.js with @huggingface/jinja.
+.servers: | $(INSTALLED)
 	@{ micromamba create -q -y -p $(CURDIR)/$@/llama.cpp -c conda-forge llama.cpp=9222 \
 		&& micromamba create -q -y -p $(CURDIR)/$@/ollama -c conda-forge ollama=0.24 \
-		&& micromamba create -q -y -p $(CURDIR)/$@/converter -c conda-forge --no-deps llama.cpp=8646; } \
+		&& micromamba create -q -y -p $(CURDIR)/$@/converter -c conda-forge --no-deps llama.cpp=8646 \
+		&& micromamba create -q -y -p $(CURDIR)/$@/node -c conda-forge nodejs \
+		&& PATH=$(CURDIR)/$@/node/bin:$$PATH npm install --silent --prefix $@ @huggingface/jinja@0.5.13 \
+		&& $(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@/python minijinja==3.1.0; } \
 		|| echo "no llama.cpp and Ollama without micromamba: some tests will be skipped"
 
 # All commands in docs/ as they stand there, with their output; the slow tests run them at a tiny size.

@@ -69,7 +69,9 @@ def split_preamble(template: Any) -> tuple[Any, SharedPrompt | None]:
         if not end or not preamble.lstrip().startswith(_BEGIN):
             raise ValueError("its first or last line has changed")
         module = ImmutableSandboxedEnvironment().from_string(preamble).make_module({SWITCH: True})
-        return plain.removeprefix(_EMPTY if plain.startswith(_EMPTY) else "\n"), SharedPrompt(**vars(module)["rs_prompt"])
+        return plain.removeprefix(_EMPTY if plain.startswith(_EMPTY) else "\n"), SharedPrompt(
+            **vars(module)["rs_prompt"]
+        )
     except Exception as error:  # a template is a program, and can raise anything
         raise ConfigError(
             f"the part of the chat template that --with-prompt wrote cannot be read ({one_line(str(error), 100)}); "

@@ -317,7 +317,7 @@ class Job(contextlib.ExitStack):
             stored = load_checkpoint_model_config(str(archive))
             if (added := SharedPrompt.from_saved(stored.get(ADDED_PROMPT))) and added.parts():
                 say(f"prompt     the chat template of {model} adds the prompt of its training, as in a server")
-                say(f"{INDENT}the addition is not saved with the chats; other models get only what the rows and flags give")
+                say(f"{INDENT}the saved chats lack it; other models get only the prompt of the rows and flags")
             trained_with = value_at(stored, "data.chat_template_kwargs")
             if trained_with and not settings.form.chat_template_kwargs:
                 log.warning(f"{model} was trained with --chat-template-kwargs {trained_with}, which is not given here")

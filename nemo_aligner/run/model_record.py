@@ -27,7 +27,9 @@ def scores_in_words(trainer: RSTrainer) -> str:
     """Return a JSON list with sentences on the run's first and latest validation, and on the warm-up's share."""
     validations = trainer.monitor.held_out.validations
     ends = [*validations[:1], *validations[1:][-1:]]
-    shares = shares_of_gain({each.step: each.rollouts for each in validations if not each.is_loss}, trainer.num_sft_steps)
+    shares = shares_of_gain(
+        {each.step: each.rollouts for each in validations if not each.is_loss}, trainer.num_sft_steps
+    )
     return json.dumps([*(_in_words(each, trainer.num_sft_steps) for each in ends), *shares])
 
 

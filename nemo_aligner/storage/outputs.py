@@ -14,7 +14,15 @@ import shutil
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from nemo_aligner.convert.output_folder import CARD, MODELFILE, SPARE_CARD, SPARE_MODELFILE, TAKEN, move_files, rename_folder
+from nemo_aligner.convert.output_folder import (
+    CARD,
+    MODELFILE,
+    SPARE_CARD,
+    SPARE_MODELFILE,
+    TAKEN,
+    move_files,
+    rename_folder,
+)
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.storage.checksums import checksums, hashing
 from nemo_aligner.stored_files import read_record, write_record
@@ -194,7 +202,7 @@ class Outputs:
         return True
 
     def _is_available(self, path: Path, own: set[str] | None = None) -> bool:
-        """Whether it is free, an empty folder, or an output in which others have changed at most the card and Modelfile."""
+        """Whether it is free, an empty folder, or an output in which others have changed only `_EDITABLE` files."""
         if not _exists(path) or (path.is_dir() and all(each.name.startswith(".partial-") for each in path.iterdir())):
             return True
         own = self._own_files(path) if own is None else own

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from jinja2 import Environment
 
 from nemo_aligner.chat.preamble import split_preamble, with_preamble
 from nemo_aligner.chat.shared_prompt import SharedPrompt
@@ -12,7 +13,7 @@ from nemo_aligner.convert.export.prompt import check_prompt, fitted_to
 from nemo_aligner.errors import ConfigError
 from tests.support import templates
 from tests.support.sft import PUBLISHED, published_tokenizer, user
-from tests.support.shared_prompts import AWKWARD, CASES, FAMILIES, TEMPLATES, system
+from tests.support.shared_prompts import AWKWARD, CASES, FAMILIES, GREETING, TEMPLATES, system
 from tests.support.templates import ByteTokenizer
 from tests.support.tiers import by_tier
 
@@ -40,7 +41,7 @@ def test_every_client_gets_the_prompt_of_training(name):
             try:
                 expected = template.render(complete, options=prompt.variables)
             except ConfigError:  # training refuses it too
-                assert name not in FAMILIES
+                assert name not in FAMILIES or GREETING in sent
                 continue
             assert served(tokenizer, prompt, sent) == served(tokenizer, prompt, as_parts(sent)) == expected
             assert prompt.added_to(sent, {}) == (complete, prompt.variables)
@@ -102,3 +103,19 @@ def test_a_template_that_renders_the_added_prompt_differently_is_refused():
     tokenizer = ByteTokenizer("{{ rs is defined }}" + PLAIN)
     with pytest.raises(ConfigError, match="would not give the tokens of training"):
         check_prompt(SharedPrompt("a"), tokenizer)
+
+
+@pytest.mark.parametrize("start", ["", "\n", "<s>"])
+def test_the_preamble_adds_no_line_break_without_trim_blocks(start):
+    def render(source, messages):
+        return Environment().from_string(source).render(messages=messages)
+
+    source = with_preamble(start + PLAIN, SharedPrompt("Rules"))
+    assert render(source, [user("a")]) == render(start + PLAIN, [system("Rules"), user("a")])
+    assert split_preamble(source)[0] == start + PLAIN
+
+
+@pytest.mark.parametrize("start", ["", "\n", "  "])
+def test_the_ending_that_version_0_11_wrote_is_read(start):
+    source = with_preamble("", SharedPrompt("Rules")).removesuffix("{{- '' }}") + "\n" + start + PLAIN
+    assert split_preamble(source)[0] == start + PLAIN

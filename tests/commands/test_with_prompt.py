@@ -12,15 +12,13 @@ from transformers import AutoTokenizer
 
 from nemo_aligner.chat.preamble import with_preamble
 from nemo_aligner.chat.shared_prompt import SharedPrompt
-from nemo_aligner.convert.export.model_card import training_facts
-from nemo_aligner.convert.export.modelfile import write_modelfile
+from nemo_aligner.convert.export.training_facts import training_facts
 from nemo_aligner.rewards.names import GRADERS
 from tests.support.commands import in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
 from tests.support.sft import assistant, user
 from tests.support.shared_prompts import system
 from tests.support.shortcuts import WITH_REPORT
-from tests.support.templates import ByteTokenizer
 
 TEMPLATE = (
     "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}<|endoftext|>{% endfor %}"
@@ -149,12 +147,6 @@ def test_a_label_grader_beside_a_reward_server_is_no_classifier():
     assert training_facts(OmegaConf.create({"data": {"data_prefix": ["rows.csv"]}, "rs": rs}))["sampling"]["do_sample"]
 
 
-def test_the_modelfile_has_room_for_a_long_prompt(tmp_path):
-    (tmp_path / "config.json").write_text('{"model_type": "llama"}')  # --original may lack generation_config.json
-    write_modelfile(tmp_path, SharedPrompt("a" * 5000), ByteTokenizer(TEMPLATE), {})
-    assert 5000 + 4096 < int(re.search(r"PARAMETER num_ctx (\d+)", (tmp_path / "Modelfile").read_text())[1]) < 9200
-
-
 @pytest.mark.parametrize("example", [assistant("dog"), assistant("dog", weight=0)])
 def test_an_example_among_the_trained_turns_is_shared(dry_run, example):
     rows = [{"messages": [*row["messages"], assistant("sun")]} for row in chats(*OPENING[:2], example)]
@@ -251,7 +243,21 @@ def test_the_card_has_the_scores_and_nothing_of_the_data(run):
     assert card.data.license == "mit" and "rejection sampling" in card.text and "- example turns" in card.text
     assert [word for word in ("secret", "fox", "kind", "private", str(Path.cwd())) if word in card.content] == []
     assert '{"role": "system", "content": "THE SYSTEM MESSAGE OF TRAINING"}' in card.text
-    assert "send only your own message" in ModelCard.load("trained/README.md").text
+    assert "## Intended use" in card.text and "It may require a notice" in card.text and "Reward:" not in card.text
+    assert "send only your own message" in (text := ModelCard.load("trained/README.md").text)
+    assert "You are a helpful assistant." in text and "You are a helpful assistant." not in card.text
+
+
+def test_a_plain_export_has_a_modelfile_without_the_data(run):
+    text = Path("plain/Modelfile").read_text()
+    assert '{{ "u:" }}' in text and [word for word in ("secret", "fox", "kind") if word in text] == []
+
+
+def test_a_modelfile_in_the_original_is_kept_if_it_is_the_users(run):
+    (Path(shutil.copytree("model", "own")) / "Modelfile").write_text("Mine")
+    printed = in_a_process("convert", "run", "kept", "--original", "own", "--with-prompt")
+    assert Path("kept/Modelfile").read_text() == "Mine" and "your Modelfile is unchanged" in printed
+    assert Path("kept/Modelfile.generated").read_text() == Path("trained/Modelfile").read_text()
 
 
 def test_evaluate_answers_as_a_server(run):
@@ -289,6 +295,7 @@ def test_training_further_starts_from_the_plain_template_and_adapters_get_the_ne
     for folder in ("merged", "adapters", "whole", "again_merged"):
         assert rendered(folder, [user("a")]) == "s:new<|endoftext|>u:a<|endoftext|>a:"
         assert "LoRA of rank 32, starting from an earlier fine-tuned" in Path(folder, "README.md").read_text()
+        assert ('tokenizer="."' in Path(folder, "README.md").read_text()) == (folder == "adapters")
 
 
 @pytest.mark.slow
@@ -296,11 +303,13 @@ def test_a_readme_of_the_user_is_never_replaced(run):
     command = "train", "model", *TRAIN, "--run", "again", "--output", "mine", "--max-steps"
     in_a_process(*command, "1")
     Path("mine/README.md").write_text("Mine")
+    Path("mine/Modelfile").write_text("Edited")
     assert "up to date" in in_a_process(*command, "1")
     Path("mine/model.gguf").touch()
     printed = in_a_process(*command, "2")
     assert "the model card is MODEL_CARD.md" in printed and "outdated   mine/model.gguf" in printed
     assert Path("mine/README.md").read_text() == "Mine" and "After step 2" in Path("mine/MODEL_CARD.md").read_text()
+    assert Path("mine/Modelfile").read_text() == "Edited" and "see Modelfile.generated" in flat(printed)
     Path("mine/MODEL_CARD.md").write_text("Also mine")
     assert "none is written" in in_a_process(*command, "3", "--with-prompt")
     assert "to keep that, repeat --with-prompt" in flat(in_a_process(*command, "3"))

@@ -1,4 +1,4 @@
-"""llama.cpp and Ollama give the model of an export with `--with-prompt` the prompt of its training."""
+"""llama.cpp and Ollama give the model of an export the prompt of its training, and Jinja engines agree on it."""
 
 import json
 import shutil
@@ -15,9 +15,18 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from tests.support.commands import in_a_process
 from tests.support.files import read
 from tests.support.launch import REPOSITORY
-from tests.support.servers import CONVERTER, llama_server, ollama_create, ollama_server, post, to_gguf
-from tests.support.sft import PUBLISHED
-from tests.support.shared_prompts import CASES, FAMILIES
+from tests.support.servers import (
+    CONVERTER,
+    ENGINES,
+    llama_server,
+    ollama_create,
+    ollama_server,
+    post,
+    rendered_by,
+    to_gguf,
+)
+from tests.support.sft import PUBLISHED, published_tokenizer, user
+from tests.support.shared_prompts import CASES, FAMILIES, GREETING
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.skipif(not CONVERTER.exists(), reason="needs `make .servers`")]
 
@@ -82,11 +91,12 @@ def cases_for(name, export):
     tokenizer = load_tokenizer(export)
     tokenizer.tokenizer.chat_template = PUBLISHED[name]
     for prompt, chats in CASES.values():
-        try:
-            texts = [(sent, template_of(tokenizer).render(whole, options=prompt.variables)) for sent, whole in chats]
-        except ConfigError:
-            assert name not in FAMILIES
-            continue
+        texts = []
+        for sent, whole in chats:
+            try:
+                texts.append((sent, template_of(tokenizer).render(whole, options=prompt.variables)))
+            except ConfigError:
+                assert GREETING in sent  # the template demands that the user begins
         yield tokenizer, fitted_to(prompt, tokenizer), texts
 
 
@@ -99,13 +109,57 @@ def test_llama_server_renders_a_published_template_as_training(export, name, tmp
                 assert post(url, "/apply-template", messages=sent)["prompt"] == text
 
 
+def create(ollama, export, folder, prompt, tokenizer):
+    """Give Ollama the export's weights with the Modelfile for this prompt and template, as the model "other"."""
+    for file in ("config.json", "generation_config.json", "model.gguf", "Modelfile"):
+        (folder / file).unlink(missing_ok=True)
+    for file in ("config.json", "generation_config.json", "model.gguf"):
+        (folder / file).symlink_to(export / file)
+    write_modelfile(folder, prompt, tokenizer, {})
+    ollama_create(ollama, "other", folder / "Modelfile")
+
+
+def rendered_by_ollama(ollama, messages):
+    reply = post(ollama, "/api/chat", model="other", messages=messages, stream=False, _debug_render_only=True)
+    return reply["_debug_info"]["rendered_template"]
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_ollama_renders_a_published_template_as_training(export, name, ollama, tmp_path):
-    for file in ("config.json", "generation_config.json", "model.gguf"):
-        (tmp_path / file).symlink_to(export / file)
     for tokenizer, prompt, texts in cases_for(name, export):
-        write_modelfile(tmp_path, prompt, tokenizer, {})
-        ollama_create(ollama, "other", tmp_path / "Modelfile")
-        for sent, text in texts:
-            reply = post(ollama, "/api/chat", model="other", messages=sent, stream=False, _debug_render_only=True)
-            assert reply["_debug_info"]["rendered_template"] == text
+        create(ollama, export, tmp_path, prompt, tokenizer)
+        assert [rendered_by_ollama(ollama, sent) for sent, _ in texts] == [text for _, text in texts]
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("name", NAMES)
+def test_the_preamble_gives_an_engine_the_chat_of_training(name, engine):
+    """Engines differ on some published templates, so each is compared with itself on the complete chat."""
+    tokenizer, tokens = published_tokenizer(name), {"bos_token": "<s>", "eos_token": "</s>"}
+    for prompt, chats in CASES.values():
+        prompt, sent, whole = fitted_to(prompt, tokenizer), [], []
+        for messages, complete in chats:
+            if GREETING in messages and not renders(tokenizer, complete):
+                continue
+            has_usual_system = complete[0]["content"] == prompt.system
+            if prompt.merges_system and complete[0]["role"] == "system":
+                complete = [user(f"{complete[0]['content']}\n\n{complete[1]['content']}"), *complete[2:]]
+            both = {"add_generation_prompt": True, "tools": None, **tokens}
+            sent += [{**both, "messages": messages}, {**both, "messages": complete if has_usual_system else messages}]
+            whole += [{**both, "messages": complete, **prompt.variables}] * 2
+        source = PUBLISHED[name].replace('strftime_now("%Y-%m-%d")', '"today"')  # minijinja has no such function
+        assert rendered_by(engine, with_preamble(source, prompt), sent) == rendered_by(engine, source, whole)
+
+
+def renders(tokenizer, messages):
+    try:
+        return bool(template_of(tokenizer).render(messages))
+    except ConfigError:
+        return False
+
+
+def test_a_greeting_that_the_template_refuses_is_dropped_in_ollama(export, ollama, tmp_path):
+    tokenizer, prompt, texts = next(cases_for("gemma", export))
+    create(ollama, export, tmp_path, prompt, tokenizer)
+    sent, text = texts[0]
+    assert rendered_by_ollama(ollama, [GREETING, *sent]) == text

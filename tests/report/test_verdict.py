@@ -270,7 +270,8 @@ def test_a_run_shows_its_last_models_confusions_and_its_most_common_failing_labe
     (tmp_path / "before").mkdir()
     before = heldout(tmp_path / "before", references, ["intent_00"] * 50)
     after = heldout(tmp_path, references, ["intent_01"] + ["?"] * 49)
-    rewards, _, confusions = label_sections({"before": before, "after": after}, most_labels=12)
+    rewards, _, confusions = label_sections({"before": before, "after": after})
+    assert sorted([*rewards.table.index, *rewards.folded.index]) == sorted(map(repr, set(after.reference)))
     assert rewards.table.index[0] == "'intent_19'"
     assert confusions.table.to_records().tolist() == [("after", "'intent_00'", "'intent_01'", "1 of 2")]
 

@@ -65,3 +65,28 @@ def post(url, path, **body):
     request = urllib.request.Request(url + path, json.dumps(body).encode(), {"Content-Type": "application/json"})
     with _open(request) as response:
         return json.load(response)
+
+
+_IN_JAVASCRIPT = """
+const { Template } = require("@huggingface/jinja");
+const [source, contexts] = JSON.parse(require("fs").readFileSync(0, "utf8"));
+console.log(JSON.stringify(contexts.map((context) => new Template(source).render(context))));
+"""
+_IN_MINIJINJA = """
+import json, sys, minijinja
+source, contexts = json.load(sys.stdin)
+engine = minijinja.Environment(templates={"chat": source}, trim_blocks=%s, lstrip_blocks=%s)
+print(json.dumps([engine.render_template("chat", **context) for context in contexts]))
+"""
+ENGINES = {
+    "@huggingface/jinja": [REPOSITORY / ".servers/node/bin/node", "-e", _IN_JAVASCRIPT],
+    "minijinja": [sys.executable, "-c", _IN_MINIJINJA % (True, True)],
+    "minijinja as in TGI": [sys.executable, "-c", _IN_MINIJINJA % (False, False)],
+}
+
+
+def rendered_by(engine, source, contexts):
+    """Render a template once with each dictionary of variables."""
+    variables = os.environ | {"PYTHONPATH": "python"}
+    given = json.dumps([source, contexts]).encode()
+    return json.loads(subprocess.check_output(ENGINES[engine], input=given, cwd=REPOSITORY / ".servers", env=variables))

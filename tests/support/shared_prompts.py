@@ -10,6 +10,7 @@ SCHEMA = '{"type": "object", "properties": {"é": {"type": "string"}}}'
 INSTRUCTION = f"Answer with only a JSON document that satisfies this JSON Schema:\n{SCHEMA}"
 QUESTION = 'What\'s "2" {{ plus }} 東京?'
 EXAMPLES = [user(f"One {AWKWARD}"), assistant('{"a": "b\\c"}')]
+GREETING = assistant("How can I help?")
 LATER = [assistant("First."), user("And then?"), assistant("Second."), user("And last?")]
 # Other templates take a message only as typed parts, or are TRL's own variants for training.
 TEMPLATES = [name for name in PUBLISHED if not re.search(r"^idefics|^llava_next|^smolvlm|_training", name)]
@@ -27,7 +28,8 @@ def _cases():
     question, worded = user(QUESTION), user(f"é '{{Solve}}:\n{QUESTION}\n\nBe brief. 東")
     opening = [system(f"Rules: {AWKWARD}"), *EXAMPLES]
     with_schema = system(f"Extract.\n\n{INSTRUCTION}")
-    yield "nothing", SharedPrompt(), [([question], [question]), ([system("Mine"), question],) * 2]
+    chats = [question], [system("Mine"), question], [GREETING, question], [system("Mine"), question, *LATER]
+    yield "nothing", SharedPrompt(), [(chat, chat) for chat in chats]
     yield (
         "examples",
         SharedPrompt(opening[0]["content"], EXAMPLES),
@@ -40,6 +42,7 @@ def _cases():
             (EXAMPLES[:1], [*opening, EXAMPLES[0]]),
             ([user(f" {QUESTION}\n")], [*opening, user(f" {QUESTION}\n")]),
             ([question, *LATER], [*opening, question, *LATER]),
+            ([GREETING, question], [*opening, GREETING, question]),
         ],
     )
     yield (
@@ -52,6 +55,9 @@ def _cases():
             ([system("Extract."), question], [with_schema, worded]),
             ([system("Mine"), worded], [system(f"Mine\n\n{INSTRUCTION}"), worded]),
             ([question, *LATER[:2]], [with_schema, worded, *LATER[:2]]),
+            ([system(f"{INSTRUCTION}\nMine"), question], [system(f"{INSTRUCTION}\nMine"), worded]),
+            ([GREETING, question], [with_schema, GREETING, worded]),
+            ([system("Extract."), GREETING, question, *LATER[:2]], [with_schema, GREETING, worded, *LATER[:2]]),
         ],
     )
     variables = {"enable_thinking": False, "reasoning_effort": "low", "other": [1e-7, -2, None, {"it's": "<a>"}]}

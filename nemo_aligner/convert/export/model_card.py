@@ -11,14 +11,13 @@ from omegaconf import DictConfig
 
 from nemo_aligner.chat.shared_prompt import EXAMPLES, RAW_TEXT, SWITCH, SYSTEM, TOOLS, SharedPrompt
 from nemo_aligner.chat.template import has_chat_template, template_of
-from nemo_aligner.convert.export.prompt import REPLACES_SYSTEM, VLLM_WITHOUT_THINKING
-from nemo_aligner.convert.export.training_facts import training_facts
-from nemo_aligner.errors import ConfigError
 from nemo_aligner.convert.card_metadata import LICENSE_KEYS, OUR_FACTS, SOURCE_CARD, is_our_card
-from nemo_aligner.convert.export.sampling import suggested_sampling
+from nemo_aligner.convert.export.prompt import REPLACES_SYSTEM, VLLM_WITHOUT_THINKING
 from nemo_aligner.convert.export.stop_strings import STRINGS_OF_RUN
+from nemo_aligner.convert.export.training_facts import training_facts
 from nemo_aligner.convert.original_files import GENERATION_CONFIG, json_object
 from nemo_aligner.convert.output_folder import CARD, MODELFILE, SPARE_CARD
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import note
 from nemo_aligner.models.restore import WAS_FINE_TUNED
 from nemo_aligner.settings import value_at
@@ -26,11 +25,17 @@ from nemo_aligner.settings import value_at
 _SCORING = '"YOUR TEXT", function_to_apply="none"'  # the arguments with which the card calls a reward model
 _TOOL = {
     "type": "function",
-    "function": {"name": "YOUR_FUNCTION", "description": "WHAT IT DOES", "parameters": {"type": "object", "properties": {}}},
+    "function": {
+        "name": "YOUR_FUNCTION",
+        "description": "WHAT IT DOES",
+        "parameters": {"type": "object", "properties": {}},
+    },
 }
 
 
-def write_card(folder: Path, trained: DictConfig, added: SharedPrompt | None, tokenizer: Any, is_chat_model: bool) -> None:
+def write_card(
+    folder: Path, trained: DictConfig, added: SharedPrompt | None, tokenizer: Any, is_chat_model: bool
+) -> None:
     """Write the card of an export as its README, or as `SPARE_CARD` if the export has copied a README.
 
     It is left out if both names are taken.

@@ -153,7 +153,7 @@ def _client_chat(prompt: SharedPrompt) -> list[str]:
             "{{- $lacks := true }}{{ range $at := len $system }}{{ $rest := slice $system $at }}",
             f"  {{{{- if {_has_ends('$rest', instruction, '')} }}}}{{{{ $lacks = false }}}}{{{{ end }}}}",
             "{{- end }}",
-            f'{{{{- if and $system $lacks }}}}{{{{ $system = print $system "\\n\\n" {_go(instruction)} }}}}{{{{ end }}}}',
+            "{{- if and $system $lacks }}{{ $system = print $system " + _go(f"\n\n{instruction}") + " }}{{ end }}",
         ]
     if prompt.system:
         lines += [f'{{{{- if eq $system {_go(prompt.system)} }}}}{{{{ $system = "" }}}}{{{{ end }}}}']

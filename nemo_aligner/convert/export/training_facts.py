@@ -67,7 +67,9 @@ def _method(trained: DictConfig) -> str:
 
 def _reward(trained: DictConfig) -> str | None:
     """Return what the run's reward measures; None if no part of it is a built-in grader."""
-    sections = [*filter(None, (value_at(trained, "rs.rewards") or {}).values())] or [value_at(trained, "rs.reward") or {}]
+    sections = [*filter(None, (value_at(trained, "rs.rewards") or {}).values())] or [
+        value_at(trained, "rs.reward") or {}
+    ]
     if not any(short_name(str(section.get("target"))) in _MEASURES for section in sections):
         return None
     terms = list(map(_term, sections))
