@@ -123,7 +123,8 @@ def _holds(check: Callable[[], bool]) -> bool:
 def _rows(path: Path) -> Iterator[dict[str, Any]]:
     if not path.is_file():
         raise FileNotFoundError(path)
-    return map(with_shortest_rewards, RecordFile(str(path)))
+    rows = map(with_shortest_rewards, RecordFile(str(path)))
+    return ({key: value for key, value in row.items() if key != "file_row"} for row in rows)  # no work folder has it
 
 
 def _groups_of(path: Path) -> Iterator[list[Rollout]]:

@@ -116,8 +116,12 @@ def test_a_step_without_an_accepted_rollout_leaves_the_weights_as_they_are():
 
 def test_the_first_steps_learn_the_prompts_own_answers(tmp_path, monkeypatch):
     """Those that the reward accepts; then the model samples."""
-    monkeypatch.setattr(Targets, "of_answer", lambda _, prompt, x: Rollout(prompt, torch.tensor([x, EOS]), True))
-    monkeypatch.setattr(Prompts, "answer_message", lambda self, index: 10 if index == 3 else 60, raising=False)
+    monkeypatch.setattr(
+        Targets, "of_answer", lambda _, prompt, x: Rollout(prompt, torch.tensor([x["content"], EOS]), True)
+    )
+    monkeypatch.setattr(
+        Prompts, "answer_message", lambda self, index: {"content": 10 if index == 3 else 60}, raising=False
+    )
     model = FakeModel(answers={index: ([41, 7, EOS],) for index in range(4)}, sft_steps=1, **ACCEPT_40)
     model.cfg.data = {"seq_length": 8}
     trainer = make_trainer(model=model, g=4, gbs=4, max_epochs=2, val_check_interval=2, rollout_dir=tmp_path)

@@ -3,6 +3,7 @@
 import inspect
 import json
 import os
+import time
 import types
 from pathlib import Path
 
@@ -58,6 +59,7 @@ def test_a_resumed_run_continues_its_curves(tmp_path):
     (tmp_path / "cmd-args.log").write_text("first start")
     checkpoint = save_checkpoint(tmp_path)
     assert start(tmp_path) == str(checkpoint)
+    time.sleep(1)  # TensorBoard orders the files of one second by a counter, as text: 10 comes before 9
     log_steps(tmp_path, range(STEP, 4))
     assert logged_steps(tmp_path) == {
         "hp_metric": [0], "train_rollouts/global_rewards": [0, 1, 2, 3], "train_optim/loss": list(range(8)),

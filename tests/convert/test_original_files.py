@@ -22,13 +22,14 @@ from tests.support.tiny import load_actor
 
 WEIGHTS = "model.safetensors"
 CARD = "README.md"
+ADDED = CARD, "Modelfile"
 GREEDY = "do_sample=False, repetition_penalty=1.0"
 SAMPLED = "do_sample=True, repetition_penalty=1.0, temperature=1.0, top_k=0, top_p=1.0"
 NOT_CARRIED = ("modeling_mine.py", "LICENSE.py", "notes.txt", "trainer_state.json")
 
 
 def files_in(folder):
-    paths = (path for path in folder.rglob("*") if path.is_file() and path.name not in (WEIGHTS, CARD, *NOT_CARRIED))
+    paths = (path for path in folder.rglob("*") if path.is_file() and path.name not in (WEIGHTS, *ADDED, *NOT_CARRIED))
     return {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
 
 

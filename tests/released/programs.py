@@ -20,6 +20,8 @@ from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+import numpy as np
+
 from tests.released.jobs import TEMPLATE
 from tests.released.runs import WORDS, checkout_and_folder, pack
 from tests.support.tiny import save_tiny_llama
@@ -220,8 +222,17 @@ def breaks(expected: dict, found: dict, any_code: bool = False) -> list[str]:
         elif lost := sorted({*keys} - {*found["files"][name]}):
             missed.append(f"{name} lacks {lost}")
     rewards = expected.get("rewards", {}).items()
-    missed += [f"other rewards in {name}" for name, values in rewards if found["rewards"].get(name) != values]
+    missed += [
+        f"other rewards in {name}"
+        for name, values in rewards
+        if _as_float32(found["rewards"].get(name, ())) != _as_float32(values)
+    ]
     return [f"{expected['command']}: {each}" for each in missed]
+
+
+def _as_float32(rewards) -> list:
+    """Rewards are float32, which releases up to 0.11.0 wrote with all the digits of float64."""
+    return [np.float32(each) if isinstance(each, float) else each for each in rewards]
 
 
 def _rows(path: Path) -> list[dict]:
