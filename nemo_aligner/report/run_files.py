@@ -122,7 +122,7 @@ def rollout_table(paths: Iterable[Path], reward_columns: Collection[str] = ()) -
                     if (index := values.get("prompt_index")) not in problems:
                         reference = reference_of(values.get("record") or {}, reward_columns)
                         problems[index] = {"problem": problem_of_line(values), "reference": reference}
-                    said = short_form(str(values.get("response") or ""))
+                    said = short_form(str(values.get("response") or _calls_as_text(values)))
                     text = str(values.get("raw_response") or values.get("response"))
                     rows[-1]["reasons"] = bool(values.get("reasoning_content")) or mentions_reasoning(text)
                     rows[-1] |= {**problems[index], "said": said, "path": path, "offset": offset}
@@ -158,3 +158,9 @@ def read_metrics(run: Path) -> dict[str, pd.Series]:
         points = events.Scalars(name)
         curves[name] = pd.Series([point.value for point in points], [point.step for point in points])
     return curves
+
+
+def _calls_as_text(line: dict) -> str:
+    """Return the tool calls of a logged response, which an endpoint sends apart from its text; empty without any."""
+    calls = [call.get("function") for turn in line.get("messages") or () for call in turn.get("tool_calls") or ()]
+    return json.dumps(calls) if calls else ""

@@ -326,12 +326,19 @@ def _null_response() -> dict:
     return {"response": None, "reward": None, "finished": False, "response_tokens": None}
 
 
+def _begins_with_answer(response: object) -> bool:
+    """Return whether a response consists of messages, of which the first is the assistant's."""
+    return (
+        isinstance(response, (list, dict)) and is_valid_chat(response) and as_chat(response)[0]["role"] == "assistant"
+    )
+
+
 def _with_reference_apart(fields: dict, response: object) -> dict:
     """Move the answer with which a chat ends to `answer`, if the response to score is another assistant's message."""
-    if not (isinstance(response, (list, dict)) and is_valid_chat(response) and (column := chat_column(fields))):
+    if not (_begins_with_answer(response) and (column := chat_column(fields))):
         return fields
     reading = read_form(fields)
-    if not reading.last_messages or as_chat(response)[0]["role"] != "assistant":
+    if not reading.last_messages:
         return fields
     reference = {"answer": list(reading.last_messages) if fields.get("tools") else reading.answer}
     return {**fields, column: reading.prompt, **(reference if reading.answer_column == LAST_MESSAGE else {})}
@@ -340,7 +347,7 @@ def _with_reference_apart(fields: dict, response: object) -> dict:
 def _transcript(fields: dict, response: object, all_turns: bool, is_sampled: bool) -> Transcript | None:
     """The line's chat, followed by `response` (messages, a text or None); None if it has no turns to split."""
     column = chat_column(fields)
-    if column is None and isinstance(response, (list, dict)) and is_valid_chat(response) and has_prompt(fields):
+    if column is None and _begins_with_answer(response) and has_prompt(fields):
         question = read_form(fields).prompt  # answered by a message with tool calls
         fields, column = (fields, None) if isinstance(question, str) else ({**fields, "messages": question}, "messages")
     if column is None:

@@ -17,6 +17,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.reference_calls import reference_calls, without_null_arguments
 from nemo_aligner.data.nlp.response_columns import reasoning_in, unwrap
 from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message, may_be_samples
+from nemo_aligner.data.nlp.tool_datasets import without_hermes_markup
 from nemo_aligner.errors import one_line
 from nemo_aligner.log import warn_once
 
@@ -36,6 +37,8 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
     messages = reading.last_messages or (as_chat(in_column) if is_valid_chat(in_column) else [])
     if form.legacy_targets:
         return None
+    if messages and tools_of(record):
+        messages, _ = without_hermes_markup(list(messages), tools_of(record))
     if len(messages) == 1 and messages[0].get("tool_calls") and messages[0].get("weight") != 0:
         return with_call_ids(messages)[0]
     if messages or not tools_of(record):

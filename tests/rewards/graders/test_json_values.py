@@ -153,8 +153,9 @@ def sampled(tokenizer, record, tokens):
         {"messages": [user("Rain?")], "tools": TOOLS, "answer": as_openai(OSLO, BERN)},
         {"messages": [user("Rain?"), assistant(None, tool_calls=as_openai(OSLO, BERN))], "tools": TOOLS},
         {"prompt": [user("Rain?")], "completion": [assistant("", tool_calls=as_openai(OSLO, BERN))], "tools": TOOLS},
+        {"messages": [user("Rain?"), assistant(tagged(OSLO, BERN))], "tools": TOOLS},
     ],
-    ids=["xlam", "column", "chat", "completion"],
+    ids=["xlam", "column", "chat", "completion", "hermes"],
 )
 def test_the_warm_up_teaches_the_call_of_rollouts_and_the_grader_accepts_it(family, row, tmp_path):
     tokenizer = ByteTokenizer(TEMPLATES[family])
@@ -211,3 +212,18 @@ def test_null_keys_that_a_table_may_have_added_get_a_warning(cli):  # noqa: F811
     rows = [{"question": key, "answer": {key: 1}, "response": json.dumps({key: 1})} for key in "ab"]
     pq.write_table(pa.Table.from_pylist(rows), "r.parquet")
     assert "store the references as JSON text" in cli("score r.parquet --reward json_match")
+
+
+def test_a_response_that_repeats_the_question_is_refused(cli):  # noqa: F811
+    write("r.jsonl", [{"question": "Q", "answer": "42", "response": [user("Q"), assistant("42")]}])
+    assert 'no text under "response"' in cli("score r.jsonl --reward exact_match", code=2)
+
+
+def test_different_calls_are_not_reported_as_one_answer(cli, server):  # noqa: F811
+    cities = ["Oslo", "Bern", "Rome"] * 10
+    calls = [{"name": "weather", "arguments": {"city": city}} for city in cities]
+    write("p.jsonl", [{"question": str(n), "tools": TOOLS, "answer": [call]} for n, call in enumerate(calls)])
+    server.answer = lambda x: reply(
+        None, "tool_calls", tool_calls=as_openai(calls[int(x["messages"][0]["content"]) % 2])
+    )
+    assert "gives one answer" not in cli("evaluate", server.url, "--prompts p.jsonl --reward tool_calls")
