@@ -254,9 +254,11 @@ def test_a_plain_export_has_a_modelfile_without_the_data(run):
 
 
 def test_a_modelfile_in_the_original_is_kept_if_it_is_the_users(run):
-    (Path(shutil.copytree("model", "own")) / "Modelfile").write_text("Mine")
+    edited = Path("plain/Modelfile").read_text() + "PARAMETER num_ctx 9\n"
+    (Path(shutil.copytree("model", "own")) / "Modelfile").write_text(edited)
     printed = in_a_process("convert", "run", "kept", "--original", "own", "--with-prompt")
-    assert Path("kept/Modelfile").read_text() == "Mine" and "your Modelfile is unchanged" in printed
+    assert Path("kept/Modelfile").read_text() == edited and "your Modelfile is unchanged" in printed
+    assert "-f Modelfile.generated`" in Path("kept/MODEL_CARD.md").read_text()
     assert Path("kept/Modelfile.generated").read_text() == Path("trained/Modelfile").read_text()
 
 

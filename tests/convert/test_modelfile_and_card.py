@@ -56,7 +56,10 @@ def test_a_family_that_ollama_renders_itself_cannot_add_a_prompt(tmp_path, log_l
     assert "TEMPLATE" not in modelfile(tmp_path, model_type="gemma4")
 
 
-@pytest.mark.parametrize("content", ["m.content | upper", "m.content * 2", "raise_exception('no')"])
+@pytest.mark.parametrize(
+    "content",
+    ["m.content | upper", "m.content * 2", "raise_exception('no')", "m.content | tojson", "loop.index ~ m.content"],
+)
 def test_a_template_that_go_cannot_express_gives_only_a_warning(tmp_path, content, log_lines):
     assert modelfile(tmp_path, template="{% for m in messages %}{{ " + content + " }}<|e|>{% endfor %}") is None
     assert "the export has no Modelfile" in log_lines[-1]

@@ -16,7 +16,7 @@ from nemo_aligner.compat.transformers.configs import with_proportional_rope
 from nemo_aligner.convert.card_metadata import is_our_card
 from nemo_aligner.convert.export.config import add_end_of_turn
 from nemo_aligner.convert.export.extras import write_extras
-from nemo_aligner.convert.export.modelfile import is_our_modelfile
+from nemo_aligner.convert.export.modelfile import is_modelfile_of_0_11, is_our_modelfile
 from nemo_aligner.convert.export.nemo_to_hf import (
     Cast,
     check_is_new,
@@ -87,10 +87,10 @@ def export_into_original(
         for key, value, other in differing_settings(cfg, source.config.settings_of_export()):
             raise ConfigError(f"--original: {original} is another model: its {key} is {other!r}, not {value!r}")
         tokenizer = stored_tokenizer(archive, Path(archive_path)) if cfg.tokenizer.get("files") else source.tokenizer()
-        plain, _ = split_preamble(source.tokenizer().chat_template)
+        plain, added_by_original = split_preamble(source.tokenizer().chat_template)
         is_own_template = plain == tokenizer.chat_template
         _copy_settings(original, folder)
-        _remove_outdated(original, folder)
+        _remove_outdated(original, folder, added_by_original is not None)
         _write_tokenizer(original, folder, tokenizer, is_own_template)
         of_run = cfg if lora_path is None else stored_lora_config(str(lora_path), "--lora")
         add_stop_strings(folder, of_run, tokenizer, all_stop_strings)
@@ -120,16 +120,19 @@ def _copy_settings(original: Path, folder: Path) -> None:
         (folder / CONFIG).write_text(f"{json.dumps(config, indent=2)}\n", encoding="utf-8")
 
 
-def _remove_outdated(original: Path, folder: Path) -> None:
+def _remove_outdated(original: Path, folder: Path, adds_prompt: bool) -> None:
     """Delete copied files that do not apply to the new export.
 
     These are the model cards and Modelfiles that this library wrote, and the README of a model from the Hub.
+
+    Args:
+        adds_prompt: the original was exported with `--with-prompt`, without which 0.11.0 wrote no Modelfile.
     """
     for name in (CARD, SPARE_CARD):
         if (name == CARD and origin_of(original)["revision"]) or is_our_card(original / name):
             (folder / name).unlink(missing_ok=True)
     for name in (MODELFILE, SPARE_MODELFILE):
-        if is_our_modelfile(original / name):
+        if is_our_modelfile(original / name) or (adds_prompt and is_modelfile_of_0_11(original / name)):
             (folder / name).unlink()
 
 

@@ -12,11 +12,12 @@ from omegaconf import DictConfig
 from nemo_aligner.chat.shared_prompt import EXAMPLES, RAW_TEXT, SWITCH, SYSTEM, TOOLS, SharedPrompt
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.convert.card_metadata import LICENSE_KEYS, OUR_FACTS, SOURCE_CARD, is_our_card
+from nemo_aligner.convert.export.modelfile import is_our_modelfile
 from nemo_aligner.convert.export.prompt import REPLACES_SYSTEM, VLLM_WITHOUT_THINKING
 from nemo_aligner.convert.export.stop_strings import STRINGS_OF_RUN
 from nemo_aligner.convert.export.training_facts import training_facts
 from nemo_aligner.convert.original_files import GENERATION_CONFIG, json_object
-from nemo_aligner.convert.output_folder import CARD, MODELFILE, SPARE_CARD
+from nemo_aligner.convert.output_folder import CARD, MODELFILE, SPARE_CARD, SPARE_MODELFILE
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import note
 from nemo_aligner.models.restore import WAS_FINE_TUNED
@@ -77,7 +78,7 @@ def write_card(
         vllm_flag=VLLM_WITHOUT_THINKING,
         # The pipeline takes an adapter's tokenizer from the base model, unless it is named.
         has_adapter_tokenizer=is_adapter and (folder / "tokenizer_config.json").exists(),
-        modelfile=(folder / MODELFILE).exists(),
+        modelfile=next((name for name in (MODELFILE, SPARE_MODELFILE) if is_our_modelfile(folder / name)), None),
         tools=_tools(tokenizer, facts.get("needs") or ()),
         task=task,
         arguments=_SCORING if is_reward_model else _generation_arguments(facts, adds_prompt, is_chat_model),

@@ -4,6 +4,7 @@ Ollama 0.24 runs no Jinja. Its Go template is therefore built from the texts tha
 strings in place of the client's messages.
 """
 
+import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import replace
@@ -21,7 +22,9 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
 _HEADER = "# Convert this folder to model.gguf with llama.cpp, and then run: ollama create NAME -f Modelfile"
+_CHECKSUM = "# Written by megatron-rs, which never replaces this file once it is edited. Checksum: "
 _SYSTEM, _TEXT = "system7315", "text7315"
+_AWKWARD = 'A "b" \\ <c> & d\n\ne\t\u00e9'  # changed by a template that escapes or rewrites a message
 _OWN_RENDERER = ("gemma4", "nemotron_h")  # for these model types, Ollama ignores a Modelfile's template
 _OPTIONS = {"temperature": "temperature", "top_k": "top_k", "top_p": "top_p", "repetition_penalty": "repeat_penalty"}
 # In tokens. Ollama silently cuts a prompt to its context, whose default can be this small; a long prompt extends it.
@@ -66,18 +69,30 @@ def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling
         *(f'PARAMETER stop """{text}"""' for text in [*ends, *strings] if '"""' not in text),
     ]
     if name := next((name for name in (MODELFILE, SPARE_MODELFILE) if not (folder / name).exists()), None):
-        (folder / name).write_text("\n".join(lines) + "\n", encoding="utf-8")
+        (folder / name).write_bytes(_with_checksum("\n".join([*lines, ""]).encode()))
 
 
 def is_our_modelfile(file: Path) -> bool:
-    """Return whether a file begins as the Modelfile of one of our exports does."""
+    """Return whether a file is the Modelfile of one of our exports, without any edit."""
+    content = file.read_bytes() if file.is_file() else b""
+    return content == _with_checksum(content.partition(b"\n")[2])
+
+
+def is_modelfile_of_0_11(file: Path) -> bool:
+    """Return whether a file begins as the Modelfiles of version 0.11.0 did, which have no checksum."""
     return file.is_file() and file.read_bytes().startswith(_HEADER.encode())
 
 
 def mention_modelfile(folder: Path) -> None:
     """Warn if an export has kept a Modelfile that the user wrote or edited, which may not fit the new model."""
-    if (folder / SPARE_MODELFILE).exists():
-        log.warning(f"your {MODELFILE} is unchanged; for this export's template and settings, see {SPARE_MODELFILE}")
+    if (folder / MODELFILE).exists() and not is_our_modelfile(folder / MODELFILE):
+        has_ours = is_our_modelfile(folder / SPARE_MODELFILE)
+        ours = f"for this export's template and settings, see {SPARE_MODELFILE}" if has_ours else "no other is written"
+        log.warning(f"your {MODELFILE} is unchanged; {ours}")
+
+
+def _with_checksum(content: bytes) -> bytes:
+    return f"{_CHECKSUM}{hashlib.sha256(content).hexdigest()[:12]}\n".encode() + content
 
 
 def _template_lines(model_type: str, prompt: SharedPrompt, tokenizer: Any) -> list[str]:
@@ -88,10 +103,11 @@ def _template_lines(model_type: str, prompt: SharedPrompt, tokenizer: Any) -> li
         if replace(prompt, variables={}).parts():
             raise ConfigError("Ollama ignores the template of a Modelfile for this model family")
         return []
+    template = go_template(prompt, tokenizer)
     chat, variables = prompt.added_to([QUESTION], {})
     num_tokens = len(prompt_ids(template_of(tokenizer).render(chat, options=variables), tokenizer))
     context = [f"PARAMETER num_ctx {num_tokens + _CONTEXT}"] * (num_tokens > _LONG_PROMPT)
-    return [f'TEMPLATE """{go_template(prompt, tokenizer)}"""', *context]
+    return [f'TEMPLATE """{template}"""', *context]
 
 
 def go_template(prompt: SharedPrompt, tokenizer: Any) -> str:
@@ -103,7 +119,9 @@ def go_template(prompt: SharedPrompt, tokenizer: Any) -> str:
         ConfigError: if the chat template does more with a message than to trim it.
     """
     frames = _Frames(prompt, tokenizer)
-    alone, (first, answer, question, _, last, end) = frames.around(1), frames.around(5)
+    alone, (first, answer, question, last_answer, last, end) = frames.around(1), frames.around(5)
+    if frames.around(7)[1:] != [answer, question, answer, question, last_answer, last, end]:
+        raise ConfigError("the chat template writes each turn differently")
     is_alone, is_answer, is_last = "eq (len $turns) 1", 'eq .Role "assistant"', "eq (len (slice $turns $index)) 1"
     opening, before_question = _either(is_alone, alone[0], first), _either(is_last, last, question)
     try:
@@ -194,9 +212,9 @@ class _Frames:
         self._prompt, self._template = prompt, template_of(tokenizer)
         self._begin = begin_token_before(_TEXT, tokenizer)  # Ollama adds it
         before, _, after = self._rendered(prompt.system, [_TEXT]).partition(_TEXT)
-        worded = prompt.before + _TEXT + prompt.after
+        worded = prompt.before + _AWKWARD + prompt.after
         if self._rendered(prompt.system, [worded]) not in (before + worded + after, before + worded.strip() + after):
-            raise ConfigError("the chat template changes the wording of a message")
+            raise ConfigError("the chat template changes the text of a message")
 
     def around(self, num_turns: int, is_greeted: bool = False) -> list[str]:
         """Return the actions for the text before each of a client's turns, and for the text after the last one.
@@ -226,7 +244,10 @@ class _Frames:
         """Return the rendered chat of the system message, the examples, and these turns of user and assistant."""
         turns = [{"role": _ALTERNATING[at % 2], "content": text} for at, text in enumerate(texts, is_greeted)]
         chat = [*([] if system is None else [{"role": "system", "content": system}]), *self._prompt.examples, *turns]
-        return self._template.render(chat, options=self._prompt.variables).removeprefix(self._begin)
+        try:
+            return self._template.render(chat, options=self._prompt.variables).removeprefix(self._begin)
+        except ConfigError:
+            raise ConfigError("the chat template refuses, drops or changes a message of plain text") from None
 
 
 def _printed(expression: str, is_trimmed: bool = False) -> str:
