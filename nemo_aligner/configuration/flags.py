@@ -344,8 +344,8 @@ class Flags:
     )
     with_prompt: bool = flag(
         False, "Output",
-        "Have the export's chat template add the prompt of training, so that a client sends only its own message; also "
-        "write a Modelfile for Ollama",
+        "Have the export's chat template and Modelfile add the prompt of training, so that a client sends only its "
+        "own message",
         commands=("train", "convert"),
     )
     best: bool = flag(

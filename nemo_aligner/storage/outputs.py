@@ -212,9 +212,13 @@ class Outputs:
         return (bool(own) or is_half_replaced) and not any(_exists(path / name) for name in others)
 
     def _own_files(self, path: Path) -> set[str]:
-        versions = self._written.get(self._key(path), ())
-        present = _present(path, {name for files in versions for name in files})
-        return {name for name, digest in present.items() if any(files.get(name) == digest for files in versions)}
+        """Return the names of an output's files that are as the run wrote them, also if a spare one was renamed."""
+        versions = self._written.get(self._key(path), [])
+        renamed = [
+            {usual: files[spare]} for files in versions for usual, spare in _SPARE_NAMES.items() if spare in files
+        ]
+        present = _present(path, {name for files in versions + renamed for name in files})
+        return {name for name, digest in present.items() if any(x.get(name) == digest for x in versions + renamed)}
 
     def _key(self, path: Path) -> str:
         """Both relative paths between output and record: a project can be moved, but a copy of a run owns nothing."""

@@ -258,7 +258,6 @@ def test_a_modelfile_in_the_original_is_kept_if_it_is_the_users(run):
     (Path(shutil.copytree("model", "own")) / "Modelfile").write_text(edited)
     printed = in_a_process("convert", "run", "kept", "--original", "own", "--with-prompt")
     assert Path("kept/Modelfile").read_text() == edited and "your Modelfile is unchanged" in printed
-    assert "-f Modelfile.generated`" in Path("kept/MODEL_CARD.md").read_text()
     assert Path("kept/Modelfile.generated").read_text() == Path("trained/Modelfile").read_text()
 
 
@@ -313,7 +312,9 @@ def test_a_readme_of_the_user_is_never_replaced(run):
     assert Path("mine/README.md").read_text() == "Mine" and "After step 2" in Path("mine/MODEL_CARD.md").read_text()
     assert Path("mine/Modelfile").read_text() == "Edited" and "see Modelfile.generated" in flat(printed)
     Path("mine/MODEL_CARD.md").write_text("Also mine")
+    Path("mine/Modelfile.generated").replace("mine/Modelfile")
     assert "none is written" in in_a_process(*command, "3", "--with-prompt")
+    assert "secret" in Path("mine/Modelfile").read_text() and not Path("mine/Modelfile.generated").exists()
     assert "to keep that, repeat --with-prompt" in flat(in_a_process(*command, "3"))
     assert [Path("mine", name).read_text() for name in ("README.md", "MODEL_CARD.md")] == ["Mine", "Also mine"]
     in_a_process("convert", "again", "copied", "--original", "model")

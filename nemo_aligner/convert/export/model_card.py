@@ -78,7 +78,7 @@ def write_card(
         vllm_flag=VLLM_WITHOUT_THINKING,
         # The pipeline takes an adapter's tokenizer from the base model, unless it is named.
         has_adapter_tokenizer=is_adapter and (folder / "tokenizer_config.json").exists(),
-        modelfile=next((name for name in (MODELFILE, SPARE_MODELFILE) if is_our_modelfile(folder / name)), None),
+        modelfile=any(is_our_modelfile(folder / name) for name in (MODELFILE, SPARE_MODELFILE)),
         tools=_tools(tokenizer, facts.get("needs") or ()),
         task=task,
         arguments=_SCORING if is_reward_model else _generation_arguments(facts, adds_prompt, is_chat_model),
