@@ -99,6 +99,8 @@ class Outputs:
         if self._sources.get(self._key(path)) != source:
             return False
         (files,) = self._written[self._key(path)]
+        if files.keys() & {MODELFILE, SPARE_MODELFILE} and not _exists(path / MODELFILE):
+            return False
         files = {name: checksum for name, checksum in files.items() if name not in _EDITABLE}
         return _present(path, files) == files
 

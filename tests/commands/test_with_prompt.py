@@ -303,6 +303,8 @@ def test_training_further_starts_from_the_plain_template_and_adapters_get_the_ne
 def test_a_readme_of_the_user_is_never_replaced(run):
     command = "train", "model", *TRAIN, "--run", "again", "--output", "mine", "--max-steps"
     in_a_process(*command, "1")
+    Path("mine/Modelfile").unlink()
+    assert "up to date" not in in_a_process(*command, "1") and Path("mine/Modelfile").exists()
     Path("mine/README.md").write_text("Mine")
     Path("mine/Modelfile").write_text("Edited")
     assert "up to date" in in_a_process(*command, "1")

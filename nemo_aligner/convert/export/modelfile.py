@@ -89,6 +89,8 @@ def mention_modelfile(folder: Path) -> None:
         has_ours = is_our_modelfile(folder / SPARE_MODELFILE)
         ours = f"for this export's template and settings, see {SPARE_MODELFILE}" if has_ours else "no other is written"
         log.warning(f"your {MODELFILE} is unchanged; {ours}")
+    elif (folder / SPARE_MODELFILE).exists():
+        log.warning(f"{SPARE_MODELFILE} is from an earlier export; this export's file is {MODELFILE}")
 
 
 def _with_checksum(content: bytes) -> bytes:
