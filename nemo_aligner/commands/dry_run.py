@@ -1,4 +1,4 @@
-"""`megatron-rs train --dry-run`: what a run would do. Loads no weights and writes no files."""
+"""`megatron-rs train --dry-run`: shows what a run would do, without loading weights or writing files."""
 
 import sys
 import tempfile
@@ -60,7 +60,10 @@ _LONGEST_TEXT = 2000  # characters
 
 @exit_on_config_error()
 def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = False) -> None:
-    """On a terminal, print a summary. Otherwise print the settings as YAML for `--config`, and the rest as comments."""
+    """Check a training request, and print what the run would do.
+
+    On a terminal, print a summary. Otherwise print the settings as YAML for `--config`, and the rest as comments.
+    """
     show_only_notes()
     is_terminal = sys.stdout.isatty()
     with waiting("choosing the settings"):
@@ -99,7 +102,10 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
 
 @waiting("reading the prompts")
 def _first_example(path: str, config: RunConfig, tokenizer: Any, tools: EnvironmentPool | None) -> tuple[Example, Any]:
-    """The example, and its reference answer if it has one that the loss does not cover."""
+    """Return a data file's first training example, and its reference answer.
+
+    The answer is None if the row has none, or if the example has text that the loss covers.
+    """
     section, settings = config.values.model, config.settings.model
     data = settings.data
     dataset = build_dataset_generic(
@@ -137,7 +143,7 @@ def _model_and_length(request: TrainRequest, config: RunConfig) -> Iterator[str]
 
 
 def _summary(request: TrainRequest, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:
-    """Fits on one screen."""
+    """Yield the lines of the dry run's summary for a terminal, which fits on one screen."""
     yield from _model_and_length(request, config)
     yield f"prompts    {_split_in_words(config)}"
     yield from method_lines(config.settings)
@@ -150,7 +156,7 @@ def _summary(request: TrainRequest, config: RunConfig, example: Example, answer:
 
 
 def _num_steps(config: RunConfig) -> int:
-    """Return the steps of the whole run, including those of SFT."""
+    """Return the number of steps of the whole run, including the SFT steps."""
     model, loop = config.settings.model, config.settings.trainer.rs
     num_trained, _ = count_split_prompts(config.values.model.data, model.seed)
     of_epochs = loop.max_epochs * (num_trained // model.rs.num_rollout_samples)
@@ -188,7 +194,7 @@ def _comments(request: TrainRequest, draft: Draft, config: RunConfig, example: E
 
 
 def _quoted(mark: str, text: str) -> Iterator[str]:
-    """Line by line, without the middle of a long text."""
+    """Yield the lines of a text, each indented and prefixed with `mark`. The middle of a long text is left out."""
     if (left_out := len(text) - _LONGEST_TEXT) > 0:
         text = f"{text[: _LONGEST_TEXT // 2]}\n[... {left_out:,} characters ...]\n{text[-_LONGEST_TEXT // 2 :]}"
     lines = visible(text, kept="\n\t").removesuffix("\n").split("\n")  # an escaped tab would look like LaTeX's \to

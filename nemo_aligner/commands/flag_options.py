@@ -14,7 +14,7 @@ from nemo_aligner.errors import ConfigError
 
 
 def with_flags(command: Callable[..., None]) -> Callable[..., None]:
-    """Decorator for a command with the parameters `context` and `flags`: Typer sees one option for each flag."""
+    """Decorate a command that takes `context` and `flags`, so that Typer sees one option for each of its flags."""
     declared = [each for each in fields(Flags) if each.metadata and command.__name__ in DECLARED[each.name].commands]
 
     @functools.wraps(command)
@@ -33,7 +33,7 @@ def with_flags(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def given_names(context: typer.Context) -> set[str]:
-    """The parameters that are on the command line."""
+    """Return the names of the parameters that the user gave on the command line."""
     sources = {name: context.get_parameter_source(name) for name in context.params}
     return {name for name, source in sources.items() if source is not None and source.name == "COMMANDLINE"}
 
@@ -60,7 +60,7 @@ def _parameter(field: Field, command: str) -> inspect.Parameter:
 
 
 def as_bad_parameter(check: Callable[[str], object], value: str) -> None:
-    """Report what `check` rejects as a mistake in the option or argument that is being read."""
+    """Call `check(value)`, and turn its ConfigError into Typer's error for the parameter that is being parsed."""
     try:
         check(value)
     except ConfigError as error:
@@ -68,7 +68,7 @@ def as_bad_parameter(check: Callable[[str], object], value: str) -> None:
 
 
 def _check_sources(sources: list[str] | None) -> list[str] | None:
-    """Reject data files that do not exist."""
+    """Return the paths of the data sources, normalized. Raises `typer.BadParameter` if a data file does not exist."""
     from nemo_aligner.data.files.sources import find_files
 
     for source in sources or ():
@@ -91,7 +91,10 @@ def _take_model_from(context: typer.Context, config: Path | None) -> Path | None
 
 
 def _make_reward_optional(context: typer.Context, environment: str | None) -> str | None:
-    """An environment may have a reward of its own."""
+    """Make --reward optional in `evaluate` if an environment is given, and return `environment` unchanged.
+
+    An environment may have a reward of its own.
+    """
     if environment is not None and context.command.name == "evaluate":
         from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 

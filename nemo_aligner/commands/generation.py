@@ -1,4 +1,4 @@
-"""`megatron-rs generate`: responses, SFT data or preference pairs."""
+"""`megatron-rs generate`: writes sampled responses, SFT data or preference pairs."""
 
 import contextlib
 from collections.abc import Mapping
@@ -32,7 +32,10 @@ from nemo_aligner.words import counted
 
 @ending_in_one_line()
 def generate(model: str, settings: OfflineSettings, output: Path) -> None:
-    """Sample from a model or an endpoint. The work is saved in `<output>.partial` until no prompt has failed."""
+    """Sample responses from a model or an endpoint, and write them, or a dataset selected from them, to `output`.
+
+    The work is saved in `<output>.partial`, which is kept as long as any prompt has failed.
+    """
     folder, selection = output.with_name(f"{output.name}.partial"), settings.selection
     is_dataset = selection.format != "rollouts"
     rollouts = sibling(output, "rollouts") if is_dataset else output
@@ -83,7 +86,7 @@ def _claim_released_outputs(
 
 
 def _finish(tally: Tally, settings: OfflineSettings, owner: JobFolder, rollouts: Path, output: Path) -> None:
-    """Say what was written, and remove the work folder unless the same command has more to do."""
+    """Print what was written, and remove the work folder unless it is needed to retry prompts or to sample more."""
     outputs, num_failed = owner.outputs, tally.outcomes["failed"]
     say(f"summary    {tally.outcomes_in_words}")
     if tally.num_responses == 0 and not num_failed:

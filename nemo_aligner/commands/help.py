@@ -1,4 +1,4 @@
-"""Our changes to Typer's commands: no Python types in `--help`, and answers to the options of other libraries."""
+"""Customizes Typer's commands: no Python types in `--help`, and hints for the option names of other libraries."""
 
 from typing import Any
 
@@ -37,7 +37,7 @@ class Group(TyperGroup):
 
 
 class Command(TyperCommand):
-    """Answers an unknown option that TRL or vLLM has with our name for it, and warns of a repeated mapping."""
+    """A subcommand that suggests our name for an option of TRL or vLLM, and warns if a mapping option is repeated."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         known = {name for parameter in self.params for name in parameter.opts}

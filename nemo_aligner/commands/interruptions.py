@@ -1,4 +1,4 @@
-"""How `generate`, `evaluate` and `score` end early."""
+"""Ends `generate`, `evaluate` and `score` with a one-line message after a signal or an error that the user can fix."""
 
 import contextlib
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from nemo_aligner.storage.claim import explaining_a_full_disk
 
 @contextlib.contextmanager
 def ending_in_one_line() -> Iterator[None]:
-    """Context manager that turns a signal, or an error that the user can fix, into one line and an exit code."""
+    """Turn a signal or a user-fixable error within this context into a one-line message and an exit code."""
     with exit_on_config_error(), exit_on_reward_error(), explaining_a_full_disk("repeat the command"):
         try:
             yield

@@ -4,7 +4,7 @@ from typing import Any, NamedTuple
 
 
 class Subclasses(NamedTuple):
-    """Of `RSTrainer` and of `MegatronGPTRSModel`; None stands for the class itself."""
+    """The user's subclasses of `RSTrainer` and `MegatronGPTRSModel`; None stands for the base class itself."""
 
     trainer: Any = None
     model: Any = None
