@@ -1,4 +1,4 @@
-"""Reads the metadata of a model's card, of which an archive keeps what the cards of its exports need."""
+"""Reads the metadata of a model card. An archive keeps the part of it that the cards of its exports need."""
 
 import json
 from pathlib import Path
@@ -17,7 +17,10 @@ LICENSE_KEYS = ("license", "license_name", "license_link")
 
 
 def facts_of_source(model: Path, adapter: Path | None = None) -> str:
-    """Return the value of `SOURCE_CARD` for a model's folder or file, into which a PEFT adapter may be merged."""
+    """Return the source model's name, license and earlier training as JSON, for an archive's `SOURCE_CARD` key.
+
+    `model` is the model's folder or file, and `adapter` is a PEFT adapter that is merged into it.
+    """
     origin, metadata = origin_of(model), _metadata(model)
     facts = {key: metadata[key] for key in LICENSE_KEYS if metadata.get(key)}
     facts |= {"name": model.absolute().name, "base_model": origin["name"] if origin["revision"] else None}

@@ -1,4 +1,4 @@
-"""The values of a transformers config as the flat dictionary that `Family` maps to NeMo's settings."""
+"""Flattens a transformers config into the dictionary that `Family` maps to NeMo's settings."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -7,12 +7,13 @@ from transformers import GenerationConfig, PreTrainedConfig
 
 # The keys that `flat_values` derives from `rope_parameters`. Config classes accept them as arguments.
 ROPE_KEYS = ("rope_theta", "rope_scaling", "rope_local_base_freq", "partial_rotary_factor")
-# The keys that it derives from `per_layer_config`, by what they are called there. Published configs have them instead.
+# The keys that `flat_values` derives from `per_layer_config`, mapped to their names there. Published configs have
+# these keys instead of `per_layer_config`.
 GLOBAL_HEAD_KEYS = {"global_head_dim": "head_dim", "num_global_key_value_heads": "num_key_value_heads"}
 
 
 def flat_values(config: PreTrainedConfig) -> dict[str, Any]:
-    """All values of `config`, also under their aliases, with `rope_parameters` split into `ROPE_KEYS`.
+    """Return all values of `config`, also under their aliases, with `rope_parameters` split into `ROPE_KEYS`.
 
     `rope_theta` and `rope_scaling` describe the full-attention layers. `rope_scaling` is None without scaling.
     """
@@ -50,7 +51,10 @@ def derived_generation_config(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def windows_and_rope(hf: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings of a model whose `flat_values` have `layer_types`, with RoPE's parameters for each type."""
+    """Return NeMo's sliding-window and RoPE settings for a model with RoPE parameters for each layer type.
+
+    `hf` is the `flat_values` of the model's config, and must have `layer_types`.
+    """
     within = [number for number, kind in enumerate(hf["layer_types"]) if kind == "sliding_attention"]
     has_window = bool(within) and hf["sliding_window"] is not None
     return {

@@ -1,4 +1,4 @@
-"""Hugging Face tensors that hold several of our parameters: all experts of a layer, or all per-layer embeddings.
+"""Splits and joins Hugging Face tensors that hold several parameters: a layer's experts, or per-layer embeddings.
 
 Shapes: E experts, F FFN size of an expert, H hidden size.
 """
@@ -19,11 +19,11 @@ _FUSED = re.compile(
 
 
 def unfused(name: str, shape: tuple[int, ...], family: Family, num_layers: int = 1) -> Iterator[tuple[str, Index]]:
-    """The names, as in `hf_names`, of the tensors within the tensor `name`, each with its index into that tensor.
+    """Yield the Hugging Face name of each part of the fused tensor `name`, with the part's index into that tensor.
 
     `gate_up_proj` is [E, 2 * F, H] with the gate first, and `down_proj` is [E, H, F]; gpt-oss has them transposed, and
-    one name for both halves. Per-layer embeddings have a share of their columns for each of `num_layers`. Other tensors
-    are whole.
+    one name for both halves. Per-layer embeddings have a share of their columns for each of `num_layers`. Any other
+    tensor is yielded whole, with an empty index. The names are those that `hf_names` gives.
     """
     if name.endswith("embed_tokens_per_layer.weight"):
         ends = [layer * shape[-1] // num_layers for layer in range(num_layers + 1)]
@@ -57,10 +57,11 @@ def joined(
     place_of: Callable[[str], tuple[str, Index]],
     like: Mapping[str, torch.Tensor],
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """The inverse of `unfused`: yields each tensor once all its parts have come.
+    """Assemble fused tensors from their named parts, and yield each with its name once all its parts have arrived.
 
     Args:
-        place_of: from a part's name to that of its tensor, and its index there.
+        place_of: maps a part's name to the name of its fused tensor and its index there. A part with an empty index is
+            a whole tensor.
         like: each tensor's shape and dtype.
     """
     unfinished, num_filled = {}, Counter[str]()
@@ -78,7 +79,10 @@ def joined(
 
 
 def with_published_root(name: str, family: Family) -> str:
-    """A tensor's name in the files, from that in transformers' class: Nemotron-H's say `backbone` for `model`."""
+    """Convert a tensor's name in transformers' model class to its name in the published files.
+
+    For example, Nemotron-H's files have `backbone` where the class has `model`.
+    """
     for in_class, in_files in family.renamed.items():
         name = name.replace(in_class, in_files)
     is_backbone = family.tensors.get("decoder.layers") == ("backbone.layers",)
@@ -86,7 +90,7 @@ def with_published_root(name: str, family: Family) -> str:
 
 
 def name_in_class(name: str, family: Family) -> str:
-    """The inverse of `with_published_root`."""
+    """Convert a tensor's name in the published files to its name in transformers' model class."""
     for in_class, in_files in family.renamed.items():
         name = name.replace(in_files, in_class)
     return re.sub(r"^backbone\.", "model.", name)

@@ -8,7 +8,7 @@ from nemo_aligner.convert.config_values import windows_and_rope
 
 KEPT = ("layer_types", "conv_L_cache", "conv_bias")
 MLP_WIDTH_KEYS = ("intermediate_size", "block_auto_adjust_ff_dim", "block_ffn_dim_multiplier", "block_multiple_of")
-# Other names of keys, which transformers reads; copies of keys and settings of initialization, which it does not.
+# Aliases of keys, which transformers reads, and duplicate keys and initialization settings, which it does not read.
 IGNORED = (
     "block_ff_dim", "tie_embedding", "block_dim", "block_norm_eps", "conv_dim", "conv_dim_out", "num_heads", "theta",
     "block_mlp_init_scale", "block_out_init_scale", "block_use_xavier_init", "conv_use_xavier_init",
@@ -38,7 +38,7 @@ TENSORS_3 = {
 
 
 def settings_of_2(hf: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings of LFM2 and LFM2.5 that have to be calculated."""
+    """Return NeMo's settings for LFM2 and LFM2.5 that are calculated from the config's values, not copied."""
     width = hf["intermediate_size"]
     if hf["block_auto_adjust_ff_dim"]:
         width = 2 * width // 3
@@ -49,13 +49,14 @@ def settings_of_2(hf: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def settings_of_3(hf: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings of LFM3 that have to be calculated."""
+    """Return NeMo's settings for LFM3 that are calculated from the config's values, not copied."""
     gate = dict.fromkeys(("attention_gate", "gate_per_head"), hf["use_attention_gate"])
     return {**_layers(hf), **windows_and_rope(hf), **gate, "norms": "both" if hf["use_sandwich_norm"] else "before"}
 
 
 def _layers(hf: Mapping[str, Any]) -> dict[str, Any]:
-    """The convolution's channels are independent; they form groups only so that tensor parallelism can split them."""
+    """Return the `sublayers` and `recurrence` settings: each layer's kind, and the shape of the short convolution."""
+    # The convolution's channels are independent; they form groups only so that tensor parallelism can split them.
     num_groups = math.gcd(hf["hidden_size"], hf["num_key_value_heads"])
     recurrence = {
         "kind": "short_conv", "num_groups": num_groups, "num_heads": num_groups, "key_dim": 0,

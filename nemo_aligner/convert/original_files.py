@@ -37,7 +37,7 @@ _MAX_BYTES = 2**29  # of all files; Gemma's tokenizer has 40 MB
 
 @dataclass(frozen=True)
 class OriginalFiles:
-    """The contents of the files, by their names within the folder.
+    """The contents of a model's config, license and tokenizer files, by their names within its folder.
 
     Attributes:
         of_model: the configs and the license.
@@ -49,11 +49,11 @@ class OriginalFiles:
 
     @classmethod
     def in_folders(cls, model: Path | None, tokenizer: Path | None) -> "OriginalFiles":
-        """Those of a model's and a tokenizer's folder, which are mostly the same."""
+        """Read the files from a model's folder and a tokenizer's folder, which are usually the same; None skips one."""
         return cls(_read(model, _OF_MODEL), _read(tokenizer, _OF_TOKENIZER))
 
     def without_templates(self) -> "OriginalFiles":
-        """For a model that gets another chat template."""
+        """Return the files without the chat template files, for a model that gets another chat template."""
         others = {name: content for name, content in self.of_tokenizer.items() if not _OF_TEMPLATES.fullmatch(name)}
         return OriginalFiles(self.of_model, others)
 
@@ -63,11 +63,14 @@ class OriginalFiles:
         return OriginalFiles(self.of_model, changed)
 
     def without_preamble(self) -> "OriginalFiles":
-        """Return the files with the plain chat template, if `--with-prompt` has written theirs."""
+        """Return the files with the preamble that `--with-prompt` adds removed from each chat template."""
         return self.with_templates(lambda source: split_preamble(source)[0])
 
     def pack(self, path: Path, packed_tokenizer: Iterable[Path]) -> None:
-        """Write the zip file. `packed_tokenizer` are the archive's own files for the tokenizer that was read here."""
+        """Write the files to a zip file at `path`, with a checksum of `packed_tokenizer` as its comment.
+
+        `packed_tokenizer` are the archive's own files for the tokenizer that was read here.
+        """
         with zipfile.ZipFile(path, "w") as target:
             target.comment = _checksum(packed_tokenizer)
             for name, content in {**self.of_model, **self.of_tokenizer}.items():
@@ -75,7 +78,10 @@ class OriginalFiles:
 
     @classmethod
     def unpack(cls, path: Path, packed_tokenizer: Iterable[Path], where: str) -> "OriginalFiles":
-        """The inverse of `pack`.
+        """Read the files from the zip file at `path`.
+
+        The tokenizer files are left out if `packed_tokenizer`, the archive's own tokenizer files, have changed since
+        the zip file was written.
 
         Raises:
             ConfigError: beginning with `where`, if the file is damaged or holds anything else.
@@ -98,12 +104,12 @@ class OriginalFiles:
 
 
 def is_tokenizer_file(name: str) -> bool:
-    """By its name within a model's folder."""
+    """Return whether a name within a model's folder is that of a tokenizer file or a chat template."""
     return _OF_TOKENIZER.fullmatch(name) is not None
 
 
 def json_object(content: bytes | None) -> dict[str, Any]:
-    """The object in one of the `OriginalFiles`; empty if the file is missing or holds anything else."""
+    """Parse a file's content as a JSON object; return `{}` if `content` is None or holds anything else."""
     try:
         return dict(json.loads(content or b"{}"))
     except (TypeError, ValueError):
@@ -111,7 +117,7 @@ def json_object(content: bytes | None) -> dict[str, Any]:
 
 
 def write_files(folder: Path, files: dict[str, bytes]) -> None:
-    """Write some of the `OriginalFiles`, in place of those that are there."""
+    """Write each content to its relative name within `folder`, and overwrite existing files."""
     for name, content in files.items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_bytes(content)

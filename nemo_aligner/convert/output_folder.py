@@ -15,7 +15,7 @@ _CONFIGS = ("config.json", "adapter_config.json")
 
 @contextlib.contextmanager
 def appearing_at(path: Path) -> Iterator[Path]:
-    """Context manager for an empty folder, which becomes `path` if there was no error."""
+    """Yield an empty temporary folder, and move it to `path` if the context ends without an error."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=path.parent) as workspace:
         (folder := Path(workspace, path.name)).mkdir()
@@ -25,7 +25,7 @@ def appearing_at(path: Path) -> Iterator[Path]:
 
 
 def rename_folder(folder: Path, place: Path) -> bool:
-    """Returns False if the file system cannot; `place` is then an empty folder.
+    """Rename `folder` to `place`, and return whether the file system could. If not, `place` is an empty folder.
 
     Raises:
         OSError: with one of `TAKEN`, if anything but an empty folder is there.
@@ -41,7 +41,10 @@ def rename_folder(folder: Path, place: Path) -> bool:
 
 
 def move_files(folder: Path, place: Path, move: Callable[[Path, Path], object]) -> None:
-    """The config goes last, so that nobody loads the model before it is complete."""
+    """Move each file of `folder` into `place` by calling `move`.
+
+    The config goes last, so that nobody loads the model before it is complete.
+    """
     for file in sorted(filter(Path.is_file, folder.rglob("*")), key=lambda file: file.name in _CONFIGS):
         (target := place / file.relative_to(folder)).parent.mkdir(parents=True, exist_ok=True)
         move(file, target)

@@ -15,17 +15,17 @@ _FIX = "name its base model with --base-model"
 
 @dataclass(frozen=True)
 class Base:
-    """`name` is as the adapter or the user has given it, and `path` is its Hugging Face folder."""
+    """An adapter's base model: its `name` as the adapter or the user gave it, and its Hugging Face folder, `path`."""
 
     name: str
     path: Path
 
 
 def base_of(model: Path, given: str | None = None, needs_weights: bool = True) -> Base | None:
-    """The model that an adapter is to be merged into, which is downloaded if need be; None if `model` is no adapter.
+    """Return the base model of the PEFT adapter `model`, downloaded if necessary; None if `model` is not an adapter.
 
     Args:
-        given: takes the place of the one that the adapter names.
+        given: a base model to use instead of the one that the adapter names.
 
     Raises:
         ConfigError: one line, if the adapter cannot be merged, or its base model is missing or of another format.
@@ -53,12 +53,16 @@ def base_of(model: Path, given: str | None = None, needs_weights: bool = True) -
 
 
 def tokenizer_folder_of(adapter: Path, base: Path) -> Path:
-    """Trainers save their tokenizer with the adapter, and it may have another chat template than the base model's."""
+    """Return the adapter's folder if it has a tokenizer, or else the base model's folder."""
+    # Trainers save their tokenizer with the adapter, and it may have another chat template than the base model's.
     return adapter if has_tokenizer(adapter) else base
 
 
 def lone_template(adapter: Path) -> Path | None:
-    """The chat template of an adapter that has no tokenizer of its own, and so changes that of its base model."""
+    """Return the chat template file of an adapter that has a template but no tokenizer, or else None.
+
+    Such a template replaces the base model's.
+    """
     file = adapter / "chat_template.jinja"
     return file if file.is_file() and not has_tokenizer(adapter) else None
 

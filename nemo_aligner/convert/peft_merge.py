@@ -1,4 +1,4 @@
-"""Has PEFT merge an adapter into its base model, and writes the result as a Hugging Face folder."""
+"""Merges an adapter into its base model with PEFT, and writes the result as a Hugging Face folder."""
 
 import shutil
 import warnings
@@ -110,7 +110,7 @@ def _fingerprints(model: Any) -> dict[str, torch.Tensor]:
 
 
 def _are_equal(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Tensor]) -> bool:
-    """Return whether two sets of `_fingerprints` differ by no more than rounding, as after an untrained PiSSA."""
+    """Return whether two models' weight fingerprints differ only by rounding, as after merging an untrained PiSSA."""
     return first.keys() == second.keys() and all(
         x.shape == second[name].shape and (x - second[name]).abs().max() <= _ROUNDING * x.abs().max()
         for name, x in first.items()
@@ -118,7 +118,7 @@ def _are_equal(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Ten
 
 
 def _base_model(adapter: Path, base: Path, task_type: str | None, weights: dict[str, torch.Tensor]) -> tuple[Any, dict]:
-    """The model in the class whose modules the adapter names, and those of the adapter's weights that are for it."""
+    """Load the base model in the class whose modules the adapter names; return it and the adapter's weights for it."""
     config = read_model_config(str(base))
     heads = [len(tensor) for name, tensor in weights.items() if name.endswith("score.weight")]
     if task_type == "SEQ_CLS" or heads:
@@ -146,7 +146,10 @@ def _check_is_complete(report: Mapping[str, Any], weights: Mapping[str, torch.Te
 
 
 def _untie_(model: Any) -> None:
-    """An adapter on the embeddings does not change a tied output layer, nor the reverse; merging it would."""
+    """Give an output layer that is tied to the embeddings its own copy of the weight, in place.
+
+    An adapter on the embeddings does not change a tied output layer, nor the reverse, but merging it would.
+    """
     if (head := model.get_output_embeddings()) is None:
         return
     shared = {id(parameter) for parameter in model.get_input_embeddings().parameters()}

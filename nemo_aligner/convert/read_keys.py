@@ -1,4 +1,4 @@
-"""Which keys of a config.json the installed transformers can read for a model, as its source code shows."""
+"""Finds the config.json keys that the installed transformers can read for a model, by parsing its source code."""
 
 import ast
 import functools
@@ -21,7 +21,7 @@ _LOOKUPS = ("getattr", "hasattr")
 
 @functools.cache
 def read_keys(model_type: str) -> frozenset[str]:
-    """Return the keys that transformers may read. It can include keys that do not change the model's numbers."""
+    """Return the config keys that transformers may read for a model type, including some that do not affect outputs."""
     files = [*_own_files(model_type), *(file for pattern in _SHARED for file in _ROOT.glob(pattern))]
     of_classes = (key for file in files for key in _keys_in(file))
     return frozenset([*of_classes, *transformers.CONFIG_MAPPING[model_type].attribute_map])

@@ -19,14 +19,16 @@ _ATTENTION = re.compile(r"(decoder\.layers\.(\d+)\.)self_attention\.")
 
 
 class _Rows(NamedTuple):
-    """The numbers of rows of the Hugging Face tensors, and which of all these rows each row of the parameter is."""
+    """The row counts of a parameter's Hugging Face tensors, and each parameter row's index in their concatenation."""
 
     sizes: list[int]
     order: torch.Tensor
 
 
 class TensorMap:
-    """Tensors are [outputs, ...] on both sides; see `turned` for those that are stored transposed.
+    """Packs one model's Hugging Face tensors into megatron-core parameters, and unpacks them again.
+
+    Tensors are [outputs, ...] on both sides; see `turned` for those that are stored transposed.
 
     Args:
         settings: the model's config here, or `Family.settings`.
@@ -38,7 +40,7 @@ class TensorMap:
         self._num_groups = settings.get("num_query_groups") or self._num_heads
 
     def hf_names(self, name: str) -> tuple[str, ...]:
-        """The tensors that make up a parameter of megatron-core's model."""
+        """Return the names of the Hugging Face tensors that make up a parameter of megatron-core's model."""
         names = hf_names(self._specific(name), self._modules)
         if has_queries(name):  # a layer may lack the last ones: its gate, its values or its keys
             rows = self._rows(name)
@@ -46,7 +48,10 @@ class TensorMap:
         return names
 
     def unused_names(self) -> set[str]:
-        """The tensors for keys and values that some checkpoints have in layers which use those of an earlier layer."""
+        """Return the names of the key and value tensors of layers that reuse an earlier layer's keys and values.
+
+        Some checkpoints have these tensors, although the model does not use them.
+        """
         layers = (n for n, own in enumerate(self._settings.get("layer_overrides") or ()) if not num_projected_kv(own))
         names: set[str] = set()
         for layer, kind in itertools.product(layers, ("weight", "bias")):
@@ -56,7 +61,7 @@ class TensorMap:
         return names
 
     def pack(self, name: str, tensors: list[torch.Tensor]) -> torch.Tensor:
-        """The parameter, from the tensors that `hf_names` lists.
+        """Return the parameter `name`, built from its Hugging Face tensors, which are in the order of `hf_names`.
 
         Raises:
             ValueError: if their numbers of rows contradict the settings.
@@ -70,14 +75,21 @@ class TensorMap:
         return torch.cat(tensors)[rows.order]
 
     def unpack(self, name: str, packed: torch.Tensor) -> list[tuple[str, torch.Tensor]]:
-        """The names and values of the tensors in a parameter, or in anything else with its first dimension."""
+        """Split the parameter `name` into its Hugging Face tensors, and return their names and values.
+
+        `packed` may also be any other tensor with the parameter's first dimension.
+        """
         rows = self._rows(name)
         if rows is None:
             return unpacked(self._specific(name), packed, self._modules, self._num_heads, self._num_groups)
         return list(zip(self.hf_names(name), packed[rows.order.argsort()].split(rows.sizes), strict=True))
 
     def _specific(self, name: str) -> str:
-        """A recurrent layer has the place of `self_attention`, but other names in Hugging Face's models."""
+        """Return a parameter's name, with `recurrent` in place of `self_attention` if its layer is recurrent.
+
+        A recurrent layer has the place of `self_attention`, but other names in Hugging Face's models. The name of its
+        input norm is unchanged.
+        """
         found, sublayers = _ATTENTION.match(name), self._settings.get("sublayers")
         is_recurrent = found and sublayers and sublayers[int(found[2])].startswith("recurrent")
         return _ATTENTION.sub(r"\1recurrent.", name) if is_recurrent and "layer_norm_" not in name else name
@@ -96,7 +108,7 @@ class TensorMap:
 
 
 def _attention_rows(layer: Mapping) -> _Rows:
-    """Of the QKV projection of an `AttentionLayer` with these settings."""
+    """Return the row layout of the QKV projection of an `AttentionLayer` with these settings."""
     num_heads, num_groups, head_dim = layer["num_attention_heads"], layer["num_query_groups"], layer["kv_channels"]
     has_gate, is_per_head = layer.get("attention_gate"), layer.get("gate_per_head")
     sizes = [num_heads * head_dim, *[num_groups * head_dim] * num_projected_kv(layer)]
@@ -110,7 +122,10 @@ def _attention_rows(layer: Mapping) -> _Rows:
 
 
 def _recurrent_rows(recurrence: Mapping, is_projection: bool) -> _Rows:
-    """Of the input projection or of the convolution; `layers/recurrence.py` describes our order."""
+    """Return the row layout of a recurrent layer's input projection, or else of its convolution.
+
+    `layers/recurrence.py` describes our order.
+    """
     num_groups, num_heads = recurrence["num_groups"], recurrence["num_heads"]
     if recurrence["kind"] == "short_conv":
         rows = torch.arange((3 if is_projection else 1) * num_heads * recurrence["value_dim"])

@@ -11,7 +11,7 @@ _ROWS_AT_ONCE = 4096
 
 @torch.no_grad()
 def replace_if_untrained_(tables_VH: Sequence[torch.Tensor], token: int, like: int) -> bool:
-    """Give `token` the rows of `like`, if the output layer cannot tell it from tokens that are never used.
+    """Copy the rows of the token `like` to `token` in place, if the output layer cannot tell `token` from unused ones.
 
     The model could otherwise not prefer the token to those others, unless it trained that layer for long.
 
@@ -30,7 +30,10 @@ def replace_if_untrained_(tables_VH: Sequence[torch.Tensor], token: int, like: i
 
 
 def _is_unused(table_VH: torch.Tensor, token: int, like: int) -> bool:
-    """Whether the token's row is zero, or nearly equal to another one than that which it may have got here before."""
+    """Return whether the token's row is nearly zero, or nearly parallel to the row of a token other than `like`.
+
+    `like` is excluded because an earlier call may have copied its row to `token`.
+    """
     row_H = table_VH[token].float()
     parts = [torch.cosine_similarity(rows.float(), row_H[None]) for rows in table_VH.split(_ROWS_AT_ONCE)]
     similarities_V = torch.cat(parts).index_fill(0, torch.tensor([token, like]), 0)

@@ -1,4 +1,4 @@
-"""An export's config.json and generation_config.json: the original's, with what training or the export has changed."""
+"""Writes an export's config.json and generation_config.json: the original's, updated for training and export."""
 
 import json
 import re
@@ -41,7 +41,10 @@ def restore_config(folder: Path, original: Mapping[str, bytes]) -> None:
 
 
 def write_generation_config(folder: Path, config: dict[str, Any], original: Mapping[str, bytes]) -> None:
-    """Write `config`; if it is empty, what transformers derives from the folder's config.json."""
+    """Write `config` as the folder's generation_config.json; if it is empty, derive one from config.json.
+
+    The file from `original` is written byte for byte if it has the same values as `config`.
+    """
     if config:
         _write(folder / GENERATION_CONFIG, config, original.get(GENERATION_CONFIG))
         return
@@ -50,14 +53,21 @@ def write_generation_config(folder: Path, config: dict[str, Any], original: Mapp
 
 
 def add_end_of_turn(folder: Path, tokenizer: Any) -> None:
-    """Have the model in a folder stop where the chat template of this transformers tokenizer ends a turn."""
+    """Add the tokens that end a turn or a tool call to the EOS tokens in a folder's generation config.
+
+    They are taken from `tokenizer`, which is from transformers, and its chat template.
+    """
     if not (file := folder / GENERATION_CONFIG).is_file():
         write_generation_config(folder, {}, {})
     _write(file, with_end_of_turn(json_object(file.read_bytes()), tokenizer), file.read_bytes())
 
 
 def _describe_one_model(own: dict[str, Any], built: dict[str, Any]) -> bool:
-    """A run may override settings such as RoPE's base, and an archive of a language model may become a reward model."""
+    """Return whether two config.json objects have the same family, settings, vocabulary size and kind of head.
+
+    They can differ because a run may override settings such as RoPE's base, and because an archive of a language model
+    may become a reward model.
+    """
     try:
         first, second = read_config(own, CONFIG), read_config(built, CONFIG)
     except ValueError:
@@ -68,12 +78,15 @@ def _describe_one_model(own: dict[str, Any], built: dict[str, Any]) -> bool:
 
 
 def _is_outdated(key: str, value: object) -> bool:
-    """Whether a setting names code, a processor, or quantized or multi-token prediction weights; an export has none."""
+    """Return whether a config setting refers to something that an export lacks.
+
+    An export has no custom code, no processor, and no quantized or multi-token prediction weights.
+    """
     is_kernel_of_hub = key.endswith("attn_implementation") and "/" in str(value)
     return key == "auto_map" or is_kernel_of_hub or bool(value and _OF_MISSING_PARTS.fullmatch(key))
 
 
 def _write(file: Path, config: dict[str, Any], original: bytes | None) -> None:
-    """The original's bytes if they say the same."""
+    """Write `config` as JSON, or write the `original` bytes if they hold the same values."""
     is_unchanged = original is not None and json_object(original) == config
     file.write_bytes(original if original and is_unchanged else f"{json.dumps(config, indent=2)}\n".encode())

@@ -55,7 +55,7 @@ def export_into_original(
     rounding: Rounding | None = None,
     with_prompt: bool = False,
 ) -> None:
-    """Write the `original` folder with the archive's language model in place of its own.
+    """Write a copy of the `original` folder to `output_path`, with the archive's language model in place of its own.
 
     Config and processor files are copied, and the tokenizer's as in `restore_tokenizer`. Tensors keep their names and
     dtypes, unless they are dequantized; those that training does not know, such as a vision encoder, keep their values.
@@ -103,9 +103,10 @@ def export_into_original(
 
 
 def _copy_settings(original: Path, folder: Path) -> None:
-    """All files but those of the weights and the tokenizer. The config no longer calls the weights quantized.
+    """Copy the original's files, except the weights and the tokenizer, and update the copied config.json.
 
-    It also describes RoPE in a way that transformers reads correctly; see `with_proportional_rope`.
+    The config loses its quantization settings, and describes RoPE in a way that transformers reads correctly; see
+    `with_proportional_rope`.
     """
     for path in filter(Path.is_file, original.iterdir()):
         is_of_weights = path.name.endswith(_WEIGHTS) or path.name == MODELOPT_CONFIG
@@ -148,7 +149,7 @@ def _write_tokenizer(original: Path, folder: Path, trained: Any, is_own_template
 def _with_tied_head(
     source: HFFolder, tensors: Iterable[tuple[str, torch.Tensor]]
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """Some folders store the embeddings a second time, as the head."""
+    """Yield the named tensors, and the embeddings again as `lm_head.weight` if the original stores that tied copy."""
     (embedding,) = hf_names(EMBEDDING, source.config.family.tensors)
     has_copy = source.config.hf.tie_word_embeddings and source.place_of(_HEAD) is not None
     for name, tensor in tensors:
@@ -158,7 +159,10 @@ def _with_tied_head(
 
 
 def _place_of(source: HFFolder, name: str) -> tuple[str, Index]:
-    """Return `source.place_of(name)`. Raises ConfigError if the original has no such tensor."""
+    """Return the name of the original's stored tensor that holds the tensor `name`, and the index into it.
+
+    Raises ConfigError if the original has no such tensor.
+    """
     if (place := source.place_of(name)) is None:
         raise ConfigError(f"--original: {source.path} is another model: it has no tensor {name}")
     return place
@@ -167,7 +171,7 @@ def _place_of(source: HFFolder, name: str) -> tuple[str, Index]:
 def _replaced(
     source: HFFolder, stored: dict[str, torch.Tensor], trained: Iterable[tuple[str, torch.Tensor]]
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """All tensors by their stored names."""
+    """Yield every tensor of the original under its stored name, with the trained values where there are any."""
     untouched = dict.fromkeys(stored)
 
     def place_of(name: str) -> tuple[str, Index]:

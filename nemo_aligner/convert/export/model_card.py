@@ -1,4 +1,4 @@
-"""The model card of an export. It has no text and no path from the user's data or prompts."""
+"""Writes the model card of an export. The card has no text and no path from the user's data or prompts."""
 
 import json
 from collections.abc import Collection, Mapping

@@ -1,4 +1,4 @@
-"""The Modelfile that gives Ollama an export's chat template, with the prompt that `--with-prompt` adds.
+"""Writes the Modelfile that gives Ollama an export's chat template, with the prompt that `--with-prompt` adds.
 
 Ollama 0.24 runs no Jinja. Its Go template is therefore built from the texts that our renderer writes around marker
 strings in place of the client's messages.
@@ -44,7 +44,9 @@ _TRIM = r"""{{- define "trimmed" }}
 
 
 def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling: Mapping[str, Any]) -> None:
-    """Write `Modelfile` into an export, or `SPARE_MODELFILE` if it has the user's. Warn if Ollama cannot serve it.
+    """Write an export's Ollama `Modelfile`, under the name `SPARE_MODELFILE` if the user's own file is there.
+
+    If Ollama cannot reproduce the chat template, log a warning and write nothing.
 
     Args:
         prompt: what the template adds to a client's chat.
@@ -98,7 +100,11 @@ def _with_checksum(content: bytes) -> bytes:
 
 
 def _template_lines(model_type: str, prompt: SharedPrompt, tokenizer: Any) -> list[str]:
-    """Return a Modelfile's template, and a longer context if the prompt is long. Raises ConfigError if it has none."""
+    """Return a Modelfile's TEMPLATE line, and a `num_ctx` line if the prompt is long.
+
+    The list is empty for a model family that Ollama renders itself. Raises ConfigError if Ollama cannot reproduce the
+    chat template with this prompt.
+    """
     if not has_chat_template(tokenizer):
         return ['TEMPLATE """{{ .Prompt }}"""']
     if model_type.startswith(_OWN_RENDERER):
@@ -185,7 +191,7 @@ def _client_chat(prompt: SharedPrompt) -> list[str]:
 
 
 def _wording(prompt: SharedPrompt) -> list[str]:
-    """Return the Go statement that puts the prompt's wording around the first user message, unless it has it."""
+    """Return the Go statement that wraps the first user message in the prompt's fixed text, unless it is wrapped."""
     if not (prompt.before or prompt.after):
         return []
     has_it, worded = _has_ends("$text", prompt.before, prompt.after), f"{_go(prompt.before)} $text {_go(prompt.after)}"
@@ -238,7 +244,7 @@ class _Frames:
         ]
 
     def text(self, role: str) -> str:
-        """Return the action that writes `$text` as a message of this role."""
+        """Return the Go action that writes `$text` as a message of this role, trimmed if the chat template trims it."""
         texts = [f" {_TEXT} " if each == role else "?" for each in ("user", "assistant", "user")]
         return _printed("$text", f" {_TEXT} " not in self._rendered(self._prompt.system, texts))
 

@@ -1,4 +1,4 @@
-"""Messages that tell how an export can lose its training when it is loaded or quantized."""
+"""Tells the user how an export can lose its training when it is loaded or quantized."""
 
 import json
 import shlex

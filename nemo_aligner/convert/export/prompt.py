@@ -47,7 +47,10 @@ def prompt_to_add(trained: DictConfig, is_asked: bool) -> SharedPrompt | None:
 
 
 def fitted_to(prompt: SharedPrompt, tokenizer: Any) -> SharedPrompt:
-    """Return the prompt with the fields that depend on the chat template of a tokenizer in NeMo's wrapper."""
+    """Return the prompt with `merges_system` and `begin_token` set to fit a tokenizer's chat template.
+
+    The tokenizer is in NeMo's wrapper.
+    """
     if not has_chat_template(tokenizer):
         return prompt
     template = template_of(tokenizer)
@@ -56,7 +59,7 @@ def fitted_to(prompt: SharedPrompt, tokenizer: Any) -> SharedPrompt:
 
 
 def check_prompt(prompt: SharedPrompt, tokenizer: Any) -> None:
-    """Raise ConfigError unless transformers, with the preamble, gives the token ids of training for a client's chats.
+    """Raise ConfigError unless a chat template that adds `prompt` gives the token ids of training in transformers.
 
     Args:
         prompt: from `fitted_to` with this tokenizer, which is in NeMo's wrapper and has the plain template.
@@ -90,14 +93,18 @@ def check_prompt(prompt: SharedPrompt, tokenizer: Any) -> None:
 
 
 def add_prompt(folder: Path, prompt: SharedPrompt, tokenizer: Any) -> None:
-    """Put the preamble before every copy of the chat template in a folder. Arguments and errors: `check_prompt`."""
+    """Rewrite every copy of the chat template in a folder so that it adds `prompt` to a client's chat.
+
+    `prompt` comes from `fitted_to` with this tokenizer, which is in NeMo's wrapper and has the plain template. Raises
+    ConfigError if the new template would not give the token ids of training.
+    """
     check_prompt(prompt, tokenizer)
     files = OriginalFiles.in_folders(None, folder).with_templates(lambda source: with_preamble(source, prompt))
     write_files(folder, files.of_tokenizer)
 
 
 def warn_of_removal(output: Path) -> None:
-    """Warn if a folder, which an export without the flag is to replace, has a chat template that adds a prompt."""
+    """Warn if the export in `output` adds a prompt, which a new export without `--with-prompt` is about to remove."""
     templates = OriginalFiles.in_folders(None, output if output.is_dir() else None)
     if any(PREAMBLE_MARK.encode() in content for content in templates.of_tokenizer.values()):
         log.warning(
@@ -134,7 +141,10 @@ def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]
 
 
 def mention_usage(trained: DictConfig, is_asked: bool) -> None:
-    """Log the `usage_in_words` of an export. The arguments are those of `prompt_to_add`."""
+    """Log the prompt that an export's chat template adds, or else the prompt that a client must send.
+
+    `trained` is the config of the exported archive or adapters, and `is_asked` is whether `--with-prompt` is given.
+    """
     added = prompt_to_add(trained, is_asked)
     for line in usage_in_words(added or SharedPrompt.from_saved(trained.get(TRAINED_PROMPT)), added is not None):
         note(line)

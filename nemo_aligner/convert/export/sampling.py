@@ -36,7 +36,10 @@ def validation_sampling(trained: DictConfig) -> dict[str, Any] | None:
 
 
 def suggested_sampling(trained: DictConfig) -> dict[str, Any]:
-    """Return the arguments for examples that call a model: greedy for a classifier, else the `validation_sampling`."""
+    """Return the sampling arguments to suggest for a trained model, by their names in transformers.
+
+    They are greedy for a classifier, and otherwise those of the run's validation; empty if that sampled nothing.
+    """
     return {"do_sample": False} if _is_classifier(trained) else validation_sampling(trained) or {}
 
 
@@ -46,7 +49,7 @@ def _is_classifier(trained: DictConfig) -> bool:
 
 
 def mention_sampling(folder: Path, trained: DictConfig) -> None:
-    """Log the `validation_sampling`, if there is one, and how the export's readers sample without these arguments."""
+    """Log the sampling arguments of the run's validation, if it sampled, and how the export's defaults differ."""
     if (arguments := validation_sampling(trained)) is None:
         return
     validated, file = _as_in_transformers(trained), folder / GENERATION_CONFIG

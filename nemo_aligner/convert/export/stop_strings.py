@@ -1,4 +1,4 @@
-"""The stop strings of a run in the generation config of its export.
+"""Writes the stop strings of a run into the generation config of its export.
 
 transformers raises an error for `stop_strings` unless `generate` is given the tokenizer. vLLM and SGLang do not read
 them, and leave the whole EOS token out of the text. So what is safe everywhere is an EOS token that begins with a stop
@@ -17,17 +17,19 @@ from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import IDS_OF_STOP_STRINGS
 
-STRINGS_OF_RUN = "stop_strings_of_run"  # those that `eos_token_id` does not cover, and the model did not come with
+STRINGS_OF_RUN = "stop_strings_of_run"  # key of the run's own stop strings that `eos_token_id` does not cover
 
 
 def stop_strings_of(trained: DictConfig) -> list[str]:
-    """Those of the run that wrote an archive with this model config, without the defaults."""
+    """Return the stop strings of the run that wrote an archive with this model config, without the defaults."""
     given = OmegaConf.select(trained, "rs.sampling_params.end_strings") or ()
     return [unprotected(text) for text in given if text not in ("", END_OF_DOCUMENT, ANY_START)]
 
 
 def add_stop_strings(folder: Path, trained: DictConfig, tokenizer: Any, with_all: bool = False) -> None:
-    """Have the model in a Hugging Face folder stop where its last run did; stop strings of earlier runs are removed.
+    """Update a Hugging Face folder's generation config so that the model stops where its last run did.
+
+    The stop strings of earlier runs are removed.
 
     Args:
         trained: the model config of the archive that the run wrote.
@@ -79,7 +81,7 @@ def _as_list(value: Any) -> list:
 
 
 def _places_in_tokens(characters: set[str], tokenizer: Any) -> dict[int, tuple[int, str]]:
-    """For each token that has any of the characters, the index of the first one, and that character."""
+    """Map the id of each token that contains any of the characters to the first match's index and character."""
     if not characters:
         return {}
     # Each token is decoded after another, as some tokenizers drop a space at the start of a text.

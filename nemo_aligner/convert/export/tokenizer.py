@@ -1,4 +1,4 @@
-"""An export's tokenizer: the original's files, changed only as far as readers need to give the ids of training."""
+"""Writes an export's tokenizer: the original's files, changed only as needed to give the token ids of training."""
 
 import json
 import random
@@ -30,7 +30,10 @@ _OF_PROCESSORS = "chat_template.json"  # `AutoProcessor` prefers it to the token
 
 
 def save_tokenizer(folder: Path, trained: Any) -> None:
-    """Write a transformers tokenizer so that every version reads it as it is. Raises ValueError as its own method."""
+    """Save a transformers tokenizer so that every version of transformers loads it unchanged.
+
+    A ValueError from its `save_pretrained` is passed on.
+    """
     trained.save_pretrained(folder)
     fix_tokenizer_files(folder)
     if "processor_class" in (settings := json_object((folder / _SETTINGS).read_bytes())):
@@ -75,7 +78,7 @@ def restore_tokenizer(
 def _candidates(
     original: dict[str, bytes], saved: dict[str, bytes], trained: Any, padding: dict[str, str], is_copy: bool
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Contents of tokenizer.json and tokenizer_config.json, the closest to the original first."""
+    """Yield candidate contents of tokenizer.json and tokenizer_config.json as pairs, closest to the original first."""
     own, serialized = json_object(original.get(_SETTINGS)), original.get(_SERIALIZED, saved[_SERIALIZED])
     outdated = {"auto_map", *([] if is_copy else ["processor_class"])}  # they name files that an export lacks
     settings = {key: value for key, value in own.items() if key not in outdated} | padding
@@ -101,12 +104,13 @@ def _templates_in(settings: dict[str, Any]) -> object:
 
 
 def template_setting(template: str | dict[str, str]) -> object:
-    """A tokenizer's `chat_template` as tokenizer_config.json has it."""
+    """Return a tokenizer's `chat_template` in the form that tokenizer_config.json stores."""
     return template if isinstance(template, str) else [{"name": name, "template": x} for name, x in template.items()]
 
 
 def _padding_side(settings: dict[str, Any]) -> dict[str, str]:
-    """Llama's and Gemma's classes pad on the left by default, and the generic one on the right."""
+    """Return `{"padding_side": "left"}` if the settings or their tokenizer class pad on the left, or else `{}`."""
+    # Llama's and Gemma's classes pad on the left by default, and the generic one on the right.
     own_class = tokenizer_class_from_name(str(settings.get("tokenizer_class")).removesuffix("Fast"))
     side = settings.get("padding_side") or getattr(own_class, "padding_side", None)
     return {"padding_side": side} if side == "left" else {}
@@ -117,7 +121,10 @@ def _as_json(settings: dict[str, Any]) -> bytes:
 
 
 def _reads_as(trained: Any, files: dict[str, bytes]) -> bool:
-    """Whether both readers agree with `trained`. transformers 4 and `tokenizers` take tokenizer.json as it is."""
+    """Return whether `AutoTokenizer` and `tokenizers` both load these files as a tokenizer that matches `trained`.
+
+    transformers 4 reads tokenizer.json unchanged, as `tokenizers` does.
+    """
     with tempfile.TemporaryDirectory() as folder:
         write_files(Path(folder), files)
         try:
@@ -136,7 +143,7 @@ def _reads_as(trained: Any, files: dict[str, bytes]) -> bool:
 
 
 def _probe_texts(tokenizer: Any) -> list[str]:
-    """Seeded mixtures of `_PIECES` and the added tokens."""
+    """Return texts for comparing tokenizers: seeded random mixes of `_PIECES` and special tokens, and added tokens."""
     rng, added = random.Random(0), sorted(tokenizer.get_added_vocab())
     pieces = [*_PIECES, *tokenizer.special_tokens_map.values()]
     mixtures = ["".join(rng.choices(pieces, k=rng.randint(1, 12))) for _ in range(_NUM_TEXTS)]

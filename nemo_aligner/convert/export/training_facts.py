@@ -1,4 +1,4 @@
-"""The facts about a model's training that its card states. They have no text and no path from the user's data.
+"""Collects the facts about a model's training for its card. They have no text and no path from the user's data.
 
 A card also has them in its metadata, so that a copy of an export gets the same card.
 """
@@ -79,7 +79,7 @@ def _reward(trained: DictConfig) -> str | None:
 
 
 def _term(section: Mapping[str, Any]) -> str:
-    """Return one reward of a weighted sum in words. The name of a user's function may reveal a path."""
+    """Return one reward of a weighted sum in words. A user's function is not named, as its name may reveal a path."""
     name, weight = short_name(str(section.get("target"))), section.get("weight", 1)
     what = f"`{name}` ({_MEASURES[name]})" if name in _MEASURES else "a reward of the author's"
     return what if weight == 1 else f"{weight:g} x {what}"
