@@ -1,4 +1,4 @@
-"""Chats and tools as the Chat Completions API takes them, and its replies as ours."""
+"""Converts chats and tools to the form of the Chat Completions API, and parses the API's replies."""
 
 import json
 import re
@@ -29,14 +29,20 @@ class Reply:
     message: Mapping[str, Any] = field(default_factory=dict)
 
     def parsed_calls(self, first: int = 1) -> list[Call] | None:
-        """With ids that every chat template accepts; None if one is malformed."""
+        """Return the tool calls, with ids that every chat template accepts; None if a call is malformed.
+
+        The ids are numbered from `first`.
+        """
         try:
             return numbered(map(as_call, self.calls), first)
         except ValueError:
             return None
 
     def with_calls(self, calls: Sequence[Call] | None) -> Message:
-        """Malformed calls, for which `calls` is None, stay as text."""
+        """Return the answer as a message with these tool calls.
+
+        If `calls` is None, the reply's calls are malformed, and are appended to the content as JSON text.
+        """
         fields = assistant_message("", calls or ())
         del fields["content"]
         malformed = json.dumps(self.calls, ensure_ascii=False) if calls is None else ""
@@ -77,7 +83,9 @@ class ToolNames:
 
 
 def as_sent(messages: Iterable[Mapping], replies: Sequence[Reply], names: ToolNames) -> list[dict]:
-    """The messages of a request. The last assistant turns are the `replies`, which go back as they came.
+    """Return a chat's messages in the form of an API request.
+
+    The last assistant turns are the `replies`, which are sent back as the server sent them.
 
     Providers sign tool calls and reasoning, and reject a turn that lacks the signature.
     """
@@ -102,7 +110,10 @@ def _with_text_arguments(call: Mapping, names: ToolNames) -> dict:
 
 
 def _echo(message: Mapping[str, Any], own_ids: Sequence[str]) -> tuple[dict, dict[str, str]]:
-    """The server's message without its empty fields, and its call ids by ours. Ours replace missing or equal ids."""
+    """Return the server's message without its empty fields, and a map from our tool call ids to the ids in it.
+
+    Our ids replace the server's where those are missing or repeated.
+    """
     echo = {"role": "assistant", "content": ""} | {key: value for key, value in message.items() if value}
     calls, ids = [], dict[str, str]()
     for call, own_id in zip(message.get("tool_calls") or (), own_ids, strict=True):
@@ -114,7 +125,7 @@ def _echo(message: Mapping[str, Any], own_ids: Sequence[str]) -> tuple[dict, dic
 
 
 def reply_of(choice: Mapping[str, Any], text: str, stop_strings: Sequence[str], names: ToolNames) -> Reply:
-    """`text`: the prompt, if it was a raw text."""
+    """Parse one choice of the server's response into a `Reply`. `text` is the prompt if that was raw text, else ""."""
     message = _with_valid_unicode(choice.get("message") or {"content": choice.get("text")})
     answer = Message.parse({**message, "role": "assistant"}, text, is_exact=bool(text))
     is_finished = is_complete(choice.get("finish_reason"))
@@ -124,7 +135,10 @@ def reply_of(choice: Mapping[str, Any], text: str, stop_strings: Sequence[str], 
 
 
 def _stop_string(choice: Mapping[str, Any], text: str, stop_strings: Sequence[str]) -> str:
-    """The one that the server has cut off. vLLM and SGLang name it; otherwise only a missing closing tag shows it."""
+    """Return the stop string that the server has cut off the response, or "" if there is none.
+
+    vLLM and SGLang name the string; with other servers, only a missing closing tag shows it.
+    """
     for key in ("stop_reason", "matched_stop"):
         if key in choice:
             return choice[key] if choice[key] in stop_strings else ""

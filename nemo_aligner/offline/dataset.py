@@ -30,7 +30,7 @@ OUTCOMES = (*_ALWAYS_SHOWN, "left out", _NO_PAIR)
 
 @dataclass
 class Tally:
-    """Counts of what was written.
+    """Counts of the prompts, responses and examples that a job has written.
 
     Attributes:
         skipped: how many prompts failed or were left out, by reason.
@@ -55,7 +55,7 @@ class Tally:
     _problems: array = field(default_factory=partial(array, "q"))  # and its `problem_id`
 
     def add_responses(self, rollouts: Sequence[Rollout]) -> list[Rollout]:
-        """Count the rollouts of one prompt; returns those that are responses."""
+        """Count the rollouts of one prompt, and return the rollouts that have a response rather than an error."""
         if reason := _problem(rollouts):
             is_listed = reason in self.skipped or len(self.skipped) < _MOST_REASONS
             self.skipped[reason if is_listed else "for other reasons"] += 1
@@ -76,7 +76,10 @@ class Tally:
         return responses
 
     def add_outcome(self, rollouts: Sequence[Rollout], is_written: bool, has_accepted: bool = False) -> None:
-        """A prompt has failed if any request that it needed has, even if other responses to it are written."""
+        """Count one prompt under its outcome, which is one of `OUTCOMES`.
+
+        A prompt has failed if any request that it needed has failed, even if other responses to it are written.
+        """
         responses = [each for each in rollouts if not each.parsed.error]
         if failure_of(rollouts):
             outcome = "failed"
@@ -97,7 +100,7 @@ class Tally:
 
     @property
     def mean_reward(self) -> str:
-        """The mean over prompts, with its standard error."""
+        """The mean reward over prompts with its standard error, as text."""
         return with_error(*mean_and_error(pd.Series(self._means), pd.Series(self._problems)))
 
     def skipped_in_words(self) -> Iterator[str]:
@@ -105,7 +108,8 @@ class Tally:
 
 
 def _is_truncated(rollout: Rollout) -> bool:
-    """A malformed call ends an endpoint's episode early, too."""
+    """Return whether a response ended early for a reason other than a malformed tool call."""
+    # A malformed call ends an endpoint's episode early, too.
     return not rollout.is_end and rollout.parsed.is_well_formed
 
 
@@ -114,7 +118,7 @@ def _problem(rollouts: Sequence[Rollout]) -> str | None:
 
 
 def sibling(output: Path, kind: str) -> Path:
-    """`sft.rollouts.jsonl` for `sft.parquet` and "rollouts"."""
+    """Return the path of an output's companion file, such as `sft.rollouts.jsonl` for `sft.parquet` and "rollouts"."""
     return output.with_name(f"{output.name.removesuffix('.gz').rsplit('.', 1)[0]}.{kind}.jsonl")
 
 

@@ -32,8 +32,8 @@ from nemo_aligner.workers.retry import LONGEST_PAUSE_S, pause_s
 
 REQUEST_TIMEOUT_S = 1800.0  # a reasoning model may think for a long time
 RETRY_FOR_S = TimeLimits.total
-_SAMPLES_OF_A_BAD_PROMPT = 3  # that fail in a row, before its others are not requested
-_HOPELESS = 50  # prompts that fail before any has succeeded
+_SAMPLES_OF_A_BAD_PROMPT = 3  # after this many failures in a row, a prompt's other samples are not requested
+_HOPELESS = 50  # the job stops if this many prompts fail before any has succeeded
 _WARN_EVERY_S = 10 * LONGEST_PAUSE_S
 _FLAGS = {"max_tokens": "--max-length", "temperature": "--temperature", "top_p": "--top-p", "stop": "--end"}
 
@@ -86,7 +86,7 @@ class Endpoint:
         self.begin_pass()
 
     def resume(self, num_tokens: int, has_responses: bool) -> None:
-        """Take over from the earlier starts of the job."""
+        """Record how many tokens the earlier starts of the job have used, and whether they got any response."""
         self._earlier_tokens, self._has_responses = num_tokens, has_responses
 
     def begin_pass(self) -> None:
@@ -95,7 +95,10 @@ class Endpoint:
         self.had_server_errors = False
 
     def status(self, num_done: int, num_prompts: int) -> str:
-        """Tokens used and projected, for the progress line. `num_done`: the prompts outside the current chunk."""
+        """Return the end of the progress line: the number of failed prompts, and the tokens used and projected.
+
+        `num_done` is the number of finished prompts outside the current chunk.
+        """
         parts, used = [f"{len(self._failures):,} prompts failed"] if self._failures else [], self._num_tokens
         num_done += 0 if self._stream is None else self._stream.num_finished_prompts
         if used:
@@ -113,11 +116,11 @@ class Endpoint:
         return self._stream
 
     def parse(self, rollout: Rollout) -> bool:
-        """Each reply was parsed when it arrived."""
+        """Return True and do nothing else, because each reply was parsed when it arrived."""
         return True
 
     def close(self) -> None:
-        """Cancel the requests in flight."""
+        """Cancel the running requests, and close the client and the event loop."""
         tasks = asyncio.all_tasks(self._loop)
         for task in tasks:
             task.cancel()
@@ -131,7 +134,10 @@ class Endpoint:
         return self._earlier_tokens + self._service.usage.total()
 
     async def _rollout(self, prompt: Prompt, number: int) -> Rollout:
-        """Raises SamplingStopped if the job cannot go on."""
+        """Sample response `number` to a prompt, and return its rollout, whose completion has the error if it failed.
+
+        Raises SamplingStopped if the job cannot continue.
+        """
         self._check_limits()
         rollout, usage = Rollout(prompt, NO_TOKENS, is_end=False, number=number), Counter[str]()
         if len(failures := self._failures.get(prompt.index, [])) >= _SAMPLES_OF_A_BAD_PROMPT:
@@ -156,7 +162,10 @@ class Endpoint:
             raise self._stop(f"{self._url} has rejected all of the first {len(self._failures)} prompts: {reason}")
 
     async def _play(self, rollout: Rollout, usage: Counter[str]) -> Completion | Failure:
-        """Adds the tokens of each turn to `usage`."""
+        """Request the turns of one rollout, and return its completion or the server's rejection.
+
+        The token counts of each turn are added to `usage`.
+        """
         key, turns = (self._sampling.seed, rollout.prompt.index, rollout.number), itertools.count()
         template_kwargs = rollout.prompt.record.get("chat_template_kwargs")
 
@@ -177,7 +186,11 @@ class Endpoint:
         return await play(rollout, ask, self._environments, seed_of(*key))
 
     async def _request(self, prompt: ChatPrompt, fields: Mapping[str, Any], attempts: Attempts) -> Any:
-        """The reply, or a `Failure` of this request alone. A failing service is retried for `RETRY_FOR_S`."""
+        """Send a request, and return the reply, or a `Failure` that concerns only this request.
+
+        A failing service is retried for `RETRY_FOR_S`. Raises SamplingStopped after that, or if the service has an
+        error that a retry cannot fix.
+        """
         failing_since, retries = math.inf, itertools.count()
         while failed(result := await self._service.attempt(prompt, fields, attempts), "busy"):
             now, seconds = time.monotonic(), pause_s([result], next(retries))
@@ -195,14 +208,18 @@ class Endpoint:
         return result
 
     def _stop(self, reason: str) -> SamplingStopped:
-        """Wakes the requests that wait for a retry."""
+        """Wake the requests that wait for a retry, and return the exception to raise, with the first reason given."""
         self._stopped.set()
         self._reason_to_stop = self._reason_to_stop or reason
         return SamplingStopped(self._reason_to_stop)
 
 
 def _options(sampling: Sampling) -> dict[str, Option]:
-    """A temperature of 1 is sent too, since servers have other defaults; but it is what those that reject it use."""
+    """Return the sampling options of a request, including those of `--extra-body`, by their names in the API.
+
+    A temperature of 1 is sent too, since servers have other defaults. It is not required, because the servers that
+    reject the option use 1.
+    """
     values = {
         "max_tokens": sampling.max_length,
         "temperature": sampling.temperature,

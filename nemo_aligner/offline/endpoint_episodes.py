@@ -1,4 +1,4 @@
-"""One response from an endpoint: a single turn, or an episode with tools."""
+"""Samples one response from an endpoint: a single turn, or a multi-turn episode with tools."""
 
 import asyncio
 import itertools
@@ -25,12 +25,12 @@ Ask = Callable[[ChatPrompt, Sequence[Mapping], Sequence[Reply]], Awaitable[Reply
 
 
 def seed_of(*key: int) -> int:
-    """A seed that every server accepts, as a function of the key."""
+    """Derive a 31-bit seed, which every server accepts, from the integers of `key`."""
     return int(np.random.SeedSequence([len(key), *key]).generate_state(1)[0] >> 1)
 
 
 class AsyncEnvironments:
-    """`Environments` for coroutines; `deliver` has to be called while they wait."""
+    """Lets coroutines await the methods of an environment pool. `deliver` must be called while they wait."""
 
     def __init__(self, pool: Environments):
         self.pool, self.numbers = pool, itertools.count()
@@ -38,7 +38,7 @@ class AsyncEnvironments:
         self._unscored: dict[int, Rollout] = {}  # finished, but still holding an environment
 
     async def ask(self, method: Callable[..., None], episode: int, *arguments: object) -> Any:
-        """The result of one of the pool's methods."""
+        """Call one of the pool's methods for an episode, and return its result once `deliver` has passed it on."""
         future = self._waiting[episode] = asyncio.get_running_loop().create_future()
         method(episode, *arguments)
         return await future
@@ -48,14 +48,17 @@ class AsyncEnvironments:
             self._waiting.pop(episode).set_result(result)
 
     async def end(self, episode: int, rollout: Rollout) -> Any:
-        """What rewards get of the environment, which is kept until the rollout is scored if they may query it."""
+        """End an episode, and return its environment's state for the rewards, or a `Failure`.
+
+        If rewards may query the environment, it is kept until the rollout is scored.
+        """
         state = await self.ask(self.pool.end, episode)
         if self.pool.keep_alive and not isinstance(state, Failure):
             self._unscored[episode] = rollout
         return state
 
     def capacity(self, needs: Mapping[Prompt, Need]) -> int:
-        """How many episodes can be under way, after the environments of scored and surplus ones are freed."""
+        """Free the environments of scored and surplus episodes, and return how many episodes can run at once."""
         for episode, rollout in list(self._unscored.items()):
             need = needs.get(rollout.prompt)
             if rollout.reward is not None or need is None or not need.includes(rollout.number):
@@ -65,7 +68,10 @@ class AsyncEnvironments:
 
 
 async def play(rollout: Rollout, ask: Ask, environments: AsyncEnvironments | None, seed: int) -> Completion | Failure:
-    """A `Failure` if the server has rejected a request. With `environments`, it also sets `rollout.episode`."""
+    """Sample a rollout's response with `ask`; return its completion, or a `Failure` if the server rejects a request.
+
+    With `environments`, the response is a whole episode, and `rollout.episode` is set.
+    """
     record = rollout.prompt.record
     if environments is not None:
         return await _Episode(ask, environments).play(rollout, seed)
@@ -80,7 +86,7 @@ async def play(rollout: Rollout, ask: Ask, environments: AsyncEnvironments | Non
 
 
 class _Episode:
-    """Drives an `EpisodeState` with requests."""
+    """Runs one episode, with a request to the endpoint for each assistant turn."""
 
     def __init__(self, ask: Ask, environments: AsyncEnvironments):
         self._ask, self._environments, self._pool = ask, environments, environments.pool
@@ -107,7 +113,10 @@ class _Episode:
         )
 
     async def _take_turns(self, state: EpisodeState) -> Failure | None:
-        """Until the episode is over, its environment fails, or the server rejects a request, which is returned."""
+        """Run an episode's turns until it ends or its environment fails.
+
+        Return the server's rejection, if there is one.
+        """
         while True:
             reply = await self._ask(state.history.messages, state.opening.tools, self._replies[1:])
             if isinstance(reply, Failure):
@@ -125,7 +134,7 @@ class _Episode:
             state.resume(messages)
 
     async def _from_environment(self, method: str, *arguments: object) -> Any:
-        """None if the environment has failed."""
+        """Call a method of the episode's environment and return its result. On a failure, record it and return None."""
         result = await self._environments.ask(getattr(self._pool, method), self._number, *arguments)
         if isinstance(result, Failure):
             self._failure = result

@@ -1,4 +1,4 @@
-"""The folder of `megatron-rs evaluate`, whose notes describe the files of responses in it at all times."""
+"""Manages the output folder of `megatron-rs evaluate`, so that its notes always describe its files of responses."""
 
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -17,10 +17,11 @@ WORK = "partial"  # in the folder, until all models are done
 
 
 class EvaluationFolder:
-    """
+    """The output folder of an evaluation, with each model's responses, their notes, and the unfinished work.
+
     Args:
-        owner: of the folder's `WORK`, entered.
-        models: by name, what was given for each.
+        owner: the `JobFolder` of the subfolder `WORK`, whose context has been entered.
+        models: the argument that the user gave for each model, by the model's name.
 
     Attributes:
         notes: how the responses are made; set them before the first `file`.
@@ -49,7 +50,7 @@ class EvaluationFolder:
             owner.claim_output(path)
 
     def checked(self, job: Job, sampled: Collection[str]) -> Path:
-        """The folder. Raises ConfigError if it has responses of these models that were sampled with other settings."""
+        """Return the folder. Raises ConfigError if its saved responses of the `sampled` models used other settings."""
         for name in sampled:
             job.check(self.models[name], self.work_of(name))
         return self.folder
@@ -58,9 +59,10 @@ class EvaluationFolder:
         return self.folder / WORK / responses_file(self.folder, name).stem
 
     def file(self, name: str) -> Path:
-        """Where a model's responses are about to be written. Files that the new notes do not describe are removed.
+        """Return the path for a model's responses. The first call also writes the notes, if they have changed.
 
-        Those are written again from the saved work or from their sources.
+        In that case, it removes the models' files and the report, which the new notes do not describe. They are written
+        again from the saved work or from their sources.
         """
         if not self._has_notes and read_notes(self.folder) != {"models": {**self.models}, **self.notes}:
             for path in self._files(self.models):
@@ -74,7 +76,10 @@ class EvaluationFolder:
         return responses_file(self.folder, name)
 
     def remove_work(self, sampled: Collection[str]) -> None:
-        """Once these models are done. The work of others, which an earlier command named, stays."""
+        """Delete the saved work of the finished `sampled` models, and the `WORK` folder if it has no other model's.
+
+        The work of models that only an earlier command named is kept.
+        """
         for name in sampled:
             remove_work(self.work_of(name))
         if others := sorted(file.parent.name for file in self.owner.folder.glob(f"*/{JOB}")):

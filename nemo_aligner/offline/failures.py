@@ -1,4 +1,4 @@
-"""Which prompts of a job have failed. The same command retries them, so their work is kept."""
+"""Identifies and reports the failed prompts of a job. The same command retries them, so their work is kept."""
 
 from collections.abc import Iterable
 
@@ -18,14 +18,20 @@ def sampling_failed(rollout: Rollout) -> bool:
 
 
 def mark_failed_scoring(rollout: Rollout, is_lost: bool) -> None:
-    """Note if the reward is missing because of a crash, a timeout or a service, not by the function's own verdict."""
+    """Set `SCORING_FAILED` in a rollout's details if a crash, a timeout or a service has left it without a reward.
+
+    A response that the reward function itself chose not to score is not marked.
+    """
     reason = str(rollout.details.get("unjudged", ""))
     if is_lost or reason.startswith((REQUEST_FAILED, NO_RATING)):
         rollout.details[SCORING_FAILED] = reason
 
 
 def failure_of(rollouts: Iterable[Rollout]) -> str | None:
-    """The reason of the first failure among a prompt's rollouts, in words that continue "3 of 10 prompts"."""
+    """Return the reason of the first sampling or scoring failure among a prompt's rollouts; None if there is none.
+
+    The reason is a phrase that continues "3 of 10 prompts".
+    """
     for rollout in rollouts:
         if sampling_failed(rollout):
             return rollout.parsed.error
@@ -35,12 +41,15 @@ def failure_of(rollouts: Iterable[Rollout]) -> str | None:
 
 
 def scoring_failure(reason: object) -> str:
-    """As `failure_of`, for the value of `SCORING_FAILED`."""
+    """Return a phrase that continues "3 of 10 prompts" and says that the reward function failed for this reason.
+
+    `reason` is the value of `SCORING_FAILED` in a rollout's details.
+    """
     return f"{_OF_REWARD}the reward function {reason}"
 
 
 def plain_reason(reason: str) -> str:
-    """A reason for one prompt, from the words that continue "3 of 10 prompts"."""
+    """Return the reason for a single prompt, by removing the lead-in from a phrase that continues "3 of 10 prompts"."""
     return reason.removeprefix(SAMPLING_FAILED).removeprefix(_OF_REWARD).replace("are left out: they are ", "", 1)
 
 

@@ -54,17 +54,20 @@ _FLAGS = {"max_length": "--max-length", "top_p": "--top-p", "end_strings": "--en
 
 
 def say(line: str) -> None:
-    """Print a line once per job."""
+    """Print a line on the job's first process only."""
     if is_first_process():
         show(line)
 
 
 class Job(contextlib.ExitStack):
-    """Owns the processes of the rewards and tools until its context is left.
+    """Holds the prompts, rewards and tools of an offline job, and samples from its models.
+
+    It owns the processes of the rewards and tools until its context is left.
 
     Args:
-        models: all that will be sampled from. They, the prompts and the user's code are checked before any is loaded.
-        rules: of the job that is resumed.
+        models: all models that will be sampled from. They, the prompts and the user's code are checked before any model
+            is loaded.
+        rules: the settings that the job keeps from its first start, if it is resumed.
         folder: the job's work folder, which all hosts must share; None if only the first process knows it yet.
 
     Attributes:
@@ -140,7 +143,8 @@ class Job(contextlib.ExitStack):
             say(line)
 
     def _resolve_threshold(self) -> None:
-        """Only now is it known whether the environment adds a reward."""
+        """Check the reward name in `--min-reward`, and drop the name if the reward has no named parts."""
+        # Whether the environment adds a reward is known only once the rewards have started.
         selection, names = self.settings.selection, self.rewards.functions
         if selection.threshold_on not in (None, *names):
             raise ConfigError(
@@ -165,7 +169,7 @@ class Job(contextlib.ExitStack):
                 try_function(f"--reward {name}", function, self.prompts.with_places(), step=None, begun=begun)
 
     def _join(self, signatures: Signatures | None) -> Signatures:
-        """Connect the job's processes. All get the layouts of the first one, and return its signatures."""
+        """Connect the job's processes, share the first one's parallel layouts, and return its reward signatures."""
         with long_lived_objects():
             from nemo_aligner.offline.local_model import join_job
 
@@ -196,7 +200,10 @@ class Job(contextlib.ExitStack):
 
     @contextlib.contextmanager
     def all_ranks(self) -> Iterator[None]:
-        """Context manager for the part that all processes run: sampling from local models."""
+        """Connect the job's processes if it has local models, and end all of them on an error within this context.
+
+        The context is for the part that all processes run: sampling from local models.
+        """
         is_to_join = bool(self._local_models) and is_first_process()
         if is_to_join:
             self._check_models_fit()
@@ -225,7 +232,7 @@ class Job(contextlib.ExitStack):
                 self._show_reward(any(model_may_reason(each, first, self.settings.form) for each in tokenizers))
 
     def _layout(self, model: str) -> tuple[int, int]:
-        """Its tensor- and pipeline-parallel size, beside the rewards of this process."""
+        """Return a local model's tensor- and pipeline-parallel sizes, leaving GPU memory for this process's rewards."""
         from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config
         from nemo_aligner.memory.inputs import longest_prompt, reward_model_bytes, used_by_others
         from nemo_aligner.offline.layout import parallel_sizes
@@ -246,7 +253,10 @@ class Job(contextlib.ExitStack):
         work.check(self._sampled_with(model, work))
 
     def sampler(self, model: str, folder: Path) -> Sampler:
-        """The job of one model in a work folder. For a local model, collective within `all_ranks`."""
+        """Return the `Sampler` of one model in a work folder.
+
+        For a local model, it is collective within `all_ranks`.
+        """
         if is_endpoint(model):
             work_alone()
         work, selection = self._work(folder), self.settings.selection
@@ -277,7 +287,7 @@ class Job(contextlib.ExitStack):
         return WorkFolder(folder, reward, selection.identity, self.tools.environment if self.tools else None, is_vote)
 
     def sample(self, model: str, sampler: Sampler) -> None:
-        """Sample and score what the work folder lacks; the model is loaded only if there is anything."""
+        """Sample and score the responses that the work folder lacks. The model is loaded only if work is pending."""
         if sampler.work.has_responses:
             say(f"continues  {sampler.work.path}")
             journals = map(sampler.work.journal, sampler.pending if self.rewards.scorer and is_first_process() else ())
@@ -344,7 +354,7 @@ class Job(contextlib.ExitStack):
             return source
 
     def write(self, sampler: Sampler, outputs: Outputs, rollouts: Path, dataset: Path | None = None) -> Tally:
-        """Publish what the work folder has, as `write_dataset` does, and list the prompts without a result."""
+        """Write the saved responses, the selected dataset and the list of failed prompts, and return their counts."""
         groups = counting(sampler.groups(), "writing", len(self.prompts))
         failed = sibling(dataset or rollouts, "failed")
         with contextlib.ExitStack() as stack:
@@ -360,7 +370,10 @@ class Job(contextlib.ExitStack):
 
 
 def _versions_of_parts(model: str, options: ModelOptions) -> dict[str, str | None]:
-    """None where there is no such part, as in the jobs of versions that stored none."""
+    """Return the versions of a model's base model and chat template, and its expert LoRA layout, by name.
+
+    A value is None if there is no such part, which matches the jobs of releases that did not store it.
+    """
     base = base_of(hub.local_model(model, needs_weights=False), options.base_model, needs_weights=False)
     parts = {"base model": base and base.name, "--chat-template": options.chat_template}
     versions = {key: _version_of(name) if name else None for key, name in parts.items()}
@@ -368,7 +381,10 @@ def _versions_of_parts(model: str, options: ModelOptions) -> dict[str, str | Non
 
 
 def _version_of(model: str) -> str:
-    """With the time of the last change of a local model, so that a job never mixes two of its versions."""
+    """Return a text that identifies the model's version.
+
+    For a local model it includes the time of the last change, so that a job never mixes two versions.
+    """
     path = Path(model)
     if not path.exists():
         return model

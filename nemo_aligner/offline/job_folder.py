@@ -19,7 +19,9 @@ _OWN = (MARKERS, JOURNALS, JOB, RULES, SAVED_FINDINGS, _RECORD, ".partial-*.json
 
 
 class JobFolder(Claim):
-    """See `Claim`. A job that ends with an error before it has saved anything leaves nothing, as a refused one does.
+    """A job's exclusive `Claim` on its work folder and its outputs.
+
+    A job that ends with an error before it has saved anything leaves no files, just as a rejected job does.
 
     Args:
         journal: where the job saves its work, if that is outside the folder.
@@ -36,7 +38,7 @@ class JobFolder(Claim):
 
     @property
     def has_record(self) -> bool:
-        """False for a new job, and for one of a version before 0.6.0."""
+        """Whether the folder has a record of its outputs. A new job has none, nor has a job from before 0.6.0."""
         return self._record.exists()
 
     @contextlib.contextmanager
@@ -77,12 +79,15 @@ class JobFolder(Claim):
 
 
 def remove_work(folder: Path) -> None:
-    """Delete a job's files and then its folder, unless that has others. A kill never leaves a part of the job there."""
+    """Delete a job's files, and then its folder unless that has other files.
+
+    A process that is killed meanwhile never leaves a part of the job there.
+    """
     if not folder.exists():
         return
     doomed = folder.with_name(f".deleted-{folder.name}")
     has_others = {*folder.iterdir()} != {*_own_files(folder)}
-    if has_others:  # they stay in place; a chunk's marker goes before its journal
+    if has_others:  # the other files stay in place; a chunk's marker goes before its journal
         _delete(_own_files(folder))
         return
     shutil.rmtree(doomed, ignore_errors=True)

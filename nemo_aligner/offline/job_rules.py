@@ -1,4 +1,4 @@
-"""How a resumed job reads its rows, what its rewards see, and the weight of `get_reward`: as when it began."""
+"""The settings that a resumed job keeps: how it reads rows, what its rewards see, and the weight of `get_reward`."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -36,12 +36,18 @@ class JobRules:
 
     @classmethod
     def read(cls, folder: Path, version: str | None) -> "JobRules":
-        """Those in a work folder. Without any, the job is new, or one of this `version`."""
+        """Read the rules from a work folder.
+
+        If it has none, return the rules of the release `version` that began the job; None stands for a new job.
+        """
         return cls(**rules_today(read_record(folder / RULES), version))
 
     @classmethod
     def of_sampling(cls, folder: Path, work_folders: Iterable[Path]) -> "JobRules":
-        """As `read`, for a job whose sampled models have these work folders."""
+        """Read a sampling job's rules from `folder`.
+
+        If it has none, return the rules of the release that began the job, as the models' `work_folders` show it.
+        """
         return cls.read(folder, version_of_jobs(each / JOB for each in work_folders))
 
     def write(self, folder: Path) -> None:
@@ -62,7 +68,7 @@ class JobRules:
         return replace(form, legacy_reading=self.legacy_reading, labelled_column=column)
 
     def applied_to(self, rewards: Rewards, has_environment: bool) -> Rewards:
-        """The rewards with these rules in place of those that the command leaves undecided."""
+        """Return `rewards`, with its automatic `sees` values and environment weight taken from these rules."""
         sees = {
             name: self.sees.get(_key(name, each), self.of_release.sees) if each.sees == "auto" else each.sees
             for name, each in rewards.sources.items()
@@ -73,7 +79,7 @@ class JobRules:
         return replace(rewards.seeing(sees), environment_weight=weight)
 
     def decided(self, rewards: Rewards) -> "JobRules":
-        """These rules, updated to those of `RunningRewards.settings`."""
+        """Return these rules, updated with the `sees` values and environment weight of the resolved `rewards`."""
         sees = {**self.sees, **{_key(name, each): each.sees for name, each in rewards.sources.items()}}
         return replace(self, sees=sees, environment_weight=rewards.environment_weight)
 

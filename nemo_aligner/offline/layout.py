@@ -1,4 +1,4 @@
-"""How `generate` and `evaluate` spread a local model over the job's processes."""
+"""Chooses how `generate` and `evaluate` spread a local model over the job's processes."""
 
 import math
 from collections.abc import Mapping
@@ -20,7 +20,10 @@ from nemo_aligner.settings import check_multiple
 
 
 def layout_of(resources: Resources) -> tuple[int, int]:
-    """Nodes, and processes per node. Raises ConfigError if the flags contradict the machine or the launcher."""
+    """Return the number of nodes and the number of processes per node.
+
+    Raises ConfigError if the flags contradict the machine or the launcher.
+    """
     num_gpus, started = torch.cuda.device_count(), started_layout()
     num_nodes, per_node = started or (1, resources.devices or max(1, num_gpus))
     if resources.devices not in (None, per_node):
@@ -42,7 +45,7 @@ def parallel_sizes(
     reserved: int = 0,
     precision: str | None = None,
 ) -> tuple[int, int]:
-    """The tensor- and pipeline-parallel size for a model with this config: as given, or as its weights need.
+    """Return the tensor- and pipeline-parallel sizes for a model config: as given, or as needed to fit in memory.
 
     Args:
         longest_prompt: in tokens.

@@ -12,7 +12,7 @@ from nemo_aligner.stored_files import read_record
 
 @dataclass(frozen=True)
 class ReleaseRules:
-    """What holds for a job that has stored no rules. The defaults are today's.
+    """The rules of one release, for a job that has not stored its own. The defaults are the current release's.
 
     Attributes:
         sees: what each reward sees.
@@ -33,7 +33,10 @@ RULES_OF: dict[str | None, ReleaseRules] = {
 
 
 def rules_today(stored: dict[str, Any], version: str | None) -> dict[str, Any]:
-    """The fields of `JobRules`, from the content of a job's rules file; without any, from the version that began it."""
+    """Return the fields of `JobRules` from the content of a job's rules file, with defaults for newer keys.
+
+    If `stored` is empty, the fields follow from the `version` that began the job.
+    """
     if not stored:
         return {"version": version, "legacy_reading": version is not None, "keeps_unlabelled": version is not None}
     return {"legacy_reading": True, "keeps_unlabelled": True, **stored}  # 0.7.0 and 0.11.0 added these keys
@@ -45,12 +48,18 @@ def job_today(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 def version_of_jobs(job_files: Iterable[Path]) -> str | None:
-    """For `rules_today`, from the `job.json` of sampled models; None if none has begun."""
+    """Return the release, "0.4" or "0.5", that began a job without stored rules, from its `job.json` files.
+
+    Returns None if no model's sampling has begun.
+    """
     return next(("0.5" if "--extra-body" in job else "0.4" for job in map(read_record, job_files) if job), None)
 
 
 def version_of_scores(journal: Path) -> str | None:
-    """The same for the saved work of `score`. The first line of version 0.4.0 is a hash."""
+    """Return the release, "0.4" or "0.5", that wrote the journal of a `score` job without stored rules.
+
+    Returns None if the journal is missing or empty. The first line of version 0.4.0 is a hash.
+    """
     if not journal.exists() or journal.stat().st_size == 0:
         return None
     with open(journal, "rb") as file:

@@ -28,9 +28,10 @@ Groups = Callable[[], Iterable[Sequence[Rollout]]]
 def own_outputs(
     paths: Mapping[str, Path | None], work: WorkFolder, saved: Groups, selection: DatasetSettings
 ) -> Iterator[Path]:
-    """Those that have only what the job can have written; a file that someone has edited is not among them.
+    """Yield the output paths whose files hold only what this job can have written.
 
-    Nor is a dataset of another selection, which cannot be told from one that someone has filtered.
+    A file that someone has edited is not yielded. Nor is a dataset of another selection, which cannot be told from one
+    that someone has filtered.
 
     Args:
         paths: of the "rollouts", the "dataset" and the list of "failed" prompts.
@@ -44,19 +45,19 @@ def own_outputs(
         yield failed
     if rollouts is not None and _holds(lambda: written.has_responses(_rows(rollouts))):
         yield rollouts
-        saved = partial(_groups_of, rollouts)  # with the rewards of then
+        saved = partial(_groups_of, rollouts)  # with the rewards that the responses had when the file was written
     if dataset is not None and _holds(lambda: _gives(saved, selection, dataset)):
         yield dataset
 
 
 class _Written:
-    """The digests of all that a job can have written, under any of its rewards."""
+    """The digests of every response, score and failure that a job can have written, under any of its rewards."""
 
     def __init__(self, work: WorkFolder, saved: Groups):
         self._digests: set[bytes] = set()
         self._answered: set[int] = set()
         failures = set()
-        for line in work.lines():  # with those that the present selection does not need
+        for line in work.lines():  # including responses that the present selection does not need
             self._add(line["prompt_index"], line["number"], _response_of(line))
             failures |= {(line["prompt_index"], line["error"])} if line.get("error") else set()
         for index, number, fields in work.all_scores():
@@ -79,7 +80,7 @@ class _Written:
         return len(row) == 3 and self._has(index, row["reason"]) and self._has(index, row["record"])
 
     def has_responses(self, rows: Iterable[dict[str, Any]]) -> bool:
-        """Whether each row is known, and no prompt or earlier response is missing unless the prompt has failed."""
+        """Return whether the job saved every row, and no prompt or earlier response is missing unless it failed."""
         numbers: dict[int, list[int]] = {index: [] for index in self._answered}
         for row in rows:
             index, number, scores = row["prompt_index"], row["number"], {x: row[x] for x in filter(_is_score, row)}
@@ -113,7 +114,7 @@ def _without_originals(row: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _holds(check: Callable[[], bool]) -> bool:
-    """False for a file that is missing, or that is of another kind altogether."""
+    """Return the result of `check`, or False if it raises because a file is missing or has another format."""
     try:
         return check()
     except (OSError, ValueError, LookupError, TypeError):

@@ -1,4 +1,4 @@
-"""The saved work of a `score` job of an earlier version."""
+"""Migrates and checks the saved work of a `score` job that an earlier version began."""
 
 import hashlib
 import json
@@ -16,9 +16,9 @@ from nemo_aligner.sampling.journal import DISCARDED, Journal
 
 
 def was_own_reference(row: Row, form: RecordForm) -> bool:
-    """Whether 0.7.0 may have graded the row's response against itself, so that its saved score is void.
+    """Return whether 0.7.0 may have graded the row's response against itself, which makes its saved score invalid.
 
-    It read the row like a prompt, and noticed only an exact repetition under another name than `completion`.
+    That version read the row like a prompt, and noticed only an exact repetition under another name than `completion`.
     """
     if (response := row.response["response"]) is None or record_of_line(row.fields) is not None:
         return False
@@ -34,7 +34,10 @@ def was_own_reference(row: Row, form: RecordForm) -> bool:
 
 
 def migrate_scores(journal: Journal, file: ResponseFile, rewards: RunningRewards) -> None:
-    """Rewrite that of 0.4.0 as a journal. It was a hash of the reward and the rows, then a line of scores per row."""
+    """Rewrite the saved scores of version 0.4.0 as a journal, or discard them if the reward or the rows have changed.
+
+    That version's file has a hash of the reward and the rows, and then one line of scores per row.
+    """
     if not journal.path.exists():
         return
     with open(journal.path, encoding="utf-8") as saved:

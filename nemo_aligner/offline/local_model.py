@@ -63,10 +63,10 @@ def local_model(
     precision: str | None = None,
     rounding: Rounding | None = None,
 ) -> Iterator["LocalModel"]:
-    """Context manager in which the model is loaded and ready to sample. Collective over the job.
+    """Load a model from its archive, and yield it ready to sample within this context. Collective over the job.
 
     Args:
-        sizes: from `parallel_sizes`.
+        sizes: the tensor- and pipeline-parallel sizes, from `parallel_sizes`.
         legacy_reading: see `DataSettings`.
         precision, rounding: as the flags of these names; None is the default.
     """

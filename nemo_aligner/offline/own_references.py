@@ -23,7 +23,9 @@ def other_references(
     form: RecordForm,
     needs_answer: bool,
 ) -> dict[int, dict]:
-    """If the prompt files hold the responses, the records that `score` reads from them, by prompt index.
+    """Return records with the true reference answers, by prompt index, if the prompt files hold the graded responses.
+
+    The records are the prompt files' rows as `score` reads them. The result is empty if the files hold only prompts.
 
     In a prompt file, a `completion` or a chat's last message is the reference answer, and a correct response may equal
     it. The prompt files hold the responses if they have each of them in the same column, or if every such reference is
@@ -35,7 +37,7 @@ def other_references(
         needs_answer: a reward names the column `answer`.
 
     Raises:
-        ConfigError: if it does, and the prompt files hold a response without another reference answer.
+        ConfigError: if `needs_answer`, and the prompt files hold a response without another reference answer.
     """
     if _have_explicit_references(paths, form):
         return {}
@@ -86,14 +88,14 @@ def _identity(row: Row, prompt: Prompt) -> bytes:
 
 
 def _contains(answer: object, response: str) -> bool:
-    """A list of accepted answers may have it among others."""
+    """Return whether the reference answer, or any entry in a list of accepted answers, repeats the response."""
     return any(repeats(each, response) for each in [answer, *(answer if isinstance(answer, list) else ())])
 
 
 def _as_responses(
     prompts: Sequence[Prompt], paths: Sequence[str], form: RecordForm
 ) -> Iterator[tuple[Prompt, Row, str]]:
-    """Each prompt whose row can be read as a response, with that reading and its place."""
+    """Yield each prompt whose row can be read as a response, with that `Row` and its place in the file."""
     files = [ResponseFile(path, form) for path in paths]
     rows = ((file, row) for file in files for row in file.possible_responses())
     for prompt, (file, row) in zip(prompts, rows, strict=True):

@@ -8,7 +8,7 @@ from nemo_aligner.terminal import counting
 
 
 class PromptSet:
-    """The records of the files, numbered from 0. Raises ConfigError as `PromptFile` does."""
+    """The records of several prompt files, numbered from 0. Raises ConfigError for a file that `PromptFile` rejects."""
 
     def __init__(self, paths: Sequence[str], form: RecordForm):
         self.files = [PromptFile(path, form) for path in paths]
@@ -18,7 +18,7 @@ class PromptSet:
         return sum(map(len, self.files))
 
     def read(self, rows: range) -> dict[int, dict]:
-        """The records with these consecutive numbers."""
+        """Return the records with these consecutive numbers, keyed by number."""
         records: list[dict] = []
         first = 0
         for file in self.files:
@@ -27,7 +27,7 @@ class PromptSet:
         return dict(zip(rows, records, strict=True))
 
     def place(self, row: int) -> str:
-        """The file and the line of a record, for messages."""
+        """Return the file and the line of a record, for messages."""
         file, row = self._located(row)
         return file.place(row)
 
@@ -44,7 +44,7 @@ class PromptSet:
         raise IndexError(row)
 
     def with_places(self) -> Iterator[tuple[str, dict]]:
-        """All records, each with its place for messages."""
+        """Yield the place (file and line, for messages) and the record of every prompt."""
         for file in self.files:
             records = self._records.get(file) or counting(file, f"reading {file.path}", len(file))
             if file.is_small and file not in self._records:

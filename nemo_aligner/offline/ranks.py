@@ -8,7 +8,10 @@ from nemo_aligner.distributed.agreement import world_size
 
 
 def work_alone() -> None:
-    """Give this process the groups of a single-process job, which the rollout phase needs. Opens no GPU."""
+    """Set up the process groups of a single-process job, which the rollout phase needs, without initializing CUDA.
+
+    A process that is part of a larger job leaves it first.
+    """
     if world_size() > 1:
         parallel_state.destroy_model_parallel()
         torch.distributed.destroy_process_group()

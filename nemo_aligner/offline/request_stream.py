@@ -14,7 +14,9 @@ _STEP_S = 0.05  # the longest that a step waits for a response
 
 
 class RequestStream(RolloutStream):
-    """The event loop runs only within `step`, so there is no second thread.
+    """A `RolloutStream` that runs one coroutine per rollout.
+
+    The event loop runs only within `step`, so there is no second thread.
 
     A request that has been sent is not cancelled when it turns out to be surplus: it is paid for, and counted.
     For the same reason, an error is raised only after the other requests in flight have ended.
@@ -38,7 +40,7 @@ class RequestStream(RolloutStream):
         self._environments = environments
         self._tasks: dict[asyncio.Task[Rollout], Prompt] = {}
         self._error: BaseException | None = None
-        self._has_judgements = False  # those of saved responses come first, and may make requests unnecessary
+        self._has_judgements = False  # the scores of saved responses come first, and may make requests unnecessary
         self._open = dict(needs)  # the prompts that may still send a request
         for prompt, need in needs.items():
             need.begin(partial(Request, prompt))
@@ -94,7 +96,11 @@ class RequestStream(RolloutStream):
         return len(self._tasks) < min(self._concurrency, self._environments.capacity(self._needs))
 
     def _next_prompt(self) -> Prompt | None:
-        """The first whose next response is certainly needed, or else the one with the fewest open before it."""
+        """Return the prompt to send the next request for, or None, and forget the prompts that are finished.
+
+        It is the first prompt whose next response is certainly needed, or else the prompt with the fewest undecided
+        responses before its next one.
+        """
         finished, best = [], None
         for prompt, need in self._open.items():
             if not (need.rows or need.may_grow):

@@ -22,7 +22,7 @@ _FEWEST, _MOST, _SMALL_PART = 8, 256, 0.05
 
 
 class FileCheck:
-    """Notes what a file's rows lack, to refuse rewards that need it."""
+    """Records which fields a file's rows lack, in order to reject rewards that need them."""
 
     def __init__(self, path: object, is_vote: bool):
         self._path, self._is_vote = path, is_vote
@@ -31,7 +31,10 @@ class FileCheck:
         self._last: tuple | None = None
 
     def add(self, row: Row) -> None:
-        """Raises ConfigError if a vote needs the responses to a prompt in one call, but they are not adjacent."""
+        """Record the fields that a row lacks.
+
+        Raises ConfigError if a majority vote needs the responses to a prompt in one call, but they are not adjacent.
+        """
         if row.response["response"] is not None:
             given = {"raw_response": row.fields.get("raw_response"), "response_tokens": row.response["response_tokens"]}
             self._lacking.update(name for name, value in given.items() if value is None)
@@ -44,7 +47,7 @@ class FileCheck:
             self._last = group
 
     def check_columns(self, rewards: RunningRewards) -> None:
-        """Raise ConfigError for a function that asks for what the file does not have."""
+        """Raise ConfigError if a reward function takes raw responses or token ids that the file's rows lack."""
         for name, column in (("raw_response", "raw_responses"), ("response_tokens", "response_tokens")):
             asking = [
                 target
@@ -60,10 +63,10 @@ class FileCheck:
 def scored(
     rows: Iterable[tuple[Row, Rollout]], rewards: RunningRewards, place: Callable[[int], str]
 ) -> Iterator[list[Rollout]]:
-    """Consecutive batches of the rollouts, with their new rewards. One batch per worker is in flight.
+    """Score the rollouts, and yield them in order, in batches. Each reward worker scores one batch at a time.
 
     Args:
-        place: of a row's number, for messages.
+        place: returns the file and line of a row's number, for messages.
 
     Raises:
         RewardError: if a reward function fails.
@@ -95,7 +98,11 @@ def scored(
 
 
 def _queue_of(rollouts: list[Rollout], scorer: Scorer, step: int | None) -> ScoringQueue:
-    """One for each batch, so that batches of several steps are in flight, and a failure spares the earlier ones."""
+    """Return a new scoring queue to which one batch's responses have been added, with their old rewards cleared.
+
+    Each batch has its own queue, so that batches of several steps are scored concurrently, and a failure spares the
+    earlier batches.
+    """
     answered = [each for each in rollouts if not each.parsed.error]
     for rollout in answered:  # a group of its own, as the prompts of a file have any number of responses
         rollout.prompt, rollout.reward = replace(rollout.prompt), None
@@ -108,7 +115,10 @@ def _queue_of(rollouts: list[Rollout], scorer: Scorer, step: int | None) -> Scor
 def _batches(
     rows: Iterable[tuple[Row, Rollout]], size: Callable[[], int], is_vote: bool
 ) -> Iterator[tuple[Row, list[Rollout]]]:
-    """Each with its first row. A batch has one step of a run, and splits no vote."""
+    """Yield batches of about `size()` rollouts, each with its first row.
+
+    A batch has rows of only one step of a run, and never splits the responses of a majority vote.
+    """
     batch: list[tuple[Row, Rollout]] = []
     for row, rollout in rows:
         if batch:

@@ -28,7 +28,7 @@ _SAMPLES_PER_WANTED = 4  # what adaptive sampling is expected to take, for sizin
 
 
 class Sampler:
-    """Samples and scores what a work folder lacks. Creating it and `run` are collective over the job.
+    """Samples and scores the responses that a work folder lacks. Creating it and `run` are collective over the job.
 
     Args:
         sampled_with: what the responses depend on, by the names that messages use.
@@ -62,7 +62,7 @@ class Sampler:
         return from_first_process(lambda: [chunk for chunk in self._chunks if not self.work.done_file(chunk).exists()])
 
     def run(self, source: RolloutSource, status: Callable[[int, int], str] = lambda done, total: "") -> None:
-        """Work through the pending chunks; those with failed prompts stay pending.
+        """Sample and score the pending chunks; chunks with failed prompts stay pending.
 
         Args:
             status: the end of the progress line, given the number of prompts in finished chunks and in all chunks.
@@ -89,7 +89,10 @@ class Sampler:
         self.pending = self._find_pending()
 
     def groups(self) -> Iterator[Sequence[Rollout]]:
-        """The saved rollouts of each prompt, in order, without the surplus of adaptive sampling. Local."""
+        """Yield the saved rollouts of each prompt, in order, without the surplus of adaptive sampling.
+
+        Not collective.
+        """
         for chunk in self._chunks:
             for group in self.work.groups(chunk, self._prompts.read(self._rows(chunk))):
                 yield without_surplus(group, self._selection)
@@ -98,7 +101,10 @@ class Sampler:
         return range(len(self._prompts))[chunk * self._chunk_size : (chunk + 1) * self._chunk_size]
 
     def _run_chunk(self, phase: RolloutPhase, source: RolloutSource, chunk: int) -> None:
-        """A chunk after the last one is empty: its replica only waits for the others."""
+        """Sample and score the prompts of one chunk, and save the results in its journal.
+
+        A chunk after the last one is empty: its replica only waits for the others.
+        """
         records = self._prompts.read(self._rows(chunk))
         store = ChunkStore(self.work, chunk, not records, source.parse)
         found = {index: self._prompt(source, index, record) for index, record in records.items()}

@@ -1,4 +1,4 @@
-"""`score --environment-weight`: the environment's reward that a file of episodes has, as a term of the new reward."""
+"""`score --environment-weight`: adds the environment's reward that is saved in a file of episodes to the new reward."""
 
 import math
 from array import array
@@ -15,11 +15,13 @@ COLUMN = PART_PREFIX + _NAME
 
 
 class SavedEnvironmentReward:
-    """Adds nothing without a weight.
+    """Adds a file's saved environment rewards, times `--environment-weight`, to newly computed rewards.
+
+    It adds nothing without a weight.
 
     Attributes:
-        identity: as `RunningRewards.identity`, with this term.
-        columns: `reward`, and those of its parts if it is a sum.
+        identity: identifies the whole reward, including this term; it changes when saved rewards are no longer valid.
+        columns: `reward`, and the columns of its parts if it is a sum.
 
     Raises:
         ConfigError: if there is a weight, but the file has no such rewards.
@@ -39,7 +41,7 @@ class SavedEnvironmentReward:
         self.columns = ["reward", *(PART_PREFIX + name for name in names if len(names) > 1)]
 
     def in_words(self) -> list[str]:
-        """As `RunningRewards.in_words`, with this term."""
+        """Return the lines that describe the reward to the user, including the environment's term."""
         formula, *others = self._rewards.in_words(True, self._num_rows)
         if self._weight:
             return [f"{formula} + {self._weight:g} x {COLUMN}", *others]
@@ -47,7 +49,10 @@ class SavedEnvironmentReward:
         return [formula, *others, *([left_out] if self._is_in_file else [])]
 
     def add_to(self, rollouts: Iterable[Rollout]) -> None:
-        """Of rollouts that have just been scored; each prompt's index is its row. A null leaves a response unscored."""
+        """Add the weighted environment reward to rollouts that have just been scored, in place.
+
+        Each prompt's index must be its row in the file. A null in the file leaves the response unscored.
+        """
         for rollout in rollouts if self._weight else ():
             saved = self._values[rollout.prompt.index]
             if rollout.reward is not None:

@@ -1,4 +1,4 @@
-"""The responses of an existing file, as rollouts."""
+"""Reads the responses of an existing file as rollouts."""
 
 import contextlib
 import sqlite3
@@ -22,7 +22,7 @@ from nemo_aligner.rollout import NO_TOKENS, PART_PREFIX, Prompt, Rollout
 from nemo_aligner.sampling.rollout_lines import from_line
 from nemo_aligner.terminal import counting
 
-COPIES_PER_OTHER = 10  # rows for each that differs; a shorter file may well be all correct
+COPIES_PER_OTHER = 10  # at most 1 in this many rows differs in a copied column; a shorter file may be all correct
 
 
 @dataclass(frozen=True)
@@ -48,11 +48,11 @@ class Row:
 
     @property
     def conversation(self) -> str:
-        """Equal for rows whose responses are alternatives to each other."""
+        """A key that is equal for rows whose responses are alternatives to each other."""
         return content_of(self.record) + "".join(map(repr, context_of(self.response, has_reward=True)))
 
     def rollout(self, prompt: Prompt | None = None, number: int = 0) -> Rollout:
-        """By default, the only rollout of a prompt whose index is the row's number."""
+        """Return the row as a rollout: by default, the only rollout of a prompt whose index is the row's number."""
         parts = {key: value for key, value in self.fields.items() if key.startswith(PART_PREFIX) and _is_reward(value)}
         own = {key: self.fields.get(key) for key in ("raw_response", "prompt_index")}
         line = {**self.response, **parts, **own, "prompt": self.prompt}
@@ -62,7 +62,7 @@ class Row:
 
 
 class ResponseFile:
-    """Reads rows on demand.
+    """A file of responses, whose rows are read on demand.
 
     Args:
         default_reward: of a row without a reward column.
@@ -79,11 +79,11 @@ class ResponseFile:
         return len(self.records)
 
     def rows(self, activity: str) -> Iterator[Row]:
-        """All rows in order; `activity` is shown with the progress."""
+        """Yield all rows in order; `activity` is shown with the progress."""
         yield from counting(self._read(range(len(self))), f"{activity} {self.records.source}", len(self))
 
     def groups(self) -> Iterator[list[Rollout]]:
-        """The rollouts of each prompt, in the order of the prompts' first rows. The index spills to disk."""
+        """Yield the rollouts of each prompt, in the order of the prompts' first rows. The index spills to disk."""
         with contextlib.closing(sqlite3.connect("")) as index:
             index.execute("CREATE TABLE lines (row INTEGER PRIMARY KEY, prompt BLOB)")
             prompts = (text_digest(row.conversation) for row in self.rows("reading"))
@@ -104,12 +104,19 @@ class ResponseFile:
             )
 
     def possible_responses(self) -> Iterator[Row | None]:
-        """Each row of a prompt file as a response; None if it has none, or the file has references beside them."""
+        """Yield each row of a prompt file, read as a response.
+
+        Yields None for a row that cannot be read in that way, and for all rows if the file has references beside its
+        responses.
+        """
         return self._readable(has_copies=True) if self._has_copies else repeat(None, len(self))
 
     @cached_property
     def _has_copies(self) -> bool:
-        """One row cannot tell a copy from a correct response, but the whole file can."""
+        """Whether the reference answer repeats the response in every row that has it in a place that can hold a copy.
+
+        One row cannot tell a copy from a correct response, but the whole file can.
+        """
         return all(row.response.get("may_be_copy", True) for row in self._readable(has_copies=False) if row)
 
     def _readable(self, has_copies: bool) -> Iterator[Row | None]:

@@ -23,7 +23,8 @@ from nemo_aligner.run.user_code import NUM_CHECKED_RECORDS, Signatures, UserCode
 
 @dataclass(frozen=True)
 class RunningRewards:
-    """
+    """The started reward functions of a job, with their scorer and their resolved settings.
+
     Attributes:
         scorer: the weighted sum of the functions, for rollouts that have their completions; None without a reward.
         functions: the first process of each, by name.
@@ -56,7 +57,7 @@ def running_rewards(
     find_labels: Callable[[Callable[[dict], list[str]]], LabelSet | None] = lambda _: None,
     schema: str = "",
 ) -> Iterator[RunningRewards]:
-    """Context manager in which each reward function runs in its own processes.
+    """Start each reward function in its own processes, and yield the `RunningRewards`; stop them on exit.
 
     Args:
         records: the prompts, each with its place.
@@ -65,7 +66,7 @@ def running_rewards(
         tools: their environment's reward may be added, under the name "environment".
         signatures: as the first rank has found them; no process is started then until it is loaded or called.
         find_labels: `label_search.find_labels`, with every argument except `reward_columns` already bound.
-        schema: that of the response format.
+        schema: the JSON schema of the response format.
 
     Raises:
         ConfigError: if a function cannot be loaded, or could not score the responses to one of the prompts.

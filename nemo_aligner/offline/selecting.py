@@ -1,4 +1,4 @@
-"""Which responses to a prompt become training examples, in the formats of TRL's SFT and DPO trainers."""
+"""Selects the responses to a prompt that become training examples, in the formats of TRL's SFT and DPO trainers."""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -10,18 +10,18 @@ from nemo_aligner.sampling.selection import Acceptance, first_matching, select_r
 
 
 def num_wanted(selection: DatasetSettings) -> int:
-    """The length of `first_wanted` once a prompt needs no more responses."""
+    """Return how many responses a prompt needs before adaptive sampling stops: `keep` or 1, doubled for pairs."""
     return (selection.keep or 1) * (2 if selection.format == "preference" else 1)
 
 
 def first_wanted(rollouts: Sequence[Rollout], selection: DatasetSettings) -> list[Rollout]:
-    """The first `keep` distinct accepted responses, and for pairs as many rejected ones, in sampling order."""
+    """Return the first `keep` distinct accepted responses, and for pairs as many rejected ones, in sampling order."""
     accepted, rejected = _first_of_each_kind(rollouts, selection)
     return sorted([*accepted, *rejected] if selection.format == "preference" else accepted, key=attrgetter("number"))
 
 
 def without_surplus(rollouts: Sequence[Rollout], selection: DatasetSettings) -> Sequence[Rollout]:
-    """The responses that sampling one at a time would have drawn; which others exist depends on timing."""
+    """Return the responses that sampling one at a time would have drawn; which others exist depends on timing."""
     rollouts = [each for each in rollouts if each.number < selection.num_samples]
     wanted = first_wanted(rollouts, selection) if selection.is_adaptive else []
     if len(wanted) < num_wanted(selection):
@@ -30,7 +30,7 @@ def without_surplus(rollouts: Sequence[Rollout], selection: DatasetSettings) -> 
 
 
 def examples(rollouts: Sequence[Rollout], selection: DatasetSettings) -> Iterator[dict]:
-    """The rows of the dataset for the responses to one prompt."""
+    """Yield the SFT examples or preference pairs for the responses to one prompt, as rows of the dataset."""
     accepted, rejected = accepted_and_rejected(rollouts, selection)
     with_reasoning = selection.with_reasoning
     if selection.format == "sft":
@@ -54,7 +54,7 @@ def accepted_and_rejected(
 
 
 def identity(row: dict) -> str:
-    """What makes two rows duplicates."""
+    """Return a key that is equal for duplicate rows. It ignores rewards, surrounding whitespace and tool call ids."""
     texts = {key: _comparable(value) for key, value in row.items() if not key.endswith("reward")}
     return json.dumps(texts, sort_keys=True)
 
@@ -87,7 +87,7 @@ def _usable(rollouts: Sequence[Rollout]) -> list[Rollout]:
 
 
 def _comparable(value: object) -> object:
-    """Without surrounding whitespace, and without the random ids that servers give to tool calls."""
+    """Return a nested value without whitespace around its strings, and without the random ids of tool calls."""
     if isinstance(value, dict):
         is_message_or_call = "role" in value or "function" in value
         ids = ("id", "tool_call_id") if is_message_or_call else ()

@@ -30,7 +30,7 @@ class Sampling:
 
     @property
     def params(self) -> dict[str, Any]:
-        """As keys of `model.rs.sampling_params`."""
+        """These settings under the keys of `model.rs.sampling_params`."""
         params: dict[str, Any] = {"use_greedy": True} if self.temperature == 0 else {"temperature": self.temperature}
         return {"end_strings": [*self.end_strings], **params, **({} if self.top_p is None else {"top_p": self.top_p})}
 
@@ -58,19 +58,23 @@ class DatasetSettings:
 
     @property
     def identity(self) -> str:
-        """Part of the names of a work folder's markers, so it must stay as released versions wrote it."""
+        """A text that identifies these settings.
+
+        The names of a work folder's markers depend on it, so it must stay as released versions wrote it.
+        """
         return repr(self).replace(type(self).__name__, "Selection", 1)
 
 
 @dataclass(frozen=True)
 class Rewards:
-    """
+    """The reward settings of a job.
+
     Attributes:
         sources: by name, in the order of `--reward`. Their `sees` is "auto" unless it is given or decided.
         environment_weight, num_workers: None is automatic.
         has_weights: `--weight` was given.
         labels: from `given_labels`.
-        saved_labels: those of the run of `--config`.
+        saved_labels: the labels of the run of `--config`.
     """
 
     sources: Mapping[str, RewardSource] = field(default_factory=dict)
@@ -85,7 +89,7 @@ class Rewards:
         return [str(each.target) for each in self.sources.values()]
 
     def seeing(self, sees: Mapping[str, Sees]) -> "Rewards":
-        """With what each reward sees, by its name."""
+        """Return a copy in which each reward has the `sees` value that is given for its name."""
         return replace(self, sources={name: replace(each, sees=sees[name]) for name, each in self.sources.items()})
 
     @property
@@ -96,7 +100,7 @@ class Rewards:
 
 @dataclass(frozen=True)
 class Tools:
-    """The arguments of `having_tools`."""
+    """The environment and tools of a job, as the arguments of `having_tools`."""
 
     environment: str | None = None
     tools: Sequence[str] = ()
@@ -106,7 +110,7 @@ class Tools:
 
 @dataclass(frozen=True)
 class Resources:
-    """What determines speed, but not results. None is chosen automatically.
+    """The settings that determine a job's speed, but not its results. A value of None is chosen automatically.
 
     Attributes:
         concurrency: requests in flight to an endpoint.
@@ -126,10 +130,10 @@ class Resources:
 
 @dataclass(frozen=True)
 class OfflineSettings:
-    """Everything but the model and the output.
+    """All settings of an offline job except the model and the output.
 
     Attributes:
-        options: of the flags, for all models.
+        options: the model options from the flags, which apply to all models.
         of_run: the model that the run of `--config` started from, and the options that it had there.
         precision, rounding: of local models, "bf16" or "float32", and as `model.rs.rounding`; None is automatic.
     """
@@ -147,12 +151,16 @@ class OfflineSettings:
     rounding: Rounding | None = None
 
     def options_of(self, model: str) -> ModelOptions:
-        """A run's options belong to its own starting model; what it has trained includes them already."""
+        """Return the options for loading a model: the flags, on top of the run's options for its starting model.
+
+        The options of the run of `--config` apply only to its starting model; a model that it has trained includes them
+        already.
+        """
         if self.of_run is None or Path(model).resolve() != Path(self.of_run[0]).resolve():
             return self.options
         return replace(self.of_run[1], **{name: value for name, value in asdict(self.options).items() if value})
 
 
 def is_endpoint(model: str) -> bool:
-    """Whether a model is given as the URL of an OpenAI-compatible server."""
+    """Return whether a model is given as the URL of an OpenAI-compatible server."""
     return model.startswith(("http://", "https://"))

@@ -1,4 +1,4 @@
-"""What the sampler asks for responses."""
+"""The interface through which the sampler gets responses from a local model or an endpoint."""
 
 from typing import Protocol
 
@@ -10,7 +10,7 @@ class RolloutSource(SampleSource, Protocol):
     """A local model or an endpoint. A response depends only on the seed, its prompt's index and its own number."""
 
     def prompt(self, index: int, record: dict) -> Prompt | str:
-        """The prompt of a record, or why it is left out, in words that continue "3 of 10 prompts"."""
+        """Return the prompt of a record, or why it is left out, as a phrase that continues "3 of 10 prompts"."""
 
     def parse(self, rollout: Rollout) -> bool:
-        """Give a rollout that its stream has just returned its completion; False if it was cancelled before its end."""
+        """Set the completion of a rollout that the stream has just returned; return False if it was cancelled."""

@@ -31,7 +31,8 @@ JOURNALS, MARKERS = (f"{'[0-9]' * 6}.{suffix}" for suffix in ("jsonl", "[0-9a-f]
 
 
 class WorkFolder:
-    """
+    """The folder with the saved responses and rewards of one model in a job, in one journal per chunk.
+
     Args:
         reward: identifies the reward. Responses that another one has scored are scored again.
         selection: identifies how many responses a prompt needs. With another one, chunks are reopened.
@@ -61,16 +62,16 @@ class WorkFolder:
         return job_today(read_record(self.path / JOB))
 
     def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
-        """Start a job, or continue the one in the folder; returns its chunk size. For one process only.
+        """Start a job, or continue the one in the folder, and return its chunk size. For one process only.
 
         Raises:
-            ConfigError: as `check`.
+            ConfigError: if the folder has responses that were sampled with other `settings`.
         """
         self.check(settings)
         if self.has_responses:
             return read_record(self.path / JOB)["chunk_size"]
         self.path.mkdir(parents=True, exist_ok=True)
-        # They have only failures, perhaps because of other settings.
+        # The existing journals have only failures, perhaps because of other settings.
         for of_chunk in (*self.path.glob(MARKERS), *self.path.glob(JOURNALS)):
             of_chunk.unlink()
         write_record(self.path / JOB, {**settings, "chunk_size": chunk_size})
@@ -87,7 +88,7 @@ class WorkFolder:
         return self.path / f"{chunk:06}.{self._done}"
 
     def groups(self, chunk: int, records: Mapping[int, dict]) -> Iterator[list[Rollout]]:
-        """The saved rollouts of each of the chunk's prompts that has any, in order, without their environments."""
+        """Yield the saved rollouts of each prompt of a chunk that has any, in order, without their environments."""
         prompts = {index: Prompt(NO_TOKENS, index, record) for index, record in records.items()}
         groups = defaultdict(list)
         for (index, _), saved in sorted(self.journal(chunk).saved().items()):
@@ -95,18 +96,18 @@ class WorkFolder:
         return iter(groups.values())
 
     def usage(self) -> Counter[str]:
-        """The tokens of all saved requests to an endpoint, including surplus ones and failed episodes."""
+        """Return the token counts of all saved requests to an endpoint, including surplus ones and failed episodes."""
         usage = Counter[str]()
         for line in self.lines():
             usage.update(line.get("usage") or {})
         return usage
 
     def lines(self) -> Iterator[dict[str, Any]]:
-        """Every saved response and failure, without its reward."""
+        """Yield the journal line of every saved response and failure, without its reward."""
         return (entry.line for journal in self._journals() for entry in journal.read() if entry.line)
 
     def all_scores(self) -> Iterator[tuple[int, int, dict[str, Any]]]:
-        """See `Journal.all_scores`."""
+        """Yield the prompt index, response number and score fields of every saved score, under any reward."""
         return (score for journal in self._journals() for score in journal.all_scores())
 
     def _journals(self) -> Iterator[Journal]:
@@ -118,7 +119,7 @@ class ChunkStore:
 
     Args:
         is_empty: the chunk is after the last one.
-        parse: gives a rollout that has ended its completion; returns False for one that was cancelled.
+        parse: sets the completion of a rollout that has ended; returns False if the rollout was cancelled.
     """
 
     def __init__(self, work: WorkFolder, chunk: int, is_empty: bool, parse: Callable[[Rollout], bool]):
@@ -163,7 +164,11 @@ class ChunkStore:
 
     @contextlib.contextmanager
     def guarding(self, needed: Callable[[], list[Rollout]]) -> Iterator[None]:
-        """Marks the chunk as complete if no prompt has failed; an interrupted phase has saved everything already."""
+        """Mark the chunk as complete when this context ends without an error and no prompt has failed.
+
+        The rollouts of `needed` whose scoring was lost are first saved as failed. After an error, only the journal is
+        closed, as an interrupted phase has saved everything already.
+        """
         with contextlib.closing(self._journal):
             yield
             unsaved = (each for each in needed() if each not in self._scored)

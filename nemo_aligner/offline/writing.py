@@ -27,7 +27,7 @@ Update = tuple[Mapping, Collection[str], Mapping]  # a row, the keys to remove f
 
 @contextlib.contextmanager
 def writing(path: Path) -> Iterator[Callable[[Mapping], object]]:
-    """Context manager that gives a function to write a row: Parquet or gzip by the suffix, otherwise JSON Lines.
+    """Yield a function that writes a row to `path`: as Parquet or gzip by the suffix, otherwise as JSON Lines.
 
     The file is written only if there are rows.
     """
@@ -57,9 +57,10 @@ def warn_of_misleading_name(output: Path) -> None:
 
 
 def _as_parquet(source: Path, target: Path) -> None:
-    """A column whose values differ in structure gets Arrow's JSON type, which `datasets` decodes.
+    """Convert the JSON Lines file `source` to the Parquet file `target`.
 
-    A struct would give every tool call the arguments of all others, as nulls.
+    A column whose values differ in structure gets Arrow's JSON type, which `datasets` decodes. A struct would give
+    every tool call the arguments of all others, as nulls.
     """
     types: dict[str, pa.DataType] = {}
     for rows in _batches(source):
@@ -73,10 +74,10 @@ def _as_parquet(source: Path, target: Path) -> None:
 
 
 def rewriter(source: Path, target: Path | None = None) -> Callable[[Path, Iterable[Update]], None]:
-    """A function that writes a file's rows to a new path, given an update for each of them.
+    """Return a function that writes the rows of `source` to a new path, given an `Update` for each row.
 
     Args:
-        target: whose name chooses the format, as in `writing`; None keeps the format of `source`.
+        target: a path whose name chooses the format, as in `writing`; None keeps the format of `source`.
 
     Raises:
         ConfigError: without a `target`, if the file is neither JSON Lines, optionally gzipped, nor Parquet.
@@ -115,7 +116,7 @@ def _write_rows(open_rows: Callable, path: Path, updates: Iterable[Update]) -> N
 
 
 def _write_parquet_columns(source: Path, path: Path, updates: Iterable[Update]) -> None:
-    """The other columns keep their types."""
+    """Copy the Parquet file `source` to `path` with the updated columns replaced; the others keep their types."""
     rows, names = [], set[str]()
     for _, removed, fields in counting(updates, f"writing {path.name}"):
         rows.append(fields)
@@ -165,7 +166,7 @@ class Seen:
         self._database.execute("CREATE TABLE seen (digest BLOB PRIMARY KEY) WITHOUT ROWID")
 
     def add(self, text: str) -> bool:
-        """Returns whether it is new."""
+        """Add a text to the set, and return whether it is new."""
         return self._database.execute("INSERT OR IGNORE INTO seen VALUES (?)", (text_digest(text),)).rowcount == 1
 
     def close(self) -> None:
