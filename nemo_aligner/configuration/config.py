@@ -19,7 +19,7 @@ from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, reads_alternatives
 
 @dataclass(frozen=True)
 class RunConfig:
-    """The complete, validated config of a run. Neither form of it can be changed.
+    """The complete, validated config of a run, both as typed settings and as a `DictConfig`. Both are immutable.
 
     Attributes:
         settings: the settings that the library declares, with their types and defaults.
@@ -34,14 +34,16 @@ class RunConfig:
         return Scoring.of(self.values)
 
     def for_nemo(self) -> DictConfig:
-        """A writable copy, as NeMo edits the config that it is given."""
+        """Return a writable copy of the config, because NeMo edits the config that it is given."""
         cfg = copy.deepcopy(self.values)
         OmegaConf.set_readonly(cfg, None)
         return cfg
 
 
 def resolve_config(given: DictConfig, stored: DictConfig | None = None) -> RunConfig:
-    """Merge the model's own config, the `given` one and the settings of a resumed run. Changes neither argument.
+    """Return a run's validated config, merged from the model's config, `given` and the settings of a resumed run.
+
+    Neither argument is changed.
 
     Args:
         stored: the config of a model that is not converted yet; by default, that of the archive in `given`.
@@ -59,7 +61,11 @@ def resolve_config(given: DictConfig, stored: DictConfig | None = None) -> RunCo
 
 
 def resolve_in_place(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
-    """As `resolve_config`, for a script that has merged the model's config itself and goes on using `cfg`."""
+    """Complete and validate `cfg` in place, and return its typed settings.
+
+    This applies the settings of a resumed run and resolves interpolations. It is for a script that has merged the
+    model's config into `cfg` itself and goes on using `cfg`.
+    """
     resume(draft_of_script(cfg))
     lower_rate_to_hold(cfg.model.optim)
     resolve_interpolations(cfg)

@@ -23,7 +23,10 @@ class Origin(IntEnum):
 
 
 class Choice(NamedTuple):
-    """A value that the user has not given. `reason` is shown to users, so it has none of their text."""
+    """A value for a setting that the user has not given.
+
+    `reason` is shown to users, so it must not contain any text that they supplied.
+    """
 
     key: str
     value: Any
@@ -32,11 +35,13 @@ class Choice(NamedTuple):
 
 
 class Draft:
-    """The origin of a section holds for all keys in it; the section "" is the whole config.
+    """A run's config during resolution, which records the origin of each value.
+
+    The origin of a section holds for all keys in it; the section "" is the whole config.
 
     Attributes:
-        values: its interpolations are not resolved. Change it only through the methods.
-        origins: of the keys and sections that are not defaults, each with its reason in words.
+        values: the config, with unresolved interpolations. Change it only through the methods.
+        origins: the origin and the reason in words, for each key or section that is not a default.
     """
 
     def __init__(self, values: DictConfig):
@@ -49,7 +54,7 @@ class Draft:
         return RunSettings.view(self.values)
 
     def __getitem__(self, key: str) -> Any:
-        """The value at a dotted key; None if there is none."""
+        """Return the value at a dotted key, or None if there is none."""
         return OmegaConf.select(self.values, key)
 
     def copy(self) -> "Draft":
@@ -61,7 +66,7 @@ class Draft:
         return max((self.origins[each][0] for each in sections if each in self.origins), default=Origin.DEFAULT)
 
     def is_given(self, key: str) -> bool:
-        """Whether the user has decided it."""
+        """Return whether the user has set this key: on the command line, in a file, or implicitly through a flag."""
         return self.origin(key) >= Origin.IMPLIED
 
     @property
@@ -69,28 +74,34 @@ class Draft:
         return [key for key, (origin, _) in self.origins.items() if origin >= Origin.IMPLIED]
 
     def mark(self, keys: Iterable[str], origin: Origin, reason: str = "") -> None:
-        """Note the origin of values that are there already."""
+        """Record the origin of these keys without changing their values. A key with a higher origin keeps it."""
         for key in keys:
             if origin >= self.origin(key):
                 self.origins[key] = origin, reason
 
     def set(self, key: str, value: Any, origin: Origin, reason: str = "") -> None:
-        """Unless the key has a higher origin."""
+        """Set a key's value and origin, unless its current value has a higher origin."""
         if origin >= self.origin(key):
             self.overwrite(key, value, origin, reason)
 
     def overwrite(self, key: str, value: Any, origin: Origin, reason: str = "") -> None:
-        """Whatever the key's origin is: for a value that stands for "undecided", or that no longer fits."""
+        """Set a key's value and origin, even if its current value has a higher origin.
+
+        Use this to replace a value that stands for "undecided", or that no longer fits.
+        """
         OmegaConf.update(self.values, key, value, merge=False, force_add=True)
         self.origins[key] = origin, reason
 
     def choose(self, choices: Iterable[Choice]) -> None:
-        """`set` each one before the next is made, so that a generator can build on what was taken."""
+        """Apply each choice, unless its key already has a value of a higher origin.
+
+        Each choice is applied before the next is requested, so that a generator can read the result from the draft.
+        """
         for key, value, reason, origin in choices:
             self.set(key, value, origin, reason)
 
     def refit(self, choices: Iterable[Choice]) -> None:
-        """As `choose`, but these also replace the values of a resumed run."""
+        """Apply each choice whose key the user has not set, even if that replaces the value of a resumed run."""
         for key, value, reason, origin in choices:
             if not self.is_given(key):
                 self.overwrite(key, value, origin, reason)

@@ -1,4 +1,4 @@
-"""Every flag of `train`, `generate`, `evaluate` and `score`, declared once. Imports nothing slow.
+"""Declares every flag of `train`, `generate`, `evaluate` and `score`, once. Imports nothing slow.
 
 A flag with a `key` needs nothing else: `commands/flag_options.py` adds it to its commands, `train` sets that key of the
 run's config, and messages call the key by the flag's name.
@@ -34,13 +34,14 @@ _FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validati
 
 @dataclass(frozen=True)
 class Flag:
-    """
+    """The declaration of one command-line flag: its help, its commands and the setting that it sets.
+
     Attributes:
         panel: its heading in `--help`.
         key: the setting that it sets in `train`. Without one, `resolver/train_request.py` says what it does.
         stands_for_key: whether messages about `key` name this flag instead. False if the flag has other effects, too.
         replaces: keys of a `--config` file that no longer fit once it is given; they are chosen again.
-        default_in_train: in words, where the field's default is only that of the other commands.
+        default_in_train: its default in `train`, in words, if the field's default holds only for the other commands.
         names: its spellings, if they do not follow from the field's name.
         options: further arguments of `typer.Option`, such as `min`.
     """
@@ -60,7 +61,10 @@ class Flag:
 
 
 def flag(default: Any, panel: str | None, help: str, **more: Any) -> Any:
-    """A field of `Flags`. `more` has attributes of `Flag`, and arguments of `typer.Option`."""
+    """Return a dataclass field that declares a flag of `Flags`.
+
+    `more` holds further attributes of `Flag`; all other entries become arguments of `typer.Option`.
+    """
     own = {each.name: more.pop(each.name) for each in fields(Flag) if each.name in more}
     return field(default=default, metadata={"flag": Flag(panel, help, **own, options=more)})
 
@@ -68,7 +72,7 @@ def flag(default: Any, panel: str | None, help: str, **more: Any) -> Any:
 # fmt: off
 @dataclass(frozen=True, kw_only=True)
 class Flags:
-    """The values of a command's flags. `given` has the names of those that are on the command line."""
+    """The values of a command's flags. `given` has the field names of the flags that are on the command line."""
 
     given: frozenset[str] = frozenset()
 
@@ -363,10 +367,10 @@ DECLARED: dict[str, Flag] = {each.name: each.metadata["flag"] for each in fields
 
 
 def spellings(name: str) -> tuple[str, ...]:
-    """How the flag for a field of `Flags` is typed."""
+    """Return all command-line spellings of the flag for a field of `Flags`, such as `-n` and `--samples-per-prompt`."""
     return DECLARED[name].names or (f"--{name.replace('_', '-')}",)
 
 
 def spelled(name: str) -> str:
-    """The first of its long spellings."""
+    """Return the first long spelling of the flag for a field of `Flags`, such as `--max-steps` for `max_steps`."""
     return next(each for each in spellings(name) if each.startswith("--"))

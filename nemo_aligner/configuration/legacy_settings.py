@@ -1,4 +1,4 @@
-"""The settings that checkpoints of earlier releases did not store, because they had no key for them."""
+"""Supplies the settings that checkpoints of earlier releases did not store, because they had no key for them."""
 
 import json
 import re
@@ -22,7 +22,7 @@ _NOT_STORED_BY_0_1 = {
 
 
 def with_implicit_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """A checkpoint's settings in today's form.
+    """Return a checkpoint's stored settings, plus the values that its release used without storing them.
 
     Until version 0.2.0, the last that did not store the precision, a column `system` was ordinary data. Version 0.3.0,
     whose environment section has no weight, did not add `get_reward` to the reward. Before 0.9.0, no run retried
@@ -37,17 +37,20 @@ def with_implicit_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def unknown_settings(stored: Mapping[str, Any]) -> set[str]:
-    """The keys whose values a checkpoint does not tell, so that they cannot be compared."""
+    """Return the keys that an old checkpoint did not store, so that their values cannot be compared."""
     return {*_NOT_STORED_BY_0_1, SYSTEM_COLUMN} - stored.keys()
 
 
 def is_before_0_7(stored: Mapping[str, Any]) -> bool:
-    """Whether an earlier version wrote the checkpoint with these settings."""
+    """Return whether a version before 0.7.0 wrote the checkpoint with these stored settings."""
     return LEGACY_READING not in stored
 
 
 def was_interpolated(given: object, value: object) -> bool:
-    """Whether a flag's text, in which versions before 0.7.0 resolved `${...}`, can have become the stored `value`."""
+    """Return whether resolving `${...}` in the flag value `given` could have produced the stored `value`.
+
+    Versions before 0.7.0 resolved interpolations in flags. Lists are compared item by item.
+    """
     if isinstance(given, list) and isinstance(value, list) and len(given) == len(value):
         return all(a == b or was_interpolated(a, b) for a, b in zip(given, value, strict=True))
     if not isinstance(given, str) or len(parts := re.split(r"\\?\$\{.*\}", given)) == 1:
@@ -56,21 +59,27 @@ def was_interpolated(given: object, value: object) -> bool:
 
 
 def legacy_switches(stored: Mapping[str, Any]) -> list[str]:
-    """Those of `LEGACY_READING` and `LEGACY_TARGETS` that hold for a run. 0.7.0 and 0.8.0 were first to store them."""
+    """Return the keys among `LEGACY_READING` and `LEGACY_TARGETS` that are on in a checkpoint's stored settings.
+
+    A missing key counts as on: 0.7.0 was the first version to store the former, and 0.8.0 the latter.
+    """
     return [key for key in (LEGACY_READING, LEGACY_TARGETS) if stored.get(key, True)]
 
 
 def has_legacy_targets(saved: Any) -> bool:
-    """`LEGACY_TARGETS` of the run with this saved YAML, which has that key since 0.8.0."""
+    """Return whether `LEGACY_TARGETS` is on in a run's saved YAML.
+
+    The key is stored since 0.8.0; a missing key counts as on.
+    """
     return bool(value_at(saved, LEGACY_TARGETS, True))
 
 
 @dataclass(frozen=True)
 class RewardRules:
-    """What holds for a run whose checkpoint does not say. The defaults are today's.
+    """The reward settings to assume for a run whose checkpoint does not store them. The defaults are today's.
 
     Attributes:
-        sees, add_reward: as the settings of these names.
+        sees, add_reward: the values of a reward's setting `sees` and of the environment's setting `add_reward`.
         sees_any_reward: `sees` also holds for a reward that replaces the run's own.
         adds_at_any_weight: `add_reward` also holds if the environment's weight is not 1.
     """
@@ -82,9 +91,10 @@ class RewardRules:
 
 
 def reward_rules_of(checkpoint: Path, common: Mapping[str, Any]) -> RewardRules:
-    """Those of the release that wrote the checkpoint, whose `common.pt` has `common`.
+    """Return the reward rules of the release that wrote a checkpoint. `common` is the content of its `common.pt`.
 
-    Before 0.6.0, no version was stored. The default config of 0.5.0 has a new key, and its logs another order of keys.
+    Before 0.6.0, no version was stored. 0.5.0 is recognized by a key that was new in its default config, or by the
+    order of the keys in its rollout logs.
     """
     if "rs_version" in common:
         return RewardRules()

@@ -1,4 +1,4 @@
-"""A resumed run keeps its layers, its reading of rows, its SFT targets, and the rules of its rewards."""
+"""Finds the settings with which a resumed run keeps its layers, data parsing, SFT targets and reward rules."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,7 +15,11 @@ from nemo_aligner.settings import value_at
 
 
 def resumed_rules(cfg: DictConfig, stored: Mapping[str, Any], checkpoint: Path) -> dict[str, object]:
-    """The values of the rules that `cfg` leaves undecided, by their keys; `stored` has the checkpoint's settings."""
+    """Return the settings, by dotted key, that make a resumed run behave as it did when `checkpoint` was written.
+
+    They cover the layer implementation and, where `cfg` leaves them undecided, what each reward sees, whether the
+    environment's reward is added, and the legacy data switches. `stored` has the checkpoint's settings.
+    """
     rs, common = cfg.model.rs, read_common_state(checkpoint / "common.pt")
     of_release = reward_rules_of(checkpoint, common)
     rules: dict[str, object] = {}

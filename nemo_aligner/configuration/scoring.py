@@ -12,7 +12,10 @@ from nemo_aligner.rewards.sources import RewardSource, reward_sources
 
 @dataclass(frozen=True)
 class Scoring:
-    """`sources` are the rewards by name, without the environment's own. `schema` is that of the response format."""
+    """The rewards, the environment and the response format of a run.
+
+    `sources` has the rewards by name, without the environment's own. `schema` is the response format's JSON Schema.
+    """
 
     sources: Mapping[str, RewardSource]
     environment: EnvironmentSettings
@@ -20,6 +23,6 @@ class Scoring:
 
     @classmethod
     def of(cls, cfg: DictConfig) -> "Scoring":
-        """Raises ConfigError for a mistake in `model.rs.environment`."""
+        """Read the scoring settings from a run's config. Raises ConfigError for a mistake in `model.rs.environment`."""
         environment = EnvironmentSettings.of(cfg.model.rs.get("environment"), KEY)
         return cls(reward_sources(cfg), environment, saved_schema(cfg.model.data))

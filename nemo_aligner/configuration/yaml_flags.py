@@ -1,4 +1,4 @@
-"""Flags whose value is a YAML mapping, such as `--kwargs`, and the places where YAML would misread typed text."""
+"""Parses flags whose value is a YAML mapping, such as `--kwargs`, and reports text that YAML would misread."""
 
 import json
 import re
@@ -24,10 +24,10 @@ _DOUBLED_BEFORE_N = re.compile(rf"(?<!\\)\\{TYPED_LINE_BREAK}[a-zA-Z]+")
 
 
 def mapping(option: str, text: str | None) -> dict[Any, Any]:
-    """The value of the flag `option`; empty without a text.
+    """Return the value `text` of the flag `option`, parsed as a YAML mapping. No text gives an empty mapping.
 
     Raises:
-        ConfigError: if the text is no YAML mapping, or has a backslash that YAML would swallow.
+        ConfigError: if the text is not a YAML mapping, or has a backslash that YAML would swallow.
     """
     _check_backslashes(option, text or "")
     try:
@@ -53,7 +53,7 @@ def _warn_of_changed_values(option: str, text: str) -> None:
 
 
 def _surprise(typed: str) -> str | None:
-    """How YAML 1.1 reads an unquoted value, with the fix, if that is not how JSON or Python would read it."""
+    """Describe how YAML 1.1 reads an unquoted value, with the fix. Return None if JSON or Python would agree."""
     try:
         value = yaml.safe_load(f"[{typed}]")[0]
     except yaml.YAMLError:  # it has a meaning only in its place, such as the merge key
