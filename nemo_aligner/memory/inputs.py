@@ -1,4 +1,4 @@
-"""What the memory plan needs beside the model's config: the memory that rewards take, and the longest prompt."""
+"""Measures the memory plan's inputs other than the model's config: the rewards' memory and the longest prompt."""
 
 import heapq
 import os
@@ -25,15 +25,16 @@ from nemo_aligner.rewards.reward_models.loading import RewardModelFiles
 from nemo_aligner.rewards.sources import RewardSource
 
 _CONTEXT = GIB * 3 // 4  # of each process that uses a GPU
-_MEASURED = "NEMO_ALIGNER_USED_GPU_BYTES"  # for the ranks that the first one starts
+_MEASURED = "NEMO_ALIGNER_USED_GPU_BYTES"  # passes the measurement to the ranks that the first rank starts
 _MOST_READ = 500_000  # records of a file, evenly spaced
 _FEWEST_TOKENIZED, _MOST_TOKENIZED, _MOST_BYTES = 32, 5000, 8_000_000  # of the largest records
 
 
 def reserved_bytes(sources: Iterable[RewardSource], num_nodes: int) -> int:
-    """What other processes take of each GPU, for ranks that plan separately and have to agree.
+    """Return the bytes of each GPU to reserve for reward models and other processes.
 
-    It is `reward_model_bytes`, or `used_by_others` if that is more and the first rank starts all the others.
+    The ranks plan separately and have to agree. So the result is the estimate for the reward models, and the measured
+    use by other processes counts only if it is larger and the first rank starts all the others.
     """
     if started_layout() not in (None, (1, 1)) or num_nodes > 1:
         return reward_model_bytes(sources)
@@ -43,18 +44,21 @@ def reserved_bytes(sources: Iterable[RewardSource], num_nodes: int) -> int:
 
 
 def used_by_others() -> int:
-    """Bytes of the first GPU that other processes hold now, such as rewards that are loaded."""
+    """Return the bytes of the first GPU that other processes hold now, such as loaded reward models."""
     free, total = torch.cuda.mem_get_info(0)
     return max(0, total - free - torch.cuda.memory_reserved(0) - _CONTEXT)
 
 
 def reward_model_bytes(sources: Iterable[RewardSource]) -> int:
-    """What the workers of the reward models among these take of their rank's GPU, calculated from the configs."""
+    """Return the GPU bytes that one rank's reward model workers need, estimated from the models' configs."""
     return sum(each.num_workers * _bytes_of_worker(each) for each in sources if each.target)
 
 
 def _bytes_of_worker(source: RewardSource) -> int:
-    """Weights, a batch's activations and the CUDA context. 0 for another reward, or one on another device."""
+    """Return the GPU bytes of one reward model worker: its weights, a batch's activations and the CUDA context.
+
+    Returns 0 if the reward is not a reward model, or runs on another device than the rank's GPU.
+    """
     if source.full_target != f"{RewardModel.__module__}.{RewardModel.__name__}":
         return 0
     options = source.full_kwargs
@@ -74,10 +78,12 @@ def _bytes_of_worker(source: RewardSource) -> int:
 def longest_prompt(
     files: Sequence[PromptFile | RolloutFile], model: str, limit: int, options: ModelOptions = NO_OPTIONS
 ) -> int | None:
-    """Tokens of the longest prompt, with its response if the file has responses. None if that cannot be told.
+    """Return the token count of the longest prompt in these files, including its response if the file has responses.
+
+    Returns None if the tokenizer cannot be loaded, or no record can be tokenized.
 
     Args:
-        limit: longer ones are left out by the run, and do not count.
+        limit: in tokens. The run leaves out longer sequences, so they do not count.
     """
     return _most_tokens((record for file in files for _, record in _records(file)), model, limit, options)
 
@@ -85,7 +91,11 @@ def longest_prompt(
 def longest_with_answer(
     files: Sequence[PromptFile], model: str, limit: int, options: ModelOptions = NO_OPTIONS
 ) -> int | None:
-    """The same for prompts with the answers that `--sft-epochs` trains on."""
+    """Return the token count of the longest prompt together with the reference answer that `--sft-epochs` trains on.
+
+    Sequences of more than `limit` tokens do not count. Returns None if the tokenizer cannot be loaded, or no record can
+    be tokenized.
+    """
     answered = (
         {**record, "rollouts": [{"response": "", "messages": [file.answer(row)]}]}
         for file in files
@@ -107,7 +117,7 @@ def _records(file: PromptFile | RolloutFile) -> Iterator[tuple[int, dict]]:
 def _most_tokens(records: Iterable[dict], model: str, limit: int, options: ModelOptions) -> int | None:
     try:
         tokenizer = load_tokenizer(tokenizer_path(model, options))
-    except ConfigError:  # as that of a GGUF file, which has to be converted first
+    except ConfigError:  # a GGUF file, for example, has to be converted first
         return None
     largest = heapq.nlargest(_MOST_TOKENIZED, records, key=_num_bytes)
     totals = accumulate(map(_num_bytes, largest))
@@ -122,7 +132,7 @@ def _num_bytes(record: Mapping) -> int:
 
 
 def _response(record: Mapping) -> str:
-    """The longest that a record has, with all its turns; empty for a prompt."""
+    """Return the text of a record's longest response, with all its turns; empty if the record has no responses."""
 
     def text_of(rollout: Mapping) -> str:
         turns = rollout.get("messages") or [{**rollout, "content": rollout["response"]}]

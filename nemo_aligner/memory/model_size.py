@@ -1,4 +1,4 @@
-"""The sizes of a GPT model's parameters, activations and caches, in numbers, calculated from its config.
+"""Counts the elements of a GPT model's parameters, activations and caches, from its config.
 
 Biases, norms, routers and convolutions are small enough to be left out.
 """
@@ -23,24 +23,30 @@ class Matrices(NamedTuple):
 
 
 def num_parameters(model: Mapping) -> int:
-    """Without the embeddings if the archive leaves their number open."""
+    """Return the model's parameter count. Embeddings are left out if the config does not give the vocabulary size."""
     num_tables = 1 if model.get("share_embeddings_and_output_weights", True) else 2
     in_layers = sum(each.copies * each.inputs * each.outputs for _, each in _all_matrices(model))
     return in_layers + (num_tables * model["hidden_size"] + _per_layer_width(model)) * _num_rows(model)
 
 
 def num_with_norms(model: Mapping) -> int:
-    """For messages, in which the norms can decide how the count is rounded: two per layer, and the final one."""
+    """Return the model's parameter count including the norms: two per layer, and the final one.
+
+    This is for messages, in which the norms can decide how the count is rounded.
+    """
     return num_parameters(model) + (2 * model["num_layers"] + 1) * model["hidden_size"]
 
 
 def num_in_per_layer_tables(model: Mapping) -> int:
-    """Parameters of the per-layer embedding tables, which are on the first pipeline stage."""
+    """Return the parameter count of the per-layer embedding tables, which are on the first pipeline stage."""
     return _per_layer_width(model) * _num_rows(model)
 
 
 def num_on_largest_rank(model: Mapping, tensor_size: int, num_stages: int) -> int:
-    """Parameters of a rank with these parallel sizes. The first and the last stage each have a vocabulary table."""
+    """Return the parameter count of the largest rank, for this tensor-parallel size and number of pipeline stages.
+
+    The first and the last stage each have a vocabulary table.
+    """
     table = model["hidden_size"] * _num_rows(model)
     if num_stages == 1:
         return num_parameters(model) // tensor_size
@@ -51,12 +57,12 @@ def num_on_largest_rank(model: Mapping, tensor_size: int, num_stages: int) -> in
 
 
 def num_in_experts(model: Mapping) -> int:
-    """Parameters of all routed experts."""
+    """Return the parameter count of all routed MoE experts."""
     return sum(each.copies * each.inputs * each.outputs for _, each in _all_matrices(model) if each.of_experts)
 
 
 def num_in_adapters(model: Mapping, lora: Mapping) -> int:
-    """Parameters of the adapters that the section `lora_tuning` describes."""
+    """Return the parameter count of the LoRA adapters that `lora`, the config section `lora_tuning`, describes."""
     targets = {module for name in lora.get("target_modules") or () for module in TARGETS.get(name, ())}
     layers = lora.get("layer_selection") or range(1, model["num_layers"] + 1)
     adapted = (each for layer, each in _all_matrices(model) if each.target in targets and layer + 1 in layers)
@@ -64,7 +70,11 @@ def num_in_adapters(model: Mapping, lora: Mapping) -> int:
 
 
 def saved_per_token(model: Mapping, is_fused: bool, is_recomputed: bool) -> int:
-    """Activations that the backward pass needs at its peak; a number in float32 counts twice."""
+    """Return the number of activations per token that the backward pass needs at its peak.
+
+    A number in float32 counts twice. `is_fused` stands for the fused training layer, and `is_recomputed` for activation
+    checkpointing.
+    """
     of_layers = [sum(_saved(own, mixer, is_fused) for mixer in mixers) for own, mixers in _layers(model)]
     saved = model["num_layers"] * model["hidden_size"] + max(of_layers) if is_recomputed else sum(of_layers)
     saved += 4 * _per_layer_width(model)  # the layers' inputs, and their norm's in float32
@@ -97,7 +107,7 @@ def saved_on_gpu(model: Mapping, is_fused: bool, is_recomputed: bool, tensor_siz
 
 
 def cache_sizes(model: Mapping) -> tuple[int, int]:
-    """Numbers in the KV cache for each token, and float32 numbers of recurrent state for each sequence."""
+    """Return the number of KV cache elements per token, and of float32 elements of recurrent state per sequence."""
     layers, sizes, of_state = _layers(model), model.get("recurrence"), 0
     if sizes is not None:  # a convolution's inputs are negligible if the state also has a matrix for each head
         of_value = sizes["conv_size"] - 1 if sizes["kind"] == "short_conv" else sizes["key_dim"]
@@ -107,7 +117,7 @@ def cache_sizes(model: Mapping) -> tuple[int, int]:
 
 
 def mlp_inner(model: Mapping, width: int | None = None) -> int:
-    """Width of what goes into the activation of an MLP."""
+    """Return the input width of an MLP's activation function: the MLP's `width`, or twice that for a gated one."""
     return (width or model["ffn_hidden_size"]) * (2 if "glu" in str(model.get("activation")) else 1)
 
 
@@ -120,7 +130,7 @@ def _per_layer_width(model: Mapping) -> int:
 
 
 def _layers(model: Mapping) -> list[tuple[Mapping, list[str]]]:
-    """Each layer's settings and mixers."""
+    """Return each layer's settings and the kinds of its sublayers (mixers), such as "attention" and "mlp"."""
     default = "attention+moe" if model.get("num_moe_experts") else "attention+mlp"
     kinds = model.get("sublayers") or [default] * model["num_layers"]
     last = ["per_layer"] if _per_layer_width(model) else []
@@ -133,7 +143,7 @@ def _all_matrices(model: Mapping) -> Iterator[tuple[int, Matrices]]:
 
 
 def _matrices(model: Mapping, mixer: str) -> list[Matrices]:
-    """The mixer's input and output projection first."""
+    """Return the shapes of one sublayer's linear layers, beginning with its input and output projections."""
     hidden = model["hidden_size"]
     if mixer == "mlp":
         return _mlp(model, hidden, model["ffn_hidden_size"])
@@ -180,7 +190,7 @@ def _saved(model: Mapping, mixer: str, is_fused: bool) -> int:
 
 
 def _widths(model: Mapping) -> tuple[int, int]:
-    """Of all queries, and of all keys."""
+    """Return the total width of all query heads, and the total width of all key heads."""
     heads = model["num_attention_heads"]
     head_dim = model.get("kv_channels") or model["hidden_size"] // heads
     return heads * head_dim, (model.get("num_query_groups") or heads) * head_dim

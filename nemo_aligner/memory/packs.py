@@ -29,7 +29,9 @@ _CPU_SIZES = (512, 1024)
 def plan_with_packs(
     model: Mapping, run: Sizing, earlier: Sizing | None, is_fixed: Callable[[str], bool]
 ) -> Settings | None:
-    """Return the plan of `plan_training`, but shorten very long packs first, which costs no time.
+    """Return the settings to change so that training fits in memory, or None if nothing fits.
+
+    Very long packs are shortened first, which costs no time; `plan_training` then chooses the other settings.
 
     Args:
         earlier: the settings of the run that is resumed; None for a new run.
@@ -47,7 +49,7 @@ def plan_spare_memory(model: Mapping, run: Sizing, earlier: Sizing | None) -> Se
     """Return the settings that spend free memory on speed: larger packs, and no offloading of the optimizer state.
 
     Args:
-        model: its config, as archives have it.
+        model: the model's config, as stored in a .nemo archive.
         earlier: the settings of the run that is resumed; None for a new run.
     """
     least = tokens_at_a_time(run)
@@ -94,7 +96,7 @@ def largest_pack(model: Mapping, run: Sizing) -> int | None:
 
 
 def _bytes_at(share: float, run: Sizing) -> float:
-    """Return the bytes of this share of a GPU, less the margin of a split model."""
+    """Return the bytes in this share of a GPU's memory, less a safety margin if the model is split over GPUs."""
     return (share - _MARGIN * _is_split(run)) * memory_there(run)
 
 

@@ -49,9 +49,10 @@ _LARGER_JOBS = (2, 4, 8, 16, 32, 64, 128)  # numbers of GPUs that an error may s
 
 
 def layouts(model: Mapping, per_node: int, num_nodes: int) -> list[tuple[int, int]]:
-    """The tensor- and pipeline-parallel sizes that divide the model and the job, with the fewest GPUs and stages first.
+    """Return the (tensor-parallel, pipeline-parallel) sizes that divide both the model and the job's GPUs.
 
-    Tensor parallelism stays within a node.
+    Layouts with the fewest GPUs per replica come first, then those with the fewest stages. Tensor parallelism stays
+    within a node.
     """
     common = math.gcd(per_node, *(size for _, size in split_sizes(model)))
     tensor = [size for size in range(1, common + 1) if common % size == 0]
@@ -67,12 +68,13 @@ def layouts(model: Mapping, per_node: int, num_nodes: int) -> list[tuple[int, in
 def plan_training(
     model: Mapping, run: Sizing, is_fixed: Callable[[str], bool], host_bytes: float | None = None
 ) -> Settings | None:
-    """The settings to change so that the run fits, by what costs the least time first; None if nothing fits.
+    """Return the settings to change so that training fits in memory, or None if nothing fits.
 
-    If no plan has room for the longest sequences, it is the one that comes closest; `check_room` warns of it.
+    Changes that cost the least time are tried first. If no plan has room for the longest sequences, the result is the
+    plan that comes closest; `check_room` warns of it.
 
     Args:
-        model: its config, as archives have it.
+        model: the model's config, as stored in a .nemo archive.
         is_fixed: whether a key must stay as it is.
         host_bytes: the memory of a node; by default, that of this one.
     """
@@ -123,7 +125,10 @@ def candidate_plans(model: Mapping, run: Sizing, is_fixed: Callable[[str], bool]
 
 
 def _splits(model: Mapping, run: Sizing) -> Iterator[Settings]:
-    """The current layout first, since the user may have given one that is not among `layouts`."""
+    """Yield the parallel layouts to try, as changes of the tensor-, pipeline- and expert-parallel settings.
+
+    The current layout comes first, since the user may have given one that is not among `layouts`.
+    """
     yield {}
     for tp, pp in layouts(model, run.devices, run.num_nodes):
         if run.has_lora and (run.lora_rank or 0) % tp:
@@ -141,7 +146,7 @@ def _splits(model: Mapping, run: Sizing) -> Iterator[Settings]:
 
 
 def training_problem(model: Mapping, run: Sizing) -> str | None:
-    """Why the run cannot start with these settings, and the smallest change that would help; None if it can."""
+    """Return a message on the memory that training lacks and the smallest change that helps; None if the run fits."""
     needed, there = memory_of_run(model, run), memory_there(run)
     if (least := needed.at_least(run.streams)) > there:
         if (of_any_plan := _least_of_any_plan(plain(model), run)) > there:  # otherwise the advice names that plan
@@ -164,7 +169,7 @@ def training_problem(model: Mapping, run: Sizing) -> str | None:
 
 
 def _least_of_any_plan(model: Mapping, run: Sizing) -> float:
-    """Bytes on each GPU with all savings that `plan_training` may switch on, and for which the host has room."""
+    """Return the fewest bytes per GPU that training needs under any candidate plan for which the host has room."""
     least = math.inf
     for trial in map(run.with_settings, candidate_plans(model, run, lambda key: False)):
         needed = memory_of_run(model, trial)
@@ -179,7 +184,7 @@ def _beside_others(run: Sizing) -> str:
 
 
 def _smallest_change(model: Mapping, run: Sizing) -> str:
-    """Other settings on this machine, else LoRA on it, or other hardware with GPUs of its kind."""
+    """Return advice on how to make the run fit: other settings on this machine, or else LoRA or more such GPUs."""
 
     def plan(settings: Settings, host_bytes: float | None = None) -> Settings | None:
         return plan_training(model, run.with_settings(settings), lambda key: False, host_bytes)
@@ -224,7 +229,9 @@ def as_typed(settings: Settings) -> str:
 
 
 def check_room(config: Mapping) -> None:
-    """Refuse a run that cannot fit, and warn of one that may not; `config` includes the archive's own.
+    """Reject a run that cannot fit in memory, and warn if it may run out of GPU memory or disk space.
+
+    `config` is the run's whole config, with the model's own config merged in.
 
     Raises:
         ConfigError: one line with what is needed, what there is, and the change that helps.
@@ -248,7 +255,7 @@ def check_room(config: Mapping) -> None:
 
 
 def plan_in_words(run: Sizing) -> str:
-    """What a run does to save memory; empty if it does nothing."""
+    """Return the run's memory-saving settings as a text, such as "TP=2, activation checkpointing"; empty if none."""
     parts = [f"{name}={run[key]}" for name, key in (("TP", TP), ("PP", PP), ("EP", EP)) if run[key] != 1]
     if run.has_lora and run.lora_targets == ["attention"]:
         parts.append("LoRA on attention only")
@@ -265,12 +272,15 @@ def plan_in_words(run: Sizing) -> str:
 def plan_sampling(
     model: Mapping, possible: list[tuple[int, int]], weight_bytes: int, there: int, num_tokens: int
 ) -> tuple[int, int] | None:
-    """The first of the `possible` layouts that leaves much room for the KV cache, else the one that leaves the most.
+    """Return the (tensor-parallel, pipeline-parallel) sizes with which to sample.
+
+    The result is the first of the `possible` layouts that leaves ample room for the KV cache, or else the layout that
+    leaves the most.
 
     Args:
-        weight_bytes: of one number in the model's dtype.
-        there: bytes of a GPU.
-        num_tokens: of one sequence, which has to fit at least.
+        weight_bytes: the size of one number in the model's dtype.
+        there: the memory of one GPU, in bytes.
+        num_tokens: the length of a sequence; at least one has to fit in the KV cache.
 
     Returns:
         None if not even one sequence fits.
@@ -291,7 +301,7 @@ def plan_sampling(
 
 
 def gpus_for_sampling(model: Mapping, weight_bytes: int, there: int, num_tokens: int) -> int | None:
-    """The fewest GPUs of this size on which the model can sample; None if no usual job has enough."""
+    """Return the fewest GPUs of `there` bytes each on which the model can sample; None if no usual job has enough."""
     for count in sorted({*range(1, _GPUS_PER_NODE), *_LARGER_JOBS}):
         per_node = min(count, _GPUS_PER_NODE)
         if plan_sampling(model, layouts(model, per_node, count // per_node), weight_bytes, there, num_tokens):

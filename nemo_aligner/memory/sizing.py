@@ -29,7 +29,10 @@ def _at(key: str, default: Any = None) -> Any:
 
 @dataclass(frozen=True)
 class Sizing:
-    """Each field is the setting at its key, or the default here if the config lacks that key."""
+    """The settings that decide a run's memory use.
+
+    Each field has the value at its config key, or the default given here if the config lacks that key.
+    """
 
     accelerator: str = _at("trainer.accelerator")
     precision: str | int = _at("trainer.precision")
@@ -71,20 +74,20 @@ class Sizing:
 
     @classmethod
     def of(cls, config: Mapping) -> "Sizing":
-        """From a run's whole config, which need not be complete or validated."""
+        """Read the settings from a run's whole config, which need not be complete or validated."""
         return cls(**{each.name: value_at(config, each.metadata["key"], each.default) for each in fields(cls)})
 
     def with_settings(self, settings: Settings) -> "Sizing":
         return replace(self, **{_FIELDS[key]: value for key, value in settings.items()})
 
     def __getitem__(self, key: str) -> Any:
-        """The value at a full key; a parallel size that is not set is 1."""
+        """Return the value at a full dotted key; a parallel size that is not set is 1."""
         value = getattr(self, _FIELDS[key])
         value = None if value is OF_THE_MODEL else value
         return value or 1 if key in (TP, PP, EP) else value
 
     def over(self, model: Mapping) -> dict[str, Any]:
-        """A model's own config, with the run's layout and activation checkpointing."""
+        """Return a copy of a model's config, overridden with the run's parallel layout and activation checkpointing."""
         keys = (TP, PP, EP, SEQUENCE_PARALLEL, CHECKPOINTING)
         own = {key.removeprefix("model."): getattr(self, _FIELDS[key]) for key in keys}
         return {**model, **{name: value for name, value in own.items() if value is not OF_THE_MODEL}}
