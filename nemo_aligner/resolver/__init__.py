@@ -1,1 +1,1 @@
-"""From flags, config files and earlier runs to the settings of a command, each with its origin."""
+"""Resolves flags, config files and earlier runs into the settings of a command, each with its origin."""

@@ -1,6 +1,7 @@
-"""The settings of `megatron-rs train` that are not given: as suits the machine, the model and the data.
+"""Chooses the settings of `megatron-rs train` that the user has not given, to suit the machine, model and data.
 
-Each function yields choices, and may read the draft again after each: by then it has been taken, or outranked.
+The functions yield choices, and may read the draft again after each one. By then, the choice has been applied, unless
+a value of a higher origin outranks it.
 """
 
 import math
@@ -112,7 +113,10 @@ def _num_replicas(draft: Draft) -> int:
 
 
 def _learning_rate(stored: DictConfig, draft: Draft) -> Choice:
-    """Smaller models and new adapters need larger steps. Training on a model's own samples is unstable at 5e-5."""
+    """Return the default learning rate for the model's size and the kind of training.
+
+    Smaller models and new LoRA adapters need larger steps. Training on a model's own samples is unstable at 5e-5.
+    """
     hidden_size, num_mlps = stored.hidden_size, stored.get("num_moe_experts") or 1
     num_parameters = stored.num_layers * hidden_size * (4 * hidden_size + 3 * stored.ffn_hidden_size * num_mlps)
     if num_parameters < 5e8:
@@ -128,9 +132,10 @@ def _learning_rate(stored: DictConfig, draft: Draft) -> Choice:
 
 
 def scaled_learning_rate(draft: Draft, stored: Mapping | None) -> Iterator[Choice]:
-    """Have the rate follow the square root of the number of prompts in an optimizer step.
+    """Yield the learning rate scaled with the square root of the prompts per optimizer step, unless the user set it.
 
-    It was chosen for the steps of a large dataset or, when a run resumes, for those that its checkpoint has `stored`.
+    The unscaled rate belongs to the default batch size of a large dataset or, when a run resumes, to the batch size in
+    its checkpoint's `stored` settings. Nothing is yielded if the batch size is the same.
     """
     model = draft.settings.model
     before = _prompts_per_update(draft) if stored is None else stored[_ROWS] / stored["model.rs.top_n_rollouts"]
@@ -151,7 +156,10 @@ def scaled_learning_rate(draft: Draft, stored: Mapping | None) -> Iterator[Choic
 def for_hardware(
     stored: DictConfig, draft: Draft, data: Data | None = None, earlier: DictConfig | None = None
 ) -> Iterator[Choice]:
-    """Those of the `choices` that decide whether the run fits; without `data`, for no reward and usual prompts."""
+    """Yield the automatic settings that decide whether the run fits: devices, precision, LoRA and the memory plan.
+
+    Without `data`, the plan assumes no reward model and prompts of the usual length.
+    """
     yield from for_machine(stored)
     yield from for_precision(draft, earlier)
     if has_adapters(draft.settings.model):
@@ -171,13 +179,16 @@ def for_hardware(
 
 
 def for_spare_memory(stored: DictConfig, draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
-    """`earlier`: the saved settings of the run that is resumed."""
+    """Return the choices that spend free memory on speed: larger packs, and no offloading of the optimizer state.
+
+    `stored` is the model's config, and `earlier` has the saved settings of the run that is resumed.
+    """
     plan = plan_spare_memory(stored, Sizing.of(draft.values), None if earlier is None else Sizing.of(earlier))
     return _each(plan, "faster, and there is memory to spare")
 
 
 def for_machine(stored: DictConfig) -> Iterator[Choice]:
-    """For a model with the config `stored`."""
+    """Yield the device, optimizer and length settings that suit this machine and the model with config `stored`."""
     num_gpus = torch.cuda.device_count()
     if num_gpus == 0:
         yield from _each(ON_A_CPU, "there is no GPU")
@@ -208,7 +219,10 @@ def _for_lora(restored: str | None) -> Iterator[Choice]:
 
 
 def _longest_prompt(data: Data, draft: Draft) -> int | None:
-    """A reference answer counts as far as it is longer than a sampled response."""
+    """Return the token count of the longest training prompt, for the memory plan; None if it is unknown.
+
+    A response from the file counts in full. A reference answer counts as far as it is longer than a sampled response.
+    """
     settings, form = draft.settings, _form(draft)
     model, options = settings.pretrained_checkpoint.restore_from_path, ModelOptions.of(draft.values)
     limit, max_length = settings.model.data.seq_length, settings.model.rs.length_params.max_length
@@ -225,7 +239,11 @@ def _longest_prompt(data: Data, draft: Draft) -> int | None:
 
 
 def for_reward(draft: Draft) -> Iterator[Choice]:
-    """Its workers; and for a built-in grader, a threshold and adaptive sampling."""
+    """Yield the settings that suit the rewards.
+
+    Built-in graders get a number of workers, an acceptance threshold and adaptive sampling. An LLM judge turns off
+    speculative samples.
+    """
     rs, sections = draft.settings.model.rs, function_sections(draft.values.model.rs)
     if not draft.is_given("model.rs.reward.num_workers"):  # --reward-workers sets it, and applies to every reward
         for key, reward in sections.items():
@@ -245,7 +263,10 @@ def for_reward(draft: Draft) -> Iterator[Choice]:
 
 
 def _for_unsolved_prompts(draft: Draft) -> Iterator[Choice]:
-    """Retries and skipped ties, unless the user has chosen the number of samples or another way to select them."""
+    """Yield the settings that retry unsolved prompts, and that skip prompts whose responses all tie.
+
+    Nothing is yielded if the user has chosen the number of samples or another way to select responses.
+    """
     rs = draft.settings.model.rs
     selection, targets = rs.selection, [each.target for each in reward_sources(draft.values).values()]
     of_budget = draft.origin(BUDGET) if rs.max_rollouts_per_prompt else Origin.DEFAULT  # a saved config has a null
@@ -322,7 +343,7 @@ def _by_split(trained: Sequence[str], validation: Sequence[str]) -> dict[str, li
 
 
 def _warn_of_trained_prompts(data: Data, draft: Draft) -> None:
-    """A score on prompts that are trained on says little of others."""
+    """Warn if validation prompts are also in the training set, which inflates the score."""
     form = replace(_form(draft), chat_template_kwargs="", response_format="")  # as `digests_of` reads prompts
     kind = RolloutFile if _has_responses(draft) else PromptFile
     held_out = RolloutFile if draft.settings.model.data.validation_impl == "rollouts" else PromptFile
@@ -340,7 +361,7 @@ def _warn_of_trained_prompts(data: Data, draft: Draft) -> None:
 
 
 def _for_validation(num_prompts: int, draft: Draft) -> Iterator[Choice]:
-    """All of them, in batches that are alike where that is possible without tiny ones."""
+    """Yield the validation settings that cover all `num_prompts` prompts, in equal batches unless these get tiny."""
     num_replicas, reason = _num_replicas(draft), "the whole validation set, in equal batches"
     per_replica = -(-num_prompts // num_replicas)
     size = max(size for size in range(1, _MOST_AT_A_TIME + 1) if per_replica % size == 0)
@@ -352,9 +373,12 @@ def _for_validation(num_prompts: int, draft: Draft) -> Iterator[Choice]:
 
 
 def _affordable_validation(draft: Draft) -> int:
-    """Prompts for a standard error of one point at any pass rate, or as many as take a tenth of the sampling.
+    """Return how many validation prompts the run can afford, which is at least 128.
 
-    It does not depend on the length of the run, which keeps its validation set when it is extended.
+    The number gives a standard error of one point at any pass rate, unless that takes more than a tenth of the
+    sampling.
+
+    The number does not depend on the length of the run, which keeps its validation set when it is extended.
     """
     trainer, rs = draft.settings.trainer, draft.settings.model.rs
     per_step = _PER_STEP_AND_REPLICA[trainer.accelerator] * _num_replicas(draft) * _PER_PROMPT
@@ -382,7 +406,10 @@ def _num_held_out(paths: Sequence[str], draft: Draft) -> int:
 
 
 def _prompts_per_update(draft: Draft) -> int:
-    """Of a large dataset. A small sampling budget gets more prompts, so that an update has as many responses."""
+    """Return the default number of prompts per optimizer update, over all replicas, for a large dataset.
+
+    A small sampling budget gets more prompts, so that an update has as many responses.
+    """
     if classification.is_classification(draft):
         return classification.PROMPTS_PER_UPDATE * _num_replicas(draft)
     budget = min(_PER_PROMPT, draft.settings.model.rs.max_rollouts_per_prompt or _PER_PROMPT)
@@ -390,7 +417,11 @@ def _prompts_per_update(draft: Draft) -> int:
 
 
 def _num_updates(num_prompts: int, draft: Draft) -> int:
-    """Several only where that was measured: for single-turn adaptive sampling on GPUs, with the default batches."""
+    """Return the default number of optimizer updates per step, for a training set of `num_prompts` prompts.
+
+    It exceeds 1 only in the case that was measured: single-turn adaptive sampling on GPUs, with the default batch
+    sizes.
+    """
     rs = draft.settings.model.rs
     has_sizes = draft.is_given(_PROMPTS) or draft.is_given(_ROWS)
     has_tools = rs.environment.target or rs.environment.tools
@@ -411,7 +442,10 @@ def _for_steps(num_prompts: int, draft: Draft, updates: int, are_updates_given: 
 
 
 def _for_batches(draft: Draft, updates: int, origin: Origin) -> Iterator[Choice]:
-    """Raises ConfigError if the updates cannot have equal shares of a step."""
+    """Yield the rollout micro-batch size and the global batch size for `updates` optimizer updates per step.
+
+    Raises ConfigError if a step cannot be divided evenly among the updates and the data-parallel replicas.
+    """
     rs, num_replicas = draft.settings.model.rs, _num_replicas(draft)
     check_multiple({_PROMPTS: rs.num_rollout_samples}, {"data-parallel replicas": num_replicas})
     num_kept = rs.num_rollout_samples * rs.top_n_rollouts
@@ -427,7 +461,10 @@ def _for_batches(draft: Draft, updates: int, origin: Origin) -> Iterator[Choice]
 
 
 def refitted_batches(draft: Draft, updates: int | None = None) -> Iterator[Choice]:
-    """For a resumed run: those sizes of its checkpoint that do not fit its steps as they are now, or `updates`."""
+    """Yield new batch sizes for a resumed run, where the checkpoint's sizes do not divide its current steps.
+
+    If `updates` is given, a global batch size for that many updates per step is always yielded.
+    """
     rs = draft.settings.model.rs
     wholes = rs.num_rollout_samples // _num_replicas(draft), rs.num_rollout_samples * rs.top_n_rollouts
     sizes = _for_batches(draft, updates or 1, Origin.DERIVED if updates else Origin.AUTOMATIC)
@@ -437,7 +474,10 @@ def refitted_batches(draft: Draft, updates: int | None = None) -> Iterator[Choic
 
 
 def for_epochs(draft: Draft, state: Mapping) -> Iterator[Choice]:
-    """Enough epochs for `trainer.rs.max_steps`, after those of the checkpoint with this `state` (empty: a new run)."""
+    """Yield a `trainer.rs.max_epochs` that is large enough for the SFT steps and `trainer.rs.max_steps`.
+
+    `state` is the run state of the checkpoint to resume from, whose epochs count too. It is empty for a new run.
+    """
     model, max_steps = draft.settings.model, draft.settings.trainer.rs.max_steps
     per_step = model.rs.num_rollout_samples
     num_trained, _ = count_split_prompts(draft.values.model.data, model.seed)

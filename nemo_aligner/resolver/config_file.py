@@ -1,4 +1,4 @@
-"""The file of `megatron-rs train --config`, and which of its settings are chosen again."""
+"""Reads and writes the file of `megatron-rs train --config`, and decides which of its settings are chosen again."""
 
 import json
 from collections.abc import Iterator
@@ -47,7 +47,7 @@ _IN_WORDS = {
 
 
 def replaced_keys(content: dict, flags: Flags) -> list[str]:
-    """The keys of a config file that no longer fit, given these flags; their values are chosen again.
+    """Return the keys of a config file that these flags make obsolete, so that their values are chosen again.
 
     Raises:
         ConfigError: if the flags turn a run on prompts into a run on existing responses, or the reverse.
@@ -76,7 +76,10 @@ def warn_of_reset_updates(content: dict, flags: Flags) -> None:
 
 
 def _outdated_keys(content: dict, flags: Flags) -> Iterator[str]:
-    """Keys that were set for the file's own data, reward or training method. A file that names none keeps them."""
+    """Yield the config file's keys that were set for a dataset, reward or training method that the flags replace.
+
+    A file that names no dataset, reward or method of its own keeps the respective keys.
+    """
     if value_at(content, "model.data.data_prefix") and flags.given & {"prompts", "rollouts", "validation"}:
         yield from (*SPLIT, *_VALIDATION_SIZES)
     if flags.reward and _targets(content) not in (set(), set(map(stored_target, flags.reward))):
@@ -95,7 +98,7 @@ def _targets(content: dict) -> set[str]:
 
 
 def as_yaml(draft: Draft) -> str:
-    """A file for `--config` with all settings, a list of the automatic ones, and in comments the origin of each."""
+    """Return the text of a `--config` file: all settings, a list of the automatic ones, and origins in comments."""
     content, origins = plain(draft.values), sorted(draft.origins.items())
     entries = [_entry(content, key) for key, (origin, _) in origins if origin == Origin.AUTOMATIC]
     explained = [
@@ -110,7 +113,7 @@ def as_yaml(draft: Draft) -> str:
 
 
 def referenced_numbers(draft: Draft) -> Iterator[tuple[str, int | float]]:
-    """The keys that `as_yaml` writes as references to others, with their values."""
+    """Yield the key and the resolved value of each numeric setting that is an interpolation, such as `${a.b}`."""
     for key, value in leaves(OmegaConf.to_container(draft.values, resolve=False)):
         if str(value).startswith("${") and isinstance(number := draft[key], (int, float)):
             yield key, number
@@ -133,7 +136,10 @@ def _remove_automatic(content: dict, path: Path) -> None:
 
 
 def read_file(path: Path, defaults: DictConfig, keeps_automatic: bool = False) -> dict:
-    """The settings that the user has chosen, or all. Raises ConfigError if the sections are not those of `defaults`."""
+    """Return the settings in a `--config` file, without the unedited automatic ones unless `keeps_automatic` is set.
+
+    Raises ConfigError if the file's sections do not match the sections of `defaults`.
+    """
     content = read_config_file(path)
     check_format(content.pop(FORMAT_KEY, 0), _FORMAT, path)
     spell_out_rules(content)

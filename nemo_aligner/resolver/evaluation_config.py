@@ -1,4 +1,4 @@
-"""`megatron-rs evaluate --config`: what an evaluation takes from a run's settings. Imports neither torch nor NeMo."""
+"""Applies a run's settings to `megatron-rs evaluate --config`. Imports neither torch nor NeMo."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -27,10 +27,10 @@ from nemo_aligner.settings import value_at
 
 
 def with_run_settings(settings: OfflineSettings, flags: Flags, path: Path, rewards: Rewards | None) -> OfflineSettings:
-    """The settings of the flags, completed from the file. A flag that is given wins.
+    """Return the evaluation's `settings`, completed from the run's config file at `path`. A given flag wins.
 
     Args:
-        rewards: those of `--reward`, which replace all of the run's.
+        rewards: the rewards of `--reward`, which replace all of the run's rewards.
 
     Raises:
         ConfigError: if the file has a mistake, or neither it nor the flags name a reward.
@@ -56,7 +56,10 @@ def _read(path: Path) -> DictConfig:
 
 def _with_prompting(settings: OfflineSettings, flags: Flags, cfg: DictConfig) -> OfflineSettings:
     def unless_given(own: Any, **of_run: tuple[str, object]) -> Any:
-        """`of_run`: by the name of a flag, the field of `own` that it sets, and the run's value."""
+        """Return a copy of the dataclass `own` with the run's value in each field whose flag is not given.
+
+        `of_run` maps the name of a flag to the field that it sets and the run's value.
+        """
         return replace(own, **dict(pair for name, pair in of_run.items() if name not in flags.given))
 
     form, tools = RecordForm.of(cfg.model.data), EnvironmentSettings.of(cfg.model.rs.environment, KEY)

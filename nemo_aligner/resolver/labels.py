@@ -1,4 +1,4 @@
-"""The label set of `megatron-rs train`. Imports neither torch nor NeMo."""
+"""Chooses the label set of `megatron-rs train`. Imports neither torch nor NeMo."""
 
 from collections import Counter
 from dataclasses import replace

@@ -1,10 +1,10 @@
-"""The YAML files that `megatron-rs train` saved in versions 0.4.0 and 0.5.0."""
+"""Upgrades the YAML files that `megatron-rs train` saved in versions 0.4.0 and 0.5.0."""
 
 from nemo_aligner.settings import value_at
 
 
 def spell_out_rules(content: dict) -> None:
-    """Add the rules of the release that saved the file, which had no keys for them; in place."""
+    """Add the `sees` and `add_reward` settings that an old release implied to its config file's `content`, in place."""
     environment = value_at(content, "model.rs.environment")
     if not isinstance(environment, dict) or "reward_weight" not in environment or "add_reward" in environment:
         return

@@ -1,4 +1,4 @@
-"""The flags of `generate`, `evaluate` and `score` as immutable settings. Imports neither torch nor NeMo."""
+"""Turns the flags of `generate`, `evaluate` and `score` into immutable settings. Imports neither torch nor NeMo."""
 
 from dataclasses import fields, replace
 from typing import Any
@@ -50,7 +50,8 @@ def rewards_of(flags: Flags) -> Rewards:
 
 
 def generate_settings(flags: Flags, is_file: bool) -> OfflineSettings:
-    """
+    """Return the settings of `megatron-rs generate` for these flags.
+
     Args:
         is_file: the responses come from a scored file.
 
@@ -67,7 +68,10 @@ def generate_settings(flags: Flags, is_file: bool) -> OfflineSettings:
 
 
 def evaluate_settings(flags: Flags, samples: bool) -> OfflineSettings:
-    """As `generate_settings`; `samples` is False if all models are files of responses."""
+    """Return the settings of `megatron-rs evaluate` for these flags, completed from `--config` if it is given.
+
+    `samples` is False if all models are files of responses. Raises ConfigError if flags contradict each other.
+    """
     if flags.config is None:
         settings = _settings(flags, rewards_of(flags), DatasetSettings(flags.n))
     else:
@@ -80,7 +84,10 @@ def evaluate_settings(flags: Flags, samples: bool) -> OfflineSettings:
 
 
 def passing_reward(rewards: Rewards, given: float | None) -> float | None:
-    """The threshold of `evaluate`: `--min-reward`, or that of a single, unweighted built-in grader."""
+    """Return the lowest reward that `evaluate` counts as a pass, or None if there is no such threshold.
+
+    It is `given`, the value of `--min-reward`, or else the threshold of a single, unweighted built-in grader.
+    """
     if given is not None:
         return threshold_of(given)[1]
     is_plain = len(rewards.targets) == 1 and all(each.weight == 1 for each in rewards.sources.values())

@@ -1,4 +1,4 @@
-"""Pointers from the argument names of TRL and vLLM to ours."""
+"""Maps the argument names of TRL and vLLM to our flags and settings, for error messages."""
 
 _OURS = {
     "learning_rate": "--lr",
@@ -57,6 +57,9 @@ _OURS = {
 
 
 def pointer(name: str) -> str | None:
-    """What to say about another library's argument, given with or without dashes; None if it is not known."""
+    """Return a message that says what to use instead of a TRL or vLLM argument; None if the name is not known.
+
+    `name` may be given with or without dashes.
+    """
     ours = _OURS.get(name.lstrip("-").replace("-", "_"))
     return ours and f"{name} is not known here; use {ours}"

@@ -16,7 +16,7 @@ from nemo_aligner.settings import value_at
 
 
 def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
-    """Choose the settings that follow from the precision. A resumed run keeps those in its `earlier` settings."""
+    """Yield the precision, master-weight and rounding settings. A resumed run keeps its `earlier` ones."""
     if earlier is not None and is_bf16(before := value_at(earlier, PRECISION)) != is_bf16(draft[PRECISION]):
         yield Choice(PRECISION, before, AS_BEFORE, Origin.RESUMED)
     in_bf16 = is_bf16(draft[PRECISION])
@@ -31,7 +31,7 @@ def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
 
 
 def possible_rounding(draft: Draft) -> Iterator[Choice]:
-    """Fall back to rounding to nearest if the precision settings allow no other."""
+    """Yield the choice of rounding to nearest if the precision settings rule out stochastic rounding."""
     if obstacle := rounding_obstacle(draft[PRECISION], draft[O2]):
         yield Choice(ROUNDING, "nearest", f"stochastic rounding needs {obstacle}")
 
@@ -39,7 +39,8 @@ def possible_rounding(draft: Draft) -> Iterator[Choice]:
 def check_resumed_precision(earlier: DictConfig, cfg: DictConfig, folder: Path) -> None:
     """Raise ConfigError if the optimizer state of the run in `folder` does not fit the precision in `cfg`.
 
-    A distributed optimizer's state has one form. That of any other has master weights only for weights in bf16.
+    A distributed optimizer's state has the same form in every precision. Any other optimizer's state has master weights
+    only if the weights are in bf16.
     """
     optimizer, before = value_at(earlier, OPTIMIZER), value_at(earlier, PRECISION)
     if not kind_of(optimizer).is_distributed and _has_bf16_weights(earlier) != _has_bf16_weights(cfg):

@@ -27,11 +27,12 @@ from nemo_aligner.settings import value_at
 
 @dataclass(frozen=True)
 class Resolution:
-    """
+    """The resolved settings of a `megatron-rs train` command, with the state of the run that it resumes.
+
     Attributes:
         draft: every setting with its origin. It names the model as the user did.
-        state: of the checkpoint to resume from; empty for a new run.
-        earlier: the saved settings of that run.
+        state: the run state in the checkpoint to resume from; empty for a new run.
+        earlier: the saved settings of the run that is resumed.
     """
 
     draft: Draft
@@ -39,16 +40,19 @@ class Resolution:
     earlier: DictConfig | None
 
     def config_for(self, archive: Path) -> Any:
-        """The config that `run` takes, with the converted model, to which its options have been applied."""
+        """Return the config to train with, in which the model is the converted `archive`.
+
+        The model's options, such as the chat template, are cleared, because the conversion has applied them.
+        """
         section = {"restore_from_path": str(archive), **asdict(NO_OPTIONS)}
         return OmegaConf.merge(self.draft.values, {"pretrained_checkpoint": section})
 
     def saved_file(self, rules: Mapping[str, object], keeps_length: bool) -> str:
-        """The text of the run's YAML.
+        """Return the text of the YAML file that a run saves for `--config`.
 
         Args:
-            rules: from `UserCode.reward_rules`.
-            keeps_length: the start takes no step, so the run stays as long as it was.
+            rules: the decided reward settings by key, from `UserCode.reward_rules`.
+            keeps_length: this command takes no step, so the file keeps the earlier step, epoch and time limits.
         """
         draft = self.draft.copy()
         for key, value in rules.items():
@@ -62,7 +66,9 @@ class Resolution:
 
 
 def resolve(request: TrainRequest, stored: DictConfig) -> Resolution:
-    """Changes neither the request nor any file. `stored` is the config of the model to start from.
+    """Return all settings of a training run: the user's, completed from the resumed run and by automatic choices.
+
+    Neither the request nor any file is changed. `stored` is the config of the model to start from.
 
     The checkpoint's values outrank automatic ones, and the few choices that depend on them are then refitted.
 
@@ -99,13 +105,13 @@ def _keep_validation_set(draft: Draft, earlier: DictConfig, has_files: bool) -> 
 
 
 def _same_adapters(earlier: DictConfig) -> Iterator[Choice]:
-    """The memory plan of a resumed run is for the adapters that it has."""
+    """Yield the LoRA settings of the resumed run, so that the memory plan is for the adapters that it has."""
     for key in (SCHEME, TARGETS, RANK) if OmegaConf.select(earlier, SCHEME) == "lora" else ():
         yield Choice(key, OmegaConf.select(earlier, key), AS_BEFORE, Origin.RESUMED)
 
 
 def check_fits(request: TrainRequest, model: Path) -> None:
-    """Raise ConfigError if no plan fits the machine. `model` need not have its weights yet."""
+    """Raise ConfigError if no memory plan fits the run on this machine. `model` need not have its weights yet."""
     draft, stored = request.draft.copy(), stored_config(model)
     draft.overwrite(PRETRAINED, request.model, Origin.COMMAND_LINE)
     draft.choose(automatic.for_hardware(stored, draft, request.data, request.earlier))

@@ -28,7 +28,10 @@ def schema_of(flags: Flags) -> str | None:
 
 
 def schema_of_jobs(targets: Iterable[str]) -> str | None:
-    """Return the JSON text of the schema that the jobs among these rewards have. Raises ConfigError if they differ."""
+    """Return the response schema of the OpenAI job files among these rewards as JSON text, or None if there is none.
+
+    Raises ConfigError if the jobs have different schemas.
+    """
     formats = {target: read_job(target).response_format for target in targets if is_grader_file(target)}
     schemas = {_checked(value, f"the response_format in {path}"): path for path, value in formats.items() if value}
     if len(schemas) > 1:

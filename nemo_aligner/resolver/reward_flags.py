@@ -1,4 +1,4 @@
-"""The rewards that the flags of any command declare. Imports neither torch nor NeMo."""
+"""Reads and validates the reward flags of all commands. Imports neither torch nor NeMo."""
 
 import math
 from collections.abc import Collection, Sequence
@@ -14,7 +14,9 @@ from nemo_aligner.rewards.names import full_target, reward_names
 
 
 def declared_rewards(flags: Flags) -> dict[str, dict[str, Any]]:
-    """By name, each `--reward` as keys of a `WeightedReward`: `target` and, if they are given, `kwargs` and `weight`.
+    """Return the settings of each `--reward` by its name: `target` and, if they are given, `kwargs` and `weight`.
+
+    These are keys of a `WeightedReward`.
 
     Raises:
         ConfigError: for an unknown grader, or a wrong value or number of `--kwargs` or `--weight`.
@@ -33,7 +35,9 @@ def declared_rewards(flags: Flags) -> dict[str, dict[str, Any]]:
 
 
 def reward_options(flags: Flags, num_rewards: int) -> list[dict[str, Any]]:
-    """For each reward function, the other keys of a `WeightedReward` that flags set.
+    """Return, for each reward, the given values of `--timeout`, `--reward-workers`, `--completions`, `--reward-sees`.
+
+    The values are under their keys in a `WeightedReward`.
 
     Raises:
         ConfigError: for a wrong value or number of `--reward-sees`.
@@ -46,7 +50,7 @@ def reward_options(flags: Flags, num_rewards: int) -> list[dict[str, Any]]:
 
 
 def implied_limits(flags: Flags) -> dict[str, float]:
-    """The other time limits of a reward, where their defaults would cut a long `--timeout` short."""
+    """Return higher first-call and total time limits for a reward, where the defaults would cut `--timeout` short."""
     seconds = flags.timeout or 0
     limits = {"first_timeout_s": (seconds, TimeLimits.first_call), "total_timeout_s": (2 * seconds, TimeLimits.total)}
     return {key: needed for key, (needed, default) in limits.items() if needed > default}
@@ -85,7 +89,7 @@ def _sees(flags: Flags, num_rewards: int) -> Sequence[str | None]:
 
 
 def check_environment_weight(weight: float | None, has_environment: bool, targets: Collection[str]) -> None:
-    """Raise ConfigError if `--environment-weight` cannot apply beside the rewards with these targets."""
+    """Raise ConfigError if `--environment-weight` is invalid, lacks an environment or conflicts with the rewards."""
     if weight is None:
         return
     others = [target for target in targets if target != ENVIRONMENT_REWARD]
@@ -102,13 +106,13 @@ def check_environment_weight(weight: float | None, has_environment: bool, target
 
 
 def threshold_of(given: str | float, names: Collection[str] | None = None) -> tuple[str | None, float]:
-    """The reward's name, if there is one, and the threshold.
+    """Parse a `--min-reward` value, `[NAME=]VALUE`, and return the reward's name (or None) and the threshold.
 
     Args:
-        names: of the rewards, if they are known.
+        names: the names of the rewards, if they are known.
 
     Raises:
-        ConfigError: for a value that is no number, or an unknown name.
+        ConfigError: for a value that is not a number, or an unknown name.
     """
     name, _, text = str(given).rpartition("=")
     try:

@@ -1,6 +1,7 @@
-"""Compares a `megatron-rs train` command with the run in its folder, by one rule in every state.
+"""Compares a `megatron-rs train` command with the run in its folder, by the same rule whatever the run's state.
 
-Another model, dataset or reward is another run. Other changes apply to the steps that remain, so they need some.
+Another model, dataset or reward makes it another run. Other changes apply to the remaining steps, so they are rejected
+if no steps remain.
 """
 
 from collections.abc import Callable, Mapping
@@ -69,7 +70,7 @@ def check_same_model(request: TrainRequest) -> None:
 
 
 def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[str, object]:
-    """What identifies the contents of a run's code and data files, by their names in messages."""
+    """Return fingerprints of a run's data files, reward code and tools, keyed by their names in messages."""
     data, scoring = draft.settings.model.data, Scoring.of(draft.values)
     sources = user_code.reward_sources(scoring).values()
     inputs: dict[str, object] = {
@@ -86,10 +87,10 @@ def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[
 
 
 class StoredRun:
-    """The run in a folder, as a command with the settings `cfg` finds it.
+    """The progress of the run in a folder, and whether a command with the settings `cfg` has work left in it.
 
     Args:
-        state: of its newest checkpoint; empty if there is none.
+        state: the run state in its newest checkpoint; empty if there is none.
 
     Attributes:
         step: the steps that are done, including those of SFT.
@@ -109,11 +110,14 @@ class StoredRun:
         self.has_work_left = self.has_validation_left or not has_ended
 
     def check(self, request: TrainRequest, writes_output: Callable[[], bool], only_warns: bool = False) -> None:
-        """Raise ConfigError if the command would continue another run, or misrepresent this one's model.
+        """Raise ConfigError if the command does not match the run in the folder.
+
+        The dataset and the reward must be the same, and the precision must allow resuming. For a finished run, the
+        command must not have other settings, nor export the model while asking for fewer steps than it has had.
 
         Args:
             writes_output: whether the command would export the model; that takes time to find out.
-            only_warns: of settings that a finished run never had, as versions before 0.6.0 accepted them.
+            only_warns: only warn of settings that a finished run never had, as versions before 0.6.0 accepted them.
         """
         earlier = request.earlier
         for key in KIND_OF_RUN:
@@ -150,7 +154,7 @@ class StoredRun:
         return watch.reason_to_stop() is not None
 
     def _check_unchanged(self) -> None:
-        """For a run without steps left: raise ConfigError if the command has settings that its model never had."""
+        """Raise ConfigError if the command has other settings than the finished run was trained with."""
         stored = self._state.get("settings")
         if stored is None:
             return
@@ -171,7 +175,7 @@ class StoredRun:
 
     @property
     def _more(self) -> str:
-        """What lets a finished run take more steps."""
+        """The flag or setting that lets a finished run take more steps, as a text for messages."""
         if self._has_all_steps:
             return f"--max-steps {2 * self._num_rs_steps}"  # from which the number of epochs follows
         if self._state["epoch"] >= self._cfg.trainer.rs.max_epochs:
@@ -179,7 +183,10 @@ class StoredRun:
         return "a higher trainer.rs.patience or stop_at_reward"
 
     def _own_settings(self) -> dict[str, Any]:
-        """As a checkpoint of this command would store them. Unlike `resolve_config`, this needs no reward server."""
+        """Return this command's settings as a checkpoint would store them.
+
+        Unlike `resolve_config`, this needs no reward server.
+        """
         cfg: Any = OmegaConf.merge(self._cfg)
         cfg.model = override_model_config(load_checkpoint_model_config(OmegaConf.select(cfg, PRETRAINED)), cfg.model)
         lower_rate_to_hold(cfg.model.optim)
@@ -196,7 +203,7 @@ def _another_run(folder: Path, key: str, earlier: DictConfig) -> ConfigError:
 
 
 def _identity(cfg: DictConfig, key: str) -> object:
-    """The value at `key`, without the settings of its rewards that a resumed run may change."""
+    """Return the value at `key` for comparing two runs, without the reward settings that a resumed run may change."""
     value = OmegaConf.select(cfg, key, default=1.0 if key == _WEIGHT else None)
     if key != "model.rs.rewards" or not isinstance(value, DictConfig):
         return value

@@ -1,4 +1,4 @@
-"""What the user asks of `megatron-rs train`: a config file, flags and key=value settings, each with its origin.
+"""Collects the user's input to `megatron-rs train`: config file, flags and key=value settings, with their origins.
 
 Imports neither torch nor NeMo.
 """
@@ -57,12 +57,12 @@ _ADD_REWARD, _ENVIRONMENT_WEIGHT = "model.rs.environment.add_reward", "model.rs.
 
 @dataclass(frozen=True)
 class Data:
-    """Files, as `--prompts` takes them.
+    """The data files of a training request, named as `--prompts` takes them, and the flags that shape its steps.
 
     Attributes:
-        trained: of prompts, or with `model.data.data_impl=rollouts` of responses.
-        validation: of prompts or responses that are all held out; without any, that is a part of `trained`.
-        sft_epochs: passes over the prompts in which their own answers are learned first.
+        trained: the training files, which have prompts or, with `model.data.data_impl=rollouts`, responses.
+        validation: the files of the validation set. Without any, a run on prompts holds out a part of `trained`.
+        sft_epochs: epochs of SFT on the reference answers, before rejection sampling.
         updates: optimizer steps per sampling phase; None is automatic.
         has_sft_epochs: `--sft-epochs` is given, possibly as 0.
     """
@@ -76,12 +76,13 @@ class Data:
 
 @dataclass(frozen=True)
 class TrainRequest:
-    """
+    """What the user has given to `megatron-rs train`, before the automatic settings are chosen.
+
     Attributes:
         draft: the default config with the user's values.
         model: its path, or its name on the Hugging Face hub.
-        folder: the run's.
-        earlier: the saved settings of the run that this start continues.
+        folder: the run's folder.
+        earlier: the saved settings of the run that this command resumes; None for a new run.
     """
 
     draft: Draft
@@ -101,11 +102,11 @@ class TrainRequest:
 
 
 def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Path) -> TrainRequest:
-    """Merge what the user has given.
+    """Return the request that merges the `--config` file, the flags and the key=value settings over the defaults.
 
     Args:
         overrides: key=value settings, in Hydra's syntax.
-        folder: from `run_folder`.
+        folder: the run's folder, from `run_folder`.
 
     Raises:
         ConfigError: one line with the flag, key or file and the fix.
@@ -158,7 +159,7 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
 
 
 def flags_by_key(flags: Flags, overrides: Sequence[str]) -> dict[str, str]:
-    """The flag that messages should name in place of each key, for `naming_flags`.
+    """Return a mapping from config keys to the flags that messages should name instead, for `naming_flags`.
 
     A key that the user has typed keeps its name. With a config file, so does every key whose flag is not given.
     """
@@ -173,7 +174,10 @@ def flags_by_key(flags: Flags, overrides: Sequence[str]) -> dict[str, str]:
 
 
 def run_folder(flags: Flags) -> Path:
-    """That of `--run`, or else of the config file. Raises ConfigError if it has no name."""
+    """Return the run's folder: `--run` if it is given, or else the one set in the config file, or else the default.
+
+    Raises ConfigError if the folder has no name of its own, such as `..`.
+    """
     of_file = flags.config and value_at(read_config_file(flags.config), _FOLDER)
     folder = Path(of_file) if of_file and "run" not in flags.given else flags.run
     if folder.name in ("", ".."):  # the files beside the folder are named after it
@@ -186,7 +190,10 @@ def _typed_keys(overrides: Sequence[str]) -> list[str]:
 
 
 def _check_names(model: str, flags: Flags) -> None:
-    """NeMo and other libraries read these values from the config themselves, where `${` begins an interpolation."""
+    """Raise ConfigError if the model's name, or a flag that names a file, reward or project, contains `${`.
+
+    NeMo and other libraries read these values from the config themselves, where `${` begins an interpolation.
+    """
     names = (
         "prompts",
         "rollouts",
@@ -224,7 +231,7 @@ def _apply_file(draft: Draft, of_file: dict, flags: Flags, typed: Sequence[str])
 
 
 def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
-    """Each given flag with a key that it sets, and the value."""
+    """Yield the flag's name, the config key and the value for each setting that a given flag sets."""
     form = form_of(flags)  # checks the YAML, which may have values that a config cannot hold
     converted = {
         "chat_template_kwargs": json.loads(form.chat_template_kwargs or "null"),
@@ -262,7 +269,7 @@ def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
 
 
 def _implied_settings(flags: Flags, request: TrainRequest) -> Iterator[Choice]:
-    """What follows from the flags, unless the user says otherwise."""
+    """Yield the settings that `--rollouts`, `--epochs` and `--keep` imply, which the user may override."""
     model = request.draft.settings.model
     if flags.rollouts:
         yield Choice("model.data.data_impl", "rollouts", "--rollouts", Origin.IMPLIED)
@@ -275,7 +282,7 @@ def _implied_settings(flags: Flags, request: TrainRequest) -> Iterator[Choice]:
 
 
 def _choose_response_format(request: TrainRequest) -> None:
-    """Unless it is given, take that of the resumed run, or else that of a job among the rewards."""
+    """Set the draft's response format, unless it is given, from the resumed run or else from an OpenAI job reward."""
     draft = request.draft
     if value_at(draft.values, RESPONSE_FORMAT) is not None:
         return
@@ -290,7 +297,7 @@ def _choose_response_format(request: TrainRequest) -> None:
 
 
 def _choose_kind_of_validation(request: TrainRequest) -> None:
-    """Of a run on given responses: with a reward it samples, and without one it measures the loss."""
+    """Set how a run on `--rollouts` validates: by sampling if it has a reward, and otherwise by the loss."""
     draft, key = request.draft, "model.data.validation_impl"
     rs, is_typed = draft.settings.model.rs, draft.origin(key) is Origin.COMMAND_LINE
     has_function = bool(rs.reward.target or rs.rewards)
@@ -303,20 +310,29 @@ def _choose_kind_of_validation(request: TrainRequest) -> None:
 
 
 def _budget(keep: int, earlier: DictConfig | None) -> int:
-    """A resumed run keeps its samples per kept response, whatever the default is today."""
+    """Return the adaptive sampling budget per prompt for `--keep`.
+
+    A resumed run keeps its number of samples per kept response, whatever the default is today.
+    """
     if earlier is None or not earlier.model.rs.get("max_rollouts_per_prompt"):
         return SAMPLES_PER_KEPT * keep
     return earlier.model.rs.max_rollouts_per_prompt * keep // earlier.model.rs.top_n_rollouts
 
 
 def _has_named_rewards(flags: Flags) -> bool:
-    """Whether the flags need `model.rs.rewards`. An environment may add a second reward to a single one."""
+    """Return whether the flags need the section of named rewards, `model.rs.rewards`.
+
+    A single `--reward` may need it too, because an environment may add a second reward.
+    """
     count, uses_name = len(flags.reward or ()), bool(flags.weight) or "=" in str(flags.min_reward)
     return count > 1 or (count == 1 and flags.environment is not None and uses_name)
 
 
 def _set_rewards(draft: Draft, flags: Flags) -> None:
-    """key=value settings may add to the rewards of the flags, and other flags apply to a file's rewards too."""
+    """Write the rewards of `--reward`, and the values of the other reward flags, into the draft.
+
+    key=value settings may add to the rewards of the flags, and the other flags apply to a config file's rewards too.
+    """
     rs = draft.values.model.rs
     declared = {
         name: protected({**entry, "target": stored_target(entry["target"])})
@@ -343,7 +359,11 @@ def _set_rewards(draft: Draft, flags: Flags) -> None:
 
 
 def _completed_by_environment(request: TrainRequest) -> TrainRequest:
-    """An environment may give the reward, and the task: then the prompts are empty, or there are none."""
+    """Return the request with the environment standing in for a missing reward or missing prompts.
+
+    An environment may give the task itself, so empty prompts are allowed. Without training files, this writes a file of
+    empty prompts for the run.
+    """
     if not request.has_reward:
         request.draft.overwrite(f"{ONLY}.target", ENVIRONMENT_REWARD, Origin.DERIVED, "--environment")
     request.draft.set("model.data.allow_empty_prompts", True, Origin.DERIVED, "--environment")
@@ -377,7 +397,7 @@ def _data(flags: Flags, of_file: dict, draft: Draft) -> Data:
 
 
 def _paths(files: Iterable[object] | str | None) -> list[str]:
-    """Without the weights of a blend."""
+    """Return the file paths in a `data_prefix` value as a list, without the weights of a blend."""
     return [files] if isinstance(files, str) else [path for path in files or () if isinstance(path, str)]
 
 
