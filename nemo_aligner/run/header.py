@@ -1,4 +1,4 @@
-"""The lines with which a run says, before its first step, what it will do. A dry run shows most of them, too."""
+"""Builds the header in which a run says, before its first step, what it will do. A dry run shows most of it, too."""
 
 import contextlib
 from collections.abc import Iterable, Iterator
@@ -38,7 +38,10 @@ SCHEMA_FILE = "response_format.txt"  # in a run's folder: the end of the system 
 
 
 def show_header(config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_dir: Path) -> None:
-    """Collective over all ranks."""
+    """Print the run's header: its model, data, reward, method and an example. Collective over all ranks.
+
+    If the run has a response format, rank 0 also writes its instruction to `SCHEMA_FILE` in `log_dir`.
+    """
     settings, sizing, model = config.settings, Sizing.of(config.values), trainer.model
     example, given = None, trainer.given_responses if trainer.is_supervised else None
     with contextlib.suppress(OSError, ConfigError):  # the step that reads this prompt ends the run on all ranks
@@ -75,7 +78,10 @@ def show_header(config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_
 
 
 def model_lines(name: str, num_parameters: int, num_adapted: int, run: Sizing, is_exact: bool = True) -> Iterator[str]:
-    """The model and where it runs. `num_parameters` excludes those of LoRA, `num_adapted`."""
+    """Yield the header lines on the model: its size, precision, devices, LoRA adapters and memory plan.
+
+    `num_adapted` is the number of LoRA parameters, which `num_parameters` excludes.
+    """
     place = counted(run.num_ranks, "GPU") if run.on_gpu else "the CPU"
     place += f" ({run.num_ranks} processes)" if run.num_ranks > 1 and not run.on_gpu else ""
     dtype = "bf16" if run.in_bf16 else "fp16" if "16" in str(run.precision) else "float32"
@@ -92,7 +98,10 @@ def model_lines(name: str, num_parameters: int, num_adapted: int, run: Sizing, i
 
 
 def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
-    """Yield the label set, and whether SFT learns its names. Warns if SFT learns numbers that have names."""
+    """Yield the header lines on the label set and on what SFT learns from it, and warn of likely label mistakes.
+
+    One such mistake is that SFT learns the labels' numbers although they have names.
+    """
     section, model = config.values.model.data, config.settings.model
     labels, path, form = saved_labels(section), paths_of(section, "train")[0], RecordForm.of(section)
     has_responses = model.data.data_impl == "rollouts"
@@ -119,7 +128,7 @@ def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
 
 
 def most_responses(config: RunConfig, num_steps: int) -> int:
-    """Return how many responses so many steps and their validations score at most, including retries."""
+    """Return the most responses that `num_steps` steps and their validations can score, including retries."""
     rs, interval = config.settings.model.rs, config.settings.trainer.rs.val_check_interval
     per_prompt = 0 if config.settings.model.data.data_impl == "rollouts" else rs.num_rollouts_per_prompt
     per_step = rs.num_rollout_samples * (rs.max_rollouts_per_prompt or per_prompt) * (1 + rs.retry.rounds)
@@ -128,7 +137,10 @@ def most_responses(config: RunConfig, num_steps: int) -> int:
 
 
 def method_lines(settings: RunSettings, selector: str | None = None) -> Iterator[str]:
-    """What the steps sample and train on. `selector` describes a selection that replaces that of the settings."""
+    """Yield the header lines on what each step samples and trains on, and on the optimizer.
+
+    `selector` describes a custom selection of responses, which replaces the selection in the settings.
+    """
     rs, has_responses = settings.model.rs, settings.model.data.data_impl == "rollouts"
     if rs.sft_steps:
         steps = counted(rs.sft_steps, "step")
@@ -176,7 +188,7 @@ def _selection_in_words(settings: RunSettings, has_responses: bool) -> str:
 
 
 def _prompt_lines(trainer: RSTrainer, is_in_order: bool | None) -> Iterator[str]:
-    """How many are used, of those that there are."""
+    """Yield the header lines on how many training and validation prompts there are, and how many the run uses."""
     there, held_out = (of.batch_sampler.total_samples for of in (trainer.train_dataloader, trainer.val_dataloader))
     per_step = trainer.num_prompts_per_step
     consumed_at_end = trainer.consumed_samples + max(0, trainer.max_steps - trainer.step) * per_step
@@ -195,12 +207,12 @@ def rows_in_words(num_used: int, whole: int, purpose: str) -> str:
 
 
 def _count(parameters: Iterable[torch.Tensor]) -> int:
-    """Summed over the shards of a replica."""
+    """Return the number of elements in these parameters, summed over the model-parallel ranks of a replica."""
     own = sum(each.numel() for each in parameters)
     return int(over_ranks("SUM", own, parallel_state.get_model_parallel_group()))
 
 
 def _size(count: int) -> str:
-    """Such as 135M or 1.7B."""
+    """Return a parameter count in short form, such as 135M or 1.7B."""
     unit, letter = (1e9, "B") if count >= 1e9 else (1e6, "M") if count >= 1e6 else (1e3, "K")
     return f"{count / unit:.{0 if count >= 10 * unit else 1}f}{letter}"

@@ -24,11 +24,13 @@ _CHECKPOINT = "the checkpoint to resume from"
 
 
 def facts_of(files: Mapping[str, object], targets: Iterable[str | None], settings: Mapping) -> dict[str, object]:
-    """Return the facts for `compare_hosts`.
+    """Return the values that all hosts of a job must share, by their names in messages, for `compare_hosts`.
+
+    They are the fingerprints of the data files, the checksums of the user's code, and the settings.
 
     Args:
         files: the fingerprint of each data file, by its path.
-        targets: of the rewards, the environment and the tools. Their code is read, but not run.
+        targets: the names of the rewards, the environment and the tools. Their code is read, but not run.
         settings: nested, as in a config.
     """
     facts: dict[str, object] = {f"the file {path}": fingerprint for path, fingerprint in files.items()}
@@ -44,7 +46,11 @@ def facts_of(files: Mapping[str, object], targets: Iterable[str | None], setting
 
 
 def check_hosts(config: RunConfig) -> HostReport:
-    """Compare the hosts of a training run; one on a single host does nothing. Raises as `compare_hosts` does."""
+    """Check that a training run's hosts share its folder and have the same data, code and settings; return the report.
+
+    Does nothing on a single host. Differences get a warning, and raise ConfigError in every process if results would be
+    lost.
+    """
     trainer, manager, data = config.settings.trainer, config.settings.exp_manager, config.values.model.data
     if (meeting := meet_hosts(trainer.rs.collective_timeout_minutes, trainer.num_nodes)) is None:
         return HostReport()

@@ -32,12 +32,12 @@ def find_labels(
     """Return the labels of `--labels`, the names of a ClassLabel column, or the reference column's repeated values.
 
     Args:
-        given: from `given_labels`. An empty list gives an empty set.
+        given: the entries of `--labels`, from `given_labels`. An empty list gives an empty set.
         paths: the dataset's files. Of each, a random sample of up to 20,000 rows is read.
         reward_columns: for a prompt's record, the `candidate_columns` that the rewards read.
         read_row: makes a prompt's record from a row of a file.
         saved: the labels of a run. They are used if every reference is one of them, and there is no ClassLabel.
-        needs_names: a reward is the grader `label`, which cannot do with the numbers of the classes.
+        needs_names: a reward is the grader `label`, which needs the classes' names and not their numbers.
         validation: further files, whose labels belong to the set but are not counted.
 
     Returns:
@@ -87,7 +87,7 @@ def find_labels(
 
 
 def labels_line(labels: LabelSet, form: RecordForm) -> str:
-    """Return a command's line on its labels and their counts. Of many, it shows the most and least common ones."""
+    """Return the header line with the labels and their counts. Of many labels, it shows the most and least common."""
     numbers = [f"{value} = " for value in labels.values] or [""] * len(labels.names)
     counts = labels.counts or (None,) * len(labels.names)
     rows = sorted(zip(numbers, labels.names, counts, strict=True), key=lambda row: -(row[2] or 0))
@@ -110,7 +110,7 @@ def read_records(
 
 
 def _narrowed(file: RecordFile, column: str, form: RecordForm) -> RecordFile:
-    """Leave out the columns that are neither a part of the prompt nor the reference, since they may be large."""
+    """Return the file with only the prompt's columns and the reference `column`, since the others may be large."""
     return file.only({column, *columns_to_check(file.columns, form)})
 
 
@@ -131,7 +131,7 @@ def _references(
     """Return the reference of each distinct pair of prompt and reference, and where each reference first occurs.
 
     If the references `are_labels`, a list with one item stands for that item. Otherwise, reading stops at the first
-    sign that they are no labels.
+    sign that they are not labels.
     """
     by_prompt, places = {}, dict[str, str]()
     for file in files:

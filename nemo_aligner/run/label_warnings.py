@@ -34,8 +34,9 @@ def warn_of_labels(
     labels are numbers and another column has names for them.
 
     Args:
-        labels, read_row: the result and the argument of `find_labels`.
+        labels: the label set from `find_labels`.
         path: the dataset's first file.
+        read_row: makes a prompt's record from a row of the file.
         has_sft: whether the run has SFT steps; None if the command does not train.
     """
     if labels is None and any(source.is_label_grader for source in sources):

@@ -32,7 +32,9 @@ _INVALID = "that do not satisfy the response format"
 
 
 def warn_of_left_out(data: Any, tokenizer: Any) -> None:
-    """Warn once for each file and reason, with the count and the first place.
+    """Warn of the responses or reference answers that SFT leaves out, such as those that are too long or invalid.
+
+    There is one warning for each file and reason, with the count and the first location.
 
     Args:
         data: the section `model.data` of a run with SFT steps.
@@ -51,7 +53,7 @@ def warn_of_left_out(data: Any, tokenizer: Any) -> None:
 def warn_of_long_answers(data: Any, tokenizer: Any, max_length: int) -> None:
     """Warn if the SFT warm-up teaches an answer that does not fit into a sampled response of `max_length` tokens.
 
-    The warning names the longest one. Labels are left to `warn_of_long_labels`. `data` is as in `warn_of_left_out`.
+    The warning names the longest one. Labels are left to `warn_of_long_labels`. `data` is the section `model.data`.
     """
     if data.data_impl == "rollouts":
         return
@@ -129,7 +131,11 @@ def _count_invalid_answers(file: PromptFile, schema: str) -> None:
 def _count_too_long(
     of_all: str, size: int, place_of: Callable[[int], str | None], seq_length: int, step: int = 1
 ) -> None:
-    """`place_of` tries one of `size` candidates, each of which stands for `step` rows."""
+    """Warn of how many of `size` candidates exceed `seq_length` tokens; for many, the count is estimated.
+
+    `place_of` returns a candidate's location if it is too long, and otherwise None. Each candidate stands for `step`
+    rows. `of_all` is the total in words, such as "500 responses".
+    """
     tried: Sequence[int] = sorted(random.Random(0).sample(range(size), min(size, _MOST_TOKENIZED)))
     places: list[str] = []
     for index in counting(tried, "measuring the responses", len(tried)):
@@ -148,7 +154,7 @@ def _warn(count: str, reason: str, place: str) -> None:
 
 
 def _obstacle(response: dict) -> str | None:
-    """What keeps a response of a `RolloutFile` from being trained on, whatever its length."""
+    """Return why SFT cannot train on a response of a `RolloutFile`, apart from its length; None if it can."""
     if response["reward"] is None:
         return "without a reward"
     if not response["finished"]:
@@ -160,7 +166,10 @@ def _obstacle(response: dict) -> str | None:
 
 
 def _may_exceed(record: dict, response: dict, seq_length: int) -> bool:
-    """A token has at least one byte. Half of the length is left for what the chat template adds."""
+    """Return whether a prompt and its response may exceed `seq_length` tokens, judged by their bytes alone.
+
+    A token has at least one byte. Half of the length is left for what the chat template adds.
+    """
     parts = [
         *map(record.get, PROMPT_KEYS),
         *map(response.get, ("response", "content", "reasoning_content", "messages", "tool_calls")),
@@ -173,6 +182,6 @@ def _prompt(record: dict, targets: Targets) -> Prompt:
 
 
 def _length(rollout: Rollout, targets: Targets) -> int:
-    """With the prompt, which only an episode has tokenized."""
+    """Return the token count of a rollout with its prompt. Only an episode has its prompt tokenized already."""
     num_before = len(rollout.before) or len(prompt_ids(rollout.prompt.record["text"], targets.tokenizer))
     return num_before + len(rollout.response)

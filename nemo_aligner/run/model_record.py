@@ -16,7 +16,10 @@ from nemo_aligner.words import counted, step_name
 
 
 def save_usage(cfg: Any, log_dir: Path, output: Path | None) -> None:
-    """Write the `Usage` of the model with this config. `output` is where the run exports it, if it does."""
+    """Save the prompt and the `generate` arguments for the model with this config, for the report's snippet.
+
+    `output` is where the run exports the model, if it does.
+    """
     arguments = {"max_new_tokens": cfg.rs.length_params.max_length, **suggested_sampling(cfg)}
     arguments |= {"stop_strings": strings} if (strings := stop_strings_of(cfg)) else {}
     folder = None if output is None or output.suffix == ".nemo" else str(output.absolute())
@@ -24,7 +27,7 @@ def save_usage(cfg: Any, log_dir: Path, output: Path | None) -> None:
 
 
 def scores_in_words(trainer: RSTrainer) -> str:
-    """Return a JSON list with sentences on the run's first and latest validation, and on the warm-up's share."""
+    """Return a JSON list of sentences on the first and latest validation, and on the warm-up's share of the gain."""
     validations = trainer.monitor.held_out.validations
     ends = [*validations[:1], *validations[1:][-1:]]
     shares = shares_of_gain(

@@ -1,4 +1,4 @@
-"""Finds the `SharedPrompt` of a run's training files."""
+"""Finds the parts of the prompt that all rows of a run's training files share, as a `SharedPrompt`."""
 
 import contextlib
 import random
@@ -30,7 +30,9 @@ _VARIABLES = "template variables that differ between the rows"
 
 
 def checked_prompt(config: RunConfig, model: str | Path, with_prompt: bool) -> SharedPrompt:
-    """Return the `find_shared_prompt` of a run, before its model is loaded. Warns if the model's template adds another.
+    """Return the parts of the prompt that all training rows share, and check them before the model is loaded.
+
+    Warns if the model was exported with `--with-prompt`, since training starts from its plain chat template.
 
     Args:
         model: the archive or folder with the tokenizer.
@@ -52,9 +54,10 @@ def checked_prompt(config: RunConfig, model: str | Path, with_prompt: bool) -> S
 
 
 def find_shared_prompt(config: RunConfig, tokenizer: Any, reads_all: bool) -> SharedPrompt:
-    """Return what the rows of the training files share. `tokenizer` is in NeMo's wrapper.
+    """Return the system message, example turns, wording and template variables that all training rows share.
 
     Without `reads_all`, a large prompt file is only sampled, unless its rows share turns, which another row may lack.
+    `tokenizer` is in NeMo's wrapper.
     """
     data, environment = config.values.model.data, config.settings.model.rs.environment
     if data.data_impl == "mmap":
@@ -107,7 +110,7 @@ class _Search:
     """Accumulates the system message, examples, wording and variables that the rows read so far share.
 
     Attributes:
-        obstacles: see `SharedPrompt`.
+        obstacles: the parts of the prompt that no chat template can add, each with details; see `SharedPrompt`.
     """
 
     def __init__(self, form: RecordForm, tokenizer: Any):
@@ -133,7 +136,7 @@ class _Search:
             self._remarks["a message that joins several columns"] = f"{', '.join(columns)}, as the report shows"
 
     def add_row(self, record: dict, place: _Place) -> None:
-        """Keep only what this row shares with the earlier ones."""
+        """Narrow the shared prompt to what this row has in common with the earlier rows, and record any obstacles."""
         messages = record.get("messages")
         if not messages or (not self._form.legacy_reading and is_whole_prompt(record, self._tokenizer)):
             self._add_obstacle(RAW_TEXT, "as in", place)

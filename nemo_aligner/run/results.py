@@ -1,4 +1,4 @@
-"""The lines with which a run ends: its results, its files, and what to do next."""
+"""Prints the summary with which a run ends: its results, its files, and what to do next."""
 
 import os
 import shlex
@@ -144,7 +144,10 @@ def _has_tools_as_text(model: Any) -> bool:
 
 
 def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, model: Path) -> str:
-    """`model` is the run's archive, or its folder, which stands for the best checkpoint."""
+    """Return the `megatron-rs convert` command that exports the run's model in Hugging Face format.
+
+    `model` is the run's archive, or its folder, which stands for the best checkpoint.
+    """
     arguments: list[object] = [model]
     if model != log_dir and has_adapters(settings.model):
         arguments = [settings.pretrained_checkpoint.restore_from_path, "--lora", model]
@@ -194,6 +197,6 @@ def _how_to_continue(
 
 
 def _command() -> str:
-    """As it can be typed here."""
+    """Return how to call `megatron-rs` from this shell: by name if it is on the PATH, and otherwise by its path."""
     path = Path(sys.executable).with_name("megatron-rs")
     return path.name if shutil.which(path.name) else min(os.path.relpath(path), str(path), key=len)

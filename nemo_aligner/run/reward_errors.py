@@ -1,4 +1,4 @@
-"""How a command ends when rewards cannot be obtained."""
+"""Ends a command with a short error message when rewards cannot be obtained."""
 
 import contextlib
 import sys

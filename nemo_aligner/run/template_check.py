@@ -31,11 +31,11 @@ from nemo_aligner.terminal import counting
 
 
 def check_chat_template(model: str | Path, records: Iterable[tuple[str, dict]], form: RecordForm) -> None:
-    """Raise ConfigError, with the place, for a chat that the model's template refuses, or if there is no template.
+    """Raise ConfigError, with the row's location, if the model's chat template rejects a chat or is missing.
 
     Args:
         model: an archive or a Hugging Face folder. If its tokenizer cannot be read on its own, nothing is checked.
-        records: from `PromptFile.to_render`.
+        records: pairs of a location and a prompt's record, from `PromptFile.to_render`.
     """
     records = iter(records)
     if (first := next(records, None)) is not None and (tokenizer := _tokenizer_of(model, form)) is not None:
@@ -69,12 +69,18 @@ def _has_raw_text(path: str, form: RecordForm) -> bool:
 
 
 def model_may_reason(model: str | Path, example: str, form: RecordForm) -> bool:
-    """`may_reason` of an archive or a Hugging Face folder; True if its tokenizer cannot be read on its own."""
+    """Return whether the model's chat template or the `example` prompt has a place for reasoning.
+
+    `model` is an archive or a Hugging Face folder. Returns True if its tokenizer cannot be read on its own.
+    """
     return (tokenizer := _tokenizer_of(model, form)) is None or may_reason(tokenizer, example)
 
 
 def check_targets(model: str | Path, paths: Sequence[str], data: Any) -> None:
-    """The same for what SFT learns from these files: their responses, or else the answers beside their prompts.
+    """Raise ConfigError, with the row's location, if the model's chat template rejects an SFT target in these files.
+
+    The targets are the files' responses, or else the reference answers of their prompts. If the model's tokenizer
+    cannot be read on its own, nothing is checked.
 
     Args:
         data: the section `model.data`.
@@ -95,7 +101,11 @@ def check_targets(model: str | Path, paths: Sequence[str], data: Any) -> None:
 
 
 def _check_responses(file: RolloutFile, given: GivenRollouts, form: RecordForm) -> None:
-    """Every transcript is tried, since its calls and its reasoning must parse back."""
+    """Render a file's responses with the chat template, which raises ConfigError if it rejects one.
+
+    Plain responses are tried only for rows that represent the file's chat shapes. Every transcript is tried, since its
+    tool calls and its reasoning must parse back.
+    """
     shapes, transcripts = ChatShapes(), set()
     for row in range(len(file)):
         responses = file[row]["rollouts"]
@@ -111,7 +121,10 @@ def _check_responses(file: RolloutFile, given: GivenRollouts, form: RecordForm) 
 
 
 def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
-    """None if it cannot be read on its own. Warns of variables that its template does not read."""
+    """Return the model's tokenizer, or None if it cannot be read on its own.
+
+    Warns of `chat_template_kwargs` that the model's chat template does not use.
+    """
     try:
         tokenizer = load_tokenizer(model)
     except ConfigError:

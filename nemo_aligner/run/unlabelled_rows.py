@@ -30,7 +30,7 @@ def find_labelled_column(
     Returns None if there is no such column, so a reward that ignores the labels keeps all prompts.
 
     Args:
-        given: from `given_labels`. All rows are kept if the labels are turned off, or if -1 is given a name.
+        given: the entries of `--labels`. All rows are kept if the labels are turned off, or if -1 is given a name.
         targets: the keys of a record from which SFT learns.
         must_keep: the command resumes work that was begun with these rows, so they only get a warning.
 
@@ -65,7 +65,7 @@ def find_labelled_column(
 
 
 def _keys_of(file: RecordFile, column: str, form: RecordForm) -> set[str]:
-    """Return the keys under which a record has a column of the file."""
+    """Return the keys under which a prompt's record holds this column of the file."""
     keys = {column, column.lower(), *(key for key, name in form.columns if name.removesuffix(".0") == column)}
     if (answer := source_column(file[0], "answer", form)) == column:
         return keys | {"answer", REFERENCE}
@@ -74,7 +74,7 @@ def _keys_of(file: RecordFile, column: str, form: RecordForm) -> set[str]:
 
 
 def _keys_read(sources: Iterable[RewardSource], keys: Collection[str]) -> tuple[set[str], set[str]]:
-    """Return the keys that the rewards name, and those that they may read from a record with these `keys`."""
+    """Return the keys that the rewards name explicitly, and the keys that they may read from a record with `keys`."""
     with UserCode() as user_code:
         functions = [user_code.function(source).signature for source in sources]
     named = {key for function in functions for key in function.record_keys}

@@ -1,4 +1,4 @@
-"""The prompts that a run will sample responses to, known before its model is loaded."""
+"""Lists the prompts that a run will sample responses to, before its model is loaded."""
 
 from collections.abc import Iterator, Mapping
 
@@ -13,7 +13,10 @@ from nemo_aligner.terminal import counting
 
 
 def used_prompts(config: RunConfig) -> Iterator[tuple[str, dict]]:
-    """The records of the validation set and of the training steps, each with its place. Only prompt files have any."""
+    """Yield the location and the record of each validation and training prompt that the run will use.
+
+    Only prompt files have records; other datasets yield nothing.
+    """
     model, data = config.settings.model, config.settings.model.data
     splits = None if isinstance(data.data_prefix, Mapping) else data.splits_string  # the run itself warns of both
     train, validation, _ = build_train_valid_test_rlhf_datasets(

@@ -30,12 +30,14 @@ Signatures = dict[_Identity, Signature]
 
 
 class UserCode(contextlib.ExitStack):
-    """Starts each process on first use, and ends all of them when the context is left.
+    """A context manager that owns the processes of the user's reward functions and tools.
+
+    It starts each process on first use, and ends all of them when the context is left.
 
     Training continues with the processes in which the code was tried, so a slow import is paid once.
 
     Args:
-        signatures: see `adopt`.
+        signatures: the reward functions' signatures, if another rank has found them already; see `adopt`.
     """
 
     def __init__(self, signatures: Signatures | None = None) -> None:
@@ -47,15 +49,18 @@ class UserCode(contextlib.ExitStack):
 
     @property
     def signatures(self) -> Signatures:
-        """Of the functions that were asked for so far."""
+        """The signatures of the reward functions that were requested so far."""
         return {identity: process.signature for identity, (_, process) in self._functions.items()}
 
     def adopt(self, signatures: Signatures) -> None:
-        """Take what the first rank has found. These functions are then loaded only if this rank uses them."""
+        """Use the first rank's signatures of the reward functions, so that this rank loads only those that it calls."""
         self._adopted = signatures
 
     def function(self, source: RewardSource) -> FunctionProcess:
-        """The process of a reward function. Raises ConfigError if the function cannot be loaded."""
+        """Return the process of a reward function, and start it if needed.
+
+        Raises ConfigError if the function cannot be loaded.
+        """
         identity = source.key, source.name, source.target
         # Of these settings, the process depends only on the sign of the weight.
         source = replace(source, remote_rm=None, weight=-1.0 if source.weight < 0 else 1.0, num_workers=1)
@@ -69,7 +74,10 @@ class UserCode(contextlib.ExitStack):
         return process
 
     def keep_tag_choices_in(self, folder: Path, may_save: bool) -> None:
-        """Call `TagChoice.keep_in` for the functions that were asked for so far."""
+        """Make the reward functions requested so far use the opening-tag choices that are saved in a run's `folder`.
+
+        With `may_save`, they also write their new findings there; see `TagChoice.keep_in`.
+        """
         for _, process in self._functions.values():
             process.keep_tag_choice_in(folder, may_save)
 
@@ -87,7 +95,10 @@ class UserCode(contextlib.ExitStack):
         return candidate_columns({key for function in functions for key in function.record_keys})
 
     def tools(self, scoring: Scoring) -> EnvironmentPool | None:
-        """The pool of the configured tools, if there are any. Raises ConfigError if they cannot be loaded."""
+        """Return the process pool of the configured tools, or None if there are no tools.
+
+        Raises ConfigError if the tools cannot be loaded.
+        """
         settings = scoring.environment
         if self._tools is None or self._tools[0] != settings:  # a checkpoint may have changed them since the trial
             self.close_tools()
@@ -95,7 +106,7 @@ class UserCode(contextlib.ExitStack):
         return self._tools[1]
 
     def reward_sources(self, scoring: Scoring) -> dict[str, RewardSource]:
-        """The configured rewards, and the environment's own if that is added."""
+        """Return the configured rewards by name, with the environment's own reward if that is added."""
         settings = scoring.environment
         sources, tools = dict(scoring.sources), self.tools(scoring)
         return self.with_environment_reward(sources, tools, settings.reward_weight, settings.add_reward)
@@ -103,7 +114,9 @@ class UserCode(contextlib.ExitStack):
     def with_environment_reward(
         self, sources: dict[str, RewardSource], tools: EnvironmentPool | None, weight: float, is_added: AddReward
     ) -> dict[str, RewardSource]:
-        """The sources with the environment's own reward; `weight` and `is_added` are as in `EnvironmentSettings`.
+        """Return the rewards `sources`, with the environment's own reward added where it applies.
+
+        `weight` and `is_added` are the settings `reward_weight` and `add_reward` of `EnvironmentSettings`.
 
         Raises:
             ConfigError: if there is no reward.
@@ -121,7 +134,10 @@ class UserCode(contextlib.ExitStack):
         return with_environment_reward(sources, weight) if is_added else sources
 
     def reward_rules(self, scoring: Scoring) -> dict[str, object]:
-        """What the settings that may be left undecided have come to, by their keys."""
+        """Return the effective values, by dotted key, of each reward's `sees` and the environment's `add_reward`.
+
+        The user may leave these settings undecided; they then follow from the code of the rewards.
+        """
         sources, tools = self.reward_sources(scoring), self.tools(scoring)
         functions = [each for each in sources.values() if each.target not in (None, ENVIRONMENT_REWARD)]
         rules: dict[str, object] = {
@@ -134,7 +150,10 @@ class UserCode(contextlib.ExitStack):
     def reward_in_words(
         self, sources: Mapping[str, RewardSource], tools: EnvironmentPool | None, schema: str
     ) -> RewardLines:
-        """`formula.reward_in_words`, as a function of its last two arguments."""
+        """Return a function that yields the header lines on the rewards: their weighted sum and what each one sees.
+
+        The function takes `may_reason` and `num_responses`, the last two arguments of `formula.reward_in_words`.
+        """
         functions = {name: self.function(each).signature for name, each in sources.items() if each.target}
         return partial(reward_in_words, sources, functions, tools is not None and tools.has_reward, schema)
 
@@ -147,7 +166,7 @@ class UserCode(contextlib.ExitStack):
     def try_out(
         self, scoring: Scoring, records: Records, tokenize: Tokenize | None = None, scores: bool = True
     ) -> dict[str, FunctionProcess]:
-        """Try the tools and reward functions on real prompts; returns the functions by their names in messages.
+        """Try the tools and reward functions on real prompts, and return the functions by their names in messages.
 
         Args:
             tokenize: without it, functions that depend on the tokenizer are not called yet.
